@@ -33,7 +33,7 @@ from benchmarks.waits import waits
 from benchmarks.weights import weight_updates
 from benchmarks.workload import Shape
 from quiesce.demo import local_ray
-from quiesce.demo.processes import end_once
+from quiesce.demo.processes import raise_on_first_signal
 
 DEFAULT_SECTIONS = ("job", "long-turn", "peers", "job-on-ray")
 NEEDED = ("transfer_queue", "dbos", "langgraph")
@@ -106,7 +106,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     logging.getLogger("quiesce").setLevel(logging.ERROR)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # each live rollout has connections
-    end_once()
+    raise_on_first_signal()
     with temporary_folder() as home:
         os.environ.update(local_ray.environment() | local_ray.private_home(home))
         report = asyncio.run(measured(sections))

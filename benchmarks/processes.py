@@ -16,7 +16,7 @@ from attrs import asdict
 
 from benchmarks.fleet import AT_ONCE, Size, kind_of, run_request
 from benchmarks.served import TURN, Job
-from quiesce.demo.processes import Group, free_ports
+from quiesce.demo.processes import ProcessGroup, free_ports
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 
@@ -26,7 +26,7 @@ UP_S = 120.0  # for all servers, on a busy machine
 class Processes:
     """Rollouts in servers that run already."""
 
-    def __init__(self, job: Job, group: Group) -> None:
+    def __init__(self, job: Job, group: ProcessGroup) -> None:
         self.job, self.size, self._group = job, Size(**job.size), group
         self.names = [f"p{n}_g0" for n in range(self.size.rollouts)]
         servers = [GymServer(kind_of(name), name, job.url(name)) for name in job.ports]
@@ -75,7 +75,7 @@ def processes(folder: Path, size: Size) -> Iterator[Processes]:
     (folder / "root").mkdir()
     said = folder / "job.json"
     said.write_text(json.dumps(asdict(job)), encoding="utf-8")
-    group = Group(folder / "logs")
+    group = ProcessGroup(folder / "logs")
     try:
         forkserver = group.start_forkserver("benchmarks.served", (), env={}, python=sys.executable)
         for name in names:

@@ -15,7 +15,7 @@ from starlette.routing import Route
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.testing.loop_check.servers import Servers
+from quiesce.participants.testing.loop_check.servers import InProcessServers
 from tests.gym_protocol import (
     TIMED,
     TOKEN,
@@ -142,7 +142,7 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
     return history
 
 
-class World(Servers, Protocol):
+class World(InProcessServers, Protocol):
     """One policy, one agent, one resource server, each with a control client of that name."""
 
     def __init__(

@@ -10,7 +10,7 @@ from typing import Any
 import httpx
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.testing.in_process import body_of
+from quiesce.participants.testing.in_process import read_body
 from tests.gym_world import World
 
 PATH = "/v1/chat/completions"
@@ -39,7 +39,7 @@ class Model:
         return self
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        body = await body_of(receive)
+        body = await read_body(receive)
         self.asked.append(json.loads(body))
         pieces = asyncio.Queue[Any]()
         for piece in self.script.pop(0) if self.script else ():

@@ -61,7 +61,7 @@ class ClockAndRandom:
         return self._at_us + self._since
 
     @property
-    def stands_at(self) -> tuple[int, int]:
+    def times_us(self) -> tuple[int, int]:
         """The monotonic and wall-clock times. Reading this property does not advance them."""
         return self._at_us + self._since, self._wall_us + self._since
 
@@ -69,12 +69,12 @@ class ClockAndRandom:
         """Set the clocks for an event or a tick. The monotonic clock never goes back."""
         self._at_us, self._wall_us, self._since = max(at_us, self.at_us), wall_us, 0
 
-    def clock_us(self) -> int:
+    def read_monotonic_us(self) -> int:
         """Read the monotonic clock, as for `time.monotonic` and `time.perf_counter`."""
         self._look()
         return self._at_us + self._since
 
-    def calendar_us(self) -> int:
+    def read_wall_us(self) -> int:
         """Read the wall clock, as for `time.time` and `datetime.now`."""
         self._look()
         return self._wall_us + self._since

@@ -39,10 +39,10 @@ def calling_run() -> Any:
     return scheduler if scheduler is not None and scheduler.cancelled else current_run()
 
 
-class _Here(threading.local):
+class _ThreadState(threading.local):
     """Holds the job that the current thread is running."""
 
     job: Any = None
 
 
-HERE = _Here()
+THIS_THREAD = _ThreadState()

@@ -22,7 +22,7 @@ from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
 from quiesce.participants.rollouts.journal import Beginning
 
 MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
-AT_A_TIME_BYTES = 1 << 14  # chunk size of a streamed reply; an SDK parses one in about 20 ms
+YIELD_EVERY_BYTES = 1 << 14  # chunk size of a streamed reply; an SDK parses one in about 20 ms
 
 
 class RunFuture(asyncio.Future[Any]):
@@ -45,20 +45,22 @@ class RunTask(asyncio.Task[Any]):
         return self.number
 
 
-def _own_io(name: str, what: str) -> Any:
+def _unreplayable_io(name: str, what: str) -> Any:
     """Wrap an event loop I/O method so that it still works, but marks its run as unsaveable."""
 
     async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
         """Mark the calling run as unsaveable, then call the event loop's real I/O method."""
         scheduler = CURRENT.get()
         if scheduler is not None:
-            scheduler.cannot_repeat(what.format(args[1:3]), "Do that inside a `quiesce.gym.step`.")
-        return await getattr(super(ParkingMixin, self), name)(*args, **kwargs)
+            scheduler.mark_unreplayable(
+                what.format(args[1:3]), "Do that inside a `quiesce.gym.step`."
+            )
+        return await getattr(super(RunAwareMixin, self), name)(*args, **kwargs)
 
     return method
 
 
-class ParkingMixin(asyncio.BaseEventLoop):
+class RunAwareMixin(asyncio.BaseEventLoop):
     """An event loop mixin that routes a run's callbacks, timers and threads to its scheduler."""
 
     def beginning(self) -> Beginning:
@@ -69,7 +71,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
         """Create the pausable clock of a run that starts with these clock values."""
         return RunClock(self, begin)
 
-    def next_to_hear(self, arrived: Sequence[PendingEvent], _: Scheduler) -> PendingEvent | None:
+    def choose_event(self, arrived: Sequence[PendingEvent], _: Scheduler) -> PendingEvent | None:
         """Choose the event to deliver next from a non-empty list. An override may return None.
 
         None means that nothing is delivered yet.
@@ -92,7 +94,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
         """Set a timer on the real clock that belongs to no run, and so is never paused."""
         return super().call_at(when, callback, *args, context=Context())
 
-    async def pause(self, scheduler: Scheduler) -> None:
+    async def yield_to_other_runs(self, scheduler: Scheduler) -> None:
         """Yield to the event loop, but hold back this run's other ready callbacks meanwhile.
 
         Only work outside the run proceeds, so the run's callbacks keep the order that they would
@@ -111,7 +113,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
             await asyncio.sleep(0)
         finally:
             for handle in held.values():
-                scheduler.schedules(handle)
+                scheduler.admit_callback(handle)
                 ready.append(handle)
 
     def time(self) -> float:
@@ -154,7 +156,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
     ) -> asyncio.Handle:
         """Schedule a callback. One that wakes a run from outside is queued as an event."""
         scheduler = CURRENT.get() if context is None else context.get(CURRENT)
-        if scheduler is None or scheduler.schedules(callback):
+        if scheduler is None or scheduler.admit_callback(callback):
             return super().call_soon(callback, *args, context=context)
         handle = asyncio.Handle(callback, args, self, context)
         scheduler.wake_up(callback, handle)
@@ -170,7 +172,7 @@ class ParkingMixin(asyncio.BaseEventLoop):
         if self.is_this_thread():
             return self.call_soon(callback, *args, context=context)
         send = super().call_soon_threadsafe
-        handle: asyncio.Handle = scheduler.jobs.sends(callback, args, send)
+        handle: asyncio.Handle = scheduler.jobs.call_soon_threadsafe(callback, args, send)
         return handle
 
     def run_in_executor(  # type: ignore[override]
@@ -180,20 +182,20 @@ class ParkingMixin(asyncio.BaseEventLoop):
         scheduler = CURRENT.get()
         if scheduler is None or not isinstance(executor, ThreadPoolExecutor | None):
             return super().run_in_executor(executor, func, *args)
-        submit: Any = functools.partial(super().run_in_executor, executor or _threads_of_runs())
+        submit: Any = functools.partial(super().run_in_executor, executor or _run_thread_pool())
         return scheduler.jobs.start(submit, functools.partial(func, *args))
 
-    create_connection = _own_io("create_connection", "opens a connection of its own to {}")
-    create_datagram_endpoint = _own_io(
+    create_connection = _unreplayable_io("create_connection", "opens a connection of its own to {}")
+    create_datagram_endpoint = _unreplayable_io(
         "create_datagram_endpoint", "opens a datagram socket of its own"
     )
-    sock_connect = _own_io("sock_connect", "connects a socket of its own to {}")
-    subprocess_exec = _own_io("subprocess_exec", "starts a process")
-    subprocess_shell = _own_io("subprocess_shell", "starts a process")
+    sock_connect = _unreplayable_io("sock_connect", "connects a socket of its own to {}")
+    subprocess_exec = _unreplayable_io("subprocess_exec", "starts a process")
+    subprocess_shell = _unreplayable_io("subprocess_shell", "starts a process")
 
 
 @functools.cache
-def _threads_of_runs() -> ThreadPoolExecutor:
+def _run_thread_pool() -> ThreadPoolExecutor:
     """Return the thread pool for runs, which is separate from the event loop's small one.
 
     A job occupies its thread while it waits for a reply or is parked. In the default pool that
@@ -206,34 +208,36 @@ async def let_others_run() -> None:
     """Let other runs proceed while the current run is in the middle of long work."""
     scheduler = CURRENT.get()
     if scheduler is not None and scheduler.loop.is_this_thread():
-        await scheduler.loop.pause(scheduler)
+        await scheduler.loop.yield_to_other_runs(scheduler)
 
 
-async def in_good_time(pieces: Iterable[bytes]) -> AsyncIterator[bytes]:
+async def yielding_chunks(pieces: Iterable[bytes]) -> AsyncIterator[bytes]:
     """Yield the pieces of a buffered reply, letting other runs proceed at intervals."""
     given = 0
     for piece in pieces:
         yield piece
         given += len(piece)
-        if given >= AT_A_TIME_BYTES:
+        if given >= YIELD_EVERY_BYTES:
             given = 0
             await let_others_run()
 
 
-class ParkingLoop(ParkingMixin, asyncio.SelectorEventLoop):
+class RunAwareLoop(RunAwareMixin, asyncio.SelectorEventLoop):
     """The event loop of a Gym server's process."""
 
 
-_KINDS: dict[type, type] = {}  # each event loop class, and its subclass with ParkingMixin
+_RUN_AWARE_CLASSES: dict[
+    type, type
+] = {}  # each event loop class, and its subclass with RunAwareMixin
 
 
-def parking(loop: asyncio.AbstractEventLoop) -> ParkingMixin:
-    """Add `ParkingMixin` to a running event loop in place, and return the loop.
+def make_run_aware(loop: asyncio.AbstractEventLoop) -> RunAwareMixin:
+    """Add `RunAwareMixin` to a running event loop in place, and return the loop.
 
     Raises:
         RuntimeError: The loop is not asyncio's own, so its timers could not be replayed.
     """
-    if isinstance(loop, ParkingMixin):
+    if isinstance(loop, RunAwareMixin):
         return loop
     if not isinstance(loop, asyncio.BaseEventLoop):
         raise RuntimeError(
@@ -241,8 +245,8 @@ def parking(loop: asyncio.AbstractEventLoop) -> ParkingMixin:
             "it with quiesce.gym.serve, or give uvicorn --loop asyncio"
         )
     kind = type(loop)
-    if kind not in _KINDS:
-        _KINDS[kind] = type(f"Parking{kind.__name__}", (ParkingMixin, kind), {})
+    if kind not in _RUN_AWARE_CLASSES:
+        _RUN_AWARE_CLASSES[kind] = type(f"Parking{kind.__name__}", (RunAwareMixin, kind), {})
     adopted: Any = loop
-    adopted.__class__ = _KINDS[kind]
+    adopted.__class__ = _RUN_AWARE_CLASSES[kind]
     return adopted  # type: ignore[no-any-return]

@@ -21,7 +21,7 @@ class TimerScheduler(Protocol):
     def time(self) -> float:
         """Return the run's own monotonic time, in seconds."""
 
-    def arrive(
+    def enqueue(
         self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
     ) -> None:
         """Queue an event. `hand_over` delivers it, and `void` says if it is no longer needed."""
@@ -54,7 +54,7 @@ class Timer(asyncio.TimerHandle):
         self.stop()
         super().cancel()
 
-    def catch_up(self) -> None:
+    def recompute_time_left(self) -> None:
         """Recompute the time left, after a replay advanced the run's clock but not real time."""
         self._left_s = self.when() - self._scheduler.time()
 
@@ -65,18 +65,18 @@ class Timer(asyncio.TimerHandle):
             self._real.cancel()
             self._real = None
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume the timer with the time left, unless it is already due."""
         if not self._due:
             loop = self._scheduler.loop
-            self._real = loop.real_call_at(loop.real_time() + self._left_s, self._is_due)
+            self._real = loop.real_call_at(loop.real_time() + self._left_s, self._on_due)
 
-    def _is_due(self) -> None:
+    def _on_due(self) -> None:
         """Queue the timer's callback with the scheduler, now that its time has elapsed."""
         self._real, self._due = None, True
-        self._scheduler.arrive(TIMER, self.number, self.ring, self.cancelled)
+        self._scheduler.enqueue(TIMER, self.number, self.fire, self.cancelled)
 
-    def ring(self) -> None:
+    def fire(self) -> None:
         """Run the callback now."""
         self._scheduler.clock.timers.pop(self.number, None)
         run_now(self)
@@ -89,18 +89,18 @@ class RunClock:
         self.timers: dict[int, Timer] = {}
         self._numbers = itertools.count(1)
         self._loop, self._at_us = loop, begin.at_us
-        self._calendar_ahead_us = begin.wall_us - begin.at_us
-        self._went_on_us: int | None = None  # real time of the last start; None while stopped
+        self._wall_offset_us = begin.wall_us - begin.at_us
+        self._started_us: int | None = None  # real time of the last start; None while stopped
 
     def elapsed_us(self) -> int:
         """Return the run's monotonic time, which excludes the time for which it was stopped."""
-        if self._went_on_us is None:
+        if self._started_us is None:
             return self._at_us
-        return self._at_us + self._now_us() - self._went_on_us
+        return self._at_us + self._now_us() - self._started_us
 
     def now(self) -> tuple[int, int]:
         """Return the monotonic time and the wall-clock time, in microseconds."""
-        return self._with_calendar(self.elapsed_us())
+        return self._with_wall_time(self.elapsed_us())
 
     def stamp(self, _: Timer | None, after_us: int) -> tuple[int, int]:
         """Return the monotonic and wall-clock times for an event that is being delivered now.
@@ -108,39 +108,39 @@ class RunClock:
         The monotonic time is at least `after_us`. The first argument is the timer, if the event is
         a timer's.
         """
-        return self._with_calendar(max(self.elapsed_us(), after_us))
+        return self._with_wall_time(max(self.elapsed_us(), after_us))
 
-    def _with_calendar(self, at_us: int) -> tuple[int, int]:
+    def _with_wall_time(self, at_us: int) -> tuple[int, int]:
         """Return this monotonic time together with the matching wall-clock time."""
-        return at_us, at_us + self._calendar_ahead_us
+        return at_us, at_us + self._wall_offset_us
 
-    def put(self, event: Event) -> None:
+    def set_to(self, event: Event) -> None:
         """Set the stopped clock to the time at which a saved event was delivered."""
         self._at_us = event.at_us
-        self._calendar_ahead_us = event.wall_us - event.at_us
+        self._wall_offset_us = event.wall_us - event.at_us
 
     def stop(self) -> bool:
         """Stop the clock and its timers, and return whether it was running."""
-        if self._went_on_us is None:
+        if self._started_us is None:
             return False
-        self._at_us, self._went_on_us = self.elapsed_us(), None
+        self._at_us, self._started_us = self.elapsed_us(), None
         for timer in self.timers.values():
             timer.stop()
         return True
 
     def start(self) -> None:
         """Start the clock, and resume each timer with the time that it had left. Safe to repeat."""
-        if self._went_on_us is None:
-            self._went_on_us = self._now_us()
+        if self._started_us is None:
+            self._started_us = self._now_us()
             for timer in list(self.timers.values()):
-                timer.go_on()
+                timer.resume()
 
     def add(self, timer: Timer) -> int:
         """Register a timer and return its number, which is the same in a replay."""
         number = next(self._numbers)
         self.timers[number] = timer
-        if self._went_on_us is not None:
-            timer.go_on()
+        if self._started_us is not None:
+            timer.resume()
         return number
 
     def _now_us(self) -> int:

@@ -22,7 +22,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.running.machine import IllegalEvent
 from quiesce.fsm.tables.run import AT_REST, AWAITING, CANCELLED, CATCH_UP, REST, RUN, STIR
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
-from quiesce.participants.replay.collector import COLLECTOR
+from quiesce.participants.replay.collector import GC_SCHEDULER
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.run_clock import RunClock
 from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
@@ -61,8 +61,8 @@ class RunState:
     """Tracks whether a run is replaying, busy, idle or over.
 
     Args:
-        loop: The event loop, as returned by `event_loop.parking`.
-        on_stir: Called whenever the run becomes active.
+        loop: The event loop, as returned by `event_loop.make_run_aware`.
+        on_active: Called whenever the run becomes active.
         on_rest: Called whenever the run becomes idle.
 
     Attributes:
@@ -71,12 +71,14 @@ class RunState:
     """
 
     def __init__(
-        self, loop: Any, *, on_stir: Callable[[], None], on_rest: Callable[[], None]
+        self, loop: Any, *, on_active: Callable[[], None], on_rest: Callable[[], None]
     ) -> None:
         self.loop, self.state = loop, RUN.initial
         self.unrepeatable: str | None = None
-        self._on_stir, self._on_rest = on_stir, on_rest
-        self._scheduled = self._seen = 0  # counts of the run's callbacks, now and at the last check
+        self._on_active, self._on_rest = on_active, on_rest
+        self._scheduled = self._scheduled_at_check = (
+            0  # counts of the run's callbacks, now and at the last check
+        )
         self._busy_rounds = 0
 
     def fire(self, event: str) -> bool:
@@ -100,26 +102,26 @@ class RunState:
     def cancelled(self) -> bool:
         return self.state == CANCELLED
 
-    def stir(self) -> None:
+    def mark_active(self) -> None:
         """Mark the run as active, because a callback may be ready or an event has arrived."""
         if self.fire(STIR):
-            self._on_stir()
-            self.watch()
+            self._on_active()
+            self.schedule_idle_check()
 
-    def watch(self) -> None:
+    def schedule_idle_check(self) -> None:
         """Schedule an idle check, which repeats until the run is idle."""
-        self._seen = self._scheduled
-        self.loop.real_call_soon(self._look)
+        self._scheduled_at_check = self._scheduled
+        self.loop.real_call_soon(self._check_idle)
 
-    def _look(self) -> None:
-        """Check whether the run is idle, after the callbacks queued before `watch` have run."""
+    def _check_idle(self) -> None:
+        """Check whether the run is idle, after the callbacks queued earlier have run."""
         if self.over:
             return
-        if self._scheduled != self._seen and self.unrepeatable is None:
+        if self._scheduled != self._scheduled_at_check and self.unrepeatable is None:
             self._busy_rounds += 1
             if self._busy_rounds >= MAX_BUSY_ROUNDS:
-                self.cannot_repeat("is never idle: it waits by spinning")
-            self.watch()
+                self.mark_unreplayable("is never idle: it waits by spinning")
+            self.schedule_idle_check()
             return
         self._busy_rounds = 0
         self.fire(REST)
@@ -127,9 +129,9 @@ class RunState:
 
     def release(self) -> None:
         """Drop the callbacks of a run that is over."""
-        self._on_stir = self._on_rest = ignore
+        self._on_active = self._on_rest = ignore
 
-    def cannot_repeat(self, what: str, advice: str = "") -> None:
+    def mark_unreplayable(self, what: str, advice: str = "") -> None:
         """Mark the run as unsaveable, because it did something that cannot be replayed.
 
         Args:
@@ -138,7 +140,7 @@ class RunState:
         """
         if self.unrepeatable is None and not self.over:
             self.unrepeatable = what
-            self._on_stir()
+            self._on_active()
             effect = "Its rollout is not saved, and starts over after a crash."
             log.warning("An agent loop %s. %s", what, f"{effect} {advice}".rstrip())
 
@@ -160,13 +162,13 @@ class PendingEvent:
 
     Attributes:
         key: The event's kind and number, as in `Event.key`.
-        hand_over: Delivers the event.
-        void: Returns True if nothing waits for the event any more.
+        deliver: Delivers the event.
+        is_obsolete: Returns True if nothing waits for the event any more.
     """
 
     key: tuple[str, int]
-    hand_over: Callable[[], None]
-    void: Callable[[], bool]
+    deliver: Callable[[], None]
+    is_obsolete: Callable[[], bool]
 
 
 class RunGate(Protocol):
@@ -184,7 +186,7 @@ class Scheduler(RunState):
     """Orders, records and replays the events of one run.
 
     Args:
-        on_stir: Called whenever the run becomes active.
+        on_active: Called whenever the run becomes active.
         on_idle: Called whenever the run has become idle, after any pending event is delivered.
         on_mismatch: Called with a description when the replay diverges from the saved run.
         sources: Give the run its own replayable clocks and randomness.
@@ -198,12 +200,12 @@ class Scheduler(RunState):
         loop: Any,
         gate: RunGate,
         *,
-        on_stir: Callable[[], None],
+        on_active: Callable[[], None],
         on_idle: Callable[[], None],
         on_mismatch: Callable[[str], object],
         sources: bool = True,
     ) -> None:
-        super().__init__(loop, on_stir=on_stir, on_rest=self._rests)
+        super().__init__(loop, on_active=on_active, on_rest=self._handle_idle)
         self.journal, self._gate = journal, gate
         self._on_idle, self._on_mismatch = on_idle, on_mismatch
         self._own_clock_and_random = sources
@@ -212,23 +214,23 @@ class Scheduler(RunState):
         self._waiting = False  # for the gate to be released
         self._awaited: Event | None = None  # the recorded wake-up that the replay is waiting for
         self._root: asyncio.Task[Any] | None = None
-        self._arrived: list[PendingEvent] = []
+        self._pending: list[PendingEvent] = []
         self._replies: dict[int, asyncio.Future[Any]] = {}
         self.clock: RunClock = loop.run_clock(journal.beginning)
         self._numbers = itertools.count(1)
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
-        self._main = self.clock_and_random_of(MAIN)
+        self._main = self.new_clock_and_random(MAIN)
         self.jobs = ThreadJobs(self)
         if journal.next_event() is None and not journal.left:
-            self._catch_up()
+            self._finish_replay()
 
     def adopt_this_task(self) -> None:
         """Make the current task, and everything that it starts, belong to this run."""
         CURRENT.set(self)
         self._root = asyncio.current_task()
         if self._root is not None:
-            COLLECTOR.add(self._root)
-        self.watch()
+            GC_SCHEDULER.add(self._root)
+        self.schedule_idle_check()
 
     # -- the run's clock -----------------------------------------------------------------------
 
@@ -236,16 +238,16 @@ class Scheduler(RunState):
         """Return the event loop's time as the run sees it."""
         return self._main.at_us / 1e6
 
-    def clock_and_random_here(self) -> ClockAndRandom | None:
+    def current_clock_and_random(self) -> ClockAndRandom | None:
         """Return the calling thread's clock and randomness, or None if it gets the real ones."""
         if not self._own_clock_and_random or self.over:
             return None
         if self.loop.is_this_thread():
             return self._main
-        job = self.jobs.here()
+        job = self.jobs.current()
         return None if job is None else job.clock_and_random
 
-    def clock_and_random_of(self, name: str) -> ClockAndRandom:
+    def new_clock_and_random(self, name: str) -> ClockAndRandom:
         """Create and register the clock and randomness of the main thread or of a named job."""
         reads = self.journal.reads.get(name, Reads())
         made = ClockAndRandom(self.journal.beginning, name, self.clock.now, reads)
@@ -259,59 +261,59 @@ class Scheduler(RunState):
             self.journal.reads[name] = seen.reads()
 
     @property
-    def at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the run is idle, has finished replaying, and has no thread job working."""
         # Each job has its own clock, so one clock means no jobs. That is the usual case, and a
         # pause checks thousands of runs.
         return self.state in AT_REST and (
-            len(self._clocks_and_random) == 1 or not self.jobs.at_work()
+            len(self._clocks_and_random) == 1 or not self.jobs.working_jobs()
         )
 
-    def _rests(self) -> None:
+    def _handle_idle(self) -> None:
         """Handle the run becoming idle: deliver its next event, then call `on_idle`."""
-        self._hand_over_next()
+        self._deliver_next()
         self._on_idle()
-        COLLECTOR.tick()
+        GC_SCHEDULER.tick()
 
     # -- delivering events ---------------------------------------------------------------------
 
-    def _hand_over_next(self) -> None:
+    def _deliver_next(self) -> None:
         """Deliver the next saved event or, after the replay, record and deliver a new one."""
         event = self.journal.next_event()
         if event is not None:
-            self._hand_over_again(event)
+            self._deliver_saved(event)
             return
         if self.state == AWAITING:
-            if self.journal.left and self._hears_new_job():
+            if self.journal.left and self._deliver_unsaved_job():
                 return
-            self._catch_up()
+            self._finish_replay()
         if self._gate.still:
             self._wait_for_release()
             return
-        self._arrived = [arrival for arrival in self._arrived if not arrival.void()]
-        arrival = self.loop.next_to_hear(self._arrived, self) if self._arrived else None
+        self._pending = [arrival for arrival in self._pending if not arrival.is_obsolete()]
+        arrival = self.loop.choose_event(self._pending, self) if self._pending else None
         if arrival is not None:
-            self._arrived.remove(arrival)
+            self._pending.remove(arrival)
             kind, number = arrival.key
             timer = self.clock.timers.get(number) if kind == TIMER else None
             event = Event(
                 kind, number, self.journal.issued, *self.clock.stamp(timer, self._main.at_us)
             )
             self.journal.hear(event)
-            self._hand_over(arrival, event)
+            self._deliver(arrival, event)
 
-    def _hand_over_again(self, event: Event) -> None:
+    def _deliver_saved(self, event: Event) -> None:
         """Deliver a saved event, wait if it may still arrive, or else report a mismatch."""
         stands_there = event.issued == self.journal.issued
         arrival = self._take(event.key) if stands_there else None
         if arrival is not None:
             self.journal.hear_again()
-            self.clock.put(event)
-            self._hand_over(arrival, event)
-        elif (stands_there and self._may_still_come(event)) or self._hears_new_job():
+            self.clock.set_to(event)
+            self._deliver(arrival, event)
+        elif (stands_there and self._may_still_arrive(event)) or self._deliver_unsaved_job():
             return
-        elif self.pass_over_jobs():
-            self.stir()
+        elif self.skip_missing_jobs():
+            self.mark_active()
         elif stands_there:
             self._on_mismatch(f"nothing waits for {event.kind} {event.number}, which came next")
         else:
@@ -319,7 +321,7 @@ class Scheduler(RunState):
                 f"it waits after {self.journal.issued} calls; the saved run had made {event.issued}"
             )
 
-    def pass_over_jobs(self) -> bool:
+    def skip_missing_jobs(self) -> bool:
         """Skip saved events of jobs that this run did not start, and return whether any were.
 
         A job can be missing because this process has already done its work and cached the result.
@@ -330,21 +332,21 @@ class Scheduler(RunState):
             if not missing or event.issued > self.journal.issued:
                 break
             self.journal.hear_again()
-            self.clock.put(event)
+            self.clock.set_to(event)
             self._main.set(event.at_us, event.wall_us)
         return event is not before
 
-    def _hears_new_job(self) -> bool:
+    def _deliver_unsaved_job(self) -> bool:
         """Deliver an event of a job that the saved run did not have, without recording it.
 
-        This is the opposite case to `pass_over_jobs`. Return True if an event was delivered, or if
+        This is the opposite of `skip_missing_jobs`. Return True if an event was delivered, or if
         such a job is still working.
         """
         new = self.jobs.new()
-        for arrival in self._arrived:
+        for arrival in self._pending:
             if arrival.key in [(JOB_EVENT, job.number) for job in new]:
-                self._arrived.remove(arrival)
-                self._hand_over(arrival, None)
+                self._pending.remove(arrival)
+                self._deliver(arrival, None)
                 return True
         return any(job.working for job in new)
 
@@ -353,25 +355,25 @@ class Scheduler(RunState):
         kind, number = key
         if kind == TIMER:
             timer = self.clock.timers.get(number)
-            return None if timer is None else PendingEvent(key, timer.ring, timer.cancelled)
-        for arrival in self._arrived:
+            return None if timer is None else PendingEvent(key, timer.fire, timer.cancelled)
+        for arrival in self._pending:
             if arrival.key == key:
-                self._arrived.remove(arrival)
+                self._pending.remove(arrival)
                 return arrival
         return None
 
-    def _may_still_come(self, event: Event) -> bool:
+    def _may_still_arrive(self, event: Event) -> bool:
         """Return whether a saved event may yet arrive, and start the timeout for a wake-up."""
         if event.kind == JOB_EVENT:
             return self.jobs.may_still_send(event.number)
         if event.kind == WAKE_UP and self._awaited is not event:
             self._awaited = event
             self.loop.real_call_at(
-                self.loop.real_time() + WAKE_UP_WAIT_S, self._did_not_come, event
+                self.loop.real_time() + WAKE_UP_WAIT_S, self._wake_up_timed_out, event
             )
         return event.kind == WAKE_UP
 
-    def _did_not_come(self, event: Event) -> None:
+    def _wake_up_timed_out(self, event: Event) -> None:
         """Report a replay mismatch if this saved wake-up is still awaited at its timeout."""
         if self.journal.next_event() is event and not self.over:
             self._on_mismatch(
@@ -379,22 +381,22 @@ class Scheduler(RunState):
                 "which is what happened next the last time"
             )
 
-    def _hand_over(self, arrival: PendingEvent, event: Event | None) -> None:
+    def _deliver(self, arrival: PendingEvent, event: Event | None) -> None:
         """Deliver a pending event to the run, setting its clock to the time in `event`."""
         if event is not None:
             self._main.set(event.at_us, event.wall_us)
         for line in list(self._clocks_and_random.values()) if self.journal.forks else ():
             line.seed(self.journal.seed)
         self.fire(STIR)
-        self._on_stir()
+        self._on_active()
         before = CURRENT.set(self)  # callbacks scheduled by the delivery belong to the run
         try:
-            arrival.hand_over()
+            arrival.deliver()
         finally:
             CURRENT.reset(before)
-            self.watch()
+            self.schedule_idle_check()
 
-    def _catch_up(self) -> None:
+    def _finish_replay(self) -> None:
         """End the replay and go live, or report a mismatch if the run is not in the saved state."""
         if self.journal.left:
             self._on_mismatch(f"it stands still, with {self.journal.left} calls not made again")
@@ -406,13 +408,13 @@ class Scheduler(RunState):
                 return
         self.fire(CATCH_UP)
         for timer in self.clock.timers.values():  # timeouts keep their remaining time (H6)
-            timer.catch_up()
+            timer.recompute_time_left()
         self.clock.start()
         self.replayed.set()
 
     def _wait_for_release(self) -> None:
         """Defer the pending events until the gate is released."""
-        if self._arrived and not self._waiting:
+        if self._pending and not self._waiting:
             self._waiting = True
             self.loop.create_task(self._after_release(), context=Context())
 
@@ -420,7 +422,7 @@ class Scheduler(RunState):
         """Wait until the pause for a snapshot ends, then resume delivering events."""
         await self._gate.until(lambda: not self._gate.still)
         self._waiting = False
-        self.stir()
+        self.mark_active()
 
     def end(self, event: str) -> None:
         """End the run with the event FINISH or CANCEL. Safe to repeat.
@@ -429,9 +431,9 @@ class Scheduler(RunState):
         """
         self.fire(event)
         self.clock.start()
-        for arrival in self._arrived:
-            arrival.hand_over()
-        self._arrived = []
+        for arrival in self._pending:
+            arrival.deliver()
+        self._pending = []
 
     def release(self) -> None:
         """Break a finished run's reference cycles, to free it without the collector (H20).
@@ -443,15 +445,15 @@ class Scheduler(RunState):
         self.transport = self._root = None
         self.jobs = ThreadJobs(weakref.proxy(self))  # for tasks that the loop left behind
 
-    def arrive(
+    def enqueue(
         self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
     ) -> None:
-        """Queue an event for `hand_over` to deliver, or deliver it now if the run is over."""
+        """Queue an event for `deliver` to deliver, or deliver it now if the run is over."""
         if self.over:
             hand_over()
         else:
-            self._arrived.append(PendingEvent((kind, number), hand_over, void))
-            self.stir()
+            self._pending.append(PendingEvent((kind, number), hand_over, void))
+            self.mark_active()
 
     # -- replies -------------------------------------------------------------------------------
 
@@ -460,10 +462,10 @@ class Scheduler(RunState):
         reply: asyncio.Future[Any] = self.loop.create_future()
         self._replies[number] = reply
         if told is not None:
-            self.tell(number, told)
+            self.enqueue_outcome(number, told)
         return reply
 
-    def tell(self, number: int, outcome: Outcome) -> None:
+    def enqueue_outcome(self, number: int, outcome: Outcome) -> None:
         """Queue a call's outcome for delivery, unless the loop has already seen it time out."""
         reply = self._replies.get(number)
         if reply is None:
@@ -479,7 +481,7 @@ class Scheduler(RunState):
             else:
                 reply.set_result(outcome)
 
-        self.arrive(REPLY, number, hand_over, reply.done)
+        self.enqueue(REPLY, number, hand_over, reply.done)
 
     # -- scheduling the run's callbacks --------------------------------------------------------
 
@@ -487,18 +489,18 @@ class Scheduler(RunState):
         """Return the number for the next task or future that the run creates."""
         return next(self._numbers)
 
-    def schedules(self, callback: Any) -> bool:
+    def admit_callback(self, callback: Any) -> bool:
         """Note that a callback of this run is being scheduled, and return whether it may be.
 
         False means that code outside the run is scheduling it, so it must go through `wake_up`.
         """
         own = self.over or CURRENT.get() is self
         if not own and _is_cancelled(callback):  # a cancellation at shutdown must not wait
-            self.cannot_repeat("is cancelled by somebody else")
+            self.mark_unreplayable("is cancelled by somebody else")
             own = True
         self._scheduled += own
         if own:
-            self.stir()  # an outside task may do this in the run's context at any time
+            self.mark_active()  # an outside task may do this in the run's context at any time
         return own
 
     def wake_up(self, callback: Any, handle: asyncio.Handle) -> None:
@@ -507,10 +509,10 @@ class Scheduler(RunState):
         number = 0 if task is self._root else getattr(task, "number", None)
         if number is None:
             number = -1
-            self.cannot_repeat(
+            self.mark_unreplayable(
                 f"is called back by something that it does not wait for: {callback!r}"
             )
-        self.arrive(WAKE_UP, number, lambda: run_now(handle), handle.cancelled)
+        self.enqueue(WAKE_UP, number, lambda: run_now(handle), handle.cancelled)
 
 
 def _is_cancelled(callback: Any) -> bool:

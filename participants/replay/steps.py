@@ -54,31 +54,31 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
     @functools.wraps(work)
     async def asynchronous(*args: P.args, **kwargs: P.kwargs) -> Any:
         """Return the step's recorded result, or await `work` and record its result."""
-        run = _run_here()
+        run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
         if run is None:
             return await bound()
         digest = _digest(args, kwargs)
-        return _result(await run.transport.step(name, digest, lambda: _outcome(bound)))
+        return _result(await run.transport.step(name, digest, lambda: _await_outcome(bound)))
 
     @functools.wraps(work)
     def blocking(*args: P.args, **kwargs: P.kwargs) -> Any:
         """Return the step's recorded result, or call `work` and record its result."""
-        run = _run_here()
+        run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
         if run is None:
             return bound()
         digest = _digest(args, kwargs)
         if run.loop.is_this_thread():
-            return _result(run.transport.step_now(name, digest, lambda: _ran(bound)))
-        aside = run.transport.step(name, digest, lambda: asyncio.to_thread(_ran, bound))
+            return _result(run.transport.step_now(name, digest, lambda: _call_outcome(bound)))
+        aside = run.transport.step(name, digest, lambda: asyncio.to_thread(_call_outcome, bound))
         return _result(asyncio.run_coroutine_threadsafe(aside, run.loop).result())
 
     made: Any = asynchronous if inspect.iscoroutinefunction(work) else blocking
     return made  # type: ignore[no-any-return]  # it has the signature of `work`
 
 
-def _run_here() -> Any:
+def _current_scheduler() -> Any:
     """Return the current run's scheduler, or raise `CancelledError` if the run was superseded.
 
     A step in a `finally` block of a run that went back must not undo what its successor needs.
@@ -89,14 +89,14 @@ def _run_here() -> Any:
     return current_run()
 
 
-def outside() -> Context:
+def context_outside_runs() -> Context:
     """Return a copy of the current context that belongs to no run."""
     context = copy_context()
     context.run(CURRENT.set, None)
     return context
 
 
-async def _outcome(bound: Callable[[], Any]) -> Reply | Failure:
+async def _await_outcome(bound: Callable[[], Any]) -> Reply | Failure:
     """Await a step's function, and return a `Reply` with its JSON result, or a `Failure`."""
     try:
         return _reply(await bound())
@@ -104,7 +104,7 @@ async def _outcome(bound: Callable[[], Any]) -> Reply | Failure:
         return _failure(error)
 
 
-def _ran(bound: Callable[[], Any]) -> Reply | Failure:
+def _call_outcome(bound: Callable[[], Any]) -> Reply | Failure:
     """Call a step's function, and return a `Reply` with its JSON result, or a `Failure`."""
     try:
         return _reply(bound())

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 from attrs import define, field
 
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
-from quiesce.participants.replay.context import HERE, JOB
+from quiesce.participants.replay.context import JOB, THIS_THREAD
 from quiesce.participants.rollouts.journal import JOB_EVENT, Journal
 
 JOB_OF, BEGAN = "job ", " > "  # a job's name is like "job parent 1 > child 2"
@@ -55,16 +55,16 @@ class JobScheduler(Protocol):
     loop: Any
     journal: Journal
 
-    def stir(self) -> None:
+    def mark_active(self) -> None:
         """Mark the run as active, so that it checks again whether it is idle."""
 
-    def cannot_repeat(self, what: str) -> None:
+    def mark_unreplayable(self, what: str) -> None:
         """Mark the run as unsaveable, because it did `what`, which cannot be replayed."""
 
-    def clock_and_random_of(self, name: str) -> ClockAndRandom:
+    def new_clock_and_random(self, name: str) -> ClockAndRandom:
         """Create the replayable clock and random generators of the named job."""
 
-    def arrive(
+    def enqueue(
         self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
     ) -> None:
         """Queue an event. `hand_over` delivers it, and `void` says if it is no longer needed."""
@@ -85,7 +85,7 @@ class ThreadJobs:
         self._open: dict[int, ThreadJob] = {}  # jobs that are not yet known to be done
         self._names = Counter[str]()
 
-    def at_work(self) -> list[ThreadJob]:
+    def working_jobs(self) -> list[ThreadJob]:
         """Return the jobs that are working, as opposed to done or waiting."""
         for job in list(self._open.values()):
             if job.done:
@@ -114,9 +114,9 @@ class ThreadJobs:
         unknown = number in self._saved and number not in self._jobs
         return unknown and not self.may_still_send(number)
 
-    def here(self) -> ThreadJob | None:
+    def current(self) -> ThreadJob | None:
         """Return this run's job that the current thread is executing, if any."""
-        job = HERE.job
+        job = THIS_THREAD.job
         return job if isinstance(job, ThreadJob) and self._jobs.get(job.number) is job else None
 
     def start(self, submit: Callable[[Any], Any], work: Callable[[], Any]) -> Any:
@@ -131,7 +131,7 @@ class ThreadJobs:
 
     def adopt(self, work: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap `work` as a job, for a thread that other code starts and waits for."""
-        parent = self.here()
+        parent = self.current()
         if parent is None and not self._loop.is_this_thread():
             return work  # the origin of this thread is unknown
         job = self._new(_name_of(work), parent)
@@ -143,7 +143,7 @@ class ThreadJobs:
             finally:
                 job.done = True
                 with contextlib.suppress(RuntimeError):  # the loop is closed
-                    Context().run(self._loop.call_soon_threadsafe, self._run.stir)
+                    Context().run(self._loop.call_soon_threadsafe, self._run.mark_active)
 
         return adopted
 
@@ -153,7 +153,7 @@ class ThreadJobs:
         self._names[where] += 1
         name = f"{where} {self._names[where]}"
         number = _number_of(name)
-        job = ThreadJob(name, number, self._run.clock_and_random_of(name))
+        job = ThreadJob(name, number, self._run.new_clock_and_random(name))
         self._jobs[number] = self._open[number] = job
         if parent is not None:
             parent.begun.append(job)
@@ -176,13 +176,15 @@ class ThreadJobs:
 
         job.done = outer.done()
         if job.done:
-            self._run.stir()
+            self._run.mark_active()
         else:
-            self._run.arrive(JOB_EVENT, job.number, hand_over, outer.done)
+            self._run.enqueue(JOB_EVENT, job.number, hand_over, outer.done)
 
-    def sends(self, callback: Any, args: tuple[Any, ...], send: Callable[..., Any]) -> Any:
+    def call_soon_threadsafe(
+        self, callback: Any, args: tuple[Any, ...], send: Callable[..., Any]
+    ) -> Any:
         """Implement `call_soon_threadsafe` for the run's threads. The callback becomes an event."""
-        job, context = self.here(), copy_context()
+        job, context = self.current(), copy_context()
         context.run(JOB.set, job)
         handle = asyncio.Handle(callback, args, self._loop, context)
         send(self._sent, job, handle, context=Context())
@@ -191,9 +193,11 @@ class ThreadJobs:
     def _sent(self, job: ThreadJob | None, handle: asyncio.Handle) -> None:
         """Queue a thread's callback as an event. An unknown thread makes the run unsaveable."""
         if job is None:
-            self._run.cannot_repeat("is called by a thread of which nobody knows who started it")
+            self._run.mark_unreplayable(
+                "is called by a thread of which nobody knows who started it"
+            )
         number = 0 if job is None else job.number
-        self._run.arrive(JOB_EVENT, number, lambda: run_now(handle), handle.cancelled)
+        self._run.enqueue(JOB_EVENT, number, lambda: run_now(handle), handle.cancelled)
 
 
 def _number_of(name: str) -> int:
@@ -203,11 +207,11 @@ def _number_of(name: str) -> int:
 
 def _do(job: ThreadJob, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Call `work` with `job` set as this thread's current job."""
-    before, HERE.job = HERE.job, job
+    before, THIS_THREAD.job = THIS_THREAD.job, job
     try:
         return work(*args, **kwargs)
     finally:
-        HERE.job = before
+        THIS_THREAD.job = before
 
 
 def _name_of(work: Any) -> str:

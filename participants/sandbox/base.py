@@ -25,16 +25,16 @@ from quiesce.participants.sandbox.port import (
     SandboxError,
     Send,
     State,
-    ask,
+    call_tool,
 )
 from quiesce.participants.sandbox.processes import ProcessWatch, runner_name
-from quiesce.participants.sandbox.scratch import Claim, Scratch
+from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
 from quiesce.participants.sandbox.workspace import Layout, Workspace
 
 log = logger("quiesce.sandbox")
 
 # Inside a sandbox, this folder holds our scripts, the real shells and a link to Python.
-OURS = "/.quiesce"
+INSTALL_DIR = "/.quiesce"
 # Python runs under another name, so that an agent's `pkill python` does not kill our scripts.
 INTERPRETER = "quiesce"
 SCRIPTS = {
@@ -43,17 +43,17 @@ SCRIPTS = {
 }
 
 
-def stand_in(shell: str) -> str:
+def shell_wrapper(shell: str) -> str:
     """Return the wrapper script that replaces a shell, so that its commands are recorded.
 
     Shells that a recorded command starts go straight to the real shell, without starting Python.
     """
-    real, keeps_name = f"{OURS}/real/{shell}", shell == "bash"
+    real, keeps_name = f"{INSTALL_DIR}/real/{shell}", shell == "bash"
     return (
         # With -p, only the real shell reads BASH_ENV, and this wrapper does not.
         f"#!{real}{' -p' if keeps_name else ''}\n"
         '[ -z "${QUIESCE_DOOR-}" ] || [ -n "${QUIESCE_COMMAND-}" ] ||\n'
-        f'  exec {OURS}/{INTERPRETER} -ISB {OURS}/shell.py {real} "$0" "$@"\n'
+        f'  exec {INSTALL_DIR}/{INTERPRETER} -ISB {INSTALL_DIR}/shell.py {real} "$0" "$@"\n'
         f"""exec {'-a "$0" ' if keeps_name else ""}{real} "$@"\n"""
     )
 
@@ -71,7 +71,7 @@ def inside_path(argument: str, path: object) -> str:
 
 
 @frozen
-class Opened:
+class SandboxConnection:
     """A sandbox whose tool is ready for requests.
 
     Attributes:
@@ -84,7 +84,7 @@ class Opened:
     records_commands: bool = True
 
 
-class _Ended(Struct):
+class _RunResponse(Struct):
     code: int
 
 
@@ -97,7 +97,7 @@ class _Program:
 
     def __init__(
         self,
-        opened: Opened,
+        opened: SandboxConnection,
         launch: Launch,
         workspace: Workspace,
         stateless: Sequence[str],
@@ -173,8 +173,8 @@ class _Program:
         self, command: Sequence[str], env: Mapping[str, str], files: Mapping[str, str], runner: str
     ) -> Exit:
         """Write `files` to the home folder, then run a command in the sandbox until it exits."""
-        ended, output = await ask(
-            self._opened.send, _Ended, operation="run", command=list(command), runner=runner,
+        ended, output = await call_tool(
+            self._opened.send, _RunResponse, operation="run", command=list(command), runner=runner,
             cwd=self._opened.layout.tops[0].path, env=dict(env), files=dict(files),
         )  # fmt: skip
         return Exit(ended.code, output.decode(errors="replace"))
@@ -182,8 +182,8 @@ class _Program:
 
 @define
 class _Started:
-    claim: Claim
-    opening: asyncio.Task[Opened]
+    claim: LockedFolder
+    opening: asyncio.Task[SandboxConnection]
     program: _Program | None = None
 
 
@@ -199,7 +199,7 @@ class ToolSandbox(ABC):
         self._swept = False
 
     @abstractmethod
-    async def _open(self, launch: Launch, folder: Path) -> Opened:
+    async def _open(self, launch: Launch, folder: Path) -> SandboxConnection:
         """Create a sandbox, using `folder` as its own host folder. This is never cancelled."""
 
     @abstractmethod
@@ -261,7 +261,7 @@ class ToolSandbox(ABC):
             raise SandboxError(f"the sandbox {name} does not run")
         return started.program
 
-    async def _remove(self, claim: Claim) -> None:
+    async def _remove(self, claim: LockedFolder) -> None:
         """Destroy a sandbox, then delete and unlock its host folder."""
         try:
             await self._close(claim.path)

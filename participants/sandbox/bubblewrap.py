@@ -13,18 +13,26 @@ from pathlib import Path
 
 from attrs import evolve
 
-from quiesce.participants.sandbox.base import INTERPRETER, OURS, SCRIPTS, stand_in
+from quiesce.participants.sandbox.base import INSTALL_DIR, INTERPRETER, SCRIPTS, shell_wrapper
 from quiesce.participants.sandbox.port import SandboxError
-from quiesce.participants.sandbox.workspace import Top
+from quiesce.participants.sandbox.workspace import TrackedFolder
 
 Mount = tuple[object, ...]  # the mount point, then the bubblewrap arguments that precede it
 
 HOME, SHARED_MEMORY, USER_ID = "/home/agent", "/dev/shm", "1000"
-OLDEST = (0, 11)  # the first version with --overlay
+MIN_VERSION = (0, 11)  # the first version with --overlay
 SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64")
 # Only these parts of /etc are mounted, because the rest has the host's secrets.
-OF_ETC = ("alternatives", "ld.so.*", "localtime", "os-release", "ssl/certs", "python3*", "java-*")
-WRITTEN = {
+ETC_PATTERNS = (
+    "alternatives",
+    "ld.so.*",
+    "localtime",
+    "os-release",
+    "ssl/certs",
+    "python3*",
+    "java-*",
+)
+GENERATED_FILES = {
     "/etc/passwd": f"agent:x:{USER_ID}:{USER_ID}::{HOME}:/bin/bash\n",
     "/etc/group": f"agent:x:{USER_ID}:\n",
     "/etc/hosts": "127.0.0.1 localhost sandbox\n",
@@ -48,10 +56,11 @@ AS_ROOT = (
 def find() -> str:
     """Return the path of bubblewrap. Raise SandboxError if it is missing or too old."""
     path = shutil.which("bwrap")
-    if path is None or _version(path) < OLDEST:
+    if path is None or _version(path) < MIN_VERSION:
         found = "there is none on PATH" if path is None else f"{path} is older"
         raise SandboxError(
-            f"OverlaySandbox needs bubblewrap {OLDEST[0]}.{OLDEST[1]} or newer, and {found}: "
+            f"OverlaySandbox needs bubblewrap {MIN_VERSION[0]}.{MIN_VERSION[1]} or newer, "
+            f"and {found}: "
             "install the package bubblewrap of your distribution or of conda-forge"
         )
     return path
@@ -64,13 +73,13 @@ def _version(path: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", said)[:2]))
 
 
-def command(
+def prepare(
     bwrap: str,
     folder: Path,
     layers: Mapping[str, Path | None],
     read_only: Sequence[Path],
     copy: Callable[[Path, Path], None] | None,
-) -> tuple[list[str], list[Top]]:
+) -> tuple[list[str], list[TrackedFolder]]:
     """Prepare `folder` for one sandbox, and return its command line and its tracked folders.
 
     Args:
@@ -81,17 +90,17 @@ def command(
         if folder.resolve().is_relative_to(seen.resolve()):
             raise SandboxError(f"programs would see each other in {seen}: move `scratch` out of it")
     python = Path(sys.executable).resolve()
-    mounts, tops = [*system(), *_written(folder)], []
+    mounts, tops = [*system_mounts(), *_generated_files(folder)], []
     for number, (place, image) in enumerate(layers.items()):
         upper, work = folder / f"upper{number}", folder / f"work{number}"
         upper.mkdir()
-        top = Top(place, "program" if place == HOME and number else "task")
+        top = TrackedFolder(place, "program" if place == HOME and number else "task")
         if image is not None:
-            top = evolve(top, lower=f"{OURS}/lower{number}")
+            top = evolve(top, lower=f"{INSTALL_DIR}/lower{number}")
             mounts.append((top.lower, "--ro-bind", image))
         if image is not None and copy is None:
             work.mkdir()
-            top = evolve(top, upper=f"{OURS}/upper{number}")
+            top = evolve(top, upper=f"{INSTALL_DIR}/upper{number}")
             mounts.append((place, "--overlay-src", image, "--overlay", upper, work))
             mounts.append((top.upper, "--ro-bind", upper))
         else:
@@ -100,19 +109,19 @@ def command(
             mounts.append((place, "--bind", upper))
         tops.append(top)
     if SHARED_MEMORY not in layers:
-        tops.append(Top(SHARED_MEMORY, "program"))
-    tops.append(Top("/dev", "watched"))
+        tops.append(TrackedFolder(SHARED_MEMORY, "program"))
+    tops.append(TrackedFolder("/dev", "watched"))
     prefix = Path(sys.base_prefix)
     shown = (*read_only, prefix, prefix.resolve(), python)
     mounts += [
         (str(at), "--ro-bind", at) for at in shown if not any(map(at.is_relative_to, SYSTEM))
     ]
-    mounts += [(f"{OURS}/{name}", "--ro-bind", script) for name, script in SCRIPTS.items()]
-    mounts.append((f"{OURS}/{INTERPRETER}", "--symlink", python))
-    return confined(bwrap, mounts), tops
+    mounts += [(f"{INSTALL_DIR}/{name}", "--ro-bind", script) for name, script in SCRIPTS.items()]
+    mounts.append((f"{INSTALL_DIR}/{INTERPRETER}", "--symlink", python))
+    return command_line(bwrap, mounts), tops
 
 
-def confined(bwrap: str, mounts: Iterable[Mount]) -> list[str]:
+def command_line(bwrap: str, mounts: Iterable[Mount]) -> list[str]:
     """Return the command line, to which the sandbox's first command is appended."""
     ordered = sorted(mounts, key=lambda mount: str(mount[0]))  # parents before children
     flat = [str(part) for place, *how in ordered for part in (*how, place)]
@@ -120,24 +129,24 @@ def confined(bwrap: str, mounts: Iterable[Mount]) -> list[str]:
     return [*AS_ROOT, *words, "--remount-ro", "/proc"] if os.geteuid() == 0 else words
 
 
-def system() -> Iterator[Mount]:
+def system_mounts() -> Iterator[Mount]:
     """Yield read-only mounts of the host's system folders."""
     for place in SYSTEM:
         if os.path.islink(place):
             yield place, "--symlink", os.readlink(place)
         elif os.path.isdir(place):
             yield place, "--ro-bind", place
-    for pattern in OF_ETC:
+    for pattern in ETC_PATTERNS:
         yield from ((path, "--ro-bind-try", path) for path in Path("/etc").glob(pattern))
 
 
-def _written(folder: Path) -> Iterator[Mount]:
+def _generated_files(folder: Path) -> Iterator[Mount]:
     """Write the sandbox's /etc files and shell wrappers into `folder`, and yield their mounts."""
-    texts = dict(WRITTEN)
+    texts = dict(GENERATED_FILES)
     for shell in ("sh", "bash"):  # where sh is bash, the second replaces the first
         if (real := Path("/bin", shell).resolve()).is_file():
-            texts[str(real)] = stand_in(shell)
-            yield f"{OURS}/real/{shell}", "--ro-bind", real
+            texts[str(real)] = shell_wrapper(shell)
+            yield f"{INSTALL_DIR}/real/{shell}", "--ro-bind", real
     for number, (place, text) in enumerate(texts.items()):
         (file := folder / f"file{number}").write_text(text, encoding="utf-8")
         file.chmod(0o755)

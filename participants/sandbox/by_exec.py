@@ -15,20 +15,20 @@ from msgspec import Struct
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.base import (
+    INSTALL_DIR,
     INTERPRETER,
-    OURS,
     SCRIPTS,
-    Opened,
+    SandboxConnection,
     ToolSandbox,
     as_list,
     inside_path,
-    stand_in,
+    shell_wrapper,
 )
 from quiesce.participants.sandbox.inside import install
 from quiesce.participants.sandbox.inside.files import TEMPORARY
-from quiesce.participants.sandbox.port import Launch, SandboxError, parsed
+from quiesce.participants.sandbox.port import Launch, SandboxError, parse_response
 from quiesce.participants.sandbox.scratch import Scratch
-from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, Top
+from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, TrackedFolder
 
 NOTE = "container"  # the host file that records the container's id, for cleanup
 
@@ -118,7 +118,7 @@ class ExecSandbox(ToolSandbox):
         self._folders = [inside_path("workspace", workspace), *more]
         self._provider, self._python, self._records = provider, python, record_commands
 
-    async def _open(self, launch: Launch, folder: Path) -> Opened:
+    async def _open(self, launch: Launch, folder: Path) -> SandboxConnection:
         """Create a container, and install quiesce's scripts in it."""
         await to_daemon(_write_container_id, folder, launch.name)
         try:
@@ -126,13 +126,13 @@ class ExecSandbox(ToolSandbox):
         except Exception as error:
             raise SandboxError(f"the provider cannot create a container: {error}") from error
         await to_daemon(_write_container_id, folder, container)
-        ours = OURS if self._records else TEMPORARY
+        ours = INSTALL_DIR if self._records else TEMPORARY
         script, request = await to_daemon(self._installation, ours)
         said = await self._exec(container, [self._python, "-IS", "-c", script], request)
-        layout = self._layout(parsed(said, _Installed)[0], ours)
+        layout = self._layout(parse_response(said, _Installed)[0], ours)
         tool = [f"{ours}/{INTERPRETER}", "-IS", f"{ours}/tool.py"]
         send = partial(self._exec, container, tool)
-        return Opened(send, layout, records_commands=self._records)
+        return SandboxConnection(send, layout, records_commands=self._records)
 
     def _layout(self, found: _Installed, ours: str) -> Layout:
         """Decide which folders to save, watch or ignore. `ours` has quiesce's scripts."""
@@ -142,12 +142,12 @@ class ExecSandbox(ToolSandbox):
             """Return the mount points that are not below an ignored path."""
             return [at for at in mounts if not any(map(Path(at).is_relative_to, ignored))]
 
-        tops = {self._folders[0]: Top(self._folders[0])}
+        tops = {self._folders[0]: TrackedFolder(self._folders[0])}
         for top in (
-            Top(found.home, "program"),
-            *map(Top, [*self._folders, "/tmp"]),
-            *(Top(path, "program") for path in considered(found.own)),
-            *(Top(path, "watched") for path in considered(found.other)),
+            TrackedFolder(found.home, "program"),
+            *map(TrackedFolder, [*self._folders, "/tmp"]),
+            *(TrackedFolder(path, "program") for path in considered(found.own)),
+            *(TrackedFolder(path, "watched") for path in considered(found.other)),
         ):
             tops.setdefault(top.path, top)
         read_only = considered(found.read_only)
@@ -162,7 +162,7 @@ class ExecSandbox(ToolSandbox):
             "saved": self._folders,
             "server": install.identities([*own, *os.get_exec_path(), *self._folders]),
             "scripts": {name: path.read_text(encoding="utf-8") for name, path in SCRIPTS.items()},
-            "stand_ins": {shell: stand_in(shell) for shell in ("sh", "bash") if self._records},
+            "stand_ins": {shell: shell_wrapper(shell) for shell in ("sh", "bash") if self._records},
         }
         return Path(install.__file__).read_text(encoding="utf-8"), json.dumps(request).encode()
 

@@ -22,7 +22,13 @@ from urllib.parse import urlsplit
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox import bubblewrap
-from quiesce.participants.sandbox.base import INTERPRETER, OURS, Opened, ToolSandbox, inside_path
+from quiesce.participants.sandbox.base import (
+    INSTALL_DIR,
+    INTERPRETER,
+    SandboxConnection,
+    ToolSandbox,
+    inside_path,
+)
 from quiesce.participants.sandbox.port import Launch, SandboxError
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout
@@ -86,7 +92,7 @@ def _check_overlay(bwrap: str, folder: Path) -> None:
 
 def _try_out(bwrap: str, *mounts: bubblewrap.Mount) -> None:
     """Run `true` in a sandbox with these extra mounts, and raise SandboxError if it fails."""
-    command = [*bubblewrap.confined(bwrap, [*bubblewrap.system(), *mounts]), "true"]
+    command = [*bubblewrap.command_line(bwrap, [*bubblewrap.system_mounts(), *mounts]), "true"]
     done = subprocess.run(command, env=bubblewrap.ENV, capture_output=True, check=False)
     if done.returncode:
         raise failure(bwrap, done.stderr.decode(errors="replace"))
@@ -311,7 +317,7 @@ class OverlaySandbox(ToolSandbox):
         self._digests = defaultdict[Path, dict[str, str]](dict)  # by image
         self._running: dict[Path, contextlib.AsyncExitStack] = {}
 
-    async def _open(self, launch: Launch, folder: Path) -> Opened:
+    async def _open(self, launch: Launch, folder: Path) -> SandboxConnection:
         """Start a bubblewrap sandbox in `folder`, and relay its allowed ports to the host."""
         door = urlsplit(launch.door)
         if door.hostname != "127.0.0.1" or door.port is None:
@@ -320,7 +326,7 @@ class OverlaySandbox(ToolSandbox):
         image = self._layer("image", image(launch.task)) if callable(image) else image
         layers = {self._place: image, **self._layers} | {self._place: image}
         command, tops = await to_daemon(
-            bubblewrap.command, self._bwrap, folder, layers, self._read_only, self._copy
+            bubblewrap.prepare, self._bwrap, folder, layers, self._read_only, self._copy
         )
         self._running[folder] = stack = contextlib.AsyncExitStack()
         ports = list({door.port, *self._ports})
@@ -331,7 +337,7 @@ class OverlaySandbox(ToolSandbox):
             stack.push_async_callback(asyncio.wait, [task])
             stack.callback(task.cancel)
         layout = Layout(tops, bubblewrap.HOME, baseline, cache=self._digests[image])
-        return Opened(partial(_send, host), layout, relayed.total)
+        return SandboxConnection(partial(_send, host), layout, relayed.total)
 
     async def _spawn(
         self, stack: contextlib.AsyncExitStack, command: list[str], ports: list[int], folder: Path
@@ -345,7 +351,13 @@ class OverlaySandbox(ToolSandbox):
         errors, kept = folder / "errors", folder / "baseline"
         host, inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
         stack.enter_context(host)
-        tool = f"{OURS}/{INTERPRETER}", "-ISB", f"{OURS}/tool.py", inside.fileno(), *ports
+        tool = (
+            f"{INSTALL_DIR}/{INTERPRETER}",
+            "-ISB",
+            f"{INSTALL_DIR}/tool.py",
+            inside.fileno(),
+            *ports,
+        )
         with inside, open(errors, "wb") as stderr, open(kept, "wb") as file:  # noqa: ASYNC230  new
             baseline = f"/proc/self/fd/{file.fileno()}"
             process = await asyncio.create_subprocess_exec(

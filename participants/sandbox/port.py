@@ -159,26 +159,28 @@ class Sandbox(Protocol):
 Send = Callable[[bytes], Awaitable[bytes]]  # sends a request to the tool and returns its response
 
 
-class _Failed(msgspec.Struct):
+class _ErrorResponse(msgspec.Struct):
     error: str
 
 
-async def ask(send: Send, kind: type[T], data: bytes = b"", **request: Any) -> tuple[T, bytes]:
+async def call_tool(
+    send: Send, kind: type[T], data: bytes = b"", **request: Any
+) -> tuple[T, bytes]:
     """Run one operation of the tool, and return its decoded response and the bytes after it.
 
     Raises:
         SandboxError: The operation failed, or the response is malformed.
     """
     answer = await send(json.dumps(request).encode() + b"\n" + data)
-    return await to_daemon(parsed, answer, kind)
+    return await to_daemon(parse_response, answer, kind)
 
 
-def parsed(answer: bytes, kind: type[T]) -> tuple[T, bytes]:
+def parse_response(answer: bytes, kind: type[T]) -> tuple[T, bytes]:
     """Split a response into its JSON line, decoded as `kind`, and the bytes after it."""
     line, _, data = answer.partition(b"\n")
     try:
         if line.startswith(b'{"error"'):
-            raise SandboxError(msgspec.json.decode(line, type=_Failed).error[:1000])
+            raise SandboxError(msgspec.json.decode(line, type=_ErrorResponse).error[:1000])
         return msgspec.json.decode(line, type=kind), data
     except (ValueError, RecursionError):
         raise SandboxError(f"the sandbox broke off its answer: {answer[:200]!r}") from None

@@ -22,8 +22,8 @@ import msgspec
 from attrs import field, frozen
 from msgspec import Struct
 
-from quiesce.participants.sandbox.inside.processes import DOOR, OTHER
-from quiesce.participants.sandbox.port import IncompleteState, Launch, SandboxError, Send, ask
+from quiesce.participants.sandbox.inside.processes import GATEWAY, OTHER
+from quiesce.participants.sandbox.port import IncompleteState, Launch, SandboxError, Send, call_tool
 
 POLL_S = 0.05
 GRACE_S = 1.0  # for a short-lived process to end, before a save point is refused
@@ -88,12 +88,12 @@ class Process(Struct, frozen=True):
     @property
     def calls_the_model(self) -> bool:
         """Whether it is connected to the model gateway, and is not one of quiesce's scripts."""
-        return DOOR in self.sockets and not self.is_ours
+        return GATEWAY in self.sockets and not self.is_ours
 
     @property
     def addresses(self) -> list[str]:
         """The TCP ports that it listens on, and its named Unix sockets."""
-        return [role for role in self.sockets if role not in (DOOR, OTHER)]
+        return [role for role in self.sockets if role not in (GATEWAY, OTHER)]
 
     @property
     def shown(self) -> str:
@@ -143,7 +143,7 @@ class OpenFile:
 
 
 @frozen
-class Running:
+class ProcessSummary:
     """The facts about a sandbox's processes that matter when its files are restored.
 
     Attributes:
@@ -156,7 +156,7 @@ class Running:
     was_set_up: bool = False
 
 
-IDLE = Running()
+IDLE = ProcessSummary()
 
 
 def runner_name(launch: Launch) -> str:
@@ -164,7 +164,7 @@ def runner_name(launch: Launch) -> str:
     return f"quiesce{zlib.crc32(launch.name.encode()):08x}"
 
 
-class _Census:
+class _ClassifiedProcesses:
     """One process table, classified by what a restore does with each process.
 
     Attributes:
@@ -175,7 +175,11 @@ class _Census:
     """
 
     def __init__(
-        self, table: _Table, runner: Process, earlier: _Census | None, stateless: Sequence[str]
+        self,
+        table: _Table,
+        runner: Process,
+        earlier: _ClassifiedProcesses | None,
+        stateless: Sequence[str],
     ) -> None:
         self.table, self._runner, self._stateless = table, runner, stateless
         self._by_pid = {one.pid: one for one in table.processes}
@@ -211,7 +215,7 @@ class _Census:
         return self.is_started_here(ours) and not has_child and bool(ours.streams[0])
 
     def _program(
-        self, rest: Sequence[Process], earlier: _Census | None
+        self, rest: Sequence[Process], earlier: _ClassifiedProcesses | None
     ) -> dict[tuple[int, int], Process]:
         """Return the agent's own processes: the main one, model callers, and pipe readers."""
         started = [one for one in self.table.processes if self.is_started_here(one)]
@@ -302,13 +306,13 @@ class ProcessWatch:
         self._send, self._stateless = send, stateless
         self._relayed, self._has_ended = relayed, has_ended
         self._runner, self._door, self._env = runner_name(launch), launch.door, dict(env)
-        self._setup: _Census | None = None
+        self._setup: _ClassifiedProcesses | None = None
         self._refused, self._patience_s = "", RESTORE_S
 
-    async def end_setup(self) -> Running:
+    async def end_setup(self) -> ProcessSummary:
         """Wait for the running processes to become idle, and record them as the setup's."""
         self._setup = await self._settled(SETTLE_S, lambda _: "")
-        return _running(self._setup)
+        return _summarize(self._setup)
 
     async def check(self) -> Any:
         """Return what a restore must find, as JSON, or raise IncompleteState."""
@@ -321,7 +325,7 @@ class ProcessWatch:
         self._refused = ""
         return msgspec.to_builtins(self._expected(now))
 
-    async def restore(self, saved: Any) -> Running:
+    async def restore(self, saved: Any) -> ProcessSummary:
         """Wait until the setup's processes match the saved ones, or raise SandboxError.
 
         Args:
@@ -343,9 +347,9 @@ class ProcessWatch:
             if problem := _difference(now, expected) or "".join(busy[:1]):
                 raise SandboxError(f"its processes differ from the saved run: {problem}")
         self._setup = now
-        return _running(now)
+        return _summarize(now)
 
-    async def _restore_unknown(self) -> Running:
+    async def _restore_unknown(self) -> ProcessSummary:
         """Restore without a record of the processes, and raise SandboxError if a service runs.
 
         Nothing shows that the saved service was unused, and the new one started on the saved files.
@@ -360,22 +364,22 @@ class ProcessWatch:
     @property
     def has_services(self) -> bool:
         """Whether the program left background processes running before its first model call."""
-        return _running(self._setup).has_services
+        return _summarize(self._setup).has_services
 
-    async def running(self) -> Running:
+    async def running(self) -> ProcessSummary:
         """Fetch the process table, and return the open files and background process facts."""
-        return _running(await self._census())
+        return _summarize(await self._census())
 
     async def note_restored_files(self) -> None:
         """Record the setup's processes again, so that restoring their open files is no change."""
         if self._setup is not None and any(one.files for one in self._setup.others.values()):
             await self.end_setup()
 
-    async def _census(self) -> _Census | None:
+    async def _census(self) -> _ClassifiedProcesses | None:
         """Fetch and classify the process table. Return None if the program has ended."""
         deadline = asyncio.get_running_loop().time() + self._patience_s
         while not self._has_ended():
-            table, _ = await ask(
+            table, _ = await call_tool(
                 self._send, _Table, operation="processes", runner=self._runner, env=self._env,
                 door=self._door, door_port=urlsplit(self._door).port,
             )  # fmt: skip
@@ -383,7 +387,7 @@ class ProcessWatch:
                 table.accepted -= self._relayed()
             for one in table.processes:
                 if one.name == self._runner:
-                    return _Census(table, one, self._setup, self._stateless)
+                    return _ClassifiedProcesses(table, one, self._setup, self._stateless)
             if asyncio.get_running_loop().time() >= deadline:
                 self._patience_s = 0.0
                 raise IncompleteState(
@@ -393,7 +397,9 @@ class ProcessWatch:
             await asyncio.sleep(POLL_S)
         return None
 
-    async def _settled(self, limit_s: float, problem: Callable[[_Census], str]) -> _Census | None:
+    async def _settled(
+        self, limit_s: float, problem: Callable[[_ClassifiedProcesses], str]
+    ) -> _ClassifiedProcesses | None:
         """Poll until `problem` returns "" and the setup's processes are idle, or time is up."""
         deadline, before = asyncio.get_running_loop().time() + limit_s, None
         while (now := await self._census()) is not None:
@@ -404,7 +410,7 @@ class ProcessWatch:
             await asyncio.sleep(POLL_S)
         return now
 
-    def _lost(self, now: _Census) -> str:
+    def _lost(self, now: _ClassifiedProcesses) -> str:
         """Describe what a restore would lose, or return "" if it would lose nothing."""
         setup = self._setup or now
         before = setup.others if self._setup else {}
@@ -422,7 +428,7 @@ class ProcessWatch:
             return f"a restore would lose the change to the System V object {min(other)}"
         return ""
 
-    def _expected(self, now: _Census | None) -> _Expected | None:
+    def _expected(self, now: _ClassifiedProcesses | None) -> _Expected | None:
         """Return the processes and variables that a restore must find, or None if unknown."""
         if now is None or (setup := self._setup) is None:
             return None
@@ -445,7 +451,7 @@ def _identity(process: Process) -> str:
     return f"{process.name} {hashlib.sha256(repr(same).encode()).hexdigest()[:16]}"
 
 
-def _difference(now: _Census, expected: _Expected) -> str:
+def _difference(now: _ClassifiedProcesses, expected: _Expected) -> str:
     """Describe a missing or unexpected process, or return "" if there is none."""
     services, helpers, extra = Counter(expected.services), Counter(expected.helpers), []
     for one in now.others.values():
@@ -461,7 +467,7 @@ def _difference(now: _Census, expected: _Expected) -> str:
     return f"{extra[0].shown} runs, and did not run then" if extra else ""
 
 
-def _is_idle(before: _Census, now: _Census) -> bool:
+def _is_idle(before: _ClassifiedProcesses, now: _ClassifiedProcesses) -> bool:
     """Return whether the background processes did nothing between the two process tables."""
     if before.table.accepted != now.table.accepted and _any_listens(now):
         return False
@@ -472,7 +478,7 @@ def _is_idle(before: _Census, now: _Census) -> bool:
     )
 
 
-def _any_listens(census: _Census) -> bool:
+def _any_listens(census: _ClassifiedProcesses) -> bool:
     """Return whether a background process has a listening port or a named Unix socket."""
     return any(one.addresses for one in census.others.values())
 
@@ -486,7 +492,7 @@ def _may_have_changed(before: Process, now: Process, *, connected: bool) -> bool
     Args:
         connected: Whether any listener in the sandbox has received a TCP connection in between.
     """
-    if _surroundings(before) != _surroundings(now) or now.state == "R":
+    if _visible_state(before) != _visible_state(now) or now.state == "R":
         return True
     if 0 < now.switches == before.switches:
         return False
@@ -496,7 +502,7 @@ def _may_have_changed(before: Process, now: Process, *, connected: bool) -> bool
     return any(connected or not role.startswith("tcp ") for role in now.sockets)
 
 
-def _surroundings(process: Process) -> tuple[object, ...]:
+def _visible_state(process: Process) -> tuple[object, ...]:
     """Return the process's visible state, without stdout and stderr, which others may share."""
     files = {file for file in process.files if file.fd not in (1, 2)}
     return process.command, process.cwd, process.sockets, process.state in "Tt", files
@@ -517,7 +523,7 @@ def _has_done_io(before: Process, now: Process) -> bool:
     return False
 
 
-def _running(census: _Census | None) -> Running:
+def _summarize(census: _ClassifiedProcesses | None) -> ProcessSummary:
     """Summarize which files are open, and whether the setup left processes or variables."""
     if census is None:
         return IDLE
@@ -531,4 +537,4 @@ def _running(census: _Census | None) -> Running:
                     one.key not in census.others, write_only, overwrites
                 )
     has_services = any(map(census.is_started_here, census.others.values()))
-    return Running(open_files, has_services, has_services or bool(census.env))
+    return ProcessSummary(open_files, has_services, has_services or bool(census.env))

@@ -18,7 +18,7 @@ from msgspec import Meta, Struct, structs
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.inside.files import VARYING, raw
 from quiesce.participants.sandbox.port import SandboxError
-from quiesce.participants.sandbox.processes import Running
+from quiesce.participants.sandbox.processes import ProcessSummary
 
 # --------------------------------------------------------------------------------------------------
 # Represents a sandbox's differences from its image as a tree, and compares trees. No I/O.
@@ -52,7 +52,7 @@ Tree = Mapping[str, Node]  # by absolute path, with its bytes decoded as Latin-1
 GONE = Node("gone")
 
 
-def shown(path: str) -> str:
+def display_path(path: str) -> str:
     """Format a Latin-1 path for a message."""
     return repr(os.fsdecode(path.encode("latin-1", "replace"))[:300])
 
@@ -65,7 +65,7 @@ def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
     """
     remade = {p for p, node in wanted.items() if node.was == "replaced" != now.get(p, GONE).was}
     if remade:
-        now = {path: node for path, node in now.items() if remade.isdisjoint(above(path))}
+        now = {path: node for path, node in now.items() if remade.isdisjoint(ancestors(path))}
     made = {
         path: node if node.was != "replaced" or path in remade else structs.replace(node, was="dir")
         for path, node in wanted.items()
@@ -76,16 +76,18 @@ def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
             made[path] = node
     for path, node in now.items():
         then = wanted.get(path)
-        if any(wanted.get(folder, _FOLDER).kind != "dir" for folder in above(path)):
+        if any(wanted.get(folder, _FOLDER).kind != "dir" for folder in ancestors(path)):
             continue  # it is removed with that folder
         if then is None and not node.was:
             made[path] = GONE
-        elif _has_lost_the_image(node, then):
-            raise SandboxError(f"{shown(path)} was changed, and the saved run had not changed it")
+        elif _overwrote_needed_image(node, then):
+            raise SandboxError(
+                f"{display_path(path)} was changed, and the saved run had not changed it"
+            )
     return made
 
 
-def only_redated(now: Tree, made: Tree) -> set[str]:
+def mtime_only_changes(now: Tree, made: Tree) -> set[str]:
     """Return the files in `made` that need only another modification time."""
     remade = {path for path, node in made.items() if node.was == "replaced"}
     return {
@@ -93,20 +95,20 @@ def only_redated(now: Tree, made: Tree) -> set[str]:
         for path, node in made.items()
         if node.kind == "file"
         and structs.replace(now.get(path, GONE), mtime_ns=node.mtime_ns) == node
-        and remade.isdisjoint(above(path))
+        and remade.isdisjoint(ancestors(path))
     }
 
 
 _FOLDER = Node("dir")
 
 
-def _has_lost_the_image(node: Node, wanted: Node | None) -> bool:
+def _overwrote_needed_image(node: Node, wanted: Node | None) -> bool:
     """Return whether `wanted` needs content of the image that `node` has overwritten."""
     hides_the_folder = node.kind != "dir" or node.was == "replaced"
     return wanted is None or (wanted.was == wanted.kind == "dir" and hides_the_folder)
 
 
-def above(path: str) -> Iterator[str]:
+def ancestors(path: str) -> Iterator[str]:
     """Yield the path's ancestors, innermost first, without the root."""
     while path := path.rpartition("/")[0]:
         yield path
@@ -140,7 +142,7 @@ class RestorePlan:
 
     setup: Mapping[str, str] | None
     removed: Collection[str]
-    running: Running
+    running: ProcessSummary
     home: str | None
     door: str
     contents: Contents
@@ -158,7 +160,7 @@ class RestorePlan:
             then = saved.get(path)
             if then is None and self._keeps_new(path, node):
                 kept.add(path)
-                kept.update(folder for folder in above(path) if self._is_added(folder, saved))
+                kept.update(folder for folder in ancestors(path) if self._is_added(folder, saved))
             elif then is not None and then != node and self._keeps_changed(path, node, then):
                 kept.add(path)
         return kept
@@ -197,7 +199,9 @@ class RestorePlan:
         if (self.setup is None or path in self.setup) and self._names_the_door(node):
             if self.setup is None or of_setup:
                 return True
-            raise SandboxError(f"{shown(path)} holds the model's URL, and the saved run changed it")
+            raise SandboxError(
+                f"{display_path(path)} holds the model's URL, and the saved run changed it"
+            )
         is_read = self.running.has_services or (opened is not None and not opened.by_program)
         if not of_setup or not is_read or not set(raw(path).split(b"/")).isdisjoint(VARYING):
             return opened is not None and opened.overwrites
@@ -205,7 +209,8 @@ class RestorePlan:
         if private or (is_log and self._without_numbers(node) == self._without_numbers(then)):
             return True
         raise SandboxError(
-            f"the setup wrote {shown(path)} differently this time, and its processes may rely on it"
+            f"the setup wrote {display_path(path)} differently this time, "
+            "and its processes may rely on it"
         )
 
     def _is_of_setup(self, path: str, node: Node) -> bool:

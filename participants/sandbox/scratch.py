@@ -14,7 +14,7 @@ from quiesce.participants.sandbox.port import SandboxError
 from quiesce.storage.disk import durable
 
 
-class Claim:
+class LockedFolder:
     """An exclusive lock on a folder, which the kernel releases when the process dies.
 
     The constructor raises BlockingIOError if the folder is already locked.
@@ -52,19 +52,19 @@ class Scratch:
         above = Path(parent or tempfile.gettempdir()).expanduser().absolute()
         self.path = above / f"quiesce-{kind}-{os.geteuid()}"
 
-    def claim(self, name: str) -> Claim:
+    def claim(self, name: str) -> LockedFolder:
         """Create a private subfolder with this name, and return the lock on it."""
         with self._alone():
             (self.path / name).mkdir(0o700)
-            return Claim(self.path / name)
+            return LockedFolder(self.path / name)
 
-    def abandoned(self) -> Iterator[Claim]:
+    def abandoned(self) -> Iterator[LockedFolder]:
         """Lock and yield each folder whose process is gone. The caller removes or releases it."""
         with self._alone():
             names = os.listdir(self.path)
         for name in names:
             with contextlib.suppress(BlockingIOError, FileNotFoundError, NotADirectoryError):
-                yield Claim(self.path / name)
+                yield LockedFolder(self.path / name)
 
     @contextlib.contextmanager
     def _alone(self) -> Iterator[None]:

@@ -20,8 +20,8 @@ from msgspec import Struct, structs
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.inside.files import CHUNK_BYTES
-from quiesce.participants.sandbox.port import IncompleteState, SandboxError, Send, State, ask
-from quiesce.participants.sandbox.processes import IDLE, Running
+from quiesce.participants.sandbox.port import IncompleteState, SandboxError, Send, State, call_tool
+from quiesce.participants.sandbox.processes import IDLE, ProcessSummary
 from quiesce.participants.sandbox.restore_plan import (
     Count,
     Name,
@@ -29,10 +29,10 @@ from quiesce.participants.sandbox.restore_plan import (
     RestorePlan,
     Tree,
     changes,
+    display_path,
     fingerprint,
     is_private,
-    only_redated,
-    shown,
+    mtime_only_changes,
 )
 
 T = TypeVar("T")
@@ -41,11 +41,11 @@ Chunk = tuple[str, int, int]  # path, number, length
 VERSION = 2
 BATCH_BYTES, BATCH_ITEMS = 1 << 24, 4096  # limits per request
 MAX_BYTES = 1 << 32
-LOOKS = 5  # the most scans to try while files vanish or change as they are read
+MAX_SCANS = 5  # the most scans to try while files vanish or change as they are read
 
 
 @frozen
-class Top:
+class TrackedFolder:
     """A top-level folder whose changes are saved or watched.
 
     Attributes:
@@ -74,7 +74,7 @@ class Layout:
         cache: The tool's digests of this image from an earlier start. Each start updates it.
     """
 
-    tops: Sequence[Top]
+    tops: Sequence[TrackedFolder]
     home: str
     baseline: str
     read_only: Sequence[str] = ()
@@ -82,7 +82,7 @@ class Layout:
     cache: dict[str, str] = field(factory=dict)
 
 
-class _Seen(Struct, gc=False):
+class _ScanEntry(Struct, gc=False):
     """One path in a scan.
 
     Attributes:
@@ -96,16 +96,16 @@ class _Seen(Struct, gc=False):
 
 
 class _Scan(Struct):
-    pages: dict[str, tuple[str, dict[Name, _Seen] | None]]
+    pages: dict[str, tuple[str, dict[Name, _ScanEntry] | None]]
     watched: dict[Name, str] = {}
 
 
-class _Read(Struct):
+class _ReadResponse(Struct):
     lengths: list[Count]
     afterwards: dict[Name, tuple[int, int]] = {}  # each file's size and modification time
 
 
-class _Begun(Struct):
+class _BeginResponse(Struct):
     sizes: str
     digests: dict[str, str]
     cache: dict[str, str]
@@ -126,7 +126,7 @@ class _Value(Struct):
     task_only: bool = False  # it lists only the task's folders
 
 
-class _Origin(Struct):
+class _SetupRecord(Struct):
     """The rollout's image, and what its setup did.
 
     Attributes:
@@ -148,7 +148,7 @@ class _Origin(Struct):
 @frozen
 class _Saved:
     tree: Tree
-    origin: _Origin | None
+    origin: _SetupRecord | None
     removed: frozenset[str]
 
 
@@ -163,7 +163,7 @@ class _Page:
     """
 
     stamp: str
-    seen: dict[str, _Seen]
+    seen: dict[str, _ScanEntry]
     digest: str
     contents: frozenset[str]
     size_bytes: int
@@ -192,7 +192,7 @@ class Workspace:
             "ignored": ignored,
         }
         self._sizes, self._pages = "", dict[str, _Page]()
-        self._origin = _Origin({})
+        self._origin = _SetupRecord({})
         self._removed = set[str]()  # paths in program folders that an earlier state had
         # The image's folders that were deleted at some point. A replay cannot bring them back, so a
         # later folder of the same name must be saved as a new one.
@@ -205,12 +205,17 @@ class Workspace:
     async def begin(self, state: State | None, contents: Contents) -> None:
         """Prepare a new sandbox, before the program starts."""
         cache, read_only = self._layout.cache, list(map(_latin, self._layout.read_only))
-        begun, _ = await ask(
-            self._send, _Begun, operation="begin", cache=cache, read_only=read_only, **self._where
+        begun, _ = await call_tool(
+            self._send,
+            _BeginResponse,
+            operation="begin",
+            cache=cache,
+            read_only=read_only,
+            **self._where,
         )
         cache.clear()
         cache.update(begun.cache)
-        self._sizes, self._origin = begun.sizes, _Origin(begun.digests)
+        self._sizes, self._origin = begun.sizes, _SetupRecord(begun.digests)
         if state is None:
             return
         saved = await to_daemon(self._read_state, state, contents)
@@ -225,7 +230,7 @@ class Workspace:
         """Whether the saved files are written by `put` after the setup, and not by `begin`."""
         return self._origin.from_image
 
-    async def end_setup(self, contents: Contents, running: Running) -> None:
+    async def end_setup(self, contents: Contents, running: ProcessSummary) -> None:
         """Record the changes that the program made before its first model call (P22)."""
         await self._look_until_still(contents)
         tree = self._tree()
@@ -233,7 +238,7 @@ class Workspace:
         cleared = [path for path, node in tree.items() if node.was == "dir" != node.kind]
         changed_files = not all(is_private(path, self._home) for path in setup)
         from_image = changed_files or bool(self._watched) or running.was_set_up
-        self._origin = _Origin(
+        self._origin = _SetupRecord(
             self._origin.image, setup, sorted(self._watched), cleared, from_image
         )
         self._watched_after_setup = self._watched
@@ -243,36 +248,38 @@ class Workspace:
         await self._look_until_still(contents)
         if changed := self._watched.items() ^ self._watched_after_setup.items():
             raise IncompleteState(
-                f"a restore would lose the change to {shown(min(changed)[0])}, which is on a mount "
-                "that is not saved"
+                f"a restore would lose the change to {display_path(min(changed)[0])}, "
+                "which is on a mount that is not saved"
             )
         return await to_daemon(self._state, self._pages.values(), contents)
 
-    async def put(self, state: State, contents: Contents, running: Running = IDLE) -> None:
+    async def put(self, state: State, contents: Contents, running: ProcessSummary = IDLE) -> None:
         """Reset the files to `state`, except those that the new processes must keep (P9)."""
         await self._look_until_still(contents)
         saved = await to_daemon(self._read_state, state, contents)
         if saved.origin and (other := self._watched.keys() ^ saved.origin.watched):
-            raise SandboxError(f"{shown(min(other))} is not saved, and differs from the saved run")
+            raise SandboxError(
+                f"{display_path(min(other))} is not saved, and differs from the saved run"
+            )
         plan = self._plan(saved, contents, running)
         now, wanted = self._tree(), {**self._side_effects, **saved.tree}
         kept = await to_daemon(plan.kept, now, wanted)
         made = await to_daemon(lambda: changes(_without(now, kept), _without(wanted, kept)))
         if made:
-            intact = await to_daemon(only_redated, now, made)
+            intact = await to_daemon(mtime_only_changes, now, made)
             await self._write(made, contents, running.open_files, intact)
             await self._look(contents, made)
         self._origin.setup = plan.setup_after(kept, now, wanted)
         self._origin.watched, self._watched_after_setup = sorted(self._watched), self._watched
 
-    def _plan(self, saved: _Saved, contents: Contents, running: Running) -> RestorePlan:
+    def _plan(self, saved: _Saved, contents: Contents, running: ProcessSummary) -> RestorePlan:
         """Build the plan that decides which current files survive a restore of `saved`."""
         return RestorePlan(
             setup=self._origin.setup, removed=saved.removed, running=running, home=self._home,
             door=self._door, contents=contents, is_exact=self._is_exact,
         )  # fmt: skip
 
-    async def put_task(self, state: State, contents: Contents, running: Running) -> None:
+    async def put_task(self, state: State, contents: Contents, running: ProcessSummary) -> None:
         """Apply the changes that a replayed turn's commands made to the task's files (P20).
 
         Programs detect changes by modification time. So files that differ only in that time are
@@ -284,7 +291,9 @@ class Workspace:
             saved = self._read_state(state, contents)
             now = {path: node for path, node in self._tree().items() if self._is_exact(path)}
             kept = self._plan(saved, contents, running).kept(now, saved.tree)
-            wanted = {path: _dated(node, now.get(path)) for path, node in saved.tree.items()}
+            wanted = {
+                path: _with_current_mtime(node, now.get(path)) for path, node in saved.tree.items()
+            }
             return changes(_without(now, kept), _without(wanted, kept))
 
         await self._look_until_still(contents)
@@ -309,13 +318,13 @@ class Workspace:
 
     def _halved(self, page: _Page, contents: Contents) -> tuple[_Page, _Page] | None:
         """Split a page into the program's and the task's files. None if a link joins them."""
-        halves: tuple[dict[str, _Seen], dict[str, _Seen]] = {}, {}
+        halves: tuple[dict[str, _ScanEntry], dict[str, _ScanEntry]] = {}, {}
         for path, seen in page.seen.items():
             of_task = self._is_exact(path)
             if seen.node.kind == "hard_link" and self._is_exact(seen.node.target) != of_task:
                 return None
             halves[of_task][path] = seen
-        return _page("", halves[0], contents), _page("", halves[1], contents)
+        return _store_page("", halves[0], contents), _store_page("", halves[1], contents)
 
     def _tree(self) -> Tree:
         """Return every path that differed from the image at the last scan, with its node."""
@@ -349,7 +358,7 @@ class Workspace:
             if value.version not in (1, VERSION):
                 raise ValueError(f"its version is {value.version}, and this release has {VERSION}")
             pages = [read(digest, dict[str, Node]) for digest in value.pages]
-            origin = read(value.origin, _Origin) if value.version > 1 else None
+            origin = read(value.origin, _SetupRecord) if value.version > 1 else None
             removed = read(value.removed, list[str]) if value.version > 1 else []
         except (ValueError, KeyError) as error:
             raise SandboxError(f"this sandbox cannot read the saved files: {error}") from None
@@ -357,7 +366,8 @@ class Workspace:
         if differing or value.image != self._sizes:
             where = min(differing)[0] if differing else _latin(self._layout.tops[0].path)
             raise SandboxError(
-                f"the image has other files than when the rollout was saved, in {shown(where)}"
+                f"the image has other files than when the rollout was saved, "
+                f"in {display_path(where)}"
             )
         tree = {path: node for page in pages for path, node in page.items()}
         return _Saved(tree, origin, frozenset(removed))
@@ -371,16 +381,16 @@ class Workspace:
         inconsistent. A file that grows during a later scan is treated as a log, of which any prefix
         is acceptable.
         """
-        for look in range(1, LOOKS + 1):
+        for look in range(1, MAX_SCANS + 1):
             try:
                 growth = await self._look(contents, {})
             except SandboxError as error:
-                if look == LOOKS or not str(error).endswith(os.strerror(errno.ENOENT)):
+                if look == MAX_SCANS or not str(error).endswith(os.strerror(errno.ENOENT)):
                     raise
                 continue
             if not (torn := [path for path, added in growth.items() if look == 1 or added <= 0]):
                 return
-        raise SandboxError(f"{shown(min(torn))} changes whenever it is read")
+        raise SandboxError(f"{display_path(min(torn))} changes whenever it is read")
 
     async def _look(self, contents: Contents, written: Tree) -> dict[str, int]:
         """Scan the sandbox and read its changed files, updating all pages or none.
@@ -393,7 +403,7 @@ class Workspace:
         """
         known = {number: page.stamp for number, page in self._pages.items()}
         self._cleared.update(_cleared_in(written.items()))
-        scan, _ = await ask(
+        scan, _ = await call_tool(
             self._send,
             _Scan,
             operation="scan",
@@ -408,15 +418,15 @@ class Workspace:
         wanted = ((chunk, chunk[2]) for at, seen in unread.items() for chunk in _to_read(at, seen))
         afterwards = dict[str, tuple[int, int]]()
         for batch in _batches(wanted):
-            read, data = await ask(self._send, _Read, operation="read", chunks=batch)
-            await to_daemon(_keep, batch, read.lengths, data, contents, chunks)
+            read, data = await call_tool(self._send, _ReadResponse, operation="read", chunks=batch)
+            await to_daemon(_store_chunks, batch, read.lengths, data, contents, chunks)
             afterwards |= read.afterwards
 
         def pages() -> dict[str, _Page]:
             """Attach the chunks just read to their files, and encode the changed pages."""
             for path, seen in unread.items():
                 seen.node = structs.replace(seen.node, chunks=tuple(chunks[path]))
-            return {n: _page(scan.pages[n][0], seen, contents) for n, seen in changed.items()}
+            return {n: _store_page(scan.pages[n][0], seen, contents) for n, seen in changed.items()}
 
         new = await to_daemon(pages)
         await to_daemon(self._note_removed, kept, new)
@@ -432,8 +442,8 @@ class Workspace:
         self._removed = {*self._removed, *filterfalse(self._is_exact, before - after)} - after
 
     def _unread(
-        self, changed: Mapping[str, dict[str, _Seen]], kept: Iterable[_Page], written: Tree
-    ) -> dict[str, _Seen]:
+        self, changed: Mapping[str, dict[str, _ScanEntry]], kept: Iterable[_Page], written: Tree
+    ) -> dict[str, _ScanEntry]:
         """Return the files that must be read, and fill in the known chunks of the others."""
         unread, size_bytes = {}, sum(page.size_bytes for page in kept)
         for number, page in changed.items():
@@ -451,7 +461,7 @@ class Workspace:
             path = max(unread, key=lambda path: _size_bytes(unread[path]), default="")
             raise SandboxError(
                 f"the changed files have {size_bytes} bytes, and max_bytes is {self._max_bytes}; "
-                f"the largest new one is {shown(path)}"
+                f"the largest new one is {display_path(path)}"
             )
         return unread
 
@@ -473,7 +483,7 @@ class Workspace:
         batches = _batches(_steps(made, contents, in_use, intact))
         while batch := await to_daemon(next, batches, None):
             steps, data = [step for step, _ in batch], b"".join(data for _, data in batch)
-            await ask(self._send, dict, data, operation="write", steps=steps)
+            await call_tool(self._send, dict, data, operation="write", steps=steps)
 
 
 def _cleared_in(nodes: Iterable[tuple[str, Node]]) -> list[str]:
@@ -488,7 +498,7 @@ def _latin(path: str) -> str:
     return path.encode().decode("latin-1")
 
 
-def _dated(node: Node, present: Node | None) -> Node:
+def _with_current_mtime(node: Node, present: Node | None) -> Node:
     """Return `present` if only its mtime differs, or else `node`, dated now if it is a file."""
     if present is not None and structs.replace(node, mtime_ns=present.mtime_ns) == present:
         return present
@@ -499,24 +509,26 @@ def _without(tree: Tree, paths: Collection[str]) -> Tree:
     return {path: node for path, node in tree.items() if path not in paths}
 
 
-def _size_bytes(seen: _Seen) -> int:
+def _size_bytes(seen: _ScanEntry) -> int:
     """Return the file's size, not counting chunks that are entirely holes."""
     return seen.node.size if seen.sparse is None else sum(chunk[2] for chunk in _chunks("", seen))
 
 
-def _chunks(path: str, seen: _Seen) -> Iterator[Chunk]:
+def _chunks(path: str, seen: _ScanEntry) -> Iterator[Chunk]:
     """Yield (path, chunk number, length) for each chunk of a file that may hold data."""
     size = seen.node.size
     for number in range(-(-size // CHUNK_BYTES)) if seen.sparse is None else seen.sparse:
         yield path, number, max(0, min(CHUNK_BYTES, size - number * CHUNK_BYTES))
 
 
-def _to_read(path: str, seen: _Seen) -> list[Chunk]:
+def _to_read(path: str, seen: _ScanEntry) -> list[Chunk]:
     """Return the chunks to read. An empty file gets one too, because it may be mid-rewrite."""
     return list(_chunks(path, seen)) or [(path, 0, 0)] * (seen.node.kind == "file")
 
 
-def _growth(read: Mapping[str, _Seen], afterwards: Mapping[str, tuple[int, int]]) -> dict[str, int]:
+def _growth(
+    read: Mapping[str, _ScanEntry], afterwards: Mapping[str, tuple[int, int]]
+) -> dict[str, int]:
     """Return the change in size of each file that was modified while it was read."""
     return {
         path: now[0] - seen.node.size
@@ -538,7 +550,7 @@ def _batches(sized: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
         yield batch
 
 
-def _keep(
+def _store_chunks(
     asked: list[Chunk],
     lengths: list[int],
     data: bytes,
@@ -555,7 +567,7 @@ def _keep(
             chunks[path].append((number, contents.add(data[begin:end])))
 
 
-def _page(stamp: str, seen: dict[str, _Seen], contents: Contents) -> _Page:
+def _store_page(stamp: str, seen: dict[str, _ScanEntry], contents: Contents) -> _Page:
     """Store the metadata of a group of changed files in `contents`, and return its `_Page`."""
     digest = contents.add(msgspec.json.encode({path: one.node for path, one in seen.items()}))
     needed = {chunk for one in seen.values() for _, chunk in one.node.chunks}

@@ -35,7 +35,7 @@ class InProcess(httpx.AsyncBaseTransport):
                 sent.set()
             return {"type": "http.request", "body": piece or b"", "more_body": piece is not None}
 
-        work = asyncio.create_task(self._app(scope_of(request), receive, said.put))
+        work = asyncio.create_task(self._app(build_scope(request), receive, said.put))
         work.add_done_callback(lambda _: said.put_nowait(None))
         limits = request.extensions.get("timeout", {})
         try:
@@ -89,7 +89,7 @@ async def started(app: Any) -> AsyncIterator[dict[str, Any]]:
         await lifespan.shutdown()
 
 
-async def body_of(receive: Any) -> bytes:
+async def read_body(receive: Any) -> bytes:
     """Read the complete request body in a plain ASGI app."""
     body, more = b"", True
     while more:
@@ -98,7 +98,7 @@ async def body_of(receive: Any) -> bytes:
     return body
 
 
-def scope_of(request: httpx.Request) -> dict[str, Any]:
+def build_scope(request: httpx.Request) -> dict[str, Any]:
     """Build the ASGI scope for an httpx request."""
     return {
         "type": "http",

@@ -14,7 +14,12 @@ from typing import Any
 
 from quiesce.fsm.ports.config import Duration, seconds
 from quiesce.fsm.ports.logs import plain
-from quiesce.participants.testing.loop_check.report import STARTED_OVER, WRONG, Cut, LoopReport
+from quiesce.participants.testing.loop_check.report import (
+    STARTED_OVER,
+    WRONG,
+    LoopReport,
+    RestoreResult,
+)
 
 
 def check_local_loop(
@@ -63,7 +68,9 @@ def check_local_loop(
         if ended.returncode:
             said = plain(ended.stderr.decode(errors="replace")[-4000:], lines=True)
             raise AssertionError(f"{name} cannot be checked:\n{said}")
-        report = LoopReport(name, tuple(Cut(*cut) for cut in json.loads(path.read_text())), 0)
+        report = LoopReport(
+            name, tuple(RestoreResult(*cut) for cut in json.loads(path.read_text())), 0
+        )
     if report.count(WRONG) or (report.count(STARTED_OVER) and not may_start_over):
         raise AssertionError(str(report))
     return report

@@ -22,7 +22,7 @@ TIMED: dict[str, Any] = {"label": "check", "timeout_s": 30.0}
 Reports = Mapping[str, wire.Report]
 
 
-class OneRollout:
+class SingleRolloutTrainer:
     """Runs, saves and restores one rollout as a trainer would.
 
     Args:
@@ -75,7 +75,7 @@ class OneRollout:
         await self.actor.restore_checkpoint(stage)
         await self.actor.resume_checkpoint(wire.Release(fence=RESTORED, activate=True, **TIMED))
 
-    async def go_on(self, saved: Reports) -> wire.RunReply:
+    async def finish_restored(self, saved: Reports) -> wire.RunReply:
         """Run the restored rollout to its end. Raise Refused if it cannot be continued."""
         for line in saved[self._agent.name].continuations:
             call = line.last_committed_model_call_id

@@ -27,8 +27,8 @@ from quiesce.participants.sandbox.port import Sandbox
 from quiesce.participants.testing.differences import difference
 from quiesce.participants.testing.in_process import InProcess
 from quiesce.participants.testing.loop_check.model import Model, ScriptedModel, numbered
-from quiesce.participants.testing.loop_check.report import EXACT, STARTED_OVER, WRONG, Cut
-from quiesce.participants.testing.one_rollout import TIMED, TOKEN, OneRollout, Reports
+from quiesce.participants.testing.loop_check.report import EXACT, STARTED_OVER, WRONG, RestoreResult
+from quiesce.participants.testing.one_rollout import TIMED, TOKEN, Reports, SingleRolloutTrainer
 
 # --------------------------------------------------------------------------------------------------
 # Compares the model requests of a restored program with those of uninterrupted runs.
@@ -103,7 +103,7 @@ class ProgramReport:
     """
 
     program: str
-    cuts: tuple[Cut, ...]
+    cuts: tuple[RestoreResult, ...]
 
     def __str__(self) -> str:
         counts = Counter(cut.verdict for cut in self.cuts)
@@ -178,7 +178,7 @@ class _Server(ProgramServer):
             await run.until_copied()
 
 
-class _Life(OneRollout):
+class _Life(SingleRolloutTrainer):
     """One run of the program on new servers, optionally with a save at each model call.
 
     Attributes:
@@ -236,7 +236,7 @@ class _Check:
     folder: Path
     _second: _Life | None = field(default=None, init=False)
 
-    async def every_cut(self, limit_s: float) -> list[Cut]:
+    async def every_cut(self, limit_s: float) -> list[RestoreResult]:
         """Save at every model call of one run, then restore each snapshot and judge it."""
         whole = _Life(self, saves=True)
         reply = await whole.finish(limit_s, whole.run(0, expect="fresh"))
@@ -247,11 +247,11 @@ class _Check:
             again = _Life(self)
             await again.restore(saved, Fence("root", 1, sequence))
             try:
-                restored = await again.finish(limit_s, again.go_on(saved))
+                restored = await again.finish(limit_s, again.finish_restored(saved))
             except Refused as refusal:
-                cuts.append(Cut(number, STARTED_OVER, refusal.detail))
+                cuts.append(RestoreResult(number, STARTED_OVER, refusal.detail))
             except TimeoutError:
-                cuts.append(Cut(number, WRONG, f"it did not end within {limit_s:g} s"))
+                cuts.append(RestoreResult(number, WRONG, f"it did not end within {limit_s:g} s"))
             else:
                 problem = (
                     restored.error
@@ -259,7 +259,9 @@ class _Check:
                     or await self._other_files(whole, again, limit_s)
                     or difference(restored.result, reply.result, "result")
                 )
-                cuts.append(Cut(number, WRONG, problem) if problem else _good(number, again))
+                cuts.append(
+                    RestoreResult(number, WRONG, problem) if problem else _good(number, again)
+                )
         return cuts
 
     async def _second_run(self, limit_s: float) -> _Life:
@@ -289,14 +291,14 @@ class _Check:
         return f"other files at the end: {', '.join(sorted(differ)[:5])}" if differ else ""
 
 
-def _good(number: int, life: _Life) -> Cut:
+def _good(number: int, life: _Life) -> RestoreResult:
     """Return the verdict for a restored run that showed no difference."""
     counts = life.server.counts
     if counts["by_handoff"]:
-        return Cut(number, EXACT, BY_HANDOFF)
+        return RestoreResult(number, EXACT, BY_HANDOFF)
     if counts["by_replay"]:
-        return Cut(number, EXACT)
-    return Cut(number, STARTED_OVER, "it had no save point yet; the log says why")
+        return RestoreResult(number, EXACT)
+    return RestoreResult(number, STARTED_OVER, "it had no save point yet; the log says why")
 
 
 def _differing(one: _Life, other: _Life) -> set[str]:

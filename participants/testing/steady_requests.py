@@ -21,7 +21,7 @@ AT_US, WALL_US = 1_000_000, 1_700_000_000_000_000
 STEP_US = 1_000_000  # how far the wall clock advances per request
 
 
-class SteadyRequest:
+class DeterministicRequest:
     """The fixed clock and randomness of a rollout's request `number`, as a value for `SESSION`."""
 
     def __init__(self, number: int) -> None:
@@ -30,24 +30,26 @@ class SteadyRequest:
             beginning, "check", lambda: (AT_US, WALL_US), Reads()
         )
 
-    def clock_and_random_here(self) -> ClockAndRandom:
+    def current_clock_and_random(self) -> ClockAndRandom:
         """Return the clock and randomness that the patched `time` and `random` should use."""
         return self._clock_and_random
 
 
-def steady(make: Callable[[Path, str], ResourceServer]) -> Callable[[Path, str], ResourceServer]:
+def deterministic(
+    make: Callable[[Path, str], ResourceServer],
+) -> Callable[[Path, str], ResourceServer]:
     """Wrap a server factory so that each request's number determines its clock and randomness."""
 
     def made(root: Path, token: str) -> ResourceServer:
         """Create the server, with its app wrapped to use a fixed clock and randomness."""
         server = make(root, token)
-        server.app = _steady(server.app)  # type: ignore[assignment]
+        server.app = _deterministic_app(server.app)  # type: ignore[assignment]
         return server
 
     return made
 
 
-def _steady(app: App) -> App:
+def _deterministic_app(app: App) -> App:
     """Wrap an ASGI app so that each request's number determines its clock and randomness."""
 
     async def seen(scope: Any, receive: Any, send: Any) -> None:
@@ -56,7 +58,7 @@ def _steady(app: App) -> App:
         if request is None:
             await app(scope, receive, send)
             return
-        token = SESSION.set(SteadyRequest(int(request.rpartition(b".")[2])))
+        token = SESSION.set(DeterministicRequest(int(request.rpartition(b".")[2])))
         try:
             await app(scope, receive, send)
         finally:

@@ -7,7 +7,7 @@ import sys
 
 from quiesce._query.locations import INTERRUPTED, OK, REFUSED, Failed, explained
 from quiesce.cli.adopt import ADOPT
-from quiesce.cli.command import Command, parse, say
+from quiesce.cli.command import Command, parse, print_problem
 from quiesce.cli.demo import DEMO
 from quiesce.cli.list_snapshots import LIST
 from quiesce.cli.plan import PLAN
@@ -59,25 +59,25 @@ def main(arguments: list[str] | None = None) -> int:
     try:
         return command.run(given)
     except Failed as error:
-        say(command.name, str(error))
+        print_problem(command.name, str(error))
         return error.code
     except SnapshotRejected as error:
-        say(command.name, str(error))
+        print_problem(command.name, str(error))
         return REFUSED
     except BrokenPipeError:  # the reader closed the pipe, as in `| head -1`
         _let_stdout_go()
         return OK
     except KeyboardInterrupt:
-        say(command.name, "interrupted")
+        print_problem(command.name, "interrupted")
         return INTERRUPTED
     except RecursionError:
-        say(
+        print_problem(
             command.name,
             "a file there nests lists too deeply to be shown; quiesce did not write it",
         )
         return REFUSED
     except OSError as error:
-        say(command.name, explained(error))
+        print_problem(command.name, explained(error))
         _let_stdout_go()
         return REFUSED
 

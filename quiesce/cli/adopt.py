@@ -7,7 +7,7 @@ import argparse
 from attrs import asdict
 
 from quiesce._query.locations import OK, USAGE, Failed, root_of
-from quiesce.cli.command import Command, answer
+from quiesce.cli.command import Command, print_result
 from quiesce.storage.folder.maintenance import rename_back
 from quiesce.storage.format.names import long_id
 
@@ -25,7 +25,7 @@ def _run(given: argparse.Namespace) -> int:
         raise Failed("the folder's name is empty: is a variable unset?", USAGE)
     folder = given.folder if (root / given.folder).exists() else long_id(given.folder)
     adopted = rename_back(root, folder, given.key)
-    answer(given, asdict(adopted), [str(adopted)])
+    print_result(given, asdict(adopted), [str(adopted)])
     return OK
 
 

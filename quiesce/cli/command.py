@@ -30,7 +30,10 @@ from quiesce.storage.folder.key import KEY_FILE, load_key
 # What all subcommands share: the `Command` record, output functions and argument types.
 
 
-MAX_LETTERS, MAX_LINES = 10_000, 100_000  # limits on a line's length and on the lines per `tell`
+MAX_CHARS, MAX_LINES = (
+    10_000,
+    100_000,
+)  # limits on a line's length and on the lines per `print_lines`
 MIN_DURATION_S, MAX_DURATION_S = 1e-6, 100 * 365 * 86_400
 
 
@@ -42,7 +45,7 @@ class Command:
         arguments: Adds the command's arguments to its parser.
         run: Runs the command and returns the exit code.
         signed: It reads snapshots, and takes `--key-file`.
-        json: It takes `--json`; see `answer`.
+        json: It takes `--json`; see `print_result`.
         destructive: It deletes or changes snapshots, so it is never suggested for a typo.
     """
 
@@ -56,10 +59,10 @@ class Command:
     destructive: bool = False
 
 
-def say(command: str, problem: str) -> None:
+def print_problem(command: str, problem: str) -> None:
     """Print a problem as one line on stderr."""
     with contextlib.suppress(BrokenPipeError):
-        tell([f"quiesce {command}: {' '.join(problem.split())}"], wrong=True)
+        print_lines([f"quiesce {command}: {' '.join(problem.split())}"], stderr=True)
 
 
 def add_snapshot(parser: argparse.ArgumentParser) -> None:
@@ -67,11 +70,11 @@ def add_snapshot(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("snapshot", nargs="?", help="one snapshot of the root, such as 2-5")
 
 
-def say_if_taken_away(command: str, root: Path) -> bool:
+def warn_if_last_deleted(command: str, root: Path) -> bool:
     """Warn if the last saved snapshot was deleted, and return whether it was."""
     missing = deleted_latest_snapshot(root)
     if missing is not None:
-        say(
+        print_problem(
             command,
             f"{root}: {missing} was saved last, and somebody deleted it: restore() goes further "
             f"back, unless you put a copy in its place",
@@ -79,14 +82,14 @@ def say_if_taken_away(command: str, root: Path) -> bool:
     return missing is not None
 
 
-def tell(lines: Iterable[object], *, wrong: bool = False) -> None:
-    """Print lines of text to stdout, or to stderr if `wrong` is set.
+def print_lines(lines: Iterable[object], *, stderr: bool = False) -> None:
+    """Print lines of text to stdout, or to stderr if `stderr` is set.
 
     All human-readable output of subcommands goes through here. Snapshots, histories and servers
     supply untrusted names and messages, so lines are escaped and shortened. They cannot add line
     breaks, move the cursor or flood the screen.
     """
-    out = sys.stderr if wrong else sys.stdout
+    out = sys.stderr if stderr else sys.stdout
     if out is None:  # the stream is closed
         return
     encoding = out.encoding or "utf-8"
@@ -101,23 +104,23 @@ def tell(lines: Iterable[object], *, wrong: bool = False) -> None:
 
 def _shortened(line: str) -> str:
     """Shorten a long line by removing its middle, because its end carries information too."""
-    if len(line) <= MAX_LETTERS:
+    if len(line) <= MAX_CHARS:
         return line
-    kept = MAX_LETTERS // 2
+    kept = MAX_CHARS // 2
     return f"{line[:kept]}... [{len(line):,} letters] ...{line[-kept:]}"
 
 
-def tell_data(facts: Any, indent: int | None = 2) -> None:
+def print_json(facts: Any, indent: int | None = 2) -> None:
     """Print `facts` as ASCII-only JSON, which is also safe in a terminal."""
     print(json.dumps(facts, indent=indent, default=str), flush=True)
 
 
-def answer(given: argparse.Namespace, facts: Any, lines: Iterable[str]) -> None:
+def print_result(given: argparse.Namespace, facts: Any, lines: Iterable[str]) -> None:
     """Print `facts` as JSON if --json was given, and otherwise print `lines`."""
     if given.json:
-        tell_data(facts)
+        print_json(facts)
     else:
-        tell(lines)
+        print_lines(lines)
 
 
 def at_least(least: int, most: float = math.inf) -> Callable[[str], int]:
@@ -154,7 +157,7 @@ def duration_s(text: str) -> float:
     return found_s
 
 
-def size(size_bytes: float) -> str:
+def format_size(size_bytes: float) -> str:
     """Format a size in decimal units, as `df -H` does."""
     size_bytes = min(size_bytes, 10**18)  # a manifest may claim any size
     for unit in ("B", "kB", "MB", "GB"):
@@ -224,7 +227,7 @@ class Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         """Print a usage error as one line, and exit with status 2."""
         with contextlib.suppress(OSError):
-            tell([f"{self.prog}: {redacted(message)} (see {self.prog} --help)"], wrong=True)
+            print_lines([f"{self.prog}: {redacted(message)} (see {self.prog} --help)"], stderr=True)
         self.exit(USAGE)
 
     def options(self) -> list[str]:
@@ -262,7 +265,7 @@ def parse(commands: Sequence[Command], words: Sequence[str]) -> argparse.Namespa
         main.print_help()
         main.exit()
     if name in VERSION:
-        tell([f"quiesce {_version()}"])
+        print_lines([f"quiesce {_version()}"])
         main.exit()
     if name not in by_name:
         main.error(_no_command(name, commands))
@@ -306,7 +309,7 @@ def _no_command(typed: str, commands: Sequence[Command]) -> str:
         return _options_go_after(typed)
     # Destructive commands are matched but never suggested, so that a typo of one does not suggest
     # some other command.
-    meant = _meant(typed, [*names, "help", "version"])
+    meant = _closest_name(typed, [*names, "help", "version"])
     if meant and meant not in {command.name for command in commands if command.destructive}:
         return f"unknown command {typed!r}; did you mean 'quiesce {meant}'?"
     if typed.startswith("-"):
@@ -325,12 +328,12 @@ def _unexpected(command: str, typed: str, options: Sequence[str]) -> str:
         hint = "; to check snapshots, run 'quiesce verify ROOT'" if command == "check" else ""
         return f"unexpected argument {typed!r}{hint}"
     option = typed.partition("=")[0]
-    if meant := _meant(option, [*options, "help"]):
+    if meant := _closest_name(option, [*options, "help"]):
         return f"unknown option {option}; did you mean --{meant}?"
     return f"unknown option {option}; choose from --{', --'.join(options)}"
 
 
-def _meant(typed: str, names: Sequence[str]) -> str | None:
+def _closest_name(typed: str, names: Sequence[str]) -> str | None:
     """Return the name that `typed` is a synonym or a typo of, or None."""
     word = typed.lstrip(DASHES)
     return SYNONYMS[word] if SYNONYMS.get(word) in names else nearest(word, names)

@@ -14,7 +14,7 @@ from typing import Any
 from attrs import fields
 
 from quiesce._query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed
-from quiesce.cli.command import Command, tell
+from quiesce.cli.command import Command, print_lines
 from quiesce.demo import sabotage
 from quiesce.demo.options import ALL, ENVS, LOSSES, MODEL_SERVERS, NEMO_GYM, PROGRAMS, Options
 from quiesce.fsm.ports.importing import install_command, pip_install
@@ -144,13 +144,13 @@ def _run(given: argparse.Namespace) -> int:
     folder = given.folder and given.folder.expanduser()
     _check(options, folder)
     if overruled:
-        tell(
-            [f"--env {PROGRAMS} uses --policy scripted: the LLM is too small to code."], wrong=True
+        print_lines(
+            [f"--env {PROGRAMS} uses --policy scripted: the LLM is too small to code."], stderr=True
         )
     if replaced:
         flags = " ".join(f"--{key.replace('_', '-')} {value}" for key, value in fallbacks.items())
         notice = f"Using what is installed: {flags}. For the full demo, run: {_install(replaced)}"
-        tell([notice], wrong=True)
+        print_lines([notice], stderr=True)
     return _show(options, folder)
 
 
@@ -162,13 +162,13 @@ def _show(options: Options, given: Path | None) -> int:
 
     from quiesce.demo.envs import DemoFailed
     from quiesce.demo.events import Progress
-    from quiesce.demo.processes import end_once
+    from quiesce.demo.processes import raise_on_first_signal
     from quiesce.demo.report import Display, tables
     from quiesce.demo.spec import env_of
     from quiesce.demo.supervisor import LosingSupervisor, LossStory, Supervisor
 
     folder = given or Path(tempfile.mkdtemp(prefix="quiesce-demo-"))
-    end_once()
+    raise_on_first_signal()
     console = Console(force_terminal=False if options.plain else None, highlight=False)
     progress = Progress()
     story = (LossStory if options.lose else env_of(options).story)(options, progress)

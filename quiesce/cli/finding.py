@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from quiesce._query.locations import Failed
-from quiesce.cli.command import say
+from quiesce.cli.command import print_problem
 from quiesce.fsm.ports.parsing import suggestion
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.participants.histories.found import StoredHistory
@@ -16,7 +16,7 @@ from quiesce.participants.histories.found import StoredHistory
 if TYPE_CHECKING:
     from quiesce._query.search import Search
 
-__all__ = ["StoredHistory", "add_source", "found", "one", "search"]
+__all__ = ["StoredHistory", "add_source", "find_run", "newest_runs", "search"]
 
 MOST_COMPARED = 10_000  # the most ids to search for a suggestion; more would take seconds
 
@@ -42,15 +42,15 @@ def search(given: argparse.Namespace) -> Search:
     # Imported here because it loads every participant, which other commands do not need.
     from quiesce._query.search import Search
 
-    return Search(given.root, given.snapshot, given.key, partial(say, given.command.name))
+    return Search(given.root, given.snapshot, given.key, partial(print_problem, given.command.name))
 
 
-def found(given: argparse.Namespace) -> Iterator[StoredHistory]:
+def newest_runs(given: argparse.Namespace) -> Iterator[StoredHistory]:
     """Yield the newest run of each rollout."""
     return search(given).newest()
 
 
-def one(given: argparse.Namespace, rollout_id: str) -> StoredHistory:
+def find_run(given: argparse.Namespace, rollout_id: str) -> StoredHistory:
     """Return one run: the newest for `p7_g2`, or run 1 for `p7_g2@1`. Raises `Failed`."""
     there = search(given)
     if (its := there.one(rollout_id)) is not None:

@@ -10,7 +10,7 @@ from attrs import asdict
 
 from quiesce._monitoring.history import SnapshotLog, snapshot_logs
 from quiesce._query.locations import OK, explained, looked_into, surveyed
-from quiesce.cli.command import Command, answer, say_if_taken_away, size
+from quiesce.cli.command import Command, format_size, print_result, warn_if_last_deleted
 from quiesce.fsm.ports.logs import counted
 from quiesce.fsm.ports.outcome import DAMAGED, SnapshotRejected
 from quiesce.storage.disk import durable
@@ -43,8 +43,8 @@ def _run(given: argparse.Namespace) -> int:
         listed = [entry(found, snapshot, told) for snapshot in found.snapshots]
         mark = _check_newest(found, listed, given.key)
         mark = mark.replace(SIGN_COMMAND, sign_command(where.name))
-        answer(given, listed, _lines(where.name, listed, mark))
-        say_if_taken_away("list", found.root)
+        print_result(given, listed, _lines(where.name, listed, mark))
+        warn_if_last_deleted("list", found.root)
     return OK
 
 
@@ -127,7 +127,7 @@ def _format_fields(facts: dict[str, Any], mark: str) -> Iterator[str]:
     else:
         yield f"step {facts['anchor']['step']}" if facts["anchor"] else "no anchor"
         yield facts["created_at"]
-        yield f"{size(facts['size_bytes'])} in {counted(facts['files'], 'file')}"
+        yield f"{format_size(facts['size_bytes'])} in {counted(facts['files'], 'file')}"
         yield from (f"{name} {count}" for name, count in facts["counts"].items() if count)
     if facts["durable"]:
         yield "durable"

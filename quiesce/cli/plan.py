@@ -11,7 +11,7 @@ from attrs import asdict, evolve
 from quiesce._engine import planning
 from quiesce._engine.planning import WRITE_S, Cost, Workload
 from quiesce._query.locations import OK, USAGE, Failed
-from quiesce.cli.command import Command, answer, at_least, duration_s
+from quiesce.cli.command import Command, at_least, duration_s, print_result
 from quiesce.fsm.ports.config import Drain, EngineConfig
 from quiesce.fsm.ports.parsing import number
 
@@ -91,7 +91,9 @@ def _run(given: argparse.Namespace) -> int:
     if saving[f"quiesce, every {best_s:.0f} s"].lost > ways[SIBLINGS_KEPT].lost:
         head += " at best; for this job, pauses cost more than crashes"
     table = _table(ways, given.gpus)
-    answer(given, facts, [head, _assumption(given, job), "", *table, *_notes(given, job, ways)])
+    print_result(
+        given, facts, [head, _assumption(given, job), "", *table, *_notes(given, job, ways)]
+    )
     return OK
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce._query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed, root_of, surveyed
-from quiesce.cli.command import Command, age_s, answer, at_least, say, size
+from quiesce.cli.command import Command, age_s, at_least, format_size, print_problem, print_result
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.folder.maintenance import Pruned, PruneRule, prune, would_prune
 
@@ -60,10 +60,10 @@ def _run(given: argparse.Namespace) -> int:
     except KeyboardInterrupt:
         why = "interrupted: the remaining snapshots are intact; run the command again to finish"
         raise Failed(why, INTERRUPTED) from None
-    answer(given, _facts(given, root, pruned), _lines(given, root, pruned))
+    print_result(given, _facts(given, root, pruned), _lines(given, root, pruned))
     bad = [snapshot for snapshot in pruned if snapshot.problem]
     for snapshot in bad:
-        say("prune", f"{snapshot.seen.id}: {snapshot.problem}")
+        print_problem("prune", f"{snapshot.seen.id}: {snapshot.problem}")
     return REFUSED if bad else OK
 
 
@@ -101,10 +101,10 @@ def _lines(given: argparse.Namespace, root: Path, pruned: list[Pruned]) -> Itera
     for snapshot in pruned:
         if snapshot.problem is None:
             why = f", {snapshot.seen.left}" if snapshot.seen.left else ""
-            yield f"{done} {snapshot.seen.id}, {size(snapshot.size_bytes)}{why}"
+            yield f"{done} {snapshot.seen.id}, {format_size(snapshot.size_bytes)}{why}"
     if not pruned:
         yield f"nothing to delete below {root} (see quiesce list {root})"
-    freed = size(sum(snapshot.size_bytes for snapshot in pruned))
+    freed = format_size(sum(snapshot.size_bytes for snapshot in pruned))
     yield f"{'would free' if given.dry_run else 'freed'} {freed}"
 
 

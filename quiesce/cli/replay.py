@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 from attrs import asdict, define, field
 
 from quiesce._query.locations import OK, REFUSED, USAGE, Failed
-from quiesce.cli.command import Command, answer, duration_s, say
+from quiesce.cli.command import Command, duration_s, print_problem, print_result
 from quiesce.cli.finding import add_source, search
 from quiesce.fsm.ports.importing import import_object, missing_extra
 from quiesce.fsm.ports.logs import logger, plain
@@ -73,7 +73,7 @@ def _run(given: argparse.Namespace) -> int:
         with _loops_output_aside():
             report = runner.run(_replayed(given, _loop_of(given.loop)))
         width = shutil.get_terminal_size((100, 24)).columns
-        answer(given, report.facts(), report.lines(given.loop, width, every=given.all))
+        print_result(given, report.facts(), report.lines(given.loop, width, every=given.all))
         if not report.replayed:
             raise Failed(f"nothing was replayed, so nothing is known about {given.loop}")
         code = REFUSED if report.findings else OK
@@ -115,7 +115,7 @@ async def _replayed(given: argparse.Namespace, loop: Any) -> Report:
             verdict = skipped(found.history, *why)
         report.add(verdict, finished=found.history.finished)
         if report.counts.total() % PROGRESS_EVERY == 0 and sys.stderr.isatty():
-            say("replay", f"{report.counts.total():,} rollouts so far")
+            print_problem("replay", f"{report.counts.total():,} rollouts so far")
     return report
 
 
@@ -134,7 +134,9 @@ def _selected(given: argparse.Namespace) -> Iterator[StoredHistory]:
         hint = f"its agents are: {known}" if given.agent and known else "see quiesce rollouts"
         raise Failed(f"no rollout there matches; {hint}", USAGE)
     if given.agent is None and len(agents - {""}) > 1 and not given.ids:
-        say("replay", f"these rollouts are of several agents ({known}); --agent selects one")
+        print_problem(
+            "replay", f"these rollouts are of several agents ({known}); --agent selects one"
+        )
 
 
 def _unfinished_then_finished(given: argparse.Namespace) -> Iterator[StoredHistory]:

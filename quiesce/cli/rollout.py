@@ -7,8 +7,8 @@ import re
 from itertools import islice
 
 from quiesce._query.locations import OK, USAGE, Failed, path_of
-from quiesce.cli.command import MAX_LINES, Command, tell, tell_data
-from quiesce.cli.finding import add_source, one
+from quiesce.cli.command import MAX_LINES, Command, print_json, print_lines
+from quiesce.cli.finding import add_source, find_run
 
 END_TURNS = 5  # shown at each end of a long rollout
 NO_END = 10**9
@@ -50,7 +50,7 @@ def _run(given: argparse.Namespace) -> int:
     from quiesce.participants.histories.conversation import conversation
 
     file = None if given.html is None else path_of(given.html)
-    found = one(given, given.id)
+    found = find_run(given, given.id)
     told = conversation(found.history)
     if note := missing_calls_note(found):
         told["notes"] = [note]
@@ -64,16 +64,16 @@ def _run(given: argparse.Namespace) -> int:
         file.write_text(page(name, head, list(sections(told, chosen))), encoding="utf-8")
     if given.json:
         facts = {"state": found.state, "source": found.source, **told}
-        tell_data(facts | {"turns": [turn for turn in told["turns"] if turn["turn"] in chosen]})
+        print_json(facts | {"turns": [turn for turn in told["turns"] if turn["turn"] in chosen]})
     elif file is not None:
-        tell([f"wrote {counted(len(turns), 'turn')} of {name} to {file}"])
+        print_lines([f"wrote {counted(len(turns), 'turn')} of {name} to {file}"])
     else:
         if not (given.all or given.turns) and count > 3 * END_TURNS:
             chosen = {*turns[:END_TURNS], *turns[-END_TURNS:]}
         screen = Screen(whole=given.all)
         lines = screen.lines(name, head, list(sections(told, chosen)), gaps=not given.turns)
         while some := list(islice(lines, MAX_LINES)):
-            tell(some)
+            print_lines(some)
     return OK
 
 

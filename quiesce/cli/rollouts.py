@@ -14,7 +14,7 @@ from typing import Any, get_args
 
 from quiesce._query.locations import OK, USAGE, Failed
 from quiesce._query.search import Run
-from quiesce.cli.command import Command, at_least, tell, tell_data
+from quiesce.cli.command import Command, at_least, print_json, print_lines
 from quiesce.cli.finding import add_source, search
 from quiesce.fsm.ports import parsing
 from quiesce.fsm.ports.logs import plain
@@ -101,13 +101,13 @@ def _run(given: argparse.Namespace) -> int:
     chosen = selection.of(runs, there)
     if given.jsonl:
         for found in chosen:
-            tell_data(facts_of(found) | {"conversation": conversation(found.history)}, indent=None)
+            print_json(facts_of(found) | {"conversation": conversation(found.history)}, indent=None)
     elif given.json:
-        tell_data([facts_of(found) for found in chosen])
+        print_json([facts_of(found) for found in chosen])
     else:
         table = Table(runs, every=given.all)
-        tell(table.lines(map(facts_of, chosen)))
-        tell(table.summary(there.snapshot, len(there.files), stopped=there.trainer_stopped))
+        print_lines(table.lines(map(facts_of, chosen)))
+        print_lines(table.summary(there.snapshot, len(there.files), stopped=there.trainer_stopped))
     return OK
 
 

@@ -18,7 +18,14 @@ from attrs import evolve, fields_dict
 from quiesce._query.locations import INTERRUPTED, OK, USAGE, Failed, path_of
 from quiesce.batch import task_files
 from quiesce.batch.task_files import TaskFileError
-from quiesce.cli.command import Command, answer, at_least, duration_s, say, tell
+from quiesce.cli.command import (
+    Command,
+    at_least,
+    duration_s,
+    print_lines,
+    print_problem,
+    print_result,
+)
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import QuiesceError, SnapshotRejected
@@ -141,7 +148,9 @@ def _run(given: argparse.Namespace) -> int:
                 if not isinstance(_first_in(error), TaskFileError) or _stamp(tasks.path) == seen:
                     raise
             retry_failed = retry_failed and not run.has_opened_results
-    tell([*run.summary.lines(run.costs), f"results      {Path(given.out) / 'results.jsonl'}"])
+    print_lines(
+        [*run.summary.lines(run.costs), f"results      {Path(given.out) / 'results.jsonl'}"]
+    )
     return SOME_FAILED if run.summary.failed else OK
 
 
@@ -150,7 +159,7 @@ def _play(run: BatchRun) -> int | None:
     try:
         asyncio.run(run.play())
     except (KeyboardInterrupt, Preempted) as stop:
-        say("run", "Stopped. Run the same command again to continue.")
+        print_problem("run", "Stopped. Run the same command again to continue.")
         return int(stop.code or 0) if isinstance(stop, Preempted) else INTERRUPTED
     return None
 
@@ -204,7 +213,7 @@ def _fork(given: argparse.Namespace) -> int:
     ]
     lines = [f"{one.id}  {one.turns} turns  {json.dumps(one.result):.100}" for one in forks]
     reading = shlex.join(["quiesce", "rollout", given.run, forks[0].id])
-    answer(given, facts, [*lines, f"Read one with: {reading}"])
+    print_result(given, facts, [*lines, f"Read one with: {reading}"])
     return OK
 
 

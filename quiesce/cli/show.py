@@ -18,7 +18,7 @@ from quiesce._query.locations import (
     place,
     surveyed,
 )
-from quiesce.cli.command import Command, add_snapshot, answer, say_if_taken_away
+from quiesce.cli.command import Command, add_snapshot, print_result, warn_if_last_deleted
 from quiesce.cli.list_snapshots import entry
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.folder.maintenance import Catalog, CatalogEntry
@@ -56,10 +56,10 @@ def _run(given: argparse.Namespace) -> int:
         return _why_not(given, inspection.verify)
     with looked_into(given.path, given.key, "newest", given.snapshot) as where:
         if where.snapshot is None:
-            say_if_taken_away("show", where.root)
+            warn_if_last_deleted("show", where.root)
         snapshot = where.snapshot or _newest(where, given.key)
         shown = inspection.show(where.root / snapshot, given.key)
-        answer(given, shown, inspection.lines(shown, whole=given.all))
+        print_result(given, shown, inspection.lines(shown, whole=given.all))
     return OK
 
 
@@ -85,7 +85,7 @@ def _why_not(given: argparse.Namespace, verify: Verify) -> int:
     if path.name.startswith("quarantine_") and path.is_dir():
         whole = f"all of its bytes are right; quiesce adopt {path.parent} {path.name}"
         why = f"put aside: {_refused(verify_any_name, path, given.key) or whole}"
-        answer(given, {"id": path.name, "why_not": why}, [f"{path.name}: {why}"])
+        print_result(given, {"id": path.name, "why_not": why}, [f"{path.name}: {why}"])
         return OK
     return _explain(given, place(path), verify)
 
@@ -102,7 +102,7 @@ def _explain(given: argparse.Namespace, where: RootLocation, verify: Verify) -> 
     why = _why(found, snapshot, refused)
     told = snapshot_logs(where.root)
     data = entry(found, snapshot, told) | {"why_not": why, "refused": refused}
-    answer(given, data, [f"{snapshot.id}: {why}"])
+    print_result(given, data, [f"{snapshot.id}: {why}"])
     return OK
 
 

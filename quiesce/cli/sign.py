@@ -8,7 +8,14 @@ from functools import partial
 from attrs import asdict
 
 from quiesce._query.locations import OK, REFUSED, USAGE, Failed, opened_root
-from quiesce.cli.command import Command, add_snapshot, answer, key_argument, say, tell
+from quiesce.cli.command import (
+    Command,
+    add_snapshot,
+    key_argument,
+    print_lines,
+    print_problem,
+    print_result,
+)
 from quiesce.storage.folder.key import KEY_FILE, MAKE_ONE
 from quiesce.storage.folder.maintenance import Signed, sign
 
@@ -36,13 +43,17 @@ def _run(given: argparse.Namespace) -> int:
             for result in sign(root, given.key, old_key=given.old_key, only=only):
                 results.append(result)
                 if result.problem:
-                    say("sign", f"{result.id} is refused and left as it is: {result.problem}")
+                    print_problem(
+                        "sign", f"{result.id} is refused and left as it is: {result.problem}"
+                    )
                 elif not given.json:
-                    tell([f"{result.id}: verified, {'' if result.changed else 'already '}signed"])
+                    print_lines(
+                        [f"{result.id}: verified, {'' if result.changed else 'already '}signed"]
+                    )
         except BlockingIOError as error:
             raise Failed(f"{root.name}: {error.strerror}. Stop the trainer, then sign") from error
     lines = [] if results else [f"{root.name} has no snapshots to sign"]
-    answer(given, [asdict(result) for result in results], lines)
+    print_result(given, [asdict(result) for result in results], lines)
     return REFUSED if any(result.problem for result in results) else OK
 
 

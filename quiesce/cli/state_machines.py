@@ -8,7 +8,7 @@ from typing import Any
 from attrs import asdict
 
 from quiesce._query.locations import OK, REFUSED, USAGE, Failed
-from quiesce.cli.command import Command, answer, at_least, tell, tell_data
+from quiesce.cli.command import Command, at_least, print_json, print_lines, print_result
 from quiesce.fsm.checking.diagram import markdown, mermaid
 from quiesce.fsm.checking.explore import EVERY_TABLE, SIZES, Check
 from quiesce.fsm.tables.table import StateTable
@@ -27,7 +27,7 @@ def _diagram(given: argparse.Namespace) -> int:
     """Run `quiesce diagram`, and return its exit code."""
     table = TABLES[given.table]
     draw = markdown if given.markdown else mermaid
-    answer(given, _data(table), draw(table).splitlines())
+    print_result(given, _data(table), draw(table).splitlines())
     return OK
 
 
@@ -64,13 +64,13 @@ def _check(given: argparse.Namespace) -> int:
         raise Failed("--servers and --faults go together", USAGE)
     check, broken = Check((size,) if None not in size else SIZES), False
     for result in check.results():
-        tell_data(asdict(result), indent=None) if given.json else tell([result])
+        print_json(asdict(result), indent=None) if given.json else print_lines([result])
         if result.problem:
             broken = True
-            tell(result.counterexample().splitlines(), wrong=True)
+            print_lines(result.counterexample().splitlines(), stderr=True)
     for row in check.never_fired():
         broken = True
-        tell([f"no world fires the row {row}"], wrong=True)
+        print_lines([f"no world fires the row {row}"], stderr=True)
     return REFUSED if broken else OK
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from quiesce._monitoring import watch
 from quiesce._monitoring.status import read_status, status_lines, with_liveness
 from quiesce._query.locations import OK, Failed, path_of, place
-from quiesce.cli.command import Command, answer
+from quiesce.cli.command import Command, print_result
 from quiesce.participants.controller.costs import MEANINGS, RESTORE
 
 LITTLE_BYTES = 2**20
@@ -46,7 +46,7 @@ def _run(given: argparse.Namespace) -> int:
             f"{path} cannot be read ({error!r}): the next save or restore will rewrite it; "
             f"attempts.jsonl has the earlier outcomes"
         ) from error
-    answer(given, status, lines)
+    print_result(given, status, lines)
     return OK
 
 

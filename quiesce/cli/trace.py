@@ -13,7 +13,7 @@ from quiesce._monitoring import timeline
 from quiesce._monitoring.history import HISTORY, save_entries, save_entry
 from quiesce._monitoring.page import page
 from quiesce._query.locations import OK, Failed, path_of, place
-from quiesce.cli.command import Command, add_snapshot, answer
+from quiesce.cli.command import Command, add_snapshot, print_result
 from quiesce.fsm.ports.strict import BadInput
 
 MOST_COMPARED = 1000  # a week of saves, ten minutes apart
@@ -38,7 +38,7 @@ def _run(given: argparse.Namespace) -> int:
         file = path_of(given.html)
         file.write_text(page(attempt, spans), encoding="utf-8", errors="backslashreplace")
     head = timeline.headline(attempt, spans, usual)
-    answer(given, attempt, [head, *timeline.lines(spans, usual)])
+    print_result(given, attempt, [head, *timeline.lines(spans, usual)])
     return OK
 
 

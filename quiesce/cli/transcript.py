@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 from attrs import frozen
 
-from quiesce.cli.command import MAX_LETTERS
+from quiesce.cli.command import MAX_CHARS
 from quiesce.fsm.ports.logs import counted, plain
 from quiesce.participants.histories.conversation import SHORTEST_REPEAT, Call, Conversation, Turn
 from quiesce.participants.histories.found import StoredHistory
@@ -484,7 +484,7 @@ class Screen:
     def __init__(self, *, whole: bool) -> None:
         self._whole, self._has_cut = whole, False
         is_terminal = sys.stdout is not None and sys.stdout.isatty()
-        columns = shutil.get_terminal_size().columns if is_terminal else MAX_LETTERS
+        columns = shutil.get_terminal_size().columns if is_terminal else MAX_CHARS
         self._width = max(columns - LABEL - 3, LEAST_WIDTH)
 
     def lines(

@@ -11,10 +11,10 @@ from quiesce._query.locations import OK, REFUSED, Failed, RootLocation, looked_i
 from quiesce.cli.command import (
     Command,
     add_snapshot,
-    say,
-    say_if_taken_away,
-    tell,
-    tell_data,
+    print_json,
+    print_lines,
+    print_problem,
+    warn_if_last_deleted,
 )
 from quiesce.fsm.ports.logs import counted
 from quiesce.fsm.ports.outcome import SnapshotRejected
@@ -40,24 +40,24 @@ def _run(given: argparse.Namespace) -> int:
 
 def _verify(given: argparse.Namespace, where: RootLocation) -> int:
     """Verify the snapshots at `where`, print the results, and return the exit code."""
-    wrong = where.snapshot is None and say_if_taken_away("verify", where.root)
+    wrong = where.snapshot is None and warn_if_last_deleted("verify", where.root)
     # Without a key, an intact snapshot may still have been written by another user.
     others = (
         "" if given.key else exposure_warning(where.root, infer_access(where.root), signed=False)
     )
     if others:
-        say("verify", others)
+        print_problem("verify", others)
     verdicts = []
     for verdict in _verdicts(where, given.key):
         verdicts.append(verdict)
         if verdict["problem"] is not None:
-            say("verify", verdict["problem"])
+            print_problem("verify", verdict["problem"])
         elif not given.json:
-            tell(_lines(verdict))
+            print_lines(_lines(verdict))
     if not verdicts:
         raise Failed(f"no published snapshot below {where.name}: see quiesce status {where.name}")
     if given.json:
-        tell_data(verdicts[0] if where.snapshot else verdicts)
+        print_json(verdicts[0] if where.snapshot else verdicts)
     return REFUSED if wrong or any(verdict["problem"] is not None for verdict in verdicts) else OK
 
 

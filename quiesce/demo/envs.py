@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Protocol
 from attrs import field, frozen
 
 from quiesce.demo.audit import Audit, Evidence, audit
-from quiesce.demo.options import Options, Places
+from quiesce.demo.options import DemoPaths, Options
 from quiesce.demo.report import Story
 from quiesce.participants.gym.protocol.wire import Kind
 
@@ -22,7 +22,7 @@ class Deployment(Protocol):
         """The demo's command-line options."""
 
     @property
-    def places(self) -> Places:
+    def places(self) -> DemoPaths:
         """The paths of the demo's files."""
 
     @property

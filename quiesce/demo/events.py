@@ -47,7 +47,7 @@ class EventLog:
         self.path = path
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         if not shared:
-            os.truncate(path, len(_whole_lines(path)))
+            os.truncate(path, len(_complete_lines(path)))
 
     def write(self, event: str, **data: Any) -> None:
         """Append an event of the named kind, with `data` as its fields."""
@@ -63,7 +63,7 @@ class EventLog:
         os.close(self._file)
 
 
-class Follow:
+class LogTail:
     """Tails an event log that another process is writing. A missing file counts as empty."""
 
     def __init__(self, path: Path) -> None:
@@ -73,12 +73,12 @@ class Follow:
         """Return the events since the last call, leaving an incomplete last line for later."""
         if not self.path.exists():
             return []
-        whole = _whole_lines(self.path, self._read)
+        whole = _complete_lines(self.path, self._read)
         self._read += len(whole)
         return [json.loads(line) for line in whole.splitlines()]
 
 
-def _whole_lines(path: Path, begin: int = 0) -> bytes:
+def _complete_lines(path: Path, begin: int = 0) -> bytes:
     """Read a file from the offset `begin`, leaving out an incomplete last line."""
     with path.open("rb") as file:
         file.seek(begin)
@@ -136,7 +136,7 @@ def read_effects(path: Path) -> tuple[Effect, ...]:
     """Return all effects in log order. Raises `strict.BadInput` naming a bad line."""
     return tuple(
         strict.read(Effect, data, f"{path.name}, line {number}")
-        for number, data in enumerate(Follow(path).new(), start=1)
+        for number, data in enumerate(LogTail(path).new(), start=1)
     )
 
 
@@ -145,7 +145,7 @@ def read_effects(path: Path) -> tuple[Effect, ...]:
 
 
 @frozen
-class Rollout:
+class RolloutProgress:
     name: str
     run: int
     turn: int
@@ -153,7 +153,7 @@ class Rollout:
 
 
 @frozen
-class Snapshot:
+class SaveProgress:
     """One save. `phases` holds the seconds per step, and `pause_s` is how long rollouts waited."""
 
     outcome: str
@@ -166,8 +166,8 @@ class Snapshot:
 class Progress:
     """The demo's state, updated from events in order and read by the display and the tables."""
 
-    rollouts: dict[str, Rollout] = field(factory=dict)
-    snapshots: list[Snapshot] = field(factory=list)
+    rollouts: dict[str, RolloutProgress] = field(factory=dict)
+    snapshots: list[SaveProgress] = field(factory=list)
     phase: str = "idle"
     starts_s: dict[str, list[float]] = field(factory=dict)  # start-up times by process
     restores_s: list[float] = field(factory=list)
@@ -178,7 +178,7 @@ class Progress:
     starting: bool = False
 
     @property
-    def saved(self) -> list[Snapshot]:
+    def saved(self) -> list[SaveProgress]:
         """The saves that succeeded."""
         return [snapshot for snapshot in self.snapshots if snapshot.outcome == "saved"]
 
@@ -197,7 +197,7 @@ class Progress:
             case "rollout":
                 name, run, state = event["rollout"], event["run"], event["state"]
                 turn = event.get("turn", self.rollouts[name].turn if name in self.rollouts else 0)
-                self.rollouts[name] = Rollout(name, run, turn, state)
+                self.rollouts[name] = RolloutProgress(name, run, turn, state)
                 if turn:
                     self.played.add((name, turn))
                 return None
@@ -237,7 +237,7 @@ class Progress:
     def _snapshot(self, event: Mapping[str, Any]) -> str:
         """Record the outcome of a save, and return a line that describes it."""
         outcome, snapshot = event["outcome"], event.get("snapshot", "")
-        made = Snapshot(outcome, snapshot, event.get("pause_s", 0.0), event.get("phases", {}))
+        made = SaveProgress(outcome, snapshot, event.get("pause_s", 0.0), event.get("phases", {}))
         self.snapshots.append(made)
         if outcome == "saved":
             return f"{snapshot} saved, rollouts paused for {made.pause_s:.2f} s"

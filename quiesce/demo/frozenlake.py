@@ -38,7 +38,7 @@ def turns_of(seed: int) -> int:
 
 
 @frozen(kw_only=True)
-class State:
+class LakeState:
     """A session in JSON form.
 
     Attributes:
@@ -58,7 +58,7 @@ class State:
 
 
 @define
-class Session:
+class LakeSession:
     """One rollout's game. `env` holds the position and the random generator."""
 
     env: Any
@@ -69,7 +69,7 @@ class Session:
     token: str = ""
 
     @classmethod
-    def start(cls, seed: int, turns: int) -> Session:
+    def start(cls, seed: int, turns: int) -> LakeSession:
         """Start a seeded game that lasts for `turns` turns."""
         env = _make_lake_env()
         env.reset(seed=seed)
@@ -108,9 +108,9 @@ class Session:
         reward = round(sum(played) / len(played), 6)
         return {"reward": reward, "episodes": len(played), "turns": self.turn, "token": self.token}
 
-    def state(self) -> State:
+    def state(self) -> LakeState:
         """Return everything needed to rebuild this game, including the random generator."""
-        return State(
+        return LakeState(
             turns=self.turns,
             turn=self.turn,
             position=int(self.env.s),
@@ -121,7 +121,7 @@ class Session:
         )
 
     @classmethod
-    def of(cls, state: State) -> Session:
+    def of(cls, state: LakeState) -> LakeSession:
         """Rebuild a session from its state. Raises ValueError for an invalid generator state."""
         env = _make_lake_env()
         env.reset()
@@ -140,7 +140,7 @@ class Lake:
     """
 
     def __init__(self, effects: Path) -> None:
-        self.sessions: dict[str, Session] = {}
+        self.sessions: dict[str, LakeSession] = {}
         self.log = EffectLog(effects)
         routes = {"/seed": self._seed, "/step": self._step, "/verify": self._verify}
         self.app = Starlette(
@@ -157,7 +157,7 @@ class Lake:
         turns = body.get("turns", turns_of(seed))
         if type(turns) is not int or not 1 <= turns <= MAX_TURNS:
             raise HTTPException(400, f"turns must be an int from 1 to {MAX_TURNS}, not {turns!r}")
-        session = self.sessions[_rollout(request)] = Session.start(seed, turns)
+        session = self.sessions[_rollout(request)] = LakeSession.start(seed, turns)
         session.token = self.log.record("seed", request.headers, 0, "")
         return JSONResponse(session.view())
 
@@ -178,7 +178,7 @@ class Lake:
         """Handle POST /verify, which returns the game's result and reward."""
         return JSONResponse(self._session(request).verdict())
 
-    def _session(self, request: Request) -> Session:
+    def _session(self, request: Request) -> LakeSession:
         """Return the game of the request's rollout, or raise HTTP 404."""
         rollout = _rollout(request)
         if rollout not in self.sessions:
@@ -195,9 +195,9 @@ class Lake:
     def import_session(self, rollout_id: str, state: object) -> None:
         """Load a session. Bad state raises `strict.BadInput` and leaves any existing one intact."""
         what = f"FrozenLake session of {rollout_id}"
-        known = strict.read(State, state, what)
+        known = strict.read(LakeState, state, what)
         try:
-            self.sessions[rollout_id] = Session.of(known)
+            self.sessions[rollout_id] = LakeSession.of(known)
         except ValueError as error:
             raise strict.BadInput(what, [str(error)]) from None
 

@@ -25,13 +25,13 @@ ENVS = (
     PROGRAMS,
 )
 MODEL_SERVERS = ("openai_model", "vllm_model")
-REWIND_LIFE, REWIND_BY = 2, 2  # --rewind goes back two snapshots after the second kill
+REWIND_AFTER_KILL, REWIND_BY = 2, 2  # --rewind goes back two snapshots after the second kill
 LOSSES, ALL = ("agent", "resource", "policy"), "all"
 LOST_AFTER_S = 5.0  # With --lose, a replica that is silent this long is declared lost.
 MAX_TURNS = 20  # per FrozenLake rollout
 
 
-def _whole_groups(_: object, attribute: Attribute[int], value: int) -> None:
+def _check_group_multiple(_: object, attribute: Attribute[int], value: int) -> None:
     """Reject a number of rollouts that is not a positive multiple of the group size."""
     if value < GENERATIONS or value % GENERATIONS:
         raise ValueError(
@@ -40,7 +40,7 @@ def _whole_groups(_: object, attribute: Attribute[int], value: int) -> None:
         )
 
 
-def _counts(options: Options, attribute: Attribute[Any], value: str | None) -> None:
+def _check_server_counts(options: Options, attribute: Attribute[Any], value: str | None) -> None:
     """Reject a value of --servers or --restore-onto that is not like `2x3` or `2x3x2`."""
     if value is None:
         return
@@ -93,7 +93,7 @@ class Options:
     model_server: Literal["openai_model", "vllm_model"] = "vllm_model"
     policy: Literal["llm", "scripted"] = field(default=_default("llm", programs="scripted"))
     data_plane: Literal["transfer_queue", "memory"] = "transfer_queue"
-    rollouts: int = field(default=_default(16, llm=12, programs=8), validator=_whole_groups)
+    rollouts: int = field(default=_default(16, llm=12, programs=8), validator=_check_group_multiple)
     turns: int | None = field(default=_default(None, llm=9))
     lose: str | None = None
     crashes: int = field(
@@ -111,8 +111,8 @@ class Options:
     plain: bool = False
     verbose: bool = False
     rewind: bool = False
-    servers: str = field(default="1x1", validator=_counts)
-    restore_onto: str | None = field(default=None, validator=_counts)
+    servers: str = field(default="1x1", validator=_check_server_counts)
+    restore_onto: str | None = field(default=None, validator=_check_server_counts)
 
     def __attrs_post_init__(self) -> None:
         if self.env not in ENVS:
@@ -129,8 +129,10 @@ class Options:
             raise ValueError("--turns is for --env frozenlake")
         if self.turns is not None and not 2 <= self.turns <= MAX_TURNS:
             raise ValueError(f"--turns must be from 2 to {MAX_TURNS}, not {self.turns}")
-        if self.rewind and self.crashes < REWIND_LIFE:
-            raise ValueError(f"--rewind goes back after kill {REWIND_LIFE}: give --crashes as many")
+        if self.rewind and self.crashes < REWIND_AFTER_KILL:
+            raise ValueError(
+                f"--rewind goes back after kill {REWIND_AFTER_KILL}: give --crashes as many"
+            )
 
     def _check_lose(self) -> None:
         """Raise ValueError if --lose is invalid or conflicts with another option."""
@@ -180,7 +182,7 @@ class Options:
 # The layout of a demo's folder.
 
 
-class Places:
+class DemoPaths:
     """The paths below the demo's folder."""
 
     def __init__(self, folder: Path) -> None:

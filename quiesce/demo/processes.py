@@ -25,10 +25,10 @@ from quiesce.demo.forkserver import Forked, fork
 
 MARK = "QUIESCE_DEMO_MARK"
 PORTS_EACH = 200
-ENDS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)  # termination signals
+STOP_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)  # termination signals
 
 
-class Group:
+class ProcessGroup:
     """Processes that are killed together. Their children inherit the group's marker."""
 
     def __init__(self, logs: Path) -> None:
@@ -96,14 +96,14 @@ class Group:
 
     def kill(self) -> int:
         """SIGKILL the group's processes until none is left, and return how many there were."""
-        with undisturbed():
+        with signals_deferred():
             return self._kill()
 
     def _kill(self) -> int:
         """SIGKILL the group's processes and their children, and return how many there were."""
         killed: set[int] = set()
         deadline = time.monotonic() + 20.0
-        while (pids := marked(self.mark) | self._forked()) and time.monotonic() < deadline:
+        while (pids := marked_pids(self.mark) | self._forked()) and time.monotonic() < deadline:
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
@@ -135,7 +135,7 @@ class Group:
         return "\n".join(path.read_text(errors="replace").splitlines()[-lines:])
 
 
-def end_once() -> None:
+def raise_on_first_signal() -> None:
     """Turn the first termination signal into an exception, and ignore later ones.
 
     The exception makes every `finally` block run. `timeout`, systemd and users often send a second
@@ -144,23 +144,25 @@ def end_once() -> None:
 
     def end(number: int, _: object) -> None:
         """Ignore further termination signals, and raise KeyboardInterrupt or SystemExit."""
-        for each in ENDS:
+        for each in STOP_SIGNALS:
             signal.signal(each, signal.SIG_IGN)
         raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(128 + number)
 
-    for each in ENDS:
+    for each in STOP_SIGNALS:
         signal.signal(each, end)
 
 
 @contextlib.contextmanager
-def undisturbed() -> Iterator[None]:
+def signals_deferred() -> Iterator[None]:
     """Defer termination signals until the block ends."""
     # Only the main thread handles signals.
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     heard: list[int] = []
-    before = {each: signal.signal(each, lambda number, _: heard.append(number)) for each in ENDS}
+    before = {
+        each: signal.signal(each, lambda number, _: heard.append(number)) for each in STOP_SIGNALS
+    }
     try:
         yield
     finally:
@@ -170,7 +172,7 @@ def undisturbed() -> Iterator[None]:
             signal.raise_signal(heard[0])
 
 
-def marked(mark: str) -> set[int]:
+def marked_pids(mark: str) -> set[int]:
     """Return the pids of live processes with this marker in their environment.
 
     Zombies have no environment, so they are not included.

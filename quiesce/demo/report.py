@@ -16,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from quiesce.demo.audit import Audit, Figures
-from quiesce.demo.events import Progress, Rollout
+from quiesce.demo.events import Progress, RolloutProgress
 from quiesce.demo.options import NEMO_GYM, Options
 from quiesce.fsm.ports.logs import plain
 
@@ -228,7 +228,7 @@ def picture(progress: Progress, spinner: Spinner, width: int) -> RenderableType:
     return Group("", bar, head, legend, grid(progress.rollouts.values(), width))
 
 
-def grid(rollouts: Iterable[Rollout], width: int) -> RenderableType:
+def grid(rollouts: Iterable[RolloutProgress], width: int) -> RenderableType:
     """Render each rollout's name, run and turn, with running rollouts first."""
     columns = max(1, width // CELL_WIDTH)
     order = {state: number for number, state in enumerate(STYLES)}
@@ -338,7 +338,7 @@ def _kinds(rows: Mapping[str, Mapping[str, int]]) -> list[str]:
     return sorted({kind for counted in rows.values() for kind in counted})
 
 
-def _cell(rollout: Rollout) -> Text:
+def _cell(rollout: RolloutProgress) -> Text:
     """Render a rollout's name, run and turn as a grid cell, coloured by its state."""
     run = f"-a{rollout.run}" if rollout.run else ""
     text = f"{rollout.name}{run} {rollout.turn:>2}".ljust(CELL_WIDTH - 1)

@@ -40,7 +40,7 @@ KINDS = {
 STRAY = "stray_g0"
 
 
-def told(name: str, done: object) -> str:
+def announcement(name: str, done: object) -> str:
     """Return the line that announces a sabotage and what it damaged."""
     return f"sabotage: {KINDS[name].sentence}: {done}"
 
@@ -110,13 +110,13 @@ def double_effect(app: ASGIApp) -> ASGIApp:
             return await app(scope, receive, send)
         doubled = True
         body = await Request(scope, receive).body()
-        await app(dict(scope), _again(body), _nowhere)
-        return await app(scope, _again(body), send)
+        await app(dict(scope), _receive_body(body), _discard)
+        return await app(scope, _receive_body(body), send)
 
     return twice
 
 
-def _again(body: bytes) -> Receive:
+def _receive_body(body: bytes) -> Receive:
     """Return an ASGI `receive` function that delivers this request body."""
 
     async def receive() -> Message:
@@ -125,7 +125,7 @@ def _again(body: bytes) -> Receive:
     return receive
 
 
-async def _nowhere(_: Message) -> None:
+async def _discard(_: Message) -> None:
     """Discard the response to the first of the two calls."""
 
 

@@ -54,12 +54,12 @@ def policy(spec: Spec, name: str) -> ASGIApp:
     while not spec.places.sink.is_file():
         time.sleep(0.05)
     sink = sink_at(spec.places.sink.read_text(encoding="utf-8"), spec.token)
-    inner = Counted(spec.places.calls) if spec.options.lose else None
+    inner = LoggingTransport(spec.places.calls) if spec.options.lose else None
     root = spec.places.snapshots
     return PolicyServer(name, spec.url("upstream"), sink, root, spec.token, inner=inner).app
 
 
-class Counted(Connections):
+class LoggingTransport(Connections):
     """A transport to the model that logs every request, including those that a kill interrupts."""
 
     def __init__(self, log: Path) -> None:
@@ -162,7 +162,7 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
     history: list[list[Any]] = []  # [action, reward] of each turn
     while not seen["done"]:
         moves = [action for action, _ in history]
-        action = await _ask(http, seen["board"], moves, task.get("generation", 0))
+        action = await _request_move(http, seen["board"], moves, task.get("generation", 0))
         seen = await _post(http, "http://tools/step", {"action": action})
         history.append([action, seen["reward"]])
     end = await _post(http, "http://tools/verify", {})
@@ -174,7 +174,7 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
     }
 
 
-async def _ask(http: httpx.AsyncClient, board: str, moves: list[str], sample: int) -> str:
+async def _request_move(http: httpx.AsyncClient, board: str, moves: list[str], sample: int) -> str:
     """Request the next move from the model. `sample` varies the seed between siblings."""
     moved = ", ".join(moves[-REMEMBERED:]) or "not yet"
     body = {
@@ -192,10 +192,10 @@ async def _ask(http: httpx.AsyncClient, board: str, moves: list[str], sample: in
         "logprobs": True,
     }
     answer = await _post(http, "http://policy/v1/chat/completions", body)
-    return _move(answer["choices"][0]["message"]["content"])
+    return _parse_move(answer["choices"][0]["message"]["content"])
 
 
-def _move(content: str) -> str:
+def _parse_move(content: str) -> str:
     """Parse the move in the model's reply, or return FALLBACK if it has no valid one."""
     try:
         action = json.loads(content)["action"]

@@ -13,7 +13,7 @@ from attrs import field, frozen
 from quiesce.demo.envs import Env
 from quiesce.demo.frozenlake_env import FrozenLake
 from quiesce.demo.nemo.env import NemoGym
-from quiesce.demo.options import GENERATIONS, NEMO_GYM, PROGRAMS, Options, Places
+from quiesce.demo.options import GENERATIONS, NEMO_GYM, PROGRAMS, DemoPaths, Options
 from quiesce.demo.programs.env import Programs
 from quiesce.fsm.ports.strict import read, write
 from quiesce.participants.gym.protocol.wire import Kind
@@ -39,9 +39,9 @@ class Spec:
     life: int = 0
 
     @property
-    def places(self) -> Places:
+    def places(self) -> DemoPaths:
         """The paths of the demo's files."""
-        return Places(Path(self.folder))
+        return DemoPaths(Path(self.folder))
 
     @property
     def env(self) -> Env:
@@ -79,7 +79,7 @@ class Spec:
 
     def write(self, path: Path) -> None:
         """Write the settings to a JSON file atomically."""
-        write_whole(path, json.dumps(write(self)))
+        write_atomically(path, json.dumps(write(self)))
 
     @classmethod
     def load(cls, path: Path) -> Spec:
@@ -93,7 +93,7 @@ def env_of(options: Options) -> Env:
     return NemoGym.of(options) if options.env.startswith(NEMO_GYM) else FrozenLake(options)
 
 
-def write_whole(path: Path, text: str) -> None:
+def write_atomically(path: Path, text: str) -> None:
     """Replace a file atomically. Only its owner can read it, because the spec holds tokens."""
     unfinished = path.with_name(f".{path.name}.{os.getpid()}")
     unfinished.unlink(missing_ok=True)

@@ -26,15 +26,15 @@ from quiesce._monitoring.watch import STATUS
 from quiesce.demo import local_ray, sabotage
 from quiesce.demo.audit import Audit, Evidence, Finish
 from quiesce.demo.envs import DemoFailed
-from quiesce.demo.events import Effect, Follow, Rollout, read_effects
-from quiesce.demo.options import LOST_AFTER_S, REWIND_BY, REWIND_LIFE, Options, Places
-from quiesce.demo.processes import Group, free_ports, undisturbed
+from quiesce.demo.events import Effect, LogTail, RolloutProgress, read_effects
+from quiesce.demo.options import LOST_AFTER_S, REWIND_AFTER_KILL, REWIND_BY, DemoPaths, Options
+from quiesce.demo.processes import ProcessGroup, free_ports, signals_deferred
 from quiesce.demo.report import Display, Story, count
 from quiesce.demo.spec import Spec, env_of
 from quiesce.storage.folder.maintenance import AbandonReason, read_catalog
 from quiesce.storage.folder.reader import read_manifest
 
-LOOK_EVERY_S = 0.1
+POLL_S = 0.1
 RAY_ATTEMPTS = 3
 KILLS_WITHIN = 0.85  # share of all turns; a later kill might find no rollout running
 
@@ -52,7 +52,7 @@ class Supervisor:
 
     def __init__(self, options: Options, folder: Path, display: Display) -> None:
         self.options, self.display = options, display
-        self.places = Places(folder)
+        self.places = DemoPaths(folder)
         self.places.make()
         self._random = random.Random(options.seed)
         self._ray_folder = Path(tempfile.mkdtemp(prefix="quiesce-ray-"))
@@ -67,12 +67,14 @@ class Supervisor:
             run_token=secrets.token_hex(16),
             ports=dict(zip(names, free_ports(len(names)), strict=True)),
         )
-        self._lasting = Group(self.places.logs)  # Survives kills, as a real vLLM fleet would.
-        self.mortal = Group(self.places.logs)
+        self._lasting = ProcessGroup(
+            self.places.logs
+        )  # Survives kills, as a real vLLM fleet would.
+        self.mortal = ProcessGroup(self.places.logs)
         self._forkserver: subprocess.Popen[bytes] | None = None
-        self._events = Follow(self.places.events)
-        self._history = Follow(self.places.snapshots / HISTORY)
-        self._effects = Follow(self.places.effects)
+        self._events = LogTail(self.places.events)
+        self._history = LogTail(self.places.snapshots / HISTORY)
+        self._effects = LogTail(self.places.effects)
         self._deadline = time.monotonic() + options.deadline_s
         self._saved_at_start = 0
         # The Gym servers that wrote the newest snapshot, for each start of the job.
@@ -91,7 +93,7 @@ class Supervisor:
 
     def stop(self) -> None:
         """Kill everything that was started."""
-        with undisturbed():
+        with signals_deferred():
             self.mortal.kill()
             self._lasting.kill()
             shutil.rmtree(self._ray_folder, ignore_errors=True)
@@ -189,7 +191,7 @@ class Supervisor:
         begun, start = time.monotonic(), self.spec.env.model(self.spec)
         self.spec.write(self.places.spec)
         self._lasting.start("model", start.module, *start.arguments, env=self._env)
-        self.until(lambda: _listens(self.spec.ports["upstream"]), "the model")
+        self.until(lambda: _is_healthy(self.spec.ports["upstream"]), "the model")
         self._say("process", process="model", did="started", took_s=time.monotonic() - begun)
 
     def _ripe(self, life: int) -> bool:
@@ -198,7 +200,7 @@ class Supervisor:
             return True  # If rollouts are missing, that share may never be reached.
         if self.saved() <= self._saved_at_start:
             return False
-        if self.options.rewind and life + 1 == REWIND_LIFE and self.saved() <= REWIND_BY:
+        if self.options.rewind and life + 1 == REWIND_AFTER_KILL and self.saved() <= REWIND_BY:
             return False  # --rewind needs enough snapshots to go back by.
         return self._played(KILLS_WITHIN * (life + 1) / (self.options.crashes + 1))
 
@@ -225,14 +227,14 @@ class Supervisor:
                     f"Timed out after {self.options.deadline_s:.0f} s, waiting for {what}. Raise "
                     f"--deadline-s, or see the logs in {self.places.logs}."
                 )
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_S)
         self.follow()
 
     def follow(self) -> None:
         """Read what is new in the logs and the status file, and display it."""
         # Read first but shown last, so that a rollout's end follows all of its effects.
         told = self._events.new()
-        events = [_turn(effect) for effect in self._effects.new()]
+        events = [_rollout_event(effect) for effect in self._effects.new()]
         events += told
         attempts = [line for line in self._history.new() if line["outcome"] != "restored"]
         events += [{**line, "event": "snapshot"} for line in attempts]
@@ -285,7 +287,7 @@ class Supervisor:
         """Apply `damage` to the snapshot folder if --sabotage names that function."""
         name = damage.__name__
         if name == self.options.sabotage:
-            self._say("note", text=sabotage.told(name, damage(self.places.snapshots)))
+            self._say("note", text=sabotage.announcement(name, damage(self.places.snapshots)))
 
 
 def _environment() -> dict[str, str]:
@@ -303,7 +305,7 @@ def _last_error(log: str) -> str:
     return (errors or log.strip().splitlines() or ["the trainer exited without a message"])[-1]
 
 
-def _listens(port: int) -> bool:
+def _is_healthy(port: int) -> bool:
     """Return whether the local server on this port answers /health with status 200."""
     import httpx
 
@@ -313,7 +315,7 @@ def _listens(port: int) -> bool:
         return False
 
 
-def _turn(effect: Mapping[str, Any]) -> dict[str, Any]:
+def _rollout_event(effect: Mapping[str, Any]) -> dict[str, Any]:
     """Convert an entry of the effect log to a "rollout" event."""
     run = int(effect["run"].partition(".")[2] or 0)
     rollout, turn = effect["rollout"], effect["turn"]
@@ -352,7 +354,7 @@ class LosingSupervisor(Supervisor):
             return True
         return bool(self.saved() and self._played(share) and self._unfinished())
 
-    def _unfinished(self) -> list[Rollout]:
+    def _unfinished(self) -> list[RolloutProgress]:
         """Return the rollouts that are still running."""
         return [one for one in self.display.progress.rollouts.values() if one.state == "running"]
 
@@ -386,7 +388,7 @@ class LosingSupervisor(Supervisor):
         """Audit the job, also counting repeated model calls and checking for start-overs."""
         ended = super().audited()
         audit, effects = ended.audit, read_effects(self.places.effects)
-        asked = sum(call["counts"] for call in Follow(self.places.calls).new())
+        asked = sum(call["counts"] for call in LogTail(self.places.calls).new())
         figures = evolve(audit.figures, model_calls_redone=asked - audit.figures.turns_finished)
         problems = (*audit.problems, *start_overs(effects))
         return evolve(ended, audit=Audit(problems, figures))
@@ -403,7 +405,7 @@ class LossStory(Story):
         """Return the lines to print for an event, with special ones for a killed server."""
         match event:
             case {"event": "process", "did": "killed", "process": name, "replicas": replicas}:
-                return [self._loss(event["kind"], name), _who_takes_over(replicas)]
+                return [self._loss(event["kind"], name), _describe_takeover(replicas)]
         return super()._lines(event)
 
     def _loss(self, kind: str, name: str) -> str:
@@ -421,7 +423,7 @@ class LossStory(Story):
         return [f"  No rollout started over. {model} and {tools} were made again."]
 
 
-def _who_takes_over(replicas: Iterable[str]) -> str:
+def _describe_takeover(replicas: Iterable[str]) -> str:
     """Return the line that says whether replicas or a new server take over the work."""
     if others := ", ".join(replicas):
         return f"  It stays dead. After {LOST_AFTER_S:g} s of silence its work goes to {others}."

@@ -32,11 +32,11 @@ from quiesce.demo.options import (
     GENERATIONS,
     LOST_AFTER_S,
     PROGRAMS,
+    REWIND_AFTER_KILL,
     REWIND_BY,
-    REWIND_LIFE,
     Options,
 )
-from quiesce.demo.spec import Spec, write_whole
+from quiesce.demo.spec import Spec, write_atomically
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.gym import receiving
 from quiesce.participants.controller.controller import RlController
@@ -383,7 +383,7 @@ class Trainer:
         """Restore, run to the end, and write the evidence."""
         restored = await self._restore()
         self._tell(restored)
-        write_whole(self.spec.places.started(self.spec.life), "")
+        write_atomically(self.spec.places.started(self.spec.life), "")
         async with self.engine.running(), asyncio.TaskGroup() as group:
             telling = group.create_task(self._tell_states())
             training = group.create_task(self.train.run(steps=self.spec.options.groups - 1))
@@ -420,7 +420,7 @@ class Trainer:
 
     def _chosen(self) -> str | None:
         """Return the older snapshot that --rewind goes back to in this start, or None."""
-        if not self.spec.options.rewind or self.spec.life != REWIND_LIFE:
+        if not self.spec.options.rewind or self.spec.life != REWIND_AFTER_KILL:
             return None
         newest, *older = read_catalog(self.spec.places.snapshots).eligible
         chosen = older[REWIND_BY - 1]
@@ -478,7 +478,7 @@ class Trainer:
         if self.spec.options.sabotage == "double_rollout":
             sabotage.double_rollout(found["finished"])
         found["rows_of"] = rows_of(drawn, found)
-        write_whole(self.spec.places.evidence, json.dumps(found))
+        write_atomically(self.spec.places.evidence, json.dumps(found))
 
     def _steps(self) -> dict[int, dict[str, Any]]:
         """Return the rows that each checkpointed step trained on, by step."""
@@ -488,7 +488,7 @@ class Trainer:
         """Delete a training row or add a stray one, if --sabotage says so."""
         for damage in (sabotage.drop_row, sabotage.stray_row):
             if damage.__name__ == self.spec.options.sabotage:
-                text = sabotage.told(damage.__name__, await damage(self.plane))
+                text = sabotage.announcement(damage.__name__, await damage(self.plane))
                 self.events.write("note", text=text)
 
 
@@ -568,7 +568,7 @@ async def main(path: Path) -> None:
             did="started",
             took_s=time.monotonic() - begun,
         )
-        write_whole(places.sink, plane.sink)
+        write_atomically(places.sink, plane.sink)
         await in_reach(plane.actor).until_up(spec.options.deadline_s)
         await Trainer(spec, plane, events).live()
 

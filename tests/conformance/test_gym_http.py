@@ -21,7 +21,7 @@ from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.gym.servers.runs.rollout_states import RetainedResult
 from quiesce.participants.testing.conformance.participant import HandOverRules, RestoreRules
-from quiesce.participants.testing.conformance.plugin import Plugin
+from quiesce.participants.testing.conformance.plugin import ConformanceBase
 from quiesce.testing import Conformance
 from tests.gym_world import TOKEN, Counter, Upstream, play, run_request
 from tests.integration.http_support import Ports, served
@@ -97,7 +97,7 @@ class GymInAnotherProcess(Gym):
         self.served.incarnation = attempt.fence.incarnation
 
 
-class Served(Plugin):
+class Served(ConformanceBase):
     """How the suite uses a served Gym."""
 
     async def make(self) -> ServedGym:

@@ -16,7 +16,7 @@ import pytest
 from quiesce import Attempt, MemoryParticipant, Participant, Refused, Restore, Unavailable
 from quiesce.fsm.ports.store import FileEntry, SavedPart
 from quiesce.participants.testing.conformance import rules
-from quiesce.participants.testing.conformance.rules import Rule
+from quiesce.participants.testing.conformance.rules import ConformanceRule
 from quiesce.testing import Conformance
 from tests.conformance.plain import Plain, PlainSuite
 from tests.conformance.test_memory import TestMemory as MemorySuite
@@ -474,7 +474,7 @@ def client(plugin: type[Client]) -> type[Conformance]:
     return type(plugin.__name__, (ClientSuite,), {"plugin": plugin})
 
 
-Case = tuple[Rule, type[Conformance], str, tuple[str, ...]]
+Case = tuple[ConformanceRule, type[Conformance], str, tuple[str, ...]]
 ABORT, FAILED = "abort_from_every_phase", "a_failed_restore_into_a_fresh_one"
 CASES: list[Case] = [
     (rules.VISIBLE, Blind, "work_can_be_observed", ()),
@@ -483,7 +483,7 @@ CASES: list[Case] = [
     (rules.DESCRIBE, plain(NewTopologyEachTime), "describe_is_stable", ()),
     (rules.ERRORS, plain(Raises), "a_save_changes_nothing", ()),
     (rules.ERRORS, server(RaisesAnything), "a_late_message_of_a_save_does_not_hold", ("prepare",)),
-    (rules.SAID, plain(HearsNoError), "a_full_disk_is_no_snapshot", ()),
+    (rules.WRITE_ERROR, plain(HearsNoError), "a_full_disk_is_no_snapshot", ()),
     (rules.VALUES, plain(WritesBytes), "a_save_changes_nothing", ()),
     (rules.VALUES, plain(WritesOneKeyTwice), "a_save_changes_nothing", ()),
     (rules.VALUES, plain(ReturnsSets), "a_save_changes_nothing", ()),
@@ -496,7 +496,7 @@ CASES: list[Case] = [
     (rules.CONFIRMED, plain(LetsGoWithAnError), "a_save_changes_nothing", ()),
     (rules.UNCHANGED, plain(Empties), ABORT, ("cut", "refused by another")),
     (rules.SWEPT, plain(WritesOn, OnDisk), ABORT, ("cut", "refused by another")),
-    (rules.GOES_ON, plain(StaysShut), "a_save_changes_nothing", ()),
+    (rules.KEEPS_WORKING, plain(StaysShut), "a_save_changes_nothing", ()),
     (rules.CANCELLED, plain(HearsNoCancellation), ABORT, ("drain", "cancelled")),
     (rules.REPEATED_RELEASE, plain(ReleasedOnlyOnce), "a_repeated_release_changes_nothing", ()),
     (rules.REPEATED, server(HeldAlready), "messages_may_arrive_twice", ()),
@@ -520,12 +520,12 @@ CASES: list[Case] = [
     (rules.STAGED, plain(ActivatesAtOnce), "what_is_staged_is_inert", ()),
     (rules.ROLLED_BACK, plain(NoRollback), FAILED, ("restore", "itself")),
     (rules.ROLLED_BACK, plain(ActivatesAtOnce), FAILED, ("reconcile", "another")),
-    (rules.LIVED_ON, plain(Adds), "restore_into_one_that_lived_on", ()),
+    (rules.REPLACES_STATE, plain(Adds), "restore_into_one_that_lived_on", ()),
     (rules.REPEATED_ACTIVATION, plain(ActivatesAgain), "a_repeated_activation_changes_nothing", ()),
     (rules.FROM_NOTHING, plain(NeedsASnapshot), "start_from_nothing", ()),
     (rules.AGAIN, plain(SavesWhatIsNew), "save_and_restore_again_and_again", ()),
-    (rules.TAKEN_OVER, client(TakesNothingOver), "another_process_renews_and_activates", ()),
-    (rules.TAKEN_BACK, client(TakesNothingOver), "another_process_rolls_back", ()),
+    (rules.SPLIT_RESTORE, client(TakesNothingOver), "another_process_renews_and_activates", ()),
+    (rules.SPLIT_ROLLBACK, client(TakesNothingOver), "another_process_rolls_back", ()),
     (rules.INSIDE, plain(WritesElsewhere), "the_manifest_describes_its_files", ()),
     (rules.FSYNC, plain(NotDurable), "the_part_is_on_the_disk_when_it_is_answered", ()),
     (rules.DIGESTS, plain(WrongDigest), "the_manifest_describes_its_files", ()),
@@ -541,7 +541,11 @@ CASES: list[Case] = [
     ids=[f"{suite.__name__}-{test}" for _, suite, test, _ in CASES],
 )
 def test_the_suite_says_what_is_wrong_and_what_to_change(
-    rule: Rule, suite: type[Conformance], test: str, arguments: tuple[str, ...], tmp_path: Path
+    rule: ConformanceRule,
+    suite: type[Conformance],
+    test: str,
+    arguments: tuple[str, ...],
+    tmp_path: Path,
 ) -> None:
     running = suite()
     running.folder = tmp_path
@@ -553,7 +557,7 @@ def test_the_suite_says_what_is_wrong_and_what_to_change(
 
 
 def test_every_rule_is_broken_by_somebody() -> None:
-    known = {name: rule for name, rule in vars(rules).items() if isinstance(rule, Rule)}
+    known = {name: rule for name, rule in vars(rules).items() if isinstance(rule, ConformanceRule)}
     assert {rule.broken for rule in known.values()} == {rule.broken for rule, *_ in CASES}
 
 
@@ -572,4 +576,4 @@ def test_stand_ins_are_made_for_whom_it_calls_and_who_calls_it() -> None:
 def test_of_large_states_the_first_difference_is_shown() -> None:
     state = {"random": list(range(600)), "weights": [1.0, 2.0]}
     other = {**state, "weights": [1.0, 3.0]}
-    assert rules.differ(state, other) == "['weights'][1] is 2.0, not 3.0"
+    assert rules.describe_difference(state, other) == "['weights'][1] is 2.0, not 3.0"

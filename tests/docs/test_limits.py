@@ -33,7 +33,7 @@ ROWS = [
     ("Snapshot size", f"{list_snapshots.CHECKED_BYTES >> 30} GiB"),
     ("`attempts.jsonl`", f"{history.LIMIT_BYTES // MIB} MiB"),
     ("Folder depth", tree.MAX_LEVELS),
-    ("Line length", command.MAX_LETTERS),
+    ("Line length", command.MAX_CHARS),
     ("Lines of output", command.MAX_LINES),
     ("Dimensions of a column", data_plane.MAX_DIMENSIONS),
     ("Digits of a number", reply.MAX_DIGITS),

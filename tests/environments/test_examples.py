@@ -15,7 +15,7 @@ import httpx
 import pytest
 from attrs import frozen
 
-from quiesce.demo.processes import Group, free_ports
+from quiesce.demo.processes import ProcessGroup, free_ports
 from quiesce.participants.gym.protocol import wire
 from quiesce.testing import check_loop, check_sessions
 from tests import gym_protocol as protocol
@@ -61,7 +61,7 @@ class Gym(protocol.Protocol):
         self.case, self.root = case, folder / "snapshots"
         self.root.mkdir(parents=True)
         self.ports = free_ports(2)
-        self.processes, self.outbox = Group(folder), folder / "outbox.txt"
+        self.processes, self.outbox = ProcessGroup(folder), folder / "outbox.txt"
         gym, environment = (f"http://127.0.0.1:{port}" for port in self.ports)
         self.urls = {"policy": f"{gym}/policy", "agent": f"{gym}/agent", case.name: environment}
         self.resources = self.servers = dict.fromkeys(self.urls)

@@ -18,7 +18,7 @@ import pytest
 from quiesce.participants.gym.servers.agent.calls import response_of
 from quiesce.participants.gym.servers.policy import capture
 from quiesce.participants.replay.context import current_run
-from quiesce.participants.replay.event_loop import AT_A_TIME_BYTES
+from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.reply import Reply
 from tests.gym_world import World
@@ -108,7 +108,7 @@ async def test_others_go_on_while_a_loop_reads_a_long_reply(ask: Any, tmp_path: 
         await aside[0]
         return passed[0]
 
-    count = 4 * AT_A_TIME_BYTES // len(stripped("word"))
+    count = 4 * YIELD_EVERY_BYTES // len(stripped("word"))
     model = Model()
     model.script.append([chunk("word", 7) * count, DONE, None])
     others = asyncio.create_task(other())
@@ -171,7 +171,7 @@ async def test_a_turn_costs_the_same_after_20_and_after_200(tmp_path: Path) -> N
             (await http.post(URL, json=body)).raise_for_status()
             await http.post("http://tools/add", json={"n": 1})
             assert await asyncio.to_thread(json.dumps, turn) == str(turn)
-            assert not current_run().jobs.at_work()  # as each drain asks
+            assert not current_run().jobs.working_jobs()  # as each drain asks
             if turn - 4 in lines:
                 sys.settrace(None)
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.demo.events import Follow
-from quiesce.demo.options import Places
+from quiesce.demo.events import LogTail
+from quiesce.demo.options import DemoPaths
 from quiesce.demo.programs import sandboxes
 from tests.integration.test_demo import LIMIT_S, demo
 from tests.sandboxes import needs_bubblewrap
@@ -28,14 +28,14 @@ PROGRAMS = (
 
 
 def test_eight_agents_are_killed_twice_and_end_with_green_tests(tmp_path: Path) -> None:
-    ran, places = demo(tmp_path, *PROGRAMS, "--restore-onto", "2x1"), Places(tmp_path)
+    ran, places = demo(tmp_path, *PROGRAMS, "--restore-onto", "2x1"), DemoPaths(tmp_path)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert ran.stdout.count("SIGKILL") == 2
     assert "The servers are now agent/0, agent/1, policy." in ran.stdout
     assert re.search(r"goes on \w+ turn \d+: \d+ calls? and \d+ commands? replayed", ran.stdout)
     assert re.search(r"kill 1( +\d+){8}\n +kill 2( +\d+){8}\n", ran.stdout)
     assert list(json.loads(places.evidence.read_text())["rewards"].values()) == [1.0] * 8
-    resumed = [one for one in Follow(places.events).new() if one["event"] == "resumed"]
+    resumed = [one for one in LogTail(places.events).new() if one["event"] == "resumed"]
     assert {one["life"] for one in resumed if one["commands"]} == {1, 2}
     assert not places.scratch.exists()
     assert not sandboxes.processes(places)

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.demo.processes import MARK, marked
+from quiesce.demo.processes import MARK, marked_pids
 from quiesce.demo.scripted import Scripted
 from tests import sampling
 from tests.docs.snippets import Command, commands, prints_as_said, snippets
@@ -115,9 +115,9 @@ class Readme:
         ) as process:
             try:
                 yield process
-                wait_until(lambda: not marked(mark))
+                wait_until(lambda: not marked_pids(mark))
             finally:
-                for pid in marked(mark):
+                for pid in marked_pids(mark):
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGKILL)
 

@@ -15,8 +15,8 @@ from typing import Any
 import httpx
 
 from quiesce._monitoring.history import HISTORY
-from quiesce.demo.events import Follow
-from quiesce.demo.processes import Group, free_ports
+from quiesce.demo.events import LogTail
+from quiesce.demo.processes import ProcessGroup, free_ports
 from quiesce.demo.trainer import Anchors
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.maintenance import read_catalog
@@ -47,14 +47,14 @@ class Job:
         said = {"ports": ports, "engine": self.folder.engine}
         (path / "job.json").write_text(json.dumps(said), encoding="utf-8")
         self.places = {name: Places(path, name) for name in ("trainer", *SERVERS)}
-        self.processes = Group(path / "logs")
+        self.processes = ProcessGroup(path / "logs")
         self._forkserver = self.processes.start_forkserver(
             self.MODULE, (), env={}, python=sys.executable
         )
         self._newest: str | None = None
         self._known = 0  # of when the trainer was started
         self._before_stop = 0
-        self._follow, self.history = Follow(self.folder.root / HISTORY), list[dict[str, Any]]()
+        self._follow, self.history = LogTail(self.folder.root / HISTORY), list[dict[str, Any]]()
 
     def start(self, *names: str, env: Mapping[str, str] = MappingProxyType({})) -> None:
         for name in names:

@@ -11,7 +11,7 @@ from typing import Any
 
 import ray
 
-from quiesce.demo.spec import write_whole
+from quiesce.demo.spec import write_atomically
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.client.actor import start_actor
 from quiesce.participants.transfer_queue.cluster import connect, start
@@ -33,13 +33,13 @@ def head(folder: Path) -> None:
         _temp_dir=str((folder / "ray").readlink()),
         **QUIET,
     )
-    write_whole(folder / ADDRESS, ray.get_runtime_context().gcs_address)
+    write_atomically(folder / ADDRESS, ray.get_runtime_context().gcs_address)
 
 
 def queue(folder: Path) -> None:
     ray.init(address=address(folder), **QUIET)
     start(1)
-    write_whole(folder / QUEUE, "")
+    write_atomically(folder / QUEUE, "")
 
 
 def address(folder: Path) -> str:

@@ -10,8 +10,8 @@ import signal
 from pathlib import Path
 from typing import Any
 
-from quiesce.demo.processes import marked
-from quiesce.demo.spec import write_whole
+from quiesce.demo.processes import marked_pids
+from quiesce.demo.spec import write_atomically
 from quiesce.fsm.ports.participant import Attempt, Participant, Restore
 from quiesce.storage.disk import durable
 
@@ -32,7 +32,7 @@ class Places:
         line."""
         self.place = place
         self._reached.unlink(missing_ok=True)
-        write_whole(self._awaited, json.dumps([place, int(number), whom]))
+        write_atomically(self._awaited, json.dumps([place, int(number), whom]))
 
     @property
     def reached(self) -> bool:
@@ -79,7 +79,7 @@ class Places:
 def _pid(mark: str, command: str) -> int:
     """The newest: that of the trainer before may not have ended yet. Raises ValueError: there is
     none."""
-    return max(pid for pid in marked(mark) if command in _command(pid))
+    return max(pid for pid in marked_pids(mark) if command in _command(pid))
 
 
 def _command(pid: int) -> str:

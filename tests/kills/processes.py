@@ -16,7 +16,7 @@ from typing import Any
 from attrs import frozen
 
 from quiesce import Anchor, Config, Engine, FolderStore, Participant
-from quiesce.demo.spec import write_whole
+from quiesce.demo.spec import write_atomically
 from quiesce.demo.trainer import BOOTSTRAP, Anchors, TrainPump, log_to_stderr
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import ListLoader
@@ -166,7 +166,7 @@ class Trainer:
             group.create_task(self.train.run())
             await self.pump.run()
         await self.engine.close()
-        write_whole(self.job.ended, str(self.rl.loader.drawn))
+        write_atomically(self.job.ended, str(self.rl.loader.drawn))
 
 
 def servers(job: JobFolder) -> list[GymServer]:

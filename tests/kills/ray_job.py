@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from quiesce.demo.processes import MARK, Group
+from quiesce.demo.processes import MARK, ProcessGroup
 from tests.kills.job import Job
 from tests.kills.on_ray import ADDRESS, QUEUE
 
@@ -28,7 +28,7 @@ class RayJob(Job):
         super().__init__(path, **engine)
         self._short = Path(tempfile.mkdtemp(prefix="quiesce-ray-"))  # sockets have short paths
         (path / "ray").symlink_to(self._short)
-        self._rays = Group(path / "logs")  # what Ray starts carries a mark of its own
+        self._rays = ProcessGroup(path / "logs")  # what Ray starts carries a mark of its own
 
     def start_cluster(self) -> None:
         """What of it does not run."""

@@ -15,7 +15,7 @@ from pathlib import Path
 import httpx
 from attrs import evolve, field, frozen
 
-from quiesce.demo.processes import Group, free_ports
+from quiesce.demo.processes import ProcessGroup, free_ports
 from tests.fresh import REPOSITORY
 
 HOST, MODEL, KEY, CONTEXT_TOKENS = "127.0.0.1", "demo", "sk-of-this-test", 2048
@@ -77,7 +77,7 @@ class Servers(contextlib.ExitStack):
 
     @contextlib.contextmanager
     def _running(self, name: str, program: Program, port: int) -> Iterator[None]:
-        group, python = Group(self._folder), str(program.venv / "bin" / "python")
+        group, python = ProcessGroup(self._folder), str(program.venv / "bin" / "python")
         env = {**ENVIRONMENT, **program.env}
         arguments = map(str, program.arguments)
         process = group.start(name, program.module, *arguments, env=env, python=python)

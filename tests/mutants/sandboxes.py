@@ -26,7 +26,7 @@ ROWS = (
     Safeguard(f"{SANDBOX}/workspace.py", "if size_bytes > self._max_bytes:", "if False:",
               "P8: no program fills the snapshots",
               f"{OF_FILES}::test_what_cannot_be_saved_is_refused_by_name_until_it_is_gone[overlay]"),
-    Safeguard("participants/sandbox/restore_plan.py", "elif _has_lost_the_image(node, then):", "elif False:",
+    Safeguard("participants/sandbox/restore_plan.py", "elif _overwrote_needed_image(node, then):", "elif False:",
               "P9: no program goes on with a mix of two runs' files",
               f"{OF_PUT}::test_what_the_image_has_lost_is_a_mismatch[overlay]"),
     Safeguard(f"{SANDBOX}/workspace.py", "if differing or value.image != self._sizes:", "if False:",

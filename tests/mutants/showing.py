@@ -24,7 +24,7 @@ ROWS = (
     Safeguard(COMMAND, "text = plain(_shortened(str(line)))", "text = _shortened(str(line))",
               "W29: the command shows words of others as text",
               f"{OF_TEXT}::test_no_subcommand_prints_more_than_text"),
-    Safeguard(COMMAND, "if len(line) <= MAX_LETTERS:", "if True:",
+    Safeguard(COMMAND, "if len(line) <= MAX_CHARS:", "if True:",
               "W29: a name without end does not fill the screen",
               f"{OF_TEXT}::test_a_long_name_is_cut_and_its_length_said"),
     Safeguard("quiesce/_monitoring/status.py", "msgspec.convert(data, _Status)", "pass",

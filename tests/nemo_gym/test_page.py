@@ -14,7 +14,7 @@ import pytest
 
 pytest.importorskip("nemo_gym")
 
-from quiesce.demo.processes import MARK, marked
+from quiesce.demo.processes import MARK, marked_pids
 from tests import sampling
 from tests.docs.snippets import play
 from tests.docs.walkthrough import ACTIVATED, on_free_ports
@@ -50,7 +50,7 @@ class SecondTerminal:
             time.sleep(0.1)
 
     def kill(self) -> None:
-        while pids := marked(str(self.folder)):
+        while pids := marked_pids(str(self.folder)):
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

@@ -16,7 +16,7 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.testing.in_process import body_of
+from quiesce.participants.testing.in_process import read_body
 from quiesce.participants.testing.loop_check.model import CALL, ScriptedModel
 from tests.integration.http_support import serving
 from tests.kills.job import LOOK_EVERY_S, Job
@@ -46,7 +46,7 @@ class Outside:
             await self._reach(scope["path"][1:])
             await Response()(scope, receive, send)
             return
-        body = await body_of(receive)
+        body = await read_body(receive)
         self.asked.append(messages := json.loads(body)["messages"])
         # From the history alone: a model that is shown the wrong one says the wrong thing.
         CALL.set(1 + sum(message["role"] == "assistant" for message in messages))

@@ -12,7 +12,7 @@ import os
 from typing import Any, TypedDict
 
 from quiesce import AsyncBarrier, Config, Engine, FolderStore, controller
-from quiesce.demo.spec import write_whole
+from quiesce.demo.spec import write_atomically
 from quiesce.gym import (
     Finished,
     Gym,
@@ -98,7 +98,9 @@ async def train(job: JobFolder) -> None:
         saving.cancel()
         await rl.claim(1, 1)
         [row] = (await rl.rows(1)).values()
-        write_whole(job.ended, json.dumps({"row": row, "stray": list(await plane.keys(CAPTURE))}))
+        write_atomically(
+            job.ended, json.dumps({"row": row, "stray": list(await plane.keys(CAPTURE))})
+        )
     await engine.close()
 
 

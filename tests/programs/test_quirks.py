@@ -80,9 +80,11 @@ async def test_a_log_may_grow_during_a_save_but_no_other_file_may_keep_changing(
     await sandbox.save("one", contents)
     await program.run(["sh", "-c", "echo line > log"])
     with monkeypatch.context() as patch:
-        rewriting(patch, program, ["echo line >> log"] * workspace.LOOKS)
+        rewriting(patch, program, ["echo line >> log"] * workspace.MAX_SCANS)
         assert b"line\nline\n" in map(contents.get, (await sandbox.save("one", contents)).contents)
-    rewriting(monkeypatch, program, [f"echo {number} > log" for number in range(workspace.LOOKS)])
+    rewriting(
+        monkeypatch, program, [f"echo {number} > log" for number in range(workspace.MAX_SCANS)]
+    )
     with pytest.raises(SandboxError, match="'/workspace/log' changes whenever it is read"):
         await sandbox.save("one", contents)
 

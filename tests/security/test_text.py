@@ -28,8 +28,8 @@ from quiesce._query import inspection
 from quiesce.fsm.ports import outcome
 from quiesce.fsm.ports.logs import logger, plain
 from quiesce.participants.gym.servers.http.listening import allowed_host, tell_without_token
-from quiesce.participants.testing.conformance.rules import Broken
-from quiesce.participants.testing.loop_check.report import WRONG, Cut, LoopReport
+from quiesce.participants.testing.conformance.rules import RuleViolation
+from quiesce.participants.testing.loop_check.report import WRONG, LoopReport, RestoreResult
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.participants.testing.session_check.life import Broke
 from quiesce.storage.folder.reader import read_manifest
@@ -201,7 +201,7 @@ def _texts(value: Any) -> Iterator[str]:
 
 
 def test_all_that_the_command_says_goes_one_way() -> None:
-    """Through `tell` and `tell_data`; the demo has a display of its own."""
+    """Through `print_lines` and `print_json`; the demo has a display of its own."""
     for path, tree in sources("quiesce/cli"):
         calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call)]
         printed = [ast.unparse(call) for call in calls if ast.unparse(call.func) == "print"]
@@ -351,7 +351,7 @@ def test_the_demo_shows_text(
         raise supervisor.DemoFailed(f"the trainer ended with code 1:\n{text}")
 
     monkeypatch.setattr(demo, "_missing", lambda _: [])
-    monkeypatch.setattr(processes, "end_once", lambda: None)
+    monkeypatch.setattr(processes, "raise_on_first_signal", lambda: None)
     monkeypatch.setattr(supervisor.Supervisor, "run", run_)
     out, _ = run(["demo", "--plain", "--folder", str(tmp_path / "demo")], capsys)
     assert out.startswith("[red] :bug: ")
@@ -472,8 +472,12 @@ def test_an_error_is_printed_as_one_line(text: str, tried: Callable[[], None]) -
 @each_harmful
 def test_what_the_tools_for_authors_find_is_text(text: str) -> None:
     """It quotes loops, models and servers, in several lines."""
-    cut = Cut(1, WRONG, text)
-    for found in (Broke(f"one\n{text}"), Broken(f"one\n{text}"), LoopReport("loop", (cut,), 0)):
+    cut = RestoreResult(1, WRONG, text)
+    for found in (
+        Broke(f"one\n{text}"),
+        RuleViolation(f"one\n{text}"),
+        LoopReport("loop", (cut,), 0),
+    ):
         assert harmful_in(str(found)) == []
         assert "\n" in str(found)
 

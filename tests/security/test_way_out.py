@@ -19,7 +19,7 @@ from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
-from quiesce.participants.testing.in_process import body_of
+from quiesce.participants.testing.in_process import read_body
 from tests.gym_world import TOKEN, Rows, World, run_request
 from tests.integration.http_support import serving
 from tests.security.test_requests import PARSERS, raw
@@ -108,7 +108,7 @@ class Heard:
         self.requests: list[tuple[str, bytes]] = []
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        self.requests.append((scope["path"], await body_of(receive)))
+        self.requests.append((scope["path"], await read_body(receive)))
         await send({"type": "http.response.start", "status": 200, "headers": []})
         await send({"type": "http.response.body", "body": b"{}"})
 

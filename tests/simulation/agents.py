@@ -13,7 +13,7 @@ import httpx
 from starlette.responses import JSONResponse
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.testing.in_process import InProcess, body_of
+from quiesce.participants.testing.in_process import InProcess, read_body
 from quiesce.sandbox import Exit, State
 from tests.simulation.story import Story
 
@@ -61,7 +61,10 @@ class Tool:
         self._story, self._delays_s = story, delays_s
 
     async def app(self, scope, receive, send):
-        name, body = dict(scope["headers"])[wire.ROLLOUT.encode()].decode(), await body_of(receive)
+        name, body = (
+            dict(scope["headers"])[wire.ROLLOUT.encode()].decode(),
+            await read_body(receive),
+        )
         if scope["path"] == "/add":
             prompt, token = json.loads(body)
             await self._work(prompt, len(self.sessions.get(name, ())))

@@ -9,7 +9,7 @@ from collections import defaultdict
 from attrs import define
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
-from quiesce.participants.testing.in_process import body_of
+from quiesce.participants.testing.in_process import read_body
 from tests.simulation.story import Story, now_s
 
 MODEL_S = 4.0
@@ -59,7 +59,7 @@ class Model:
 
     def app(self, name: str, server: object):
         async def serve(scope, receive, send):
-            response = await self._respond(name, server, scope["path"], await body_of(receive))
+            response = await self._respond(name, server, scope["path"], await read_body(receive))
             await response({**scope, "asgi": {"spec_version": "2.4"}}, receive, send)
 
         return serve

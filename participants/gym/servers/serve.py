@@ -21,7 +21,7 @@ from quiesce.participants.gym.servers.http.listening import (
     tell,
     tell_without_token,
 )
-from quiesce.participants.replay.event_loop import ParkingLoop
+from quiesce.participants.replay.event_loop import RunAwareLoop
 
 PORT_IN_USE = 2  # exit code
 SHUTDOWN_S = 2  # runs can last for hours, so a shutdown does not wait for them
@@ -78,7 +78,7 @@ def serve(
     config.ssl = context
     for name in ("uvicorn.error", "asyncio"):
         logger(name)  # they log an app's exceptions, so escape control characters there too
-    runs = asyncio.Runner(loop_factory=ParkingLoop)
+    runs = asyncio.Runner(loop_factory=RunAwareLoop)
     with listener, hidden_from_children(), runs as runner:
         server = uvicorn.Server(config)
         if stop_signal is not None:

@@ -16,7 +16,7 @@ from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 
 from quiesce.participants.replay.context import GUARD, calling_run
-from quiesce.participants.replay.event_loop import AT_A_TIME_BYTES, let_others_run
+from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES, let_others_run
 from quiesce.participants.replay.patches.replacing import replace, report_unknown_address
 from quiesce.participants.rollouts.reply import headers_of
 
@@ -103,10 +103,10 @@ class _Unhurried(StreamReader):
     __slots__ = ()
 
     async def _read(self, reading: Awaitable[T]) -> T:
-        """Await a read, then yield to other runs if it crossed an `AT_A_TIME_BYTES` boundary."""
+        """Await a read, then yield to other runs if it crossed an `YIELD_EVERY_BYTES` boundary."""
         begin = self.total_bytes - self._size
         said = await reading
-        if begin // AT_A_TIME_BYTES != (self.total_bytes - self._size) // AT_A_TIME_BYTES:
+        if begin // YIELD_EVERY_BYTES != (self.total_bytes - self._size) // YIELD_EVERY_BYTES:
             await let_others_run()
         return said
 

@@ -32,27 +32,27 @@ US = 1_000_000
 UUID_EPOCH_US = 12_219_292_800 * US
 # Each function of `time` reads either the run's wall clock or its monotonic clock.
 _CLOCKS: dict[str, Callable[[ClockAndRandom], Any]] = {
-    "time": lambda own: own.calendar_us() / US,
-    "time_ns": lambda own: own.calendar_us() * 1000,
-    "monotonic": lambda own: own.clock_us() / US,
-    "monotonic_ns": lambda own: own.clock_us() * 1000,
-    "perf_counter": lambda own: own.clock_us() / US,
-    "perf_counter_ns": lambda own: own.clock_us() * 1000,
+    "time": lambda own: own.read_wall_us() / US,
+    "time_ns": lambda own: own.read_wall_us() * 1000,
+    "monotonic": lambda own: own.read_monotonic_us() / US,
+    "monotonic_ns": lambda own: own.read_monotonic_us() * 1000,
+    "perf_counter": lambda own: own.read_monotonic_us() / US,
+    "perf_counter_ns": lambda own: own.read_monotonic_us() * 1000,
 }
 _lock = threading.Lock()
 _collecting: set[int] = set()  # threads in which the garbage collector is running
 
 
-def here() -> ClockAndRandom | None:
+def current_sources() -> ClockAndRandom | None:
     """Return the calling code's clock and randomness, or None outside runs and logged requests."""
     whose = CURRENT.get() or SESSION.get()
     if whose is None or threading.get_ident() in _collecting:
         return None
-    own: ClockAndRandom | None = whose.clock_and_random_here()
+    own: ClockAndRandom | None = whose.current_clock_and_random()
     return own
 
 
-def _collection_begins(phase: str, _: Any) -> None:
+def _on_gc_start(phase: str, _: Any) -> None:
     """Give this thread the real clock and randomness during a garbage collection.
 
     Finalizers of unrelated objects run in the context of whichever run is executing, and must not
@@ -62,18 +62,18 @@ def _collection_begins(phase: str, _: Any) -> None:
         _collecting.add(threading.get_ident())
 
 
-def _collection_ends(phase: str, _: Any) -> None:
+def _on_gc_stop(phase: str, _: Any) -> None:
     """Give this thread its run's clock and randomness back after a garbage collection."""
     if phase == "stop":
         _collecting.discard(threading.get_ident())
 
 
-def _set_aside_collections() -> None:
+def _install_gc_callbacks() -> None:
     """Put our GC callbacks first and last, because other GC callbacks read clocks too."""
-    if gc.callbacks[:1] != [_collection_begins] or gc.callbacks[-1] is not _collection_ends:
-        ours = (_collection_begins, _collection_ends)
+    if gc.callbacks[:1] != [_on_gc_start] or gc.callbacks[-1] is not _on_gc_stop:
+        ours = (_on_gc_start, _on_gc_stop)
         others = [callback for callback in gc.callbacks if callback not in ours]
-        gc.callbacks[:] = [_collection_begins, *others, _collection_ends]
+        gc.callbacks[:] = [_on_gc_start, *others, _on_gc_stop]
 
 
 def install() -> None:
@@ -84,32 +84,32 @@ def install() -> None:
             real = types.SimpleNamespace(**vars(time))
             asyncio.base_events.time = logging.time = real  # type: ignore[attr-defined]
             _patch_datetime()
-            replace(*_standard())
+            replace(*_stdlib_patches())
         if "numpy" in sys.modules:
             # numpy imports this lazily. `default_rng()` gets its seed from `secrets`.
             module = importlib.import_module("numpy.random")
-            replace(*_drawn_from(module, module.mtrand._rand, lambda own: own.numpy))
-        _set_aside_collections()
+            replace(*_random_patches(module, module.mtrand._rand, lambda own: own.numpy))
+        _install_gc_callbacks()
 
 
-def _standard() -> Iterator[tuple[Any, str, Wrap]]:
+def _stdlib_patches() -> Iterator[tuple[Any, str, Wrap]]:
     """Yield (owner, name, wrapper factory) for each standard library function to patch."""
     for name, look in _CLOCKS.items():
-        yield time, name, _of_the_run(look)
+        yield time, name, _patch_with(look)
     for name in ("gmtime", "localtime", "ctime"):
-        yield time, name, _of_now
+        yield time, name, _default_to_now
     yield time, "strftime", _strftime
-    yield from _drawn_from(random, vars(random)["_inst"], lambda own: own.random)
+    yield from _random_patches(random, vars(random)["_inst"], lambda own: own.random)
     yield random.Random, "seed", _seed
-    drawn = _of_the_run(lambda own, size, /: own.random.randbytes(size))
+    drawn = _patch_with(lambda own, size, /: own.random.randbytes(size))
     yield os, "urandom", drawn
     yield random, "_urandom", drawn  # used by SystemRandom and secrets
-    yield uuid, "uuid1", _of_the_run(_uuid1)
+    yield uuid, "uuid1", _patch_with(_uuid1)
     yield asyncio.tasks, "as_completed", _as_completed
     yield asyncio, "as_completed", _as_completed
 
 
-def _of_the_run(inside: Callable[..., Any]) -> Wrap:
+def _patch_with(inside: Callable[..., Any]) -> Wrap:
     """Return a patch that calls `inside` within a run, and the real function elsewhere.
 
     `inside` receives the run's `ClockAndRandom` as its first argument.
@@ -120,7 +120,7 @@ def _of_the_run(inside: Callable[..., Any]) -> Wrap:
 
         def function(*args: Any, **kwargs: Any) -> Any:
             """Call `inside` with the run's clock and randomness, or `real` outside a run."""
-            own = here()
+            own = current_sources()
             return real(*args, **kwargs) if own is None else inside(own, *args, **kwargs)
 
         return function
@@ -131,7 +131,7 @@ def _of_the_run(inside: Callable[..., Any]) -> Wrap:
 # -- clocks ----------------------------------------------------------------------------------------
 
 
-def _of_now(real: Any) -> Any:
+def _default_to_now(real: Any) -> Any:
     """Make `gmtime`, `localtime` or `ctime` default to the patched `time.time()`."""
     return lambda seconds=None: real(time.time() if seconds is None else seconds)
 
@@ -151,7 +151,7 @@ def _patch_datetime() -> None:
     for kind, name, method in methods:
         # This is the only way to set attributes of types implemented in C.
         namespace = gc.get_referents(kind.__dict__)[0]
-        namespace[name] = classmethod(_of_the_run(method)(_unbound(namespace[name])))
+        namespace[name] = classmethod(_patch_with(method)(_unbound(namespace[name])))
         ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
 
 
@@ -162,17 +162,17 @@ def _unbound(method: Any) -> Any:
 
 def _now(own: ClockAndRandom, cls: Any, tz: Any = None) -> Any:
     """Implement `datetime.now` on the run's clock."""
-    return cls.fromtimestamp(own.calendar_us() / US, tz)
+    return cls.fromtimestamp(own.read_wall_us() / US, tz)
 
 
 def _utcnow(own: ClockAndRandom, cls: Any) -> Any:
     """Implement `datetime.utcnow` on the run's clock."""
-    return cls.fromtimestamp(own.calendar_us() / US, datetime.UTC).replace(tzinfo=None)
+    return cls.fromtimestamp(own.read_wall_us() / US, datetime.UTC).replace(tzinfo=None)
 
 
 def _today(own: ClockAndRandom, cls: Any) -> Any:
     """Implement `date.today` on the run's clock."""
-    return cls.fromtimestamp(own.calendar_us() / US)
+    return cls.fromtimestamp(own.read_wall_us() / US)
 
 
 def _as_completed(real: Any) -> Any:
@@ -189,13 +189,13 @@ def _as_completed(real: Any) -> Any:
 # -- randomness ------------------------------------------------------------------------------------
 
 
-def _drawn_from(
+def _random_patches(
     module: Any, generator: Any, of_the_run: Callable[[ClockAndRandom], Any]
 ) -> Iterator[tuple[Any, str, Wrap]]:
     """Yield patches for a module's functions that are methods of its global generator."""
     for name in module.__all__:
         if getattr(getattr(module, name), "__self__", None) is generator:
-            yield module, name, _of_the_run(_method(of_the_run, name))
+            yield module, name, _patch_with(_method(of_the_run, name))
 
 
 def _method(generator: Callable[[ClockAndRandom], Any], name: str) -> Callable[..., Any]:
@@ -207,7 +207,7 @@ def _seed(real: Any) -> Any:
     """Make an unseeded `random.Random()` take its seed from the run."""
 
     def seed(self: Any, a: Any = None, version: int = 2) -> None:
-        own = here() if a is None else None
+        own = current_sources() if a is None else None
         real(self, a if own is None else own.random.getrandbits(256), version)
 
     return seed
@@ -219,7 +219,7 @@ def _uuid1(own: ClockAndRandom, node: int | None = None, clock_seq: int | None =
         clock_seq = own.random.getrandbits(14)
     if node is None:  # random, because the replay may run on another machine
         node = own.random.getrandbits(48) | (1 << 40)
-    stamp = (own.calendar_us() + UUID_EPOCH_US) * 10
+    stamp = (own.read_wall_us() + UUID_EPOCH_US) * 10
     fields = (
         stamp & 0xFFFFFFFF, (stamp >> 32) & 0xFFFF, (stamp >> 48) & 0x0FFF,
         (clock_seq >> 8) & 0x3F, clock_seq & 0xFF, node,

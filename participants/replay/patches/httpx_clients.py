@@ -22,7 +22,7 @@ import httpx
 from attrs import frozen
 
 from quiesce.participants.replay.context import GUARD, calling_run
-from quiesce.participants.replay.event_loop import AT_A_TIME_BYTES, in_good_time
+from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES, yielding_chunks
 from quiesce.participants.replay.patches.replacing import replace, report_unknown_address
 from quiesce.participants.replay.scheduler import Scheduler
 
@@ -117,7 +117,7 @@ class _RunTransport:
             raise _error_of(self.library, error, request) from error
         status, headers, content = answer.status_code, answer.headers.raw, await answer.aread()
         streamed = answer.headers.get("content-type", "").startswith("text/event-stream")
-        if not (in_pieces and streamed and len(content) > AT_A_TIME_BYTES):
+        if not (in_pieces and streamed and len(content) > YIELD_EVERY_BYTES):
             return self.library.Response(status, headers=headers, content=content)
         headers = [*headers, (b"content-length", str(len(content)).encode())]
         stream = _long_stream(self.library)(content)
@@ -152,8 +152,8 @@ def _long_stream(library: Any) -> Any:
             self._content = content
 
         def __aiter__(self) -> AsyncIterator[bytes]:
-            begins = range(0, len(self._content), AT_A_TIME_BYTES)
-            return in_good_time(self._content[at : at + AT_A_TIME_BYTES] for at in begins)
+            begins = range(0, len(self._content), YIELD_EVERY_BYTES)
+            return yielding_chunks(self._content[at : at + YIELD_EVERY_BYTES] for at in begins)
 
     return LongStream
 

@@ -69,4 +69,6 @@ def report_unknown_address(run: RunState, scheme: str, host: str, port: int | No
     The warning names only the host and port, because the rest of a URL may hold a key or a prompt.
     """
     address = host_and_port(host, port or _DEFAULT_PORTS.get(scheme))
-    run.cannot_repeat(f"calls {address}, which is not a server of this job", USE_A_KNOWN_ADDRESS)
+    run.mark_unreplayable(
+        f"calls {address}, which is not a server of this job", USE_A_KNOWN_ADDRESS
+    )

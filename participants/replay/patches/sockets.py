@@ -35,7 +35,7 @@ def _seen(real: Any) -> Any:
         scheduler = CURRENT.get()
         if scheduler is not None and self.family in _NETWORKS:
             peer = _peer(self, args)
-            scheduler.cannot_repeat(f"uses a connection of its own to {peer}", _ADVICE)
+            scheduler.mark_unreplayable(f"uses a connection of its own to {peer}", _ADVICE)
         return real(self, *args)
 
     return method

@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     Message = dict[str, Any]
 
 MARK = b"QUIESCE_COMMAND"  # as in shell.py
-OF_SHELLS = (b"_", b"SHLVL", b"OLDPWD", MARK)  # variables that say nothing about the setup
+SHELL_VARIABLES = (b"_", b"SHLVL", b"OLDPWD", MARK)  # variables that say nothing about the setup
 ESTABLISHED, LISTENING = "01", "0A"  # in /proc/net/tcp
 # Roles of sockets: connected to the gateway, or any other. A listener's role is its address.
-DOOR, OTHER = "door", "other"
+GATEWAY, OTHER = "door", "other"
 LISTINGS = 10
 WAKERS = ("anon_inode:[eventfd]", "anon_inode:[timerfd]")
 
@@ -29,7 +29,7 @@ def processes(request: Message, _: bytes) -> tuple[Message, bytes]:
     variables that it added. `door` is the gateway URL, which is masked because it differs at each
     start.
     """
-    found = _all_described()
+    found = _describe_all()
     runner = next((pid for pid, one in found.items() if one["name"] == request["runner"]), "")
     inherited = {(os.fsencode(name), os.fsencode(value)) for name, value in request["env"].items()}
     inherited.update(os.environb.items())  # Python may add a locale to what /proc shows
@@ -44,7 +44,7 @@ def processes(request: Message, _: bytes) -> tuple[Message, bytes]:
             one["env"] = {
                 _text(name): hashlib.sha256(value.replace(door, b"")).hexdigest()[:16]
                 for name, value in env.items()
-                if (name, value) not in inherited and name not in OF_SHELLS
+                if (name, value) not in inherited and name not in SHELL_VARIABLES
             }
             one.update(
                 _descriptors(pid, sockets), cwd=_text(os.readlink(f"/proc/{pid}/cwd".encode()))
@@ -54,14 +54,14 @@ def processes(request: Message, _: bytes) -> tuple[Message, bytes]:
     return {"processes": alive, "accepted": _accepted(), "ipc": _ipc()}, b""
 
 
-def _all_described() -> dict[str, Message]:
+def _describe_all() -> dict[str, Message]:
     """Describe all processes, listing again whenever one ends, because it may have left a child."""
     found: dict[str, Message] = {}
     for _ in range(LISTINGS):
         ended = False
         for pid in sorted(set(filter(str.isdigit, os.listdir("/proc"))) - found.keys(), key=int):
             try:
-                found[pid] = _described(pid)
+                found[pid] = _describe(pid)
             except (OSError, IndexError):
                 ended = True
             else:
@@ -99,7 +99,7 @@ def _per_thread(pid: str, name: str) -> dict[str, list[bytes]]:
     return found
 
 
-def _described(pid: str) -> Message:
+def _describe(pid: str) -> Message:
     """Return a process's parent, start time, command, state and thread counters from /proc."""
     name, _, rest = _read(f"/proc/{pid}/stat").partition(b"(")[2].rpartition(b") ")
     fields = rest.split()
@@ -156,7 +156,7 @@ def _sockets(door_port: int) -> dict[str, str]:
     for row in (*_rows("/proc/net/tcp"), *_rows("/proc/net/tcp6")):
         port, remote_port = (int(address.rpartition(":")[2], 16) for address in row[1:3])
         to_door = row[3] == ESTABLISHED and remote_port == door_port
-        roles[row[9]] = f"tcp {port}" if row[3] == LISTENING else DOOR if to_door else OTHER
+        roles[row[9]] = f"tcp {port}" if row[3] == LISTENING else GATEWAY if to_door else OTHER
     for row in (*_rows("/proc/net/udp"), *_rows("/proc/net/udp6")):
         roles[row[9]] = OTHER
     for row in _rows("/proc/net/unix"):

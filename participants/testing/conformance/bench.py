@@ -31,7 +31,7 @@ from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.locks import PARTICIPANT_THREAD
 from quiesce.participants.testing.conformance import rules
-from quiesce.participants.testing.conformance.plugin import Plugin, run_by
+from quiesce.participants.testing.conformance.plugin import ConformanceBase, run_by
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
 
@@ -46,10 +46,10 @@ HOOKS = tuple(hook for hook in participant.HOOKS if hook != "describe")
 Action = Callable[[], Awaitable[Any]]
 
 
-class Relay(Participant):
+class FaultProxy(Participant):
     """A proxy that forwards hook calls to `inner`.
 
-    `relay_to` overrides exactly the hooks that `inner` overrides, so that the engine treats both
+    `make_proxy` overrides exactly the hooks that `inner` overrides, so that the engine treats both
     alike. `seen` has the last argument of each hook.
     """
 
@@ -91,14 +91,16 @@ class Relay(Participant):
         return answer
 
 
-def relay_to(inner: Participant) -> Relay:
+def make_proxy(inner: Participant) -> FaultProxy:
     """Return a fault-injecting proxy that has exactly the hooks that `inner` implements."""
-    hooks = {hook: _passing(hook) for hook in HOOKS if overridden_hook(inner, hook) is not None}
-    made: Relay = type("Relay", (Relay,), hooks)(inner)
+    hooks = {
+        hook: _forwarding_hook(hook) for hook in HOOKS if overridden_hook(inner, hook) is not None
+    }
+    made: FaultProxy = type("Relay", (FaultProxy,), hooks)(inner)
     return made
 
 
-class Witness(Participant):
+class PeerParticipant(Participant):
     """A second participant in the snapshot, whose hooks run the actions in `at`.
 
     It declares that the participant under test calls it, so the engine pauses it after that one.
@@ -116,10 +118,10 @@ class Witness(Participant):
             await self.at[hook]()
 
 
-def _passing(hook: str) -> Callable[[Relay | Witness, Any], Awaitable[Any]]:
+def _forwarding_hook(hook: str) -> Callable[[FaultProxy | PeerParticipant, Any], Awaitable[Any]]:
     """Return a hook method that delegates to `self.pass_on`."""
 
-    async def pass_on(self: Relay | Witness, given: Any) -> Any:
+    async def pass_on(self: FaultProxy | PeerParticipant, given: Any) -> Any:
         """Delegate this hook's call to `self.pass_on`."""
         return await self.pass_on(hook, given)
 
@@ -127,7 +129,7 @@ def _passing(hook: str) -> Callable[[Relay | Witness, Any], Awaitable[Any]]:
 
 
 for _hook in ("pause", "prepare", "drain", "commit", "cut", "fence", "restore", "reconcile"):
-    setattr(Witness, _hook, _passing(_hook))
+    setattr(PeerParticipant, _hook, _forwarding_hook(_hook))
 
 
 # --------------------------------------------------------------------------------------------------
@@ -150,7 +152,7 @@ class Bench:
 
     def __init__(
         self,
-        plugin: Plugin,
+        plugin: ConformanceBase,
         participant: Any,
         store: Store,
         first: Bench | None = None,
@@ -158,8 +160,11 @@ class Bench:
         **config: Any,
     ) -> None:
         self.plugin, self.participant, self.store = plugin, participant, store
-        _must_fit(participant)
-        self.relay, self.witness = relay_to(instance or participant), Witness(participant.name)
+        _assert_valid(participant)
+        self.relay, self.witness = (
+            make_proxy(instance or participant),
+            PeerParticipant(participant.name),
+        )
         self.others: Iterable[Participant] = (
             list(plugin.others(participant)) if first is None else first.others
         )
@@ -179,9 +184,9 @@ class Bench:
             try:
                 outcome = await self.engine.save()
             except InvariantError as bug:
-                _bug(bug)
+                _fail_on_bug(bug)
             if not isinstance(outcome, Skipped) or outcome.reason is not CUT_RUNNING:
-                return _of_plain_values(outcome)
+                return _check_json_values(outcome)
             rules.CANCELLED.must(outcome.detail == PARTICIPANT_THREAD, outcome.detail)
             # Wait for the thread that a cancelled hook left running. `limit_s` bounds this loop.
             await asyncio.sleep(0.01)
@@ -199,9 +204,9 @@ class Bench:
         try:
             return await self.engine.restore(**options)
         except InvariantError as bug:
-            _bug(bug)
+            _fail_on_bug(bug)
 
-    async def restored(self, rule: rules.Rule = rules.RESTORES, **options: Any) -> Any:
+    async def restored(self, rule: rules.ConformanceRule = rules.RESTORES, **options: Any) -> Any:
         """Restore, and report a failure as a violation of `rule`."""
         try:
             return await self.restore(**options)
@@ -223,7 +228,7 @@ class Bench:
         """Return whether the participant is paused and blocking work."""
         return await self.plugin.is_held(self.participant)
 
-    async def must_go_on(self, number: int) -> None:
+    async def assert_running(self, number: int) -> None:
         """Assert that the participant is not held, and that work changes its state."""
         rules.RELEASED.must(not await self.is_held())
         before = await self.observe()
@@ -231,13 +236,13 @@ class Bench:
             async with asyncio.timeout(self.plugin.limit_s / 2):
                 await self.work(number)
         except (Refused, TimeoutError) as error:
-            rules.GOES_ON.must(False, repr(error))
-        rules.GOES_ON.must(await self.observe() != before)
+            rules.KEEPS_WORKING.must(False, repr(error))
+        rules.KEEPS_WORKING.must(await self.observe() != before)
 
-    async def must_show(self, rule: rules.Rule, wanted: Any) -> None:
+    async def assert_state(self, rule: rules.ConformanceRule, wanted: Any) -> None:
         """Report a violation of `rule` unless the participant's state equals `wanted`."""
         got = await self.observe()
-        rule.must(got == wanted, rules.differ(got, wanted))
+        rule.must(got == wanted, rules.describe_difference(got, wanted))
 
     async def becomes_free(self) -> bool:
         """Wait for up to about ten leases, and return whether the hold has ended."""
@@ -265,7 +270,7 @@ class Bench:
 class Benches:
     """Creates successive benches on one snapshot root, and closes them."""
 
-    def __init__(self, plugin: Plugin, *, on_disk: bool) -> None:
+    def __init__(self, plugin: ConformanceBase, *, on_disk: bool) -> None:
         self._plugin = plugin
         self._disk = None if on_disk else MemoryDisk()
         self._engine: SnapshotEngine | None = None
@@ -317,7 +322,7 @@ class Benches:
 
 
 @asynccontextmanager
-async def _benches(plugin: Plugin, on_disk: bool) -> AsyncIterator[Benches]:
+async def _benches(plugin: ConformanceBase, on_disk: bool) -> AsyncIterator[Benches]:
     """Yield a `Benches` for one test, and close its engine and participant afterwards."""
     benches = Benches(plugin, on_disk=on_disk)
     try:
@@ -327,7 +332,7 @@ async def _benches(plugin: Plugin, on_disk: bool) -> AsyncIterator[Benches]:
 
 
 def run(
-    plugin: Plugin, main: Callable[[Benches], Awaitable[None]], *, on_disk: bool = False
+    plugin: ConformanceBase, main: Callable[[Benches], Awaitable[None]], *, on_disk: bool = False
 ) -> None:
     """Run one test.
 
@@ -346,7 +351,7 @@ def run(
     told = None
     try:
         plugin.run(whole(), virtual=not real)
-    except rules.Broken as broken:
+    except rules.RuleViolation as broken:
         told = str(broken)
     if told is not None:
         pytest.fail(told, pytrace=False)
@@ -368,14 +373,14 @@ async def lose() -> None:
     raise Unavailable("the suite loses this message or its answer")
 
 
-def _of_plain_values(outcome: SaveOutcome) -> SaveOutcome:
+def _check_json_values(outcome: SaveOutcome) -> SaveOutcome:
     """Return the outcome, but fail the test if the save aborted on a value that is not JSON."""
     bad = isinstance(outcome, Aborted) and outcome.reason is AbortReason.BAD_VALUE
     rules.VALUES.must(not bad, outcome)
     return outcome
 
 
-def _must_fit(participant: Any) -> None:
+def _assert_valid(participant: Any) -> None:
     """Fail the test if the engine would reject this participant as invalid."""
     try:
         check(participant)
@@ -383,7 +388,7 @@ def _must_fit(participant: Any) -> None:
         rules.REFUSED.must(False, error)
 
 
-def _bug(bug: InvariantError) -> NoReturn:
+def _fail_on_bug(bug: InvariantError) -> NoReturn:
     """Fail the test because a hook raised an unexpected kind of exception."""
     rules.ERRORS.must(False, f"{bug}: {bug.__cause__!r}")
     raise bug

@@ -35,7 +35,7 @@ from quiesce.participants.testing.conformance.bench import (
     on_disk,
     refuse,
 )
-from quiesce.participants.testing.conformance.plugin import Plugin, skip_because
+from quiesce.participants.testing.conformance.plugin import ConformanceBase, skip_because
 from quiesce.storage.folder.reader import open_snapshot, read_manifest, verify_snapshot
 from quiesce.storage.format import names
 
@@ -48,7 +48,7 @@ How = Literal["refused by another", "answer lost", "cancelled"]
 HOW: tuple[How, ...] = ("refused by another", "answer lost", "cancelled")
 
 
-class SaveRules(Plugin):
+class SaveRules(ConformanceBase):
     @on_bench
     async def test_work_can_be_observed(self, benches: Benches) -> None:
         bench = await benches.start()
@@ -74,7 +74,7 @@ class SaveRules(Plugin):
         rules.DESCRIBE.must(await bench.participant.describe() == first, first)
         bench = await benches.replace()
         again = await bench.participant.describe()
-        rules.DESCRIBE.must(again == first, rules.differ(again, first))
+        rules.DESCRIBE.must(again == first, rules.describe_difference(again, first))
 
     @on_bench
     async def test_a_save_changes_nothing(self, benches: Benches) -> None:
@@ -82,8 +82,8 @@ class SaveRules(Plugin):
         await bench.work(1)
         before = await bench.observe()
         await bench.saved()
-        await bench.must_show(rules.HARMLESS, before)
-        await bench.must_go_on(2)
+        await bench.assert_state(rules.HARMLESS, before)
+        await bench.assert_running(2)
 
     @pytest.mark.parametrize("step", SAVE_STEPS)
     @pytest.mark.parametrize("how", HOW)
@@ -96,8 +96,8 @@ class SaveRules(Plugin):
         before = await bench.observe()
         outcome = await _failed(bench, step, how)
         _check_outcome(outcome, how)
-        await bench.must_show(rules.UNCHANGED, before)
-        await bench.must_go_on(2)
+        await bench.assert_state(rules.UNCHANGED, before)
+        await bench.assert_running(2)
         await self._must_be_whole(benches, bench)
 
     @on_bench
@@ -113,8 +113,8 @@ class SaveRules(Plugin):
             pytest.skip("it is never told, so never released")
         now = await bench.observe()
         await _again(bench, "resume", rules.REPEATED_RELEASE)
-        await bench.must_show(rules.REPEATED_RELEASE, now)
-        await bench.must_go_on(3)
+        await bench.assert_state(rules.REPEATED_RELEASE, now)
+        await bench.assert_running(3)
 
     @on_bench
     async def test_messages_may_arrive_twice(self, benches: Benches) -> None:
@@ -125,11 +125,11 @@ class SaveRules(Plugin):
         bench.relay.twice = {"pause", "prepare", "drain", "renew", "resume"}
         outcome = await bench.save()
         rules.REPEATED.must(not isinstance(outcome, Aborted), outcome)
-        await bench.must_show(rules.REPEATED, wanted)
+        await bench.assert_state(rules.REPEATED, wanted)
         bench = await benches.replace()
         bench.relay.twice = {"fence", "restore", "reconcile", "renew", "resume"}
         await bench.restored(rules.REPEATED)
-        await bench.must_show(rules.REPEATED, wanted)
+        await bench.assert_state(rules.REPEATED, wanted)
 
     async def _must_be_whole(self, benches: Benches, bench: Bench) -> None:
         """Assert that the save after a failed one is complete and can be restored."""
@@ -139,7 +139,7 @@ class SaveRules(Plugin):
         rules.SWEPT.must(not left, left)
         bench = await benches.replace()
         await bench.restored()
-        await bench.must_show(rules.ROUND_TRIP, wanted)
+        await bench.assert_state(rules.ROUND_TRIP, wanted)
 
 
 async def _failed(bench: Bench, step: str, how: How) -> SaveOutcome | None:
@@ -172,7 +172,7 @@ def _check_outcome(outcome: SaveOutcome | None, how: How) -> None:
     rules.CONFIRMED.must(outcome.unreleased == {}, outcome.unreleased)
 
 
-async def _again(bench: Bench, hook: str, rule: rules.Rule) -> Any:
+async def _again(bench: Bench, hook: str, rule: rules.ConformanceRule) -> Any:
     """Deliver the last message of `hook` again. Any exception violates `rule`."""
     try:
         return await getattr(bench.participant, hook)(bench.relay.seen[hook])
@@ -184,7 +184,7 @@ async def _again(bench: Bench, hook: str, rule: rules.Rule) -> Any:
 # Tests that the hold makes a snapshot describe a single instant (specs/save.md, S4).
 
 
-class HoldRules(Plugin):
+class HoldRules(ConformanceBase):
     @on_bench
     async def test_held_from_prepare_to_resume(self, benches: Benches) -> None:
         skip_because(self.no_hold)
@@ -231,10 +231,12 @@ class HoldRules(Plugin):
         rules.SAVES.must(isinstance(outcome, Saved), outcome)
         if not self.no_hold:
             got = seen.get("released", seen["written"])
-            rules.MOVED.must(got == seen["written"], rules.differ(got, seen["written"]))
+            rules.MOVED.must(
+                got == seen["written"], rules.describe_difference(got, seen["written"])
+            )
         bench = await benches.replace()
         await bench.restored()
-        await bench.must_show(rules.INSTANT, seen["written"])
+        await bench.assert_state(rules.INSTANT, seen["written"])
 
     @on_bench
     async def test_work_that_came_as_it_closed_is_in_the_snapshot(self, benches: Benches) -> None:
@@ -263,7 +265,7 @@ class HoldRules(Plugin):
             return  # the participant refuses to save while work is in flight
         bench = await benches.replace()
         await bench.restored()
-        await bench.must_show(rules.INSTANT, seen["written"])
+        await bench.assert_state(rules.INSTANT, seen["written"])
 
 
 async def _work_on(bench: Bench) -> None:
@@ -294,7 +296,7 @@ RENEWED: dict[str, Any] = {"lease_s": 1.0, "renew_every_s": 0.1}
 RENEWED_LATE: dict[str, Any] = {"lease_s": 4.0, "renew_every_s": 0.4}
 
 
-class LeaseRules(Plugin):
+class LeaseRules(ConformanceBase):
     @on_bench
     async def test_a_hold_ends_with_its_lease(self, benches: Benches) -> None:
         self._needs_lease()
@@ -310,7 +312,7 @@ class LeaseRules(Plugin):
         bench.relay.after["prepare"] = die
         await asyncio.wait({attempt})
         rules.LEASE.must(await bench.becomes_free())
-        await bench.must_go_on(2)
+        await bench.assert_running(2)
 
     @on_bench
     async def test_a_renewed_hold_stands(self, benches: Benches) -> None:
@@ -353,7 +355,7 @@ class LeaseRules(Plugin):
         outcome = await bench.save()
         rules.LEASE.must(free == [True])
         rules.LAPSED.must(isinstance(outcome, Aborted), outcome)
-        await bench.must_go_on(2)
+        await bench.assert_running(2)
 
     @on_bench
     async def test_a_lapsed_restore_is_not_activated(self, benches: Benches) -> None:
@@ -377,8 +379,8 @@ class LeaseRules(Plugin):
         # On a busy machine, the lease may have expired before `restore` was called.
         bench.relay.drop.clear()
         rules.LEASE.must(free in ([], [True]) and await bench.becomes_free())
-        await bench.must_show(rules.LAPSED_RESTORE, before)
-        await bench.must_go_on(2)
+        await bench.assert_state(rules.LAPSED_RESTORE, before)
+        await bench.assert_running(2)
 
     def _needs_lease(self) -> None:
         """Skip the test if the participant declares `no_hold` or `no_lease`."""
@@ -390,7 +392,7 @@ class LeaseRules(Plugin):
 # Tests the fencing of messages that arrive late or out of order (specs/hold.md, H1).
 
 
-class FenceRules(Plugin):
+class FenceRules(ConformanceBase):
     @pytest.mark.parametrize("hook", ["prepare", "drain", "renew"])
     @on_bench
     async def test_a_late_message_of_a_save_does_not_hold(
@@ -408,7 +410,7 @@ class FenceRules(Plugin):
         for attempt in old:
             await _late(bench, hook, attempt)
             rules.LATE.must(not await bench.is_held(), hook)
-        await bench.must_go_on(3)
+        await bench.assert_running(3)
 
     @on_bench
     async def test_a_late_fence_of_a_restore_does_not_hold(self, benches: Benches) -> None:
@@ -421,7 +423,7 @@ class FenceRules(Plugin):
         if bench.relay.has("fence"):
             await _late(bench, "fence", bench.relay.seen["fence"])
         rules.LATE.must(not await bench.is_held(), "fence")
-        await bench.must_go_on(2)
+        await bench.assert_running(2)
 
     @on_bench
     async def test_a_release_may_overtake_its_prepare(self, benches: Benches) -> None:
@@ -433,7 +435,7 @@ class FenceRules(Plugin):
         await _late(bench, "prepare", bench.relay.seen["prepare"])
         rules.OVERTAKEN.must(not await bench.is_held())
         bench.relay.before.clear()
-        await bench.must_go_on(1)
+        await bench.assert_running(1)
         await bench.saved()
 
     @on_bench
@@ -453,7 +455,7 @@ class FenceRules(Plugin):
         bench.relay.after["prepare"] = late
         await bench.save()
         rules.LATE_RELEASE.must(held == [True], held)
-        await bench.must_go_on(3)
+        await bench.assert_running(3)
 
     @on_bench
     async def test_a_newer_attempt_takes_over(self, benches: Benches) -> None:
@@ -468,7 +470,7 @@ class FenceRules(Plugin):
         await bench.store.restored(None)
         outcome = await bench.save()
         rules.NEWER.must(isinstance(outcome, Saved), outcome)
-        await bench.must_go_on(2)
+        await bench.assert_running(2)
 
     def _needs_fence(self) -> None:
         """Skip the test if the participant declares `no_hold` or `no_fence`."""
@@ -490,7 +492,7 @@ async def _late(bench: Bench, hook: str, given: Any) -> None:
 # Tests that a part is durable once committed, complete, and never changed (specs/folder.md).
 
 
-class FolderRules(Plugin):
+class FolderRules(ConformanceBase):
     @on_disk
     async def test_the_part_is_on_the_disk_when_it_is_answered(self, benches: Benches) -> None:
         bench, unsynced = await benches.start(), list[str]()
@@ -546,8 +548,8 @@ class FolderRules(Plugin):
             outcome = await bench.save()
         if not asked:
             pytest.skip("others write its part: it does not ask for `attempt.part()`")
-        rules.SAID.must(isinstance(outcome, Aborted), outcome)
-        await bench.must_go_on(2)
+        rules.WRITE_ERROR.must(isinstance(outcome, Aborted), outcome)
+        await bench.assert_running(2)
 
     @on_disk
     async def test_a_restore_leaves_the_snapshot_untouched(self, benches: Benches) -> None:
@@ -643,22 +645,22 @@ Who = Literal["another", "itself"]
 WHO: tuple[Who, ...] = ("another", "itself")
 
 
-class RestoreRules(Plugin):
+class RestoreRules(ConformanceBase):
     @on_bench
     async def test_round_trip(self, benches: Benches) -> None:
         _, wanted = await _saved(benches, works=3)
         bench = await benches.replace()
         await bench.restored()
-        await bench.must_show(rules.ROUND_TRIP, wanted)
-        await bench.must_go_on(4)
+        await bench.assert_state(rules.ROUND_TRIP, wanted)
+        await bench.assert_running(4)
 
     @on_bench
     async def test_round_trip_of_nothing(self, benches: Benches) -> None:
         _, wanted = await _saved(benches, works=0)
         bench = await benches.replace()
         await bench.restored()
-        await bench.must_show(rules.ROUND_TRIP, wanted)
-        await bench.must_go_on(1)
+        await bench.assert_state(rules.ROUND_TRIP, wanted)
+        await bench.assert_running(1)
 
     @on_bench
     async def test_save_and_restore_again_and_again(self, benches: Benches) -> None:
@@ -671,10 +673,10 @@ class RestoreRules(Plugin):
             await bench.saved()
             bench = await benches.replace()
             await bench.restored(rules.AGAIN)
-            await bench.must_show(rules.AGAIN, wanted)
+            await bench.assert_state(rules.AGAIN, wanted)
         bench = await benches.replace()
         await bench.restored(rules.AGAIN)
-        await bench.must_show(rules.AGAIN, wanted)
+        await bench.assert_state(rules.AGAIN, wanted)
 
     @on_bench
     async def test_what_is_staged_is_inert(self, benches: Benches) -> None:
@@ -690,7 +692,7 @@ class RestoreRules(Plugin):
         bench.relay.after["restore"] = look
         await bench.restored()
         for seen in staged:
-            rules.STAGED.must(seen == before, rules.differ(seen, before))
+            rules.STAGED.must(seen == before, rules.describe_difference(seen, before))
 
     @pytest.mark.parametrize("step", RESTORE_STEPS)
     @pytest.mark.parametrize("who", WHO)
@@ -718,9 +720,9 @@ class RestoreRules(Plugin):
         bench, wanted = await _saved(benches)
         await bench.work(2)
         bench = await benches.restart()
-        await bench.restored(rules.LIVED_ON)
-        await bench.must_show(rules.LIVED_ON, wanted)
-        await bench.must_go_on(3)
+        await bench.restored(rules.REPLACES_STATE)
+        await bench.assert_state(rules.REPLACES_STATE, wanted)
+        await bench.assert_running(3)
 
     @on_bench
     async def test_a_repeated_activation_changes_nothing(self, benches: Benches) -> None:
@@ -735,17 +737,17 @@ class RestoreRules(Plugin):
             await bench.participant.resume(bench.relay.seen["resume"])
         except QuiesceError as error:
             rules.REPEATED_ACTIVATION.must(False, repr(error))
-        await bench.must_show(rules.REPEATED_ACTIVATION, now)
-        await bench.must_go_on(3)
+        await bench.assert_state(rules.REPEATED_ACTIVATION, now)
+        await bench.assert_running(3)
 
     @on_bench
     async def test_start_from_nothing(self, benches: Benches) -> None:
         bench = await benches.start()
         before = await bench.observe()
         await bench.restored(rules.FROM_NOTHING, if_none="start")
-        await bench.must_show(rules.FROM_NOTHING, before)
+        await bench.assert_state(rules.FROM_NOTHING, before)
         rules.FROM_NOTHING.must(not await bench.is_held(), "it is held")
-        await bench.must_go_on(1)
+        await bench.assert_running(1)
 
 
 async def _saved(benches: Benches, works: int = 1) -> tuple[Bench, Any]:
@@ -774,19 +776,21 @@ async def _fails_then_succeeds(bench: Bench, step: str, who: Who, wanted: Any) -
     else:
         rules.ROLLED_BACK.must(False, "the restore went on after the failure")
     after = await bench.observe(), await bench.is_held()
-    rules.ROLLED_BACK.must(after == before, f"(state, held): {rules.differ(after, before)}")
+    rules.ROLLED_BACK.must(
+        after == before, f"(state, held): {rules.describe_difference(after, before)}"
+    )
     bench.witness.at.clear()
     bench.relay.after.clear()
     await bench.restored(rules.ROLLED_BACK)
-    await bench.must_show(rules.ROLLED_BACK, wanted)
-    await bench.must_go_on(9)
+    await bench.assert_state(rules.ROLLED_BACK, wanted)
+    await bench.assert_running(9)
 
 
 # --------------------------------------------------------------------------------------------------
 # Tests a restore that one process begins and another finishes (specs/restore.md, R8).
 
 
-class HandOverRules(Plugin):
+class HandOverRules(ConformanceBase):
     """Tests of a split restore.
 
     The first process is gone when the second begins, so nothing that the first instance kept in
@@ -806,11 +810,11 @@ class HandOverRules(Plugin):
             held.append(await other.is_held())
 
         other.witness.at["reconcile"] = outlast
-        await other.restored(rules.TAKEN_OVER, token=token)
-        rules.TAKEN_OVER.must(held == [True], f"held after the first lease: {held}")
-        await other.must_show(rules.TAKEN_OVER, wanted)
-        rules.TAKEN_OVER.must(not await other.is_held(), "held after its activation")
-        await other.must_go_on(3)
+        await other.restored(rules.SPLIT_RESTORE, token=token)
+        rules.SPLIT_RESTORE.must(held == [True], f"held after the first lease: {held}")
+        await other.assert_state(rules.SPLIT_RESTORE, wanted)
+        rules.SPLIT_RESTORE.must(not await other.is_held(), "held after its activation")
+        await other.assert_running(3)
 
     @on_bench
     async def test_another_process_rolls_back(self, benches: Benches) -> None:
@@ -830,12 +834,12 @@ class HandOverRules(Plugin):
             await other.restore(token=token)
         except QuiesceError as error:
             whole = reached and "everything was rolled back" in str(error)
-            rules.TAKEN_BACK.must(bool(whole), error)
+            rules.SPLIT_ROLLBACK.must(bool(whole), error)
         else:
-            rules.TAKEN_BACK.must(False, "the restore went on after the failure")
-        rules.TAKEN_BACK.must(not await other.is_held(), "it is held")
-        await other.must_show(rules.TAKEN_BACK, before)
-        await other.must_go_on(3)
+            rules.SPLIT_ROLLBACK.must(False, "the restore went on after the failure")
+        rules.SPLIT_ROLLBACK.must(not await other.is_held(), "it is held")
+        await other.assert_state(rules.SPLIT_ROLLBACK, before)
+        await other.assert_running(3)
 
     async def _lived_on(self, benches: Benches) -> tuple[Bench, Any]:
         """Return a bench whose participant differs from its snapshot, and the saved state."""

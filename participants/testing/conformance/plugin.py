@@ -22,7 +22,7 @@ IN_PROCESS = "it lives in the trainer's process: nothing arrives late, and it di
 """The reason for `no_lease` and `no_fence` of a participant in the trainer's own process."""
 
 
-class Plugin:
+class ConformanceBase:
     """The base class of the conformance tests. Each test gets a new instance.
 
     Everything that it creates is closed at the end of the test. To skip the tests of a rule that

@@ -10,7 +10,7 @@ from quiesce.participants.testing.differences import difference
 SHOWN_CHARS = 300
 
 
-class Broken(AssertionError):
+class RuleViolation(AssertionError):
     """A rule was violated. The message has everything that the author needs to fix it."""
 
     def __str__(self) -> str:
@@ -18,7 +18,7 @@ class Broken(AssertionError):
 
 
 @frozen
-class Rule:
+class ConformanceRule:
     """One requirement of the specifications.
 
     Attributes:
@@ -32,13 +32,13 @@ class Rule:
     fix: str
 
     def must(self, holds: bool, seen: object = "") -> None:
-        """Raise `Broken` unless `holds` is true, with `seen` as evidence in the message."""
+        """Raise `RuleViolation` unless `holds` is true, with `seen` as evidence in the message."""
         if not holds:
             evidence = f"\n  seen: {seen}" if seen != "" else ""
-            raise Broken(f"{self.clause}: {self.broken}{evidence}\n  fix: {self.fix}")
+            raise RuleViolation(f"{self.clause}: {self.broken}{evidence}\n  fix: {self.fix}")
 
 
-def differ(got: object, wanted: object) -> str:
+def describe_difference(got: object, wanted: object) -> str:
     """Describe two states that should be equal, or their first difference if they are large."""
     whole = f"{got!r}, and not {wanted!r}"
     return whole if len(whole) <= SHOWN_CHARS else difference(got, wanted) or whole
@@ -46,92 +46,92 @@ def differ(got: object, wanted: object) -> str:
 
 # -- saving ------------------------------------------------------------------------------------
 
-VISIBLE = Rule(
+VISIBLE = ConformanceRule(
     "suite",
     "`observe` gives the same before and after `work`: the suite would see nothing",
     "in the test file, let `work` change something that belongs into the snapshot, and let "
     "`observe` return it",
 )
-REFUSED = Rule(
+REFUSED = ConformanceRule(
     "suite",
     "no engine takes this participant",
     "change what it names",
 )
-NAME = Rule(
+NAME = ConformanceRule(
     "F5.1",
     "`name` must be a folder name and `format_version` a whole number from 1 on",
     "set both on the class: letters, digits, '_', '.', '-'; raise the number when files change",
 )
-DESCRIBE = Rule(
+DESCRIBE = ConformanceRule(
     "R2",
     "`describe` changed without a change of the topology: every restore would be refused",
     "return only what must be equal at restore (counts, kinds), no addresses, pids or times",
 )
-ERRORS = Rule(
+ERRORS = ConformanceRule(
     "S9",
     "a hook raised what nobody raises on purpose; that stops the trainer as a bug",
     "raise Refused(code, detail) to say no, Unavailable for a server that is away, OSError or "
     "TimeoutError for I/O, SnapshotRejected in a restore",
 )
-VALUES = Rule(
+VALUES = ConformanceRule(
     "S12",
     "a document, record, fact or description holds what JSON would lose",
     "write texts for bytes and times, and lists for sets: only dict, list, tuple, str, int, float "
     "(finite), bool and None are kept",
 )
-SAVES = Rule(
+SAVES = ConformanceRule(
     "S1",
     "a save without any fault did not end as Saved",
     "look at the step and the reason: this participant must let it pass",
 )
-HARMLESS = Rule(
+HARMLESS = ConformanceRule(
     "S4",
     "a save changed the state that it saved",
     "let `prepare`, `commit` and `resume` only stop, copy and let go",
 )
-RELEASED = Rule(
+RELEASED = ConformanceRule(
     "S6",
     "still held after a save that is over, published or aborted",
     "let `resume` let go of everything that `pause`, `prepare`, `commit` or `cut` hold, whichever "
     "of them came; the engine calls it only if `pause` or `prepare` is overridden, so hold there",
 )
-CONFIRMED = Rule(
+CONFIRMED = ConformanceRule(
     "S6",
     "the release was not confirmed",
     "let `resume` return when everyone runs, and raise NotReleased(names) only for the silent",
 )
-UNCHANGED = Rule(
+UNCHANGED = ConformanceRule(
     "S1",
     "an aborted attempt changed the state",
     "move nothing out of the live state in `commit` or `cut`: write a copy",
 )
-SWEPT = Rule(
+SWEPT = ConformanceRule(
     "S1",
     "an aborted attempt left its unpublished folder behind, or somebody made it again",
     "write only through `attempt.part()`, and let `resume` stop and await a writer that still runs",
 )
-GOES_ON = Rule(
+KEEPS_WORKING = ConformanceRule(
     "S1",
     "no work is possible any more after a save, an abort or a restore that is over",
     "let `resume` and `rollback` open every door that was closed",
 )
-SAID = Rule(
+WRITE_ERROR = ConformanceRule(
     "S9",
     "its part could not be written, and the snapshot was published all the same",
     "let what `attempt.part()` raises out of the hook: catch only what you can put right",
 )
-CANCELLED = Rule(
+CANCELLED = ConformanceRule(
     "S3",
     "a hook went on after it had been cancelled, and kept the next attempt from beginning",
     "let asyncio.CancelledError out of the hook (`except Exception` does), clean up in `finally`; "
     "what must end all the same goes through `attempt.in_thread`",
 )
-REPEATED_RELEASE = Rule(
+REPEATED_RELEASE = ConformanceRule(
     "S6",
     "`resume` of a save, called again, raised or changed the state",
     "make `resume` idempotent: the engine repeats it until everyone has confirmed",
 )
-REPEATED = Rule(
+REPEATED = ConformanceRule(
     "H2",
     "a message that arrived twice failed the operation, or changed its result",
     "answer the same operation of the same fence again as before, without doing it twice",
@@ -139,68 +139,68 @@ REPEATED = Rule(
 
 # -- hold --------------------------------------------------------------------------------------
 
-HELD = Rule(
+HELD = ConformanceRule(
     "S4",
     "not held between `prepare` and `resume`",
     "close in `prepare` (or finish closing in `drain`) and open in `resume`, nowhere else; if "
     "nothing needs to stand still here, say why in `no_hold`",
 )
-MOVED = Rule(
+MOVED = ConformanceRule(
     "S4",
     "the state moved under the hold, and the snapshot was published all the same",
     "let new work wait or be refused from `prepare` on; if something moved, raise "
     'Refused("moved") from `renew`',
 )
-INSTANT = Rule(
+INSTANT = ConformanceRule(
     "S4",
     "what was restored is not the state at the instant of `commit` or `cut`",
     "copy the state in one synchronous step, then write the copy; restore all of it",
 )
-WAITING = Rule(
+WAITING = ConformanceRule(
     "S6",
     "work that came under the hold neither went on nor was refused after the release",
     "wake everyone who waits when `resume` opens",
 )
-LATE = Rule(
+LATE = ConformanceRule(
     "H1",
     "a message that arrived after its save or restore was over holds again, and nobody will "
     "release it",
     "keep the newest fence that was released, and refuse it and every older one "
     '(Refused("stale_fence"))',
 )
-OVERTAKEN = Rule(
+OVERTAKEN = ConformanceRule(
     "H1",
     "a `prepare` that its own release had overtaken holds, and nobody will release it",
     "let `resume` remember attempt.fence as closed also when nothing is held yet",
 )
-LATE_RELEASE = Rule(
+LATE_RELEASE = ConformanceRule(
     "H1",
     "a late release of an older attempt ended the hold of a newer one",
     "in `resume`, refuse a fence older than the one that holds",
 )
-NEWER = Rule(
+NEWER = ConformanceRule(
     "H1",
     "a newer attempt did not take over from one that was never released",
     "in `prepare` and `fence`, let a newer attempt.fence end the older hold first, from any state",
 )
-LEASE = Rule(
+LEASE = ConformanceRule(
     "H3",
     "the engine died, and what it held is held for ever",
     "end the hold by yourself when attempt.lease_s seconds have passed since `prepare`, `fence` or "
     "the last `renew`",
 )
-RENEWED = Rule(
+RENEWED = ConformanceRule(
     "H3",
     "the hold ended although the engine renewed it in time",
     "let `renew` begin the attempt.lease_s seconds anew",
 )
-LAPSED = Rule(
+LAPSED = ConformanceRule(
     "H3",
     "the hold had ended by itself, and the snapshot was published all the same",
     "once a lease is over, refuse `commit`, `cut` and `renew` of its fence "
     '(Refused("lease_expired"))',
 )
-LAPSED_RESTORE = Rule(
+LAPSED_RESTORE = ConformanceRule(
     "R1",
     "the lease ended during a restore, and what was staged was activated all the same",
     "when the lease is over drop what is staged, and refuse `renew` of that fence",
@@ -208,55 +208,55 @@ LAPSED_RESTORE = Rule(
 
 # -- restoring ---------------------------------------------------------------------------------
 
-RESTORES = Rule(
+RESTORES = ConformanceRule(
     "R1",
     "a good snapshot was not restored",
     "look at the step and the reason: `restore` must take what `commit` or `cut` wrote",
 )
-ROUND_TRIP = Rule(
+ROUND_TRIP = ConformanceRule(
     "R1",
     "what was restored is not what was saved",
     "write everything that `observe` shows, and let `resume` put the staged state in the place of "
     "what is there",
 )
-STAGED = Rule(
+STAGED = ConformanceRule(
     "R1",
     "`restore` changed the live state before anybody activated it",
     "in `restore` only read, check and stage; let `resume` (given a Restore) activate",
 )
-ROLLED_BACK = Rule(
+ROLLED_BACK = ConformanceRule(
     "R1",
     "a restore that failed was not rolled back: something of it stayed",
     "let `rollback` drop what is staged, lift what `fence` holds, and leave the live state as it "
     "was; it must also work when `restore` never ran or failed half way",
 )
-LIVED_ON = Rule(
+REPLACES_STATE = ConformanceRule(
     "R4",
     "a restore into a participant that lived on did not replace its state",
     "let activation replace everything, also what came after the snapshot",
 )
-REPEATED_ACTIVATION = Rule(
+REPEATED_ACTIVATION = ConformanceRule(
     "S6",
     "`resume` of a restore, called again, brought the old state back or raised",
     "let the first `resume` take what is staged and forget it; a repeat then only opens",
 )
-FROM_NOTHING = Rule(
+FROM_NOTHING = ConformanceRule(
     "R2",
     "a start from nothing failed, or left it held",
     "`fence` and `resume` run, `restore` does not: nothing may be staged then",
 )
-AGAIN = Rule(
+AGAIN = ConformanceRule(
     "R3",
     "a second save, or a second restore, gave another state than the first",
     "keep nothing of an earlier attempt or restore: fresh file names, staged state, counters",
 )
-TAKEN_OVER = Rule(
+SPLIT_RESTORE = ConformanceRule(
     "R8",
     "a restore that another process took over was not finished there",
     "in the instance of the second process, `take_over` sets what `renew` and `resume` look for in "
     "memory: it renews and activates, under restore.fence, what the first one staged",
 )
-TAKEN_BACK = Rule(
+SPLIT_ROLLBACK = ConformanceRule(
     "R8",
     "a restore that another process took over was not rolled back there",
     "let `take_over` set what `rollback` looks for in memory: the instance of the second process "
@@ -265,34 +265,34 @@ TAKEN_BACK = Rule(
 
 # -- folder ------------------------------------------------------------------------------------
 
-INSIDE = Rule(
+INSIDE = ConformanceRule(
     "F2.2",
     "nothing was written into its own part of the snapshot",
     "write what `restore` needs with `attempt.part()`; the snapshot must be enough by itself",
 )
-FSYNC = Rule(
+FSYNC = ConformanceRule(
     "F1.1",
     "answered before everything was on the disk",
     "leave `async with attempt.part()` before returning; what somebody else wrote goes through "
     "`part.adopt()`, or is fsynced by its writer, file first, then its directory",
 )
-DIGESTS = Rule(
+DIGESTS = ConformanceRule(
     "F2.2",
     "the manifest does not describe the files",
     "let the writer hash what it writes, and write no more afterwards; `attempt.part()` does both",
 )
-STAYS = Rule(
+STAYS = ConformanceRule(
     "F2.2",
     "a snapshot changed after it was published",
     "write or copy into `attempt.part()`, and link only what nobody writes to any more",
 )
-UNTOUCHED = Rule(
+UNTOUCHED = ConformanceRule(
     "R5",
     "the restore changed the snapshot",
     "only read below `restore.saved().path`: copy a file before opening it for writing (a database "
     "writes on opening)",
 )
-INSPECTED = Rule(
+INSPECTED = ConformanceRule(
     "R2",
     "`inspect` does not understand what was saved",
     "as a classmethod, return a mapping that JSON can hold (but for keys that begin with '_') from "

@@ -22,7 +22,7 @@ from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.participants.gym.protocol import placement, wire
-from quiesce.participants.testing.conformance.rules import Rule
+from quiesce.participants.testing.conformance.rules import ConformanceRule
 
 # --------------------------------------------------------------------------------------------------
 # Drives a Gym server under test through HTTP and its snapshot root.
@@ -164,45 +164,49 @@ JSON = {"content-type": "application/json"}
 OK = (200, "")
 SHORT_LEASE_S, PATIENCE_S = 0.3, 20.0
 
-TOKEN = Rule("W26", "a route answers without the token", "check it first, on every path and method")
-ROUTE = Rule(
+TOKEN = ConformanceRule(
+    "W26", "a route answers without the token", "check it first, on every path and method"
+)
+ROUTE = ConformanceRule(
     "W26", "what is no route is not 404", "below /ng-control/v1 answer everything yourself"
 )
-INPUT = Rule(
+INPUT = ConformanceRule(
     "W1",
     "bad input is not refused with the right status, or changed something",
     "check a message whole before you act on it; openapi.json has its shape",
 )
-INSTANCE = Rule(
+INSTANCE = ConformanceRule(
     "A13",
     "a report names another process than the capabilities",
     "make the name of `instance` once, when the process starts, and say it in both",
 )
-MOVES = Rule(
+MOVES = ConformanceRule(
     "H2", "a message did not do what the table of hold.md says", "see the row of the phase"
 )
-REPEATS = Rule(
+REPEATS = ConformanceRule(
     "H2",
     "a repeat was not answered as the first time, or one with other arguments was",
     "keep each operation's arguments and answer as long as its fence holds",
 )
-FENCES = Rule(
+FENCES = ConformanceRule(
     "H1",
     "a message of an older fence, or of one whose hold has ended, was obeyed",
     "remember the newest fence and how its hold ended; a newer one ends the older hold first",
 )
-LEASES = Rule("H3", "a hold did not end with its lease", "open when lease_s passed unrenewed")
-PARTS = Rule(
+LEASES = ConformanceRule(
+    "H3", "a hold did not end with its lease", "open when lease_s passed unrenewed"
+)
+PARTS = ConformanceRule(
     "H4",
     "the answer to commit does not describe the files of the part",
     "write <root>/<folder>/gym/<kind>/<name>/, fsync, and answer with each path, size and SHA-256",
 )
-STAGED = Rule(
+STAGED = ConformanceRule(
     "R1",
     "something else than `resume` activates a restore, or a damaged part was staged",
     "check every digest while you read, stage all of it, and activate in resume only",
 )
-PATHS = Rule(
+PATHS = ConformanceRule(
     "W2", "a folder or snapshot was taken for a path", "match ids in full (specs/folder.md)"
 )
 

@@ -26,32 +26,32 @@ from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.resource.request_log import is_made_again
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.replay.event_loop import ParkingMixin
+from quiesce.participants.replay.event_loop import RunAwareMixin
 from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
 from quiesce.participants.replay.thread_jobs import ThreadJob
 from quiesce.participants.rollouts.journal import JOB_EVENT, STEP, Beginning, Entry, Failure
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.testing.differences import difference, first_difference
-from quiesce.participants.testing.in_process import body_of, started
+from quiesce.participants.testing.in_process import read_body, started
 from quiesce.participants.testing.loop_check.model import Model, ScriptedModel
 from quiesce.participants.testing.loop_check.report import (
     EXACT,
     STARTED_OVER,
     WRONG,
-    Cut,
     LoopReport,
+    RestoreResult,
 )
-from quiesce.participants.testing.loop_check.servers import MakeResource, Servers
+from quiesce.participants.testing.loop_check.servers import InProcessServers, MakeResource
 from quiesce.participants.testing.one_rollout import (
     RESTORED,
     ROLLOUT,
     SAVED,
     TIMED,
-    OneRollout,
     Reports,
+    SingleRolloutTrainer,
 )
-from quiesce.participants.testing.steady_requests import steady
+from quiesce.participants.testing.steady_requests import deterministic
 
 # --------------------------------------------------------------------------------------------------
 # Traces a loop's requests and responses, and the side effects that they really caused.
@@ -148,7 +148,7 @@ class ObservedAgent(AgentServer):
         transport.trace, transport.effects = self.trace, self.effects
         return transport
 
-    def what_no_journal_can_repeat(self) -> str:
+    def why_unreplayable(self) -> str:
         """Describe what the runs did that prevents saving them."""
         done = [run.scheduler.unrepeatable for run in self._runs() if isinstance(run, LoopRun)]
         return "; ".join(f"the loop {what}" for what in done if what)
@@ -165,7 +165,7 @@ def counted(server: str, app: App, effects: list[TracedCall]) -> App:
         if scope["type"] != "http" or is_made_again():
             await app(scope, receive, send)
             return
-        body = await body_of(receive)
+        body = await read_body(receive)
         query = f"?{scope['query_string'].decode()}" if scope["query_string"] else ""
         what = f"{scope['method']} {server}{scope['path']}{query}"
         effects.append(TracedCall(what, _json_or_text(body)))
@@ -207,7 +207,7 @@ STEP_US = 1000  # how far the clock advances with each event, unless a timer nee
 PATIENCE_S = 0.5
 
 
-class SteadyClock(RunClock):
+class DeterministicClock(RunClock):
     """A clock that advances by fixed steps, or to the deadline of a timer that fires.
 
     Timers still wait for their delay in real time.
@@ -225,7 +225,7 @@ class SteadyClock(RunClock):
         return at_us, BEGINNING.wall_us + at_us
 
 
-class SteadyMixin(ParkingMixin):
+class DeterministicMixin(RunAwareMixin):
     """Delivers the events of a run's threads in a fixed order, before all other events.
 
     Otherwise their order would depend on which thread is faster, and differ between runs.
@@ -234,11 +234,11 @@ class SteadyMixin(ParkingMixin):
     _turn: ThreadJob | None = None
     _patient_until_s = 0.0
 
-    def next_to_hear(
+    def choose_event(
         self, arrived: Sequence[PendingEvent], scheduler: Scheduler
     ) -> PendingEvent | None:
         """Choose the event to deliver, or return None to wait briefly for a working thread."""
-        at_work = sorted(scheduler.jobs.at_work(), key=lambda job: job.name)
+        at_work = sorted(scheduler.jobs.working_jobs(), key=lambda job: job.name)
         if not at_work:
             return arrived[0]
         said = {arrival.key: arrival for arrival in reversed(arrived)}
@@ -248,7 +248,7 @@ class SteadyMixin(ParkingMixin):
             return said[JOB_EVENT, job.number]
         if self._turn is not job:
             self._turn, self._patient_until_s = job, now_s + PATIENCE_S
-            self.real_call_at(self._patient_until_s, scheduler.stir)
+            self.real_call_at(self._patient_until_s, scheduler.mark_active)
         return arrived[0] if now_s >= self._patient_until_s else None
 
     def beginning(self) -> Beginning:
@@ -257,10 +257,10 @@ class SteadyMixin(ParkingMixin):
 
     def run_clock(self, begin: Beginning) -> RunClock:
         """Create a clock for a run that advances in fixed steps."""
-        return SteadyClock(self, begin)
+        return DeterministicClock(self, begin)
 
 
-class SteadyLoop(SteadyMixin, asyncio.SelectorEventLoop):
+class DeterministicLoop(DeterministicMixin, asyncio.SelectorEventLoop):
     pass
 
 
@@ -304,7 +304,7 @@ def check_loop(
         AssertionError: A restored run is wrong or starts over, the loop never calls the model, or
             it fails by itself. The message has the report.
     """
-    made = [steady(make) for make in servers]
+    made = [deterministic(make) for make in servers]
     check = LoopCheck(loop, task or {}, model, made, depends_on_time, limit_s)
     report = check.run()
     failed = not report.cuts or report.count(WRONG)
@@ -322,12 +322,12 @@ class Whole:
     effects: list[TracedCall]
 
 
-class ServerSet(OneRollout):
+class ServerSet(SingleRolloutTrainer):
     """A new set of servers for one run, with its trace and the trainer's side of the protocol."""
 
     def __init__(self, check: LoopCheck, folder: Path, model: ScriptedModel) -> None:
         folder.mkdir(exist_ok=True)
-        made = Servers(
+        made = InProcessServers(
             folder, check.loop, model, MemoryDataPlane(), check.resources, kind=ObservedAgent
         )
         assert isinstance(made.agent, ObservedAgent)
@@ -364,7 +364,7 @@ class ServerSet(OneRollout):
         """Return why the rollout would start over, or "" if it was saved."""
         for name, report in saved.items():
             for restart in report.restarts:
-                why = self.agent.what_no_journal_can_repeat() if name == self.agent.name else ""
+                why = self.agent.why_unreplayable() if name == self.agent.name else ""
                 return f"{restart.reason} ({why or f'says the {name} server'})"
         return ""
 
@@ -386,7 +386,7 @@ class LoopCheck:
     resources: Sequence[MakeResource]
     depends_on_time: bool = False
     limit_s: float = 60.0
-    event_loop: Callable[[], asyncio.AbstractEventLoop] = field(default=SteadyLoop)
+    event_loop: Callable[[], asyncio.AbstractEventLoop] = field(default=DeterministicLoop)
 
     def run(self) -> LoopReport:
         """Return the report of all restores. Raise AssertionError if the loop fails by itself."""
@@ -413,17 +413,17 @@ class LoopCheck:
         counts = (await life.client.operate("status", policy, status)).counts
         return LoopReport(name, tuple(filter(None, cuts)), counts["rows_without_tokens"])
 
-    async def _cut(self, folder: Path, turn: int, whole: Whole) -> Cut | None:
+    async def _cut(self, folder: Path, turn: int, whole: Whole) -> RestoreResult | None:
         """Save and restore at this turn. Return None if a time-dependent loop ended before it."""
         try:
             async with asyncio.timeout(2 * self.limit_s):
                 return await self._cut_at(folder, turn, whole)
         except TimeoutError:
-            return Cut(turn, WRONG, f"it did not end within {2 * self.limit_s:g} s")
+            return RestoreResult(turn, WRONG, f"it did not end within {2 * self.limit_s:g} s")
         except Refused as refusal:
-            return Cut(turn, WRONG, f"it is not saved or restored: {refusal}")
+            return RestoreResult(turn, WRONG, f"it is not saved or restored: {refusal}")
 
-    async def _cut_at(self, folder: Path, turn: int, whole: Whole) -> Cut | None:
+    async def _cut_at(self, folder: Path, turn: int, whole: Whole) -> RestoreResult | None:
         """Save at this model call, restore into new servers, and compare the run with `whole`."""
         model = ScriptedModel(self.model, hold_from=turn)
         first = await ServerSet(self, folder, model).begin()
@@ -439,27 +439,29 @@ class LoopCheck:
         why = first.why_not_saved(saved)
         await first.end(running)
         if why:
-            return Cut(turn, STARTED_OVER, why)
+            return RestoreResult(turn, STARTED_OVER, why)
         second = await ServerSet(self, folder, model).begin()
         await second.restore(saved)
         try:
-            reply = await second.go_on(saved)
+            reply = await second.finish_restored(saved)
         except Refused as refusal:
-            return Cut(turn, STARTED_OVER, _refusal(refusal, trace, second.trace))
+            return RestoreResult(turn, STARTED_OVER, _refusal(refusal, trace, second.trace))
         finally:
             await second.over()
         again = Whole(reply, second.trace, effects + second.effects)
         if saved[second.agent.name].finished:
             again.trace[:] = trace
         problem = _not_heard_again(trace, again) or self._describe_difference(whole, again)
-        return Cut(turn, WRONG if problem else EXACT, problem)
+        return RestoreResult(turn, WRONG if problem else EXACT, problem)
 
-    def _ended_early(self, turn: int, reply: wire.RunReply) -> Cut | None:
+    def _ended_early(self, turn: int, reply: wire.RunReply) -> RestoreResult | None:
         """Return "wrong" for a loop that ended before `turn`, or None if it depends on time."""
         if self.depends_on_time:
             return None
         end = f"failed: {reply.error}" if reply.error else f"said {reply.result!r}"
-        return Cut(turn, WRONG, f"nobody saved it yet, and it {end}, unlike the first time")
+        return RestoreResult(
+            turn, WRONG, f"nobody saved it yet, and it {end}, unlike the first time"
+        )
 
     def _describe_difference(self, whole: Whole, again: Whole) -> str:
         """Describe how the restored run differs from the uninterrupted one, or return ""."""

@@ -16,7 +16,7 @@ from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.rollouts.model_apis.api import Action
 from quiesce.participants.rollouts.model_apis.scripted import response_to
 from quiesce.participants.rollouts.reply import call_number
-from quiesce.participants.testing.in_process import body_of
+from quiesce.participants.testing.in_process import read_body
 
 Answer = Action | httpx.Response
 Model = Sequence[Answer] | Callable[[dict[str, Any], int], Answer | Awaitable[Answer]]
@@ -56,7 +56,7 @@ class ScriptedModel:
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         """Serve one model request from the script, waiting for `open` if it is held back."""
-        request = json.loads(await body_of(receive) or b"{}")
+        request = json.loads(await read_body(receive) or b"{}")
         number = CALL.get()
         self.asked = max(self.asked, number)
         answer = self.answer(request, number)

@@ -15,7 +15,7 @@ Verdict = Literal["exact", "started over", "wrong"]
 
 
 @frozen
-class Cut:
+class RestoreResult:
     """The verdict of one save and restore.
 
     Attributes:
@@ -44,7 +44,7 @@ class LoopReport:
     """
 
     loop: str
-    cuts: tuple[Cut, ...]
+    cuts: tuple[RestoreResult, ...]
     rows_without_tokens: int
 
     def count(self, verdict: Verdict) -> int:

@@ -20,7 +20,7 @@ from quiesce.participants.testing.one_rollout import TOKEN
 MakeResource = Callable[[Path, str], ResourceServer]
 
 
-class Servers:
+class InProcessServers:
     """A policy server in front of `model`, an agent server with `loop`, and resource servers.
 
     Args:

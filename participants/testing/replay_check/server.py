@@ -167,7 +167,7 @@ class DryScheduler(Scheduler):
     on_overdue: Callable[[str], None]
     overdue, superseded = False, True
 
-    def cannot_repeat(self, what: str, advice: str = "") -> None:  # noqa: ARG002
+    def mark_unreplayable(self, what: str, advice: str = "") -> None:  # noqa: ARG002
         """Report the action, and stop the run's own code before it can connect or send."""
         self.on_unrepeatable(what)
         if CURRENT.get() is self:
@@ -376,7 +376,7 @@ class ReplayRun(LoopRun):
             return
         if not self.history.finished:
             self.halt(GOES_ON)
-        elif scheduler.at_rest and scheduler.clock.timers:
+        elif scheduler.is_idle and scheduler.clock.timers:
             self._skip_to_next_timer()
 
     def _skip_to_next_timer(self) -> None:
@@ -386,10 +386,10 @@ class ReplayRun(LoopRun):
         clock.stop()
         at_us, wall_us = clock.now()
         ahead_us = max(0, int(timer.when() * 1e6) - at_us)
-        clock.put(
+        clock.set_to(
             Event(TIMER, timer.number, self.journal.issued, at_us + ahead_us, wall_us + ahead_us)
         )
-        self.scheduler.arrive(TIMER, timer.number, timer.ring, timer.cancelled)
+        self.scheduler.enqueue(TIMER, timer.number, timer.fire, timer.cancelled)
 
 
 class NoCalls(OutgoingCalls):

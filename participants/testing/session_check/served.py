@@ -26,9 +26,9 @@ from quiesce.participants.gym.servers.http.asgi import buffered
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.patches import clocks
 from quiesce.participants.rollouts.reply import Reply
-from quiesce.participants.testing.in_process import scope_of, started
+from quiesce.participants.testing.in_process import build_scope, started
 from quiesce.participants.testing.session_check.life import Broke, Make
-from quiesce.participants.testing.steady_requests import steady
+from quiesce.participants.testing.steady_requests import deterministic
 
 TOKEN = "of-a-check"
 
@@ -56,7 +56,7 @@ async def _live(make: Make | Broke, root: Path, pipe: Connection) -> None:
     try:
         if isinstance(make, Broke):
             raise make
-        server = steady(make)(root, TOKEN)
+        server = deterministic(make)(root, TOKEN)
         async with started(server.app) as state:
             pipe.send(server.mode)
             await _answer(_Served(server, state), pipe)
@@ -85,7 +85,7 @@ class _Served:
 
     async def ask(self, request: httpx.Request) -> Reply:
         """Pass an HTTP request directly to the server's app, and return the whole response."""
-        scope = scope_of(request) | {"state": dict(self._state)}
+        scope = build_scope(request) | {"state": dict(self._state)}
         reply, _ = await buffered(self._server.app, scope, request.content)
         return reply
 

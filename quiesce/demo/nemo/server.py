@@ -42,7 +42,7 @@ VERDICTS = ("/verify", "/step")
 Mark = tuple[int, str]  # (steps so far, token of the last effect)
 
 
-class Witness:
+class EffectMiddleware:
     """ASGI middleware that logs a stock server's effects. `marks` is keyed by session id."""
 
     def __init__(self, app: App, log: EffectLog, marks: MutableMapping[str, Mark]) -> None:
@@ -103,13 +103,13 @@ def main(arguments: list[str] | None = None) -> None:
         server = checkpointed_nemo_server(stock, sink=sink_at(given.sink, os.environ[TOKEN]))
     elif given.effects:
         sessions = RESTART_ONLY if given.restart_only else sessions_of(stock)
-        server = checkpointed_nemo_server(witnessed(stock, given.effects), sessions=sessions)
+        server = checkpointed_nemo_server(with_effect_log(stock, given.effects), sessions=sessions)
     else:
         server = checkpointed_nemo_server(stock)
     server.run_webserver()
 
 
-def witnessed(stock: type[Any], effects: Path) -> type[Any]:
+def with_effect_log(stock: type[Any], effects: Path) -> type[Any]:
     """Subclass a stock server to log its effects, with each session's last token in `marks`."""
 
     class Witnessed(stock):  # type: ignore[misc]
@@ -118,7 +118,7 @@ def witnessed(stock: type[Any], effects: Path) -> type[Any]:
         def setup_webserver(self) -> Any:
             """Build the stock app, and add the middleware that logs its tool effects."""
             app = super().setup_webserver()
-            app.add_middleware(Witness, log=EffectLog(effects), marks=self.marks)
+            app.add_middleware(EffectMiddleware, log=EffectLog(effects), marks=self.marks)
             return app
 
     return Witnessed

@@ -12,7 +12,7 @@ from attrs import evolve, frozen
 from quiesce.demo import audit as of_all
 from quiesce.demo.audit import Audit, Evidence, Finish
 from quiesce.demo.envs import DemoFailed, Deployment, Env, Start
-from quiesce.demo.events import Effect, Follow
+from quiesce.demo.events import Effect, LogTail
 from quiesce.demo.frozenlake_env import FrozenLake
 from quiesce.demo.options import GENERATIONS, Options
 from quiesce.demo.programs import sandboxes
@@ -26,7 +26,7 @@ from quiesce.sandbox import SandboxError
 
 
 @frozen
-class Call:
+class ModelCall:
     """A call that reached the model. `life` is the index of the job's start that made it."""
 
     rollout: str
@@ -61,7 +61,7 @@ class ProgramEvidence:
     """
 
     crashes: int
-    calls: Sequence[Call]
+    calls: Sequence[ModelCall]
     resumed: Sequence[Resumed]
     rewards: Mapping[str, float]
     chained: Mapping[str, int]
@@ -88,7 +88,7 @@ def audit(evidence: Evidence, more: ProgramEvidence) -> Audit:
 
 
 def saved_turns(
-    resumed: Iterable[Resumed], effects: Sequence[Effect], calls: Iterable[Call]
+    resumed: Iterable[Resumed], effects: Sequence[Effect], calls: Iterable[ModelCall]
 ) -> list[str]:
     """Check that no saved command or model call was repeated after the restore.
 
@@ -122,7 +122,7 @@ def token_histories(finished: Iterable[Finish], chained: Mapping[str, int]) -> l
 
 
 def calls_redone(
-    rollouts: Iterable[str], calls: Iterable[Call], crashes: int
+    rollouts: Iterable[str], calls: Iterable[ModelCall], crashes: int
 ) -> dict[str, list[int]]:
     """Count, per rollout and kill, the model calls that were repeated after that kill."""
     redone = {rollout: [0] * crashes for rollout in rollouts}
@@ -251,10 +251,10 @@ class Programs(Env):
     def audit(self, spec: Deployment, evidence: Evidence, found: Mapping[str, Any]) -> Audit:
         """Audit the job from its logs, the trainer's output `found` and sandbox leftovers."""
         places = spec.places
-        resumed = [one for one in Follow(places.events).new() if one.pop("event") == "resumed"]
+        resumed = [one for one in LogTail(places.events).new() if one.pop("event") == "resumed"]
         more = ProgramEvidence(
             crashes=self.options.crashes,
-            calls=[Call(**call) for call in Follow(places.calls).new()],
+            calls=[ModelCall(**call) for call in LogTail(places.calls).new()],
             resumed=[Resumed(**one) for one in resumed],
             rewards=found["rewards"],
             chained=found["chained"],

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from quiesce.demo.options import Places
+from quiesce.demo.options import DemoPaths
 from quiesce.demo.programs.repositories import REPOSITORIES, TESTS
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.sandbox import Contents, Launch, OverlaySandbox, SandboxError
@@ -20,7 +20,7 @@ ENV = {
 }
 
 
-def sandbox(places: Places, ports: Iterable[int] = ()) -> OverlaySandbox:
+def sandbox(places: DemoPaths, ports: Iterable[int] = ()) -> OverlaySandbox:
     """Return the provider of sandboxes that start from a task's repository and reach `ports`."""
     return OverlaySandbox(
         lambda task: places.repositories / task["repository"],
@@ -30,7 +30,7 @@ def sandbox(places: Places, ports: Iterable[int] = ()) -> OverlaySandbox:
     )
 
 
-async def try_out(places: Places) -> None:
+async def try_out(places: DemoPaths) -> None:
     """Check that each repository's tests fail in a sandbox.
 
     Raises `SandboxError` if they do not, or if this machine cannot start a sandbox.
@@ -49,12 +49,12 @@ async def try_out(places: Places) -> None:
             raise SandboxError(f"the tests of {name} do not fail as they should: {ended.output}")
 
 
-def folders(places: Places) -> list[str]:
+def folders(places: DemoPaths) -> list[str]:
     """Return the paths of the sandbox folders that still exist."""
     return sorted(str(path) for path in places.scratch.glob("*/*"))
 
 
-def processes(places: Places) -> list[int]:
+def processes(places: DemoPaths) -> list[int]:
     """Return the pids of this demo's sandbox processes.
 
     Sandboxes do not inherit the demo's marker variable. But the scratch folder appears in
@@ -69,7 +69,7 @@ def processes(places: Places) -> list[int]:
     return sorted(found)
 
 
-def remove(places: Places) -> None:
+def remove(places: DemoPaths) -> None:
     """Remove abandoned sandbox folders, since no server starts after the last kill to do it."""
     with contextlib.suppress(OSError, SandboxError):
         scratch = Scratch(places.scratch, "overlay")

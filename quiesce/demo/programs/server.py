@@ -30,13 +30,13 @@ LINE_BYTES = 256
 
 def agent(spec: Spec, name: str) -> ASGIApp:
     """Build the program server's app, and start the listener that logs its agents' commands."""
-    witness = Witness(spec)
+    witness = CommandListener(spec)
     threading.Thread(target=witness.serve_forever, daemon=True).start()
     port = witness.server_address[1]
     command = ["python3", "-IS", INSIDE / "agent.py", "--user", f"{ROLLOUT}@{spec.life}"]
     # With this variable, the shell wrapper runs commands without recording them.
     sabotage = {"QUIESCE_COMMAND": "sabotage"} if spec.options.sabotage == "double_effect" else {}
-    server = Witnessed(
+    server = AuditedProgramServer(
         name,
         [*map(str, command), "--shell-prefix", REPORT, "{task}"],
         {other: spec.url(other) for other, kind in spec.servers.items() if kind == "policy"},
@@ -66,10 +66,10 @@ async def reward(finished: Finished) -> dict[str, Any]:
     return {"reward": float(tests.code == 0), "turns": turns, "token": token.output}
 
 
-class Witnessed(ProgramServer):
-    """A program server that notifies the `Witness` of each new run, for the audit only."""
+class AuditedProgramServer(ProgramServer):
+    """A program server that notifies the `CommandListener` of each new run, for the audit only."""
 
-    witness: Witness
+    witness: CommandListener
 
     def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> ProgramRun:
         """Register a rollout's new run with the command listener, then create it as usual."""
@@ -77,7 +77,7 @@ class Witnessed(ProgramServer):
         return super()._new_run(request, saved)
 
 
-class Witness(socketserver.ThreadingTCPServer):
+class CommandListener(socketserver.ThreadingTCPServer):
     """A TCP server that writes the reports of inside/report.py to the effect log.
 
     Files in a sandbox could not reveal a command that ran again during a replay, because they are
@@ -111,7 +111,7 @@ class Witness(socketserver.ThreadingTCPServer):
 
 
 class _Report(socketserver.StreamRequestHandler):
-    server: Witness
+    server: CommandListener
 
     def handle(self) -> None:
         """Log the command that a sandbox reports, and reply with the new effect token."""

@@ -16,8 +16,8 @@ from attrs import frozen
 
 from quiesce import cli
 from quiesce.demo.frozenlake_env import gym_servers
-from quiesce.demo.processes import Group, free_ports
-from quiesce.demo.spec import write_whole
+from quiesce.demo.processes import ProcessGroup, free_ports
+from quiesce.demo.spec import write_atomically
 from quiesce.storage.folder.maintenance import read_catalog
 from tests.kills.lost import audit, processes
 from tests.kills.lost.processes import FIRST, GROUP, LOOK_EVERY_S, TURNS, Folder
@@ -91,7 +91,7 @@ class Cost:
 @contextlib.contextmanager
 def forkserver(logs: Path, module: str = processes.__name__) -> Iterator[ForkServer]:
     """For any number of drills."""
-    group = Group(logs)
+    group = ProcessGroup(logs)
     try:
         yield group.start_forkserver(module, IMPORTED, env={}, python=sys.executable)
     finally:
@@ -103,7 +103,7 @@ class PacedJob:
 
     def __init__(self, path: Path, **settings: object) -> None:
         (path / "job.json").write_text(json.dumps(settings), encoding="utf-8")
-        self.folder, self.processes = Folder.read(path), Group(path / "logs")
+        self.folder, self.processes = Folder.read(path), ProcessGroup(path / "logs")
 
     def start(self, *names: str) -> None:
         raise NotImplementedError
@@ -148,7 +148,7 @@ class PacedJob:
     def save(self, deadline_s: str = "") -> None:
         """Have the trainer try until it has published a snapshot that began after this call."""
         self.until(lambda: not self.folder.save.exists(), "the snapshot before")
-        write_whole(self.folder.save, deadline_s)
+        write_atomically(self.folder.save, deadline_s)
         self.until(lambda: not self.folder.save.exists(), "a snapshot")
 
     def all_ask_for(self, turn: int) -> None:

@@ -24,10 +24,10 @@ from starlette.routing import Route
 
 from quiesce import Config, Engine, FolderStore, Participant, Saved
 from quiesce.controller import DataPlanePart, MemoryDataPlane
-from quiesce.demo.events import EventLog, Follow
+from quiesce.demo.events import EventLog, LogTail
 from quiesce.demo.frozenlake_env import KINDS
 from quiesce.demo.scripted import completion
-from quiesce.demo.spec import write_whole
+from quiesce.demo.spec import write_atomically
 from quiesce.demo.trainer import BOOTSTRAP, Anchors, TrainPump, log_to_stderr
 from quiesce.gym import (
     AgentServer,
@@ -112,7 +112,7 @@ class Folder(JobFolder):
         log.close()
 
     def noted(self, event: str) -> list[dict[str, Any]]:
-        return [one for one in Follow(self.path / "events.jsonl").new() if one["event"] == event]
+        return [one for one in LogTail(self.path / "events.jsonl").new() if one["event"] == event]
 
 
 def rollout_of(task: Any) -> str:
@@ -286,7 +286,7 @@ async def train(job: Folder) -> None:
         left = [entry.rollout_id for entry in rl.ledger.entries() if entry.state != "trained"]
         left += [*await plane.keys(TRAIN), *await plane.keys(CAPTURE)]
         said = {"from": restored.snapshot, "trained": rl.ledger.totals.trained, "left": left}
-        write_whole(job.ended, json.dumps(said))
+        write_atomically(job.ended, json.dumps(said))
         await saving  # the drill ends this process
 
 

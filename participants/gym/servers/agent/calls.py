@@ -38,7 +38,7 @@ from quiesce.participants.gym.servers.runs.calls import (
 )
 from quiesce.participants.gym.servers.runs.rollout_states import RESOURCE, RETRY, STATELESS, STEP
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.replay.event_loop import in_good_time
+from quiesce.participants.replay.event_loop import yielding_chunks
 from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.sse import is_stream, subscribes
@@ -64,7 +64,7 @@ class Replayed(httpx.AsyncByteStream):
         self._body = body
 
     def __aiter__(self) -> AsyncIterator[bytes]:
-        return in_good_time(sse.cut(self._body))
+        return yielding_chunks(sse.cut(self._body))
 
 
 NO_SUBSCRIPTION = Reply(
@@ -278,7 +278,7 @@ class OutgoingCalls(Calls):
         finally:
             run.leave(entry.number)
             self._gate.stir()
-        run.scheduler.tell(entry.number, outcome)
+        run.scheduler.enqueue_outcome(entry.number, outcome)
 
     async def _step(self, entry: Entry, work: Callable[[], Awaitable[Outcome]]) -> Outcome:
         """Run a step's work, and journal its outcome once no pause forbids changes."""
@@ -433,7 +433,7 @@ class OutgoingCalls(Calls):
         """
         request.extensions.pop("timeout", None)
         self.settle(entry, failure)
-        self._run.scheduler.tell(entry.number, failure)
+        self._run.scheduler.enqueue_outcome(entry.number, failure)
 
 
 def _outgoing(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Request:

@@ -21,7 +21,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     Run,
 )
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
-from quiesce.participants.replay.event_loop import parking
+from quiesce.participants.replay.event_loop import make_run_aware
 from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.rollouts.journal import Entry, Journal, Record
 from quiesce.participants.rollouts.resume import NO_BRANCH, Branch
@@ -55,7 +55,7 @@ class LoopRun(Run):
         ahead: WriteAhead | None = None,
         branch: Branch | None = None,
     ) -> None:
-        loop = parking(asyncio.get_running_loop())
+        loop = make_run_aware(asyncio.get_running_loop())
         super().__init__(request, Journal(record or Record(loop.beginning())), stir)
         self._gate, self.ahead = gate, ahead
         self._since_s: dict[int, float] = {}  # when each call in flight left the gate
@@ -68,7 +68,7 @@ class LoopRun(Run):
             self.journal,
             loop,
             gate,
-            on_stir=self._stir,
+            on_active=self._stir,
             on_idle=self._came_to_rest,
             on_mismatch=self.diverge,
             sources=sources,
@@ -118,10 +118,10 @@ class LoopRun(Run):
         if not self.aligned:
             return False
         for pause_s in REST_PAUSES_S:  # poll, because threads send no notification
-            if self.over or (self.scheduler.at_rest and STEP not in self.under_way.values()):
+            if self.over or (self.scheduler.is_idle and STEP not in self.under_way.values()):
                 break
             await asyncio.sleep(pause_s)
-        return self.scheduler.at_rest
+        return self.scheduler.is_idle
 
     @property
     def repeatable(self) -> bool:
@@ -145,7 +145,7 @@ class LoopRun(Run):
         for place in self.under_way.values():  # no generator: a pause checks thousands of runs
             if place not in PARKED_AT and not (replies_held and place == MODEL):
                 return False
-        return self.scheduler.at_rest and bool(self.under_way or self.scheduler.clock.timers)
+        return self.scheduler.is_idle and bool(self.under_way or self.scheduler.clock.timers)
 
     @property
     def is_replaying(self) -> bool:
@@ -186,7 +186,7 @@ class LoopRun(Run):
 
     def _came_to_rest(self) -> None:
         """React to the loop going idle: queue its journal for disk, and wake a waiting save."""
-        if self.ahead is not None and self.aligned and not self.over and self.scheduler.at_rest:
+        if self.ahead is not None and self.aligned and not self.over and self.scheduler.is_idle:
             self.ahead.note(self)
         self.stand_still_if_parked()
         self._gate.stir()

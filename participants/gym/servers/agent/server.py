@@ -344,7 +344,7 @@ class AgentServer(RunServer[LoopRun]):
         That holds for an idle run, which changes nothing until it receives an event.
         """
         known = self._known.entries.get(rollout_id)
-        return known is not None and (not isinstance(known, LoopRun) or known.scheduler.at_rest)
+        return known is not None and (not isinstance(known, LoopRun) or known.scheduler.is_idle)
 
     # Read and validate this server's snapshot files, and return rollouts and a report.
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:

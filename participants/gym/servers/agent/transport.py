@@ -23,7 +23,7 @@ from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.digests import BodyDigests
-from quiesce.participants.replay.steps import outside
+from quiesce.participants.replay.steps import context_outside_runs
 from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpts
 from quiesce.participants.rollouts.journal import STEP, Address, Entry, Failure, ReplayMismatch
@@ -215,10 +215,10 @@ class JournalTransport(httpx.AsyncBaseTransport):
     def _issue(self, server: str, route: bytes, request: httpx.Request, body: bytes) -> Entry:
         """Return the call's journal entry, saved or new. A replay mismatch ends the run."""
         if CURRENT.get() is not self._run.scheduler:
-            self._run.scheduler.cannot_repeat(
+            self._run.scheduler.mark_unreplayable(
                 "makes a call from a task or thread that it did not start"
             )
-        self._run.scheduler.pass_over_jobs()
+        self._run.scheduler.skip_missing_jobs()
         model, path = server == self._neighbours.policy, route.decode("ascii")
         journal = self._run.journal
         expected = journal.entry(journal.issued + 1).digest if journal.left else ""
@@ -249,7 +249,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
     ) -> Reply | Failure:
         """Return a step's saved outcome, or run `work` outside the run and record its outcome."""
         entry = self._issue_step(name, digest)
-        context = outside()
+        context = context_outside_runs()
         return await self._outcome_of(entry, lambda: self.calls.begin_step(entry, work, context))
 
     def step_now(
@@ -258,14 +258,14 @@ class JournalTransport(httpx.AsyncBaseTransport):
         """Do the same as `step` for synchronous work, which blocks the event loop."""
         entry = self._issue_step(name, digest)
         if entry.outcome is None:
-            outcome = outside().run(work)
+            outcome = context_outside_runs().run(work)
             self.calls.settle(entry, outcome)
             return outcome
         return entry.outcome
 
     def _issue_step(self, name: str, digest: str) -> Entry:
         """Return the step's journal entry, saved or new. A replay mismatch ends the run."""
-        self._run.scheduler.pass_over_jobs()
+        self._run.scheduler.skip_missing_jobs()
         try:
             return self._run.journal.issue(STEP, "DO", name, digest, model=False)
         except ReplayMismatch as mismatch:

@@ -42,7 +42,7 @@ from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.policy.sink import HttpSink
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.gym.servers.resource.sessions import SessionCodec
-from quiesce.participants.replay.steps import outside
+from quiesce.participants.replay.steps import context_outside_runs
 
 log = logger("quiesce.gym.nemo")
 S = TypeVar("S")  # a SimpleServer of nemo_gym
@@ -135,7 +135,7 @@ class Settings:
 # Subclasses a stock NeMo Gym server class, to wrap its unmodified app in a quiesce server.
 
 
-PARKING_LOOP = "quiesce.participants.replay.event_loop:ParkingLoop"
+PARKING_LOOP = "quiesce.participants.replay.event_loop:RunAwareLoop"
 
 
 def _needs_a_class(function: Callable[P, S]) -> Callable[P, S]:
@@ -321,7 +321,7 @@ def _agent(server: Any, app: App, settings: Settings, *, records: bool) -> App:
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
         """Post the task to the stock agent's /run, and return its result."""
         # The first use creates the client, which must not happen as part of a run.
-        outside().run(get_global_aiohttp_client)
+        context_outside_runs().run(get_global_aiohttp_client)
         reply = await http.post(f"http://{name}/run", json=task)
         if reply.is_error:
             raise RuntimeError(f"/run answered {reply.status_code}: {reply.text[:2000]}")

@@ -17,7 +17,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.servers.program.saved import EXTERNAL
 from quiesce.participants.rollouts.model_apis.requests import digest
 from quiesce.participants.sandbox.port import Sandbox, State
-from quiesce.participants.sandbox.scratch import Claim, Scratch
+from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
 from quiesce.storage.format import names
 
 log = logger("quiesce.gym.program")
@@ -41,7 +41,7 @@ class StateCollector:
     ) -> None:
         self._sandbox, self._root, self._in_use = sandbox, root, in_use
         self._scratch = Scratch(scratch, f"states-{digest([str(root), service])[:12]}")
-        self._claim: Claim | None = None
+        self._claim: LockedFolder | None = None
         self._made_here = set[str]()  # no snapshot written elsewhere can name these states
         self._task: asyncio.Task[None] | None = None
 

@@ -153,7 +153,7 @@ class RequestLog:
         reads = {} if self._sources is None else {"": self._sources.reads()}
         return LoggedRequests(self._beginning, tuple(self._asked), reads=reads)
 
-    def clock_and_random_here(self) -> ClockAndRandom | None:
+    def current_clock_and_random(self) -> ClockAndRandom | None:
         """Return the sources for the patched clock and random functions, while a request runs."""
         return self._sources if self._handles else None
 
@@ -163,12 +163,12 @@ class RequestLog:
         """Call the app and log the request. Return the reply and whether it succeeded."""
         if self._sources is None:
             self._sources = self._made(Reads())
-        stood_at_us, calendar_us = self._sources.stands_at
+        stood_at_us, wall_now_us = self._sources.times_us
         now_us = _now_us()
         if self._ahead_us is None:
             self._ahead_us = stood_at_us - now_us
         at_us = max(now_us + self._ahead_us, stood_at_us)
-        asked = _asked(scope, body, at_us, calendar_us + at_us - stood_at_us)
+        asked = _asked(scope, body, at_us, wall_now_us + at_us - stood_at_us)
         reply, whole = await self._handle(app, scope, asked)
         self._asked.append(evolve(asked, answer=_digest(reply)))
         return reply, whole

@@ -15,14 +15,14 @@ from quiesce.participants.histories.history import History
 from quiesce.participants.rollouts.journal import Beginning, Entry, Record
 from quiesce.participants.rollouts.reply import Reply, body_digest
 from quiesce.participants.testing.loop_check.model import Model, ScriptedModel
-from quiesce.participants.testing.loop_check.servers import MakeResource, Servers
+from quiesce.participants.testing.loop_check.servers import InProcessServers, MakeResource
 
 CHAT = "/v1/chat/completions"
 
 
 def played(root: Path, loop: Loop, model: Model, *resources: MakeResource) -> History:
     async def play() -> History:
-        servers = Servers(root, loop, ScriptedModel(model), MemoryDataPlane(), resources)
+        servers = InProcessServers(root, loop, ScriptedModel(model), MemoryDataPlane(), resources)
         request = wire.RunRequest(
             rollout_id="p7_g2", attempt_index=0, incarnation=1, lineage=0, expect="fresh",
             task={"question": "How much?"}, with_journal=True,

@@ -34,8 +34,9 @@ def few_are_many(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Growth is no reason to collect, unless a test lowers its limit."""
     for holder in list(gc_control._deferring):  # other tests drop servers that are still held
         gc_control.resume_collections(holder)
-    monkeypatch.setattr(scheduler, "COLLECTOR", collector.Collector())
-    limits = {"MANY": MANY, "LOOK_EVERY": MANY, "RUN_BLOCKS": 1 << 40, "RUN_BYTES": 1 << 50}
+    monkeypatch.setattr(scheduler, "GC_SCHEDULER", collector.GcScheduler())
+    limits = {"MIN_LIVE_RUNS": MANY, "CHECK_EVERY": MANY}
+    limits |= {"RUN_BLOCKS": 1 << 40, "RUN_BYTES": 1 << 50}
     for name, value in limits.items():
         monkeypatch.setattr(collector, name, value)
     yield

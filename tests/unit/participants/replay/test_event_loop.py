@@ -10,14 +10,14 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce.participants.replay.event_loop import ParkingLoop, ParkingMixin, parking
+from quiesce.participants.replay.event_loop import RunAwareLoop, RunAwareMixin, make_run_aware
 from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.rollouts.journal import Beginning, Journal, Record
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.gym_world import World, fence
 
 
-class Loop(ParkingMixin, VirtualTimeLoop):
+class Loop(RunAwareMixin, VirtualTimeLoop):
     """As in a server's process, with time that jumps."""
 
 
@@ -39,7 +39,7 @@ def scheduler() -> Scheduler:
         journal,
         loop,
         Opened(),  # type: ignore[arg-type]
-        on_stir=lambda: None,
+        on_active=lambda: None,
         on_idle=lambda: None,
         on_mismatch=pytest.fail,
     )
@@ -154,10 +154,10 @@ def test_another_kind_of_event_loop_is_refused_by_name() -> None:
         pass
 
     with pytest.raises(RuntimeError, match="needs asyncio's own event loop"):
-        parking(Other())
+        make_run_aware(Other())
 
 
 def test_the_servers_loop_is_a_real_one() -> None:
     """Under `serve` time is real; `asyncio.sleep(0)` and timers of nobody work as ever."""
-    with asyncio.Runner(loop_factory=ParkingLoop) as runner:
+    with asyncio.Runner(loop_factory=RunAwareLoop) as runner:
         runner.run(asyncio.sleep(0.001))

@@ -30,7 +30,11 @@ import pytest
 
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.steps import StepFailed, step
-from quiesce.participants.testing.loop_check.check import LoopCheck, SteadyLoop, SteadyMixin
+from quiesce.participants.testing.loop_check.check import (
+    DeterministicLoop,
+    DeterministicMixin,
+    LoopCheck,
+)
 from quiesce.participants.testing.loop_check.report import EXACT, STARTED_OVER, WRONG
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests import loop_table
@@ -55,7 +59,7 @@ def tools(root, token):
     return ResourceServer("tools", counter.app, counter, root=root, token=token)
 
 
-class VirtualLoop(SteadyMixin, VirtualTimeLoop):
+class VirtualLoop(DeterministicMixin, VirtualTimeLoop):
     """Time that jumps: the slow is later, and nobody waits. Parts are written at once."""
 
     def run_in_executor(self, executor, func, *args):
@@ -595,11 +599,11 @@ def test_cut_at_every_turn(loop):
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("loop", REAL, ids=lambda loop: loop.__name__)
 def test_with_threads_and_real_time(loop):
-    found = every_cut(loop, SteadyLoop)
+    found = every_cut(loop, DeterministicLoop)
     assert found[EXACT] >= 2
     assert found[STARTED_OVER] == 0
 
 
 @pytest.mark.parametrize("loop", NEVER_SAVED, ids=lambda loop: loop.__name__)
 def test_what_no_journal_can_repeat_is_named_and_starts_over(loop):
-    assert every_cut(loop, SteadyLoop)[STARTED_OVER] >= 1
+    assert every_cut(loop, DeterministicLoop)[STARTED_OVER] >= 1

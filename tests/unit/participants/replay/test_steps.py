@@ -103,14 +103,14 @@ async def test_what_the_collector_finalizes_is_not_the_run(tmp_path):
 
     class Garbage:
         def __del__(self):
-            asked.append(clocks.here())
+            asked.append(clocks.current_sources())
 
     async def loop(task, http):
         cycle = Garbage()
         cycle.itself = cycle
         del cycle
         gc.collect()
-        return clocks.here() is not None
+        return clocks.current_sources() is not None
 
     assert (await World(tmp_path, loop).run()).result is True
     assert asked == [None]
@@ -122,11 +122,11 @@ async def test_who_watches_the_collector_is_not_the_run(tmp_path, place):
     asked = []
 
     def watch(phase, info):
-        asked.append(clocks.here())
+        asked.append(clocks.current_sources())
 
     async def loop(task, http):
         gc.collect()
-        return clocks.here() is not None
+        return clocks.current_sources() is not None
 
     gc.callbacks.insert(place, watch)
     try:
@@ -139,12 +139,12 @@ async def test_who_watches_the_collector_is_not_the_run(tmp_path, place):
 def test_time_goes_on_by_looks_and_by_ticks_and_is_seen_again():
     elapsed, begun = [0], Beginning("00", 0, 1_000)
     first = ClockAndRandom(begun, "main", lambda: (elapsed[0], 1_000 + elapsed[0]), Reads())
-    seen = [first.clock_us(), first.clock_us()]
+    seen = [first.read_monotonic_us(), first.read_monotonic_us()]
     elapsed[0] = 5 * TICK_US
-    seen += [first.clock_us(), first.clock_us(), first.clock_us()]
+    seen += [first.read_monotonic_us(), first.read_monotonic_us(), first.read_monotonic_us()]
     assert seen == [1, 2, 50_000, 50_001, 50_002]
     again = ClockAndRandom(begun, "main", lambda: (0, 0), first.reads())
-    assert [again.clock_us() for _ in seen] == seen
+    assert [again.read_monotonic_us() for _ in seen] == seen
     assert again.reads() == first.reads()
 
 

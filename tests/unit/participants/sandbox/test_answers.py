@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from quiesce.participants.sandbox.workspace import Layout, Top, Workspace
+from quiesce.participants.sandbox.workspace import Layout, TrackedFolder, Workspace
 from quiesce.sandbox import Contents, SandboxError
 
 
@@ -40,7 +40,7 @@ async def test_garbage_is_a_sandbox_error_and_spoils_no_later_save(case):
     async def send(request):
         return answers.pop(0)
 
-    workspace = Workspace(send, Layout([Top("/w")], "/home", ""), max_bytes=10, door="")
+    workspace = Workspace(send, Layout([TrackedFolder("/w")], "/home", ""), max_bytes=10, door="")
     contents = Contents()
     with pytest.raises(SandboxError):
         await workspace.save(contents)

@@ -127,9 +127,9 @@ async def test_what_cannot_be_saved_is_refused_by_name_until_it_is_gone(kind, tm
 
 @on_all
 async def test_only_changed_files_are_read(lab, monkeypatch):
-    read, keep = [], workspace._keep
+    read, keep = [], workspace._store_chunks
     monkeypatch.setattr(
-        workspace, "_keep", lambda asked, *more: (read.extend(asked), keep(asked, *more))
+        workspace, "_store_chunks", lambda asked, *more: (read.extend(asked), keep(asked, *more))
     )
     box = await lab.start()
     await box.sh("cat a b; echo x > new; head -c 3000000 /dev/urandom > large")

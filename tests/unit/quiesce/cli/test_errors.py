@@ -16,7 +16,7 @@ import pytest
 from quiesce import cli
 from quiesce._query.locations import explained
 from quiesce.cli import demo, main
-from quiesce.cli.command import age_s, size
+from quiesce.cli.command import age_s, format_size
 from quiesce.fsm.checking.explore import Check
 from quiesce.fsm.ports.logs import counted
 from tests.folders import root_with
@@ -333,7 +333,7 @@ def test_ages_and_sizes() -> None:
         90, 1800, 43_200, 604_800, 1_209_600,
     ]  # fmt: skip
     sizes = [0, 999, 1000, 12_979, 164_985, 999_999, 2.5e9, 7e12]
-    assert [size(size_bytes) for size_bytes in sizes] == [
+    assert [format_size(size_bytes) for size_bytes in sizes] == [
         "0 B", "999 B", "1 kB", "13 kB", "165 kB", "1 MB", "2.5 GB", "7.0 TB",
     ]  # fmt: skip
 

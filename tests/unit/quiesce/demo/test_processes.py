@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.demo.processes import PORTS_EACH, free_ports, marked
+from quiesce.demo.processes import PORTS_EACH, free_ports, marked_pids
 
 REPO = Path(__file__).parents[4]
 ASKS = f"from quiesce.demo.processes import free_ports; print(*free_ports({PORTS_EACH // 2}))"
@@ -60,7 +60,7 @@ def test_a_second_signal_does_not_cut_the_cleaning_up_short(
     ) as owner:
         assert owner.stdout is not None
         mark = owner.stdout.readline().strip()
-        assert len(marked(mark)) == 3
+        assert len(marked_pids(mark)) == 3
         for number in (first, signal.SIGTERM, signal.SIGINT, signal.SIGTERM):
             owner.send_signal(number)
-    assert not marked(mark)
+    assert not marked_pids(mark)

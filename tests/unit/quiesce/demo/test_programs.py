@@ -14,8 +14,8 @@ import pytest
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
 from quiesce.demo.envs import DemoFailed
-from quiesce.demo.events import EventLog, Follow
-from quiesce.demo.options import Options, Places
+from quiesce.demo.events import EventLog, LogTail
+from quiesce.demo.options import DemoPaths, Options
 from quiesce.demo.programs import sandboxes
 from quiesce.demo.programs.model import DONE, Coder
 from quiesce.demo.programs.repositories import REPOSITORIES, TESTS, Repository
@@ -71,7 +71,7 @@ async def test_the_agent_repairs_a_repository_without_quiesce(tmp_path: Path) ->
     assert said.splitlines() == [*(f"$ {command}" for command in commands), DONE]
     assert shell(TESTS, work).returncode == 0
     assert (tmp_path / "turns").read_text().split() == [str(n + 1) for n in range(len(commands))]
-    assert Follow(log.path).new()[-1] == {"rollout": "p0_g1", "life": 2, "turn": len(commands) + 1}
+    assert LogTail(log.path).new()[-1] == {"rollout": "p0_g1", "life": 2, "turn": len(commands) + 1}
 
 
 def test_only_agent_and_policy_servers_start(tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_only_agent_and_policy_servers_start(tmp_path: Path) -> None:
 
 @needs_bubblewrap
 async def test_a_standing_sandbox_is_found_and_its_red_tests_earn_nothing(tmp_path: Path) -> None:
-    places, others = Places(tmp_path / "a b"), Places(tmp_path / "other")
+    places, others = DemoPaths(tmp_path / "a b"), DemoPaths(tmp_path / "other")
     REPOSITORIES["dates"].write(places.repositories / "dates")
     boxes, task = sandboxes.sandbox(places), {"repository": "dates"}
     launch = Launch(

@@ -11,7 +11,7 @@ from quiesce.demo.audit import Audit, Evidence, Finish
 from quiesce.demo.events import Progress
 from quiesce.demo.options import Options
 from quiesce.demo.programs.env import (
-    Call,
+    ModelCall,
     ProgramEvidence,
     ProgramStory,
     Resumed,
@@ -22,8 +22,8 @@ from quiesce.demo.trainer import chained
 from tests.unit.quiesce.demo.test_audit import session
 
 
-def calls(life: int, first: int, last: int) -> list[Call]:
-    return [Call("p0_g0", life, turn) for turn in range(first, last + 1)]
+def calls(life: int, first: int, last: int) -> list[ModelCall]:
+    return [ModelCall("p0_g0", life, turn) for turn in range(first, last + 1)]
 
 
 # Saved after turn 3, killed after turn 5, finished after turn 6.

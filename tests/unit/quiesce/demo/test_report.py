@@ -14,7 +14,7 @@ pytest.importorskip("rich", reason="the display draws with rich (extra demo)")
 from rich.console import Console, RenderableType
 
 from quiesce.demo.audit import Figures
-from quiesce.demo.events import EventLog, Follow, Progress
+from quiesce.demo.events import EventLog, LogTail, Progress
 from quiesce.demo.report import GRID_ROWS, Display, grid, tables
 
 EVENTS: list[dict[str, Any]] = [
@@ -159,7 +159,7 @@ def test_tables_of_nothing() -> None:
 
 def test_the_follower_waits_for_whole_lines(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
-    follow = Follow(path)
+    follow = LogTail(path)
     assert follow.new() == []
     log = EventLog(path)
     log.write("note", text="one")

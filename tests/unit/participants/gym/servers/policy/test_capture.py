@@ -18,7 +18,7 @@ from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest, asked_for
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.rollouts.model_apis import api_of, sse
-from quiesce.participants.testing.in_process import InProcess, body_of
+from quiesce.participants.testing.in_process import InProcess, read_body
 from tests import loop_table
 from tests.gym_world import TIMED, TOKEN, Rows, code, fence
 from tests.replies import ALL, IDS, LOGPROBS, PROMPT, Sample
@@ -34,7 +34,7 @@ class Upstream:
         self.asked: list[dict[str, Any]] = []
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        body = await body_of(receive)
+        body = await read_body(receive)
         self.asked.append(json.loads(body))
         known = not self.refuses & self.asked[-1].keys()
         headers = [(b"content-type", self.kind.encode())]
