@@ -46,7 +46,7 @@ def text() -> str:
 
 def document() -> dict[str, Any]:
     routes = [route for server in _servers() for route in server.app.routes.values()]
-    messages = {message for route in routes for message in (route.message, route.answer)}
+    messages = {message for route in routes for message in (route.message, route.response_type)}
     types = [*messages, wire.Capabilities, wire.RunRequest, wire.RunReply, Error]
     types.sort(key=lambda message: message.__name__)
     _, schemas = msgspec.json.schema_components(types, ref_template=REF)
@@ -88,7 +88,7 @@ def _paths() -> dict[str, Any]:
     found["/run"]["post"][KINDS] = ["agent"]
     for server in _servers():
         for path, route in server.app.routes.items():
-            made = {"post": _operation("control", route.message, route.answer, route)}
+            made = {"post": _operation("control", route.message, route.response_type, route)}
             found.setdefault(path, made)["post"].setdefault(KINDS, []).append(server.kind)
     return found
 

@@ -14,7 +14,7 @@ import pytest
 from quiesce._monitoring import watch
 from quiesce.demo.local_ray import private_home
 from quiesce.fsm.running.execution import Execution
-from quiesce.participants.gym.servers.hold.part import ExportCache, Still
+from quiesce.participants.gym.servers.hold.part import ExportCache, IsIdle
 from tests import own_mounts
 from tests.http_faults.processes import was_killed
 from tests.traces import problems
@@ -73,25 +73,25 @@ def disks_are_slow_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
 def overlooked(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
     """In a pause Gym servers look only at what has stirred. Here they look at the others, too,
     whenever they look, and must find nothing new. The list must be empty at the end of the test."""
-    look, look_at_all, found = ExportCache.look, ExportCache.look_at_all, list[Any]()
+    look, look_at_all, found = ExportCache.refresh_changed, ExportCache.refresh_all, list[Any]()
 
-    def look_at_others(part: ExportCache, still: Still) -> None:
-        said, news = _said(part), set().union(*part._news)
-        for name in dict.fromkeys(chain(*[book.entries for book in part._books])):
+    def look_at_others(part: ExportCache, still: IsIdle) -> None:
+        said, news = _said(part), set().union(*part._dirty)
+        for name in dict.fromkeys(chain(*[book.entries for book in part._sources])):
             if name not in news and still(name):
-                part.see(name)
+                part.refresh(name)
         found.extend((said, now) for now in [_said(part)] if now != said)
 
-    def looked(self: ExportCache, still: Still = lambda _: True) -> None:
+    def looked(self: ExportCache, still: IsIdle = lambda _: True) -> None:
         look(self, still)
         look_at_others(self, still)
 
-    def looked_at_all(self: ExportCache, still: Still = lambda _: True) -> Iterator[None]:
+    def looked_at_all(self: ExportCache, still: IsIdle = lambda _: True) -> Iterator[None]:
         look_at_others(self, still)
         yield from look_at_all(self, still)
 
-    monkeypatch.setattr(ExportCache, "look", looked)
-    monkeypatch.setattr(ExportCache, "look_at_all", looked_at_all)
+    monkeypatch.setattr(ExportCache, "refresh_changed", looked)
+    monkeypatch.setattr(ExportCache, "refresh_all", looked_at_all)
     yield found
     assert not found, f"changed without a word: {found}"
 

@@ -22,7 +22,7 @@ from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.gym.protocol.wire import (
     NO_CONTINUATION,
     STALE_ATTEMPT,
-    Finished,
+    ResultRef,
     RunReply,
     RunRequest,
     capture_key,
@@ -48,7 +48,7 @@ class FakeGym:
     def __init__(self, plane: MemoryDataPlane, servers: Sequence[str] = SERVERS) -> None:
         self.plane, self.servers = plane, servers
         self.runs: dict[str, Run] = {}
-        self.acknowledged: list[Finished] = []
+        self.acknowledged: list[ResultRef] = []
         self.retired: list[str] = []
         self.asked: list[RunRequest] = []
         self.failures: list[Exception] = []  # raised by the next calls of run_rollout
@@ -82,7 +82,7 @@ class FakeGym:
         return self.reply(request)
 
     async def acknowledge(
-        self, results: Sequence[Finished], timeout_s: float, incarnation: int
+        self, results: Sequence[ResultRef], timeout_s: float, incarnation: int
     ) -> None:
         if self.ack_failures:
             raise self.ack_failures.pop(0)

@@ -31,16 +31,16 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict, lists_of
-from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.hold.part import Export
+from quiesce.participants.gym.servers.hold.gate import ServerGate
+from quiesce.participants.gym.servers.hold.part import PartExport
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route
 from quiesce.participants.gym.servers.http.admission import Admission
 from quiesce.participants.gym.servers.http.asgi import (
-    answered,
-    buffered,
-    error_answer,
-    json_answer,
-    message_of,
+    call_buffered,
+    error_response,
+    handle_errors,
+    json_response,
+    parse_message,
 )
 from quiesce.participants.testing.in_process import InProcess
 
@@ -94,16 +94,16 @@ class ScriptedPart:
         self.did.append("give_up")
         self.moving = self.moving if self.shared else ()
 
-    def export(self, commit: wire.Precopy) -> Export:
+    def export(self, commit: wire.Precopy) -> PartExport:
         self.did.append("export")
         for name, entries in lists_of(self.report).items():
-            self._books[name].become(entries)
-        return Export(self.records, self.report, self._books)
+            self._books[name].replace_all(entries)
+        return PartExport(self.records, self.report, self._books)
 
     def before_ahead(self, message: wire.Precopy) -> Iterator[None]:
         return iter(())
 
-    def ahead(self, message: wire.Precopy) -> Export:
+    def ahead(self, message: wire.Precopy) -> PartExport:
         return evolve(self.export(message), records={})
 
     def check(self, read: Any) -> Any:
@@ -144,7 +144,7 @@ class ScriptedServer:
     def restart(self) -> None:
         """A fresh process: alive, open, and without memory."""
         self.alive = True
-        self.gate = Gate(self.part, self._root)
+        self.gate = ServerGate(self.part, self._root)
         more = (wire.ACKNOWLEDGE, wire.RETIRE) if self.kind == "agent" else (wire.RETIRE,)
         extra = {path: Route(MESSAGES[path], self._accept) for path in more}
         self._plane = ControlPlane(self._run, self.gate, self._describe, TOKEN, extra)
@@ -160,7 +160,7 @@ class ScriptedServer:
     def parks(self) -> None:
         """What a drain waits for has ended."""
         self.part.moving = ()
-        self.gate.stir()
+        self.gate.wake_drain()
 
     def lapse(self) -> None:
         """The lease has just ended (H3)."""
@@ -176,17 +176,17 @@ class ScriptedServer:
             raise httpx.ConnectError(f"{self.name} is down")
         self._log.append((self.name, operation))
         if fault is not None and fault.what == "refuse":
-            refusal = error_answer(Refused(fault.code, "as the test ordered"))
+            refusal = error_response(Refused(fault.code, "as the test ordered"))
             await refusal(scope, receive, send)
             return
         if fault is not None and fault.what == "late":
             await self.go_on.wait()
         if path in MESSAGES:
-            message = message_of(MESSAGES[path], body, "the message")
+            message = parse_message(MESSAGES[path], body, "the message")
             self.received.append(message)
             for folder in (getattr(message, "folder", ""), getattr(message, "snapshot", "")):
                 (self._root / folder).mkdir(exist_ok=True)  # the trainer's side has made it
-        reply, _ = await buffered(self._plane, scope, body)
+        reply, _ = await call_buffered(self._plane, scope, body)
         if fault is not None and fault.what == "lose":
             raise httpx.ReadError(f"{self.name} hung up")
         await Response(reply.body, reply.status, dict(reply.headers))(scope, receive, send)
@@ -217,7 +217,7 @@ class ScriptedServer:
 
         async def answer() -> Response:
             Admission(RUN_TOKEN).check(request, "")
-            asked = message_of(wire.RunRequest, await request.body(), "the message")
+            asked = parse_message(wire.RunRequest, await request.body(), "the message")
             reply = wire.RunReply(
                 rollout_id=asked.rollout_id,
                 attempt_index=asked.attempt_index,
@@ -227,9 +227,9 @@ class ScriptedServer:
                 turns=1,
                 replayed=0,
             )
-            return json_answer(strict.write(reply))
+            return json_response(strict.write(reply))
 
-        await (await answered(answer()))(scope, receive, send)
+        await (await handle_errors(answer()))(scope, receive, send)
 
 
 class ScriptedGym(httpx.AsyncBaseTransport):

@@ -13,7 +13,7 @@ from attrs import frozen
 
 from benchmarks.child import arguments, take_commands
 from benchmarks.workload import CHAT, Message, Script, Shape, chat_request, checksum, reward_of
-from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.gym.client.connections import ConnectionPool
 
 # A message, and for the model's also "ids" (all since its previous reply) and "logprobs".
 Entry = dict[str, Any]
@@ -42,7 +42,7 @@ def script_of(number: int) -> Script:
 @functools.cache
 def _client(_: asyncio.AbstractEventLoop) -> httpx.AsyncClient:
     """httpx's own pool is slow with many connections, which would count against the peers."""
-    return httpx.AsyncClient(transport=Connections(), timeout=None)
+    return httpx.AsyncClient(transport=ConnectionPool(), timeout=None)
 
 
 def client() -> httpx.AsyncClient:

@@ -86,14 +86,14 @@ from quiesce.participants.data_plane.packed import (
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
-from quiesce.participants.gym.protocol.merge import some
+from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import (
     RunId,
     RunReply,
     RunRequest,
     capture_key,
-    explained,
+    describe_reason,
 )
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint, actions_for
@@ -335,7 +335,7 @@ class RlController:
             if entry.unfinished and entry.rollout_id not in runs
             if entry.rollout_id in self._unsaved or entry.rollout_id in self.adrift
         }
-        if names := some(name for name, _ in self._missed - before):
+        if names := join_names(name for name, _ in self._missed - before):
             raise Unavailable(f"{names} are being recovered, and no agent server has them yet")
 
     def _is_unfinished(self, rollout_id: str) -> bool:
@@ -421,7 +421,7 @@ class RlController:
         if counted and entry.start_overs >= self.max_start_overs:
             _log.warning(
                 "%s: gave up after %d start-overs: %s",
-                *(entry.group, entry.start_overs, explained(reason)),
+                *(entry.group, entry.start_overs, describe_reason(reason)),
             )
             await self.drop(entry.group, GAVE_UP)
             return

@@ -12,7 +12,7 @@ from quiesce.participants.controller.loader import Loader
 from quiesce.participants.gym.protocol.ends import SANDBOX
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.recovery import Outlook
-from quiesce.participants.gym.protocol.wire import Finished, RunReply, RunRequest
+from quiesce.participants.gym.protocol.wire import ResultRef, RunReply, RunRequest
 
 T = TypeVar("T")
 
@@ -125,7 +125,7 @@ class GymCalls(Protocol):
         """Run one rollout on this agent server, and return its reply."""
 
     async def acknowledge(
-        self, results: Sequence[Finished], timeout_s: float, incarnation: int
+        self, results: Sequence[ResultRef], timeout_s: float, incarnation: int
     ) -> None:
         """Tell the agent servers to delete these results, which the trainer has stored."""
 

@@ -17,7 +17,7 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
 from quiesce.participants.data_plane.participant import TRAINING_ROW
-from quiesce.participants.gym.protocol.wire import Finished
+from quiesce.participants.gym.protocol.wire import ResultRef
 from quiesce.participants.rollouts.json_values import to_builtins
 
 # --------------------------------------------------------------------------------------------------
@@ -223,11 +223,11 @@ class RolloutLedger:
         """Return the rollouts that have a run in flight."""
         return self._sent.keys()
 
-    def unacknowledged(self) -> tuple[Finished, ...]:
+    def unacknowledged(self) -> tuple[ResultRef, ...]:
         """Return the unacknowledged results, which Gym still retains."""
         owing = (self._entries[rollout_id] for rollout_id in self._acks)
         return tuple(
-            Finished(entry.rollout_id, entry.attempt_index, entry.result_digest) for entry in owing
+            ResultRef(entry.rollout_id, entry.attempt_index, entry.result_digest) for entry in owing
         )
 
     def uncleared(self) -> tuple[LedgerEntry, ...]:
@@ -386,7 +386,7 @@ class RolloutLedger:
                 row_key = "" if before.is_closed else entry.row_key
                 self._put(evolve(entry, rows=rows, row_key=row_key))
 
-    def acknowledged(self, slot: MutationPermit, results: Iterable[Finished]) -> None:
+    def acknowledged(self, slot: MutationPermit, results: Iterable[ResultRef]) -> None:
         """Record that Gym has deleted these results. Entries that are gone are ignored."""
         slot.check("acknowledge")
         for result in results:

@@ -12,7 +12,7 @@ from attrs import evolve, field, fields_dict, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.controller.training_rows import digest
-from quiesce.participants.gym.protocol.merge import some
+from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.rollouts.json_values import to_builtins
 
 _log = logger("quiesce.controller")
@@ -250,7 +250,9 @@ class ListLoader:
         if name is not None and place.columns:
             columns = column_digests(self._tasks)
         changed = changed_columns(place.columns, columns)
-        return f"values or their order differ in {some(map(repr, changed))}" if changed else ""
+        return (
+            f"values or their order differ in {join_names(map(repr, changed))}" if changed else ""
+        )
 
 
 def switches_data_set(loader: Loader, state: Mapping[str, Any] | None) -> bool:

@@ -14,7 +14,7 @@ from quiesce.participants.controller.state import Loaded
 from quiesce.participants.controller.training_queue import SAME_NUMBER
 from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import TRAIN, DataPlane, batches
-from quiesce.participants.gym.protocol.wire import explained
+from quiesce.participants.gym.protocol.wire import describe_reason
 
 _log = logger("quiesce.controller")
 
@@ -128,5 +128,5 @@ def _summary(loaded: Loaded, lost_turns: int) -> str:
 def _reasons(by_rollout: Mapping[str, str]) -> str:
     """Format how often each reason occurs, in parentheses, or return "" if there is none."""
     counts = Counter(by_rollout.values()).most_common()
-    reasons = "; ".join(f"{count}: {explained(reason)}" for reason, count in counts)
+    reasons = "; ".join(f"{count}: {describe_reason(reason)}" for reason, count in counts)
     return f" ({reasons})" if reasons else ""

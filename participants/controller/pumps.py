@@ -305,7 +305,7 @@ class RolloutPump:
 
     async def _start_over(self, request: wire.RunRequest, reason: str, start_overs: int) -> None:
         """Restart the rollout from its prompt, after a backoff if its own loop failed."""
-        _log.info("%s starts over: %s", request.rollout_id, wire.explained(reason))
+        _log.info("%s starts over: %s", request.rollout_id, wire.describe_reason(reason))
         if reason in LOOP_FAILURES:
             await self._sleep(self._backoff_s(start_overs))
         await self._retry_on_plane_error(partial(self._recovery.start_over, request, reason))

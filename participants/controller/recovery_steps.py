@@ -105,7 +105,7 @@ class RecoverySteps:
         server = home(name, others or [entry.server])
         async with rl.mutation("recover") as slot:
             if rl.in_flight(request) is not None:
-                _log.info("%s is resubmitted to %s: %s", name, server, wire.explained(reason))
+                _log.info("%s is resubmitted to %s: %s", name, server, wire.describe_reason(reason))
                 rl.ledger.recover(slot, name, server)
                 rl.recoveries.resubmitted(name, entry.attempt_index + 1, reason)
 

@@ -15,7 +15,7 @@ from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.ledger import LedgerEntry, RolloutLedger, RolloutState, Totals
 from quiesce.participants.controller.state import Found, Loaded, Records
 from quiesce.participants.controller.training_queue import TrainingQueue
-from quiesce.participants.gym.protocol.merge import some
+from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import capture_key
 
@@ -243,7 +243,7 @@ def resolve(
     ]
     lacking = [entry for entry in joined if entry.starts_fresh and entry.reason in ROWS_MISSING]
     if rows_saved and lacking:
-        raise ValueError(some(f"{entry.rollout_id}: {entry.reason}" for entry in lacking))
+        raise ValueError(join_names(f"{entry.rollout_id}: {entry.reason}" for entry in lacking))
     given_up = {
         entry.group for entry in joined if entry.unfinished and entry.start_overs > max_start_overs
     }

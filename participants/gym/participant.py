@@ -33,8 +33,13 @@ from quiesce.fsm.tables import hold
 from quiesce.participants.data_plane.participant import CAPTURE_ROW, INSPECTED
 from quiesce.participants.gym.client import topology
 from quiesce.participants.gym.client.actor import GymCoordinator
-from quiesce.participants.gym.client.client import Timing, past_failures, to_their_ends, together
-from quiesce.participants.gym.client.ray_handle import in_reach
+from quiesce.participants.gym.client.client import (
+    Timing,
+    gather_all,
+    gather_or_cancel,
+    gather_refusals,
+)
+from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.protocol import merge, placement, weights, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.recovery import Recall
@@ -50,7 +55,7 @@ log = logger("quiesce.gym")
 T = TypeVar("T")
 
 DISCOVER_TIMEOUT_S = 30.0
-SAY_EVERY_S = 5.0
+REPORT_EVERY_S = 5.0
 CHECK_EVERY_S = 1.5  # between health checks, while a step of a hold is still running
 SHORT_ROUND_S = 0.2  # a precopy round that is this short is not repeated
 # The phases that a server may be in after each step. In any other, its hold is lost (S4).
@@ -80,7 +85,7 @@ class Gym(Participant):
         if not actors:
             raise ValueError("Gym needs at least one coordinator")
         self._actors = {
-            f"gym actor {number}": in_reach(actor) for number, actor in enumerate(actors)
+            f"gym actor {number}": as_local_actor(actor) for number, actor in enumerate(actors)
         }
         self._discover_timeout_s = discover_timeout_s
         self._phases: frozenset[str] = frozenset()
@@ -97,10 +102,10 @@ class Gym(Participant):
         A service's replicas are included only if its state cannot be redistributed.
         """
         limit_s, held = self._discover_timeout_s, self._saving
-        found = await self._ask(
+        found = await self._call_and_merge(
             None, lambda actor: actor.discover_checkpoint_capabilities(limit_s, held)
         )
-        return topology.must_be_equal(found)
+        return topology.restore_requirements(found)
 
     # -- save ----------------------------------------------------------------------------------
 
@@ -116,7 +121,7 @@ class Gym(Participant):
     async def _precopy_round(self, attempt: Attempt) -> float:
         """Run one round of the precopy, and return how many seconds it took."""
         left_s, message = attempt.remaining_s(), wire.Precopy(**_control(attempt))
-        await self._ask(attempt, lambda actor: actor.precopy(message))
+        await self._call_and_merge(attempt, lambda actor: actor.precopy(message))
         return left_s - attempt.remaining_s()
 
     # Have all servers stop accepting new work.
@@ -131,17 +136,21 @@ class Gym(Participant):
         # A pause may skip a tool that hangs, but not a generation, which would continue under the
         # new weights (U6).
         for_policies = {"straggler": "abort"} if isinstance(attempt, Pause) else {}
-        await self._ask(attempt, lambda actor: actor.prepare_checkpoint(message, **for_policies))
+        await self._call_and_merge(
+            attempt, lambda actor: actor.prepare_checkpoint(message, **for_policies)
+        )
         if _freezes(attempt):
             control = wire.Control(**_control(attempt))
-            await together({name: at.stop_clocks(control) for name, at in self._actors.items()})
+            await gather_or_cancel(
+                {name: at.stop_clocks(control) for name, at in self._actors.items()}
+            )
 
     # Wait until the servers' calls in flight have ended. A pause may also freeze the models.
     async def drain(self, attempt: Attempt) -> None:
         message = wire.Drain(**_control(attempt))
         if isinstance(attempt, Pause):  # every server is closed by now
             await self._announce(attempt, paused=True)
-        reports = await self._ask(attempt, lambda actor: actor.drain(message))
+        reports = await self._call_and_merge(attempt, lambda actor: actor.drain(message))
         self._phases = QUIET
         if isinstance(attempt, Pause):
             await self._before_update(attempt, reports)
@@ -149,19 +158,23 @@ class Gym(Participant):
         # (H7).
         if _freezes(attempt):
             control = wire.Control(**_control(attempt))
-            await self._ask(attempt, lambda actor: actor.freeze_models(control))
+            await self._call_and_merge(attempt, lambda actor: actor.freeze_models(control))
         self._updating = attempt.fence if isinstance(attempt, Pause) else None
 
     # Have each server write its state, and return the merged summary for the manifest.
     async def commit(self, attempt: Attempt) -> Facts:
         message = wire.Commit(**_control(attempt), folder=attempt.folder)
-        outlooks = await self._each(lambda actor: actor.outlook(), offers="outlook")
+        outlooks = await self._call_actors(lambda actor: actor.outlook(), offers="outlook")
         offered = all(hasattr(actor, "sync_checkpoint") for actor in self._actors.values())
         if attempt.releases_at_cut and offered:
             async with attempt.until_seal(self._syncing(attempt)):
-                reports = await self._ask(attempt, lambda actor: actor.capture_checkpoint(message))
+                reports = await self._call_and_merge(
+                    attempt, lambda actor: actor.capture_checkpoint(message)
+                )
         else:
-            reports = await self._ask(attempt, lambda actor: actor.commit_checkpoint(message))
+            reports = await self._call_and_merge(
+                attempt, lambda actor: actor.commit_checkpoint(message)
+            )
         self._phases, self._files = frozenset({hold.COMMITTED}), ()
         with _refusing_foreign_files():
             self._note_files(attempt, reports)
@@ -173,7 +186,7 @@ class Gym(Participant):
         """After the block, wait until the captured parts are fsynced, and note their files."""
         yield
         message = wire.Control(**_control(attempt))
-        reports = await self._ask(attempt, lambda actor: actor.sync_checkpoint(message))
+        reports = await self._call_and_merge(attempt, lambda actor: actor.sync_checkpoint(message))
         with _refusing_foreign_files():
             self._note_files(attempt, reports)
 
@@ -187,7 +200,7 @@ class Gym(Participant):
     async def after_publish(self, attempt: Attempt) -> None:
         incarnation = attempt.fence.incarnation
         newest = Recall(incarnation=incarnation, snapshot=attempt.snapshot_id, files=self._files)
-        await self._each(lambda actor: actor.remember(newest), offers="remember")
+        await self._call_actors(lambda actor: actor.remember(newest), offers="remember")
 
     # -- pause ---------------------------------------------------------------------------------
 
@@ -198,7 +211,7 @@ class Gym(Participant):
         self._versions = self._versions.with_version(pause.policy_version, pause.anchor)
         await self._announce(pause, paused=True)
         actors = self._actors.items()
-        await to_their_ends({name: actor.set_policy_version(message) for name, actor in actors})
+        await gather_all({name: actor.set_policy_version(message) for name, actor in actors})
         await self._after_update(pause, pause.lease_s / 2)  # an evaluation may follow in the block
 
     async def _before_update(self, pause: Pause, drained: Mapping[str, wire.Report]) -> None:
@@ -206,13 +219,17 @@ class Gym(Participant):
         tools_work = any(report.counts.get(weights.STATELESS_CALLS) for report in drained.values())
         message = weights.BeforeUpdate(**_control(pause), wait_for_tools=tools_work)
         async with self._watching(pause):
-            await self._each(lambda actor: actor.before_update(message), offers="before_update")
+            await self._call_actors(
+                lambda actor: actor.before_update(message), offers="before_update"
+            )
 
     async def _after_update(self, pause: Pause, timeout_s: float) -> None:
         """Have the prefix caches reset, and warn about each new reason why one was not (U11)."""
         message = wire.Control(fence=pause.fence, label=pause.label, timeout_s=timeout_s)
-        answers = await self._each(lambda at: at.after_update(message), offers="after_update")
-        problems = {problem for answer in answers for problem in answer}
+        results = await self._call_actors(
+            lambda actor: actor.after_update(message), offers="after_update"
+        )
+        problems = {problem for result in results for problem in result}
         for problem in sorted(problems - self._cache_problems):
             log.warning(
                 "After a weight update, replies may use what the old weights cached: %s", problem
@@ -230,7 +247,9 @@ class Gym(Participant):
     async def _announce(self, context: Attempt | Restore, *, paused: bool) -> None:
         """Record the current state of the weights, and have it sent with all later requests."""
         state = await self._weights.add(context, self._versions, paused=paused)
-        await self._each(lambda at: at.announce_weights(state), offers="announce_weights")
+        await self._call_actors(
+            lambda actor: actor.announce_weights(state), offers="announce_weights"
+        )
 
     async def _renew_all(self, message: wire.Renew) -> dict[str, wire.Report]:
         """Extend the time for which each server stays paused, even if some of them fail (U3).
@@ -238,10 +257,12 @@ class Gym(Participant):
         `moved` is ignored, because a pause writes nothing. The trainer may acknowledge results and
         drop groups inside its block.
         """
-        calls = {name: at.renew(message, past_losses=True) for name, at in self._actors.items()}
+        calls = {
+            name: actor.renew(message, past_losses=True) for name, actor in self._actors.items()
+        }
         return {
             name: evolve(report, moved=False)
-            for reports in (await to_their_ends(calls)).values()
+            for reports in (await gather_all(calls)).values()
             for name, report in reports.items()
         }
 
@@ -259,8 +280,8 @@ class Gym(Participant):
         message = wire.FenceOff(
             **_control(restore), lease_s=restore.lease_s, take_over=restore.allow_foreign
         )
-        async with meanwhile(self._keep(restore)):
-            await self._ask(restore, lambda actor: actor.fence(message))
+        async with _in_background(self._renew_forever(restore)):
+            await self._call_and_merge(restore, lambda actor: actor.fence(message))
         if restore.snapshot is None:
             await self._stage(restore, "", (), merge.SavedFacts())
 
@@ -271,17 +292,17 @@ class Gym(Participant):
         """
         timeout_s = min(self._discover_timeout_s, restore.remaining_s() / 10)
         message = wire.Control(fence=restore.fence, label=restore.label, timeout_s=timeout_s)
-        if wrong := await self._ask(restore, lambda actor: actor.wrong_roots(message)):
+        if wrong := await self._call_and_merge(restore, lambda actor: actor.wrong_roots(message)):
             detail = (
                 f"{wrong[min(wrong)]}. The trainer's root is {restore.root}: start "
-                f"{merge.some(wrong)} with that folder, mounted and given as an absolute path"
+                f"{merge.join_names(wrong)} with that folder, mounted and given as an absolute path"
             )
             if not restore.allow_foreign:
                 self._refused = restore.fence
                 raise Refused(wire.IO_ERROR, detail)
             log.warning("every save will fail: %s", detail)
 
-    async def _keep(self, restore: Restore) -> None:
+    async def _renew_forever(self, restore: Restore) -> None:
         """Keep extending the time for which servers stay paused, while `fence` waits (H3).
 
         The engine starts to renew only after `fence` returns, and a model call may outlast a lease.
@@ -303,34 +324,41 @@ class Gym(Participant):
             return {}
         files = restore.saved().files()
         try:
-            said = merge.SavedFacts.read(snapshot.facts, files)
-            reports = await self._stage(restore, snapshot.id, files, said)
-            self._must_be_owned(files, reports, snapshot.id)
-            facts = await offload_if_long(reports, lambda: merge.restore_facts(reports, said))
+            saved_facts = merge.SavedFacts.read(snapshot.facts, files)
+            reports = await self._stage(restore, snapshot.id, files, saved_facts)
+            self._check_owned(files, reports, snapshot.id)
+            facts = await offload_if_long(
+                reports, lambda: merge.restore_facts(reports, saved_facts)
+            )
             rollbacks = VersionHistory.restored(restore).rollbacks
             return facts | ({"_rollbacks": list(map(list, rollbacks))} if rollbacks else {})
         except ValueError as error:
             raise SnapshotRejected(snapshot.id, self.name, str(error)) from error
 
-    def _must_be_owned(
+    def _check_owned(
         self, files: tuple[FileEntry, ...], reports: Iterable[str], snapshot: str
     ) -> None:
         """Raise `SnapshotRejected` if a saved file belongs to none of the reporting services."""
-        known = placement.services(reports)
-        if lost := [file.path for file in files if placement.service_at(file.path) not in known]:
+        services = placement.services(reports)
+        if lost := [file.path for file in files if placement.service_at(file.path) not in services]:
             why = "no server of this Gym owns it: start the snapshot's services under their names"
-            raise SnapshotRejected(snapshot, merge.some(lost), why, way_out="")
+            raise SnapshotRejected(snapshot, merge.join_names(lost), why, way_out="")
 
     # Adopt a restore that another process staged. Refuse if it used other servers.
     async def take_over(self, restore: Restore) -> None:
         self._phases = frozenset({hold.STAGED})
-        ours = set[str]().union(*await self._each(lambda actor: actor.take_over(restore.fence)))
+        ours = set[str]().union(
+            *await self._call_actors(lambda actor: actor.take_over(restore.fence))
+        )
         staged = set(restore.facts.get(self.name, {}).get("servers", ours))
         if differ := ours ^ staged:
-            detail = f"the first process staged on {merge.some(staged)}, and this one was given "
+            detail = (
+                f"The first process of this split restore staged it on {merge.join_names(staged)}"
+            )
             raise Refused(
                 "other_topology",
-                f"{detail}{merge.some(ours)}: tell both the same ({merge.some(differ)})",
+                f"{detail}, but this one has {merge.join_names(ours)}. Give both the same servers "
+                f"(they differ in {merge.join_names(differ)}).",
             )
 
     async def reconcile(self, restore: Restore) -> None:
@@ -340,32 +368,34 @@ class Gym(Participant):
         leftovers = tuple(sorted({*join, *own}))
         if leftovers:
             message = wire.Discard(**_control(restore), rollouts=leftovers)
-            await self._ask(restore, lambda actor: actor.discard_continuations(message))
+            await self._call_and_merge(restore, lambda actor: actor.discard_continuations(message))
 
     # Undo a failed restore: have the servers drop what they staged, and resume.
     async def rollback(self, restore: Restore) -> None:
         if restore.fence == self._refused:
             return  # Sending the fence would lock out the trainer that owns these servers.
         message = wire.Release(**_control(restore))
-        await self._let_go(restore, lambda actor: actor.rollback(message))
+        await self._release(restore, lambda actor: actor.rollback(message))
 
     async def _stage(
         self,
         restore: Restore,
         snapshot: str,
         files: tuple[FileEntry, ...],
-        said: merge.SavedFacts,
+        saved_facts: merge.SavedFacts,
     ) -> dict[str, wire.Report]:
         """Have the servers load these files without activating them. Return their reports."""
         message = wire.Stage(
             **_control(restore),
             snapshot=snapshot,
             files=files,
-            without=tuple(said.restarts),
-            among=said.displaced,
+            without=tuple(saved_facts.restarts),
+            among=saved_facts.displaced,
         )
         try:
-            reports = await self._ask(restore, lambda actor: actor.restore_checkpoint(message))
+            reports = await self._call_and_merge(
+                restore, lambda actor: actor.restore_checkpoint(message)
+            )
         except Refused as refusal:
             if refusal.code != wire.BAD_STATE:
                 raise
@@ -381,9 +411,9 @@ class Gym(Participant):
 
         async def check(limit_s: float) -> None:
             """Declare unresponsive replicas lost, then check that the other servers respond."""
-            found.extend(await self._each(lambda actor: actor.look(limit_s), offers="look"))
+            found.extend(await self._call_actors(lambda actor: actor.look(limit_s), offers="look"))
             # This raises Unavailable for an unreachable server that no replica can replace (S16).
-            await self._each(lambda actor: actor.discover_checkpoint_capabilities(limit_s))
+            await self._call_actors(lambda actor: actor.discover_checkpoint_capabilities(limit_s))
 
         try:
             await check(timeout_s)
@@ -392,7 +422,7 @@ class Gym(Participant):
         if any(found):  # Recover now, because a save with a deadline has no precopy to do it (L3).
             with contextlib.suppress(TimeoutError):  # The affected rollouts request it too.
                 async with asyncio.timeout(timeout_s / 2):
-                    await self._each(lambda actor: actor.recover(), offers="recover")
+                    await self._call_actors(lambda actor: actor.recover(), offers="recover")
         return [name for names in found for name in names]
 
     async def check_stand_ins(self, names: Sequence[str], timeout_s: float) -> None:
@@ -408,30 +438,32 @@ class Gym(Participant):
         async with self.handing_over(names, timeout_s):
             pass
 
-    async def _find_stand_ins(self, names: Sequence[str], timeout_s: float) -> None:
+    async def _reserve_replacements(self, names: Sequence[str], timeout_s: float) -> None:
         """Raise ValueError if one of these servers is unknown, or no replica can replace it."""
-        answers = await self._each(lambda actor: actor.stand_ins(names, timeout_s))
-        found = {name: others for answer in answers for name, others in answer.items()}
+        results = await self._call_actors(lambda actor: actor.stand_ins(names, timeout_s))
+        found = {name: others for result in results for name, others in result.items()}
         if unknown := {*names} - found.keys():
-            raise ValueError(f"there is no Gym server {merge.some(unknown)}: use the listed name")
+            raise ValueError(
+                f"there is no Gym server {merge.join_names(unknown)}: use the listed name"
+            )
         if alone := [name for name, others in found.items() if not others]:
             raise ValueError(
-                f"no other replica can take the rollouts of {merge.some(alone)}: take a snapshot "
-                "with save_before(), and start a new server at the same address"
+                f"No other replica can take the rollouts of {merge.join_names(alone)}. Take a "
+                "snapshot with save_before(), and start a new server at the same address."
             )
 
     @contextlib.asynccontextmanager
     async def handing_over(self, names: Sequence[str], timeout_s: float) -> AsyncIterator[None]:
         """Run `check_stand_ins`, and keep these servers from replacing others during the block."""
         try:
-            await self._find_stand_ins(names, timeout_s)
+            await self._reserve_replacements(names, timeout_s)
             yield
         finally:
-            await self._each(lambda actor: actor.stay(names), offers="stay")
+            await self._call_actors(lambda actor: actor.stay(names), offers="stay")
 
     async def leave(self, names: Sequence[str]) -> None:
         """Move the rollouts of these servers to their replicas, until the servers restart (L11)."""
-        await self._each(lambda actor: actor.leave(names))
+        await self._call_actors(lambda actor: actor.leave(names))
 
     # -- both ----------------------------------------------------------------------------------
 
@@ -453,27 +485,29 @@ class Gym(Participant):
         if isinstance(attempt, Pause):
             reports = await self._renew_all(message)
         else:
-            reports = await self._ask(attempt, lambda actor: actor.renew(message))
+            reports = await self._call_and_merge(attempt, lambda actor: actor.renew(message))
         attempt.waiting_for(merge.waited_for(reports))
         if problems := merge.hold_problems(reports, attempt.fence, phases):
-            raise Refused("hold_lost", merge.some(problems))
+            raise Refused("hold_lost", merge.join_names(problems))
 
     # Let the paused servers accept work again. After a restore, activate the loaded state.
     async def resume(self, attempt: Attempt | Restore) -> None:
         message = wire.Release(**_control(attempt), activate=isinstance(attempt, Restore))
         if isinstance(attempt, Restore):
-            await self._each(lambda at: at.if_diverged(attempt.if_diverged), offers="if_diverged")
+            await self._call_actors(
+                lambda at: at.if_diverged(attempt.if_diverged), offers="if_diverged"
+            )
             self._versions = await self._weights.after_restore(attempt)
             await self._announce(attempt, paused=False)
         elif isinstance(attempt, Pause):
             await self._end_pause(attempt)
-        await self._let_go(attempt, lambda actor: actor.resume_checkpoint(message))
+        await self._release(attempt, lambda actor: actor.resume_checkpoint(message))
         if isinstance(attempt, Restore):
             newest = Recall(incarnation=attempt.fence.incarnation)
             if attempt.snapshot is not None:
                 newest = evolve(newest, snapshot=attempt.snapshot.id, files=attempt.saved().files())
             unsettled = bool(attempt.facts.get(self.name, {}).get("_recover"))
-            await self._each(
+            await self._call_actors(
                 lambda actor: actor.remember(newest, restored=True, unsettled=unsettled),
                 offers="remember",
             )
@@ -482,8 +516,8 @@ class Gym(Participant):
 
     async def _report_wait(self, attempt: Attempt) -> None:
         """Report how long the save made the average rollout wait, if all servers measured it."""
-        answers = await self._each(lambda actor: actor.last_waits(), offers="last_waits")
-        servers = [counts for answer in answers for counts in answer]
+        results = await self._call_actors(lambda actor: actor.last_waits(), offers="last_waits")
+        servers = [counts for result in results for counts in result]
         if servers and all(wire.WAITED_US in counts for counts in servers):
             waited_us = sum(counts[wire.WAITED_US] for counts in servers)
             runs = sum(counts.get(wire.LIVE_RUNS, 0) for counts in servers)
@@ -498,28 +532,30 @@ class Gym(Participant):
         Raises:
             SnapshotRejected: A server would refuse its part.
         """
-        return part(saved)
+        return _summarize_part(saved)
 
     # -- the coordinators
     # ----------------------------------------------------------------------------
 
-    async def _ask(
+    async def _call_and_merge(
         self,
         attempt: Attempt | Restore | None,
         call: Callable[[GymCoordinator], Coroutine[Any, Any, dict[str, Any]]],
     ) -> dict[str, Any]:
         """Call all coordinators and merge their results by server. A failure cancels the rest."""
-        async with self._watching(attempt), meanwhile(self._name_silent(attempt)):
-            answers = await together({name: call(actor) for name, actor in self._actors.items()})
+        async with self._watching(attempt), _in_background(self._report_waiting(attempt)):
+            results = await gather_or_cancel(
+                {name: call(actor) for name, actor in self._actors.items()}
+            )
         merged: dict[str, Any] = {}
-        for answer in answers.values():
-            if twice := placement.services(merged).keys() & placement.services(answer).keys():
+        for result in results.values():
+            if twice := placement.services(merged).keys() & placement.services(result).keys():
                 detail = (
                     f"Two coordinators list the service {min(twice)!r}. Rename one of the "
                     "services, or give all its replicas to one coordinator."
                 )
                 raise Refused("duplicate_server", detail)
-            merged |= answer
+            merged |= result
         return merged
 
     @contextlib.asynccontextmanager
@@ -535,7 +571,9 @@ class Gym(Participant):
             while not found:
                 await asyncio.sleep(min(CHECK_EVERY_S, timeout_s or math.inf))
                 try:
-                    await self._each(lambda at: at.check_members(fence, timeout_s), "check_members")
+                    await self._call_actors(
+                        lambda actor: actor.check_members(fence, timeout_s), "check_members"
+                    )
                 except Unresponsive as problem:
                     found.append(problem)
                     step.reschedule(0.0)
@@ -543,30 +581,34 @@ class Gym(Participant):
                     return  # The step itself reports a coordinator that is gone.
 
         try:
-            async with asyncio.timeout(None) as step, meanwhile(watch()):
+            async with asyncio.timeout(None) as step, _in_background(watch()):
                 yield
         except TimeoutError:
             if not step.expired():
                 raise
             raise found[0] from None
 
-    async def _each(
+    async def _call_actors(
         self, call: Callable[[GymCoordinator], Coroutine[Any, Any, T]], offers: str = "take_over"
     ) -> list[T]:
         """Call every coordinator that has the method `offers`, which a substitute may lack."""
-        calls = {name: call(it) for name, it in self._actors.items() if hasattr(it, offers)}
-        return [*(await together(calls)).values()]
+        calls = {
+            name: call(actor) for name, actor in self._actors.items() if hasattr(actor, offers)
+        }
+        return [*(await gather_or_cancel(calls)).values()]
 
-    async def _name_silent(self, attempt: Attempt | Restore | None) -> None:
+    async def _report_waiting(self, attempt: Attempt | Restore | None) -> None:
         """Keep reporting which servers a step waits for, because "gym" may be hundreds of them."""
         with contextlib.suppress(Refused):  # the step itself reports the error
             while attempt is not None:
-                await asyncio.sleep(SAY_EVERY_S)
+                await asyncio.sleep(REPORT_EVERY_S)
                 calls = {name: actor.unanswered() for name, actor in self._actors.items()}
-                if silent := [name for names in (await together(calls)).values() for name in names]:
+                if silent := [
+                    name for names in (await gather_or_cancel(calls)).values() for name in names
+                ]:
                     attempt.waiting_for(silent)
 
-    async def _let_go(
+    async def _release(
         self,
         attempt: Attempt | Restore,
         call: Callable[[GymCoordinator], Coroutine[Any, Any, tuple[Timing, ...]]],
@@ -574,14 +616,14 @@ class Gym(Participant):
         """Have every coordinator release its servers, then raise `NotReleased` if any failed."""
         self._saving = None
 
-        async def let_go(actor: GymCoordinator) -> None:
+        async def release_through(actor: GymCoordinator) -> None:
             """Resume one coordinator's servers, and record its slowest calls in the trace."""
             for slow in await call(actor):
                 attempt.called(**asdict(slow))
 
-        async with meanwhile(self._name_silent(attempt)):
-            failed = await past_failures(
-                {name: let_go(actor) for name, actor in self._actors.items()}
+        async with _in_background(self._report_waiting(attempt)):
+            failed = await gather_refusals(
+                {name: release_through(actor) for name, actor in self._actors.items()}
             )
         if failed:
             silent = (
@@ -593,7 +635,7 @@ class Gym(Participant):
 
 
 @contextlib.asynccontextmanager
-async def meanwhile(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+async def _in_background(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
     """Run `work` in the background, and cancel it when the block ends."""
     task = asyncio.create_task(work)
     try:
@@ -640,14 +682,14 @@ def _control(attempt: Attempt | Restore) -> dict[str, Any]:
 
 
 # For each kind of server: the file that marks a part as ours, and the function that checks it.
-OURS: Mapping[str, tuple[str, Callable[[Read], tuple[Any, wire.Report]]]] = {
+_PART_READERS: Mapping[str, tuple[str, Callable[[Read], tuple[Any, wire.Report]]]] = {
     "agent": ("journals", checked_agent),
-    "policy": ("ledger", ledger.checked),
-    "resource": ("sessions", sessions.checked),
+    "policy": ("ledger", ledger.read_and_check),
+    "resource": ("sessions", sessions.read_and_check),
 }
 
 
-def part(saved: SavedPart) -> Mapping[str, Any]:
+def _summarize_part(saved: SavedPart) -> Mapping[str, Any]:
     """Return {"rollouts": {rollout: position}, "finished": {rollout: server}, "sessions": count}.
 
     Raises `SnapshotRejected` for a part that its server would refuse.
@@ -661,7 +703,7 @@ def part(saved: SavedPart) -> Mapping[str, Any]:
             "last_call": place["last_call"],
             "rows": len(rows.get(name, ())),
         }
-        for name, place in merge.standing_continuations(reports, {}).items()
+        for name, place in merge.saved_continuations(reports, {}).items()
     }
     return {
         "rollouts": rollouts,
@@ -678,17 +720,17 @@ def _reports(saved: SavedPart) -> dict[str, wire.Report]:
     """Check each server's part, and return its report by server name."""
     parts: dict[tuple[str, str], set[str | None]] = {}
     for entry in saved.files():
-        kind, server, file = placement.read_path(entry.path)
+        kind, server, file = placement.split_path(entry.path)
         parts.setdefault((kind, server), set()).add(names.records_in(file))
     reports: dict[str, wire.Report] = {}
     for (kind, server), found in parts.items():
-        records, checked = OURS.get(kind, ("", None))
+        records, read_and_check = _PART_READERS.get(kind, ("", None))
         if kind == "agent" and programs.SAVE_POINTS in found:
-            checked = programs.checked
-        if checked is not None and records in found:
+            read_and_check = programs.checked
+        if read_and_check is not None and records in found:
             place = f"{kind}/{server}"
             try:
-                _, reports[server] = checked(partial(_read, saved, place))
+                _, reports[server] = read_and_check(partial(_read, saved, place))
             except ValueError as error:
                 raise SnapshotRejected(INSPECTED, f"gym/{place}", str(error)) from error
     return reports

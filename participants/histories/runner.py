@@ -13,7 +13,7 @@ from typing import Any
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row
-from quiesce.participants.gym.client.ray_handle import in_reach
+from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
@@ -51,7 +51,7 @@ class Runner:
         incarnation: int = 0,
         keep_rollouts: Path | str | None = None,
     ) -> None:
-        self._gym, self._plane = in_reach(gym), plane
+        self._gym, self._plane = as_local_actor(gym), plane
         self._agent, self.incarnation = agent, incarnation
         self._kept = None if keep_rollouts is None else RolloutArchive(keep_rollouts)
 

@@ -175,7 +175,7 @@ class RunGate(Protocol):
     """Holds the run back while a snapshot is taken."""
 
     @property
-    def still(self) -> bool:
+    def drained(self) -> bool:
         """Whether the run must not make any progress."""
 
     async def until(self, ready: Callable[[], bool]) -> None:
@@ -287,7 +287,7 @@ class Scheduler(RunState):
             if self.journal.left and self._deliver_unsaved_job():
                 return
             self._finish_replay()
-        if self._gate.still:
+        if self._gate.drained:
             self._wait_for_release()
             return
         self._pending = [arrival for arrival in self._pending if not arrival.is_obsolete()]
@@ -420,7 +420,7 @@ class Scheduler(RunState):
 
     async def _after_release(self) -> None:
         """Wait until the pause for a snapshot ends, then resume delivering events."""
-        await self._gate.until(lambda: not self._gate.still)
+        await self._gate.until(lambda: not self._gate.drained)
         self._waiting = False
         self.mark_active()
 

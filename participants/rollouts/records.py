@@ -38,7 +38,7 @@ _Range = tuple[int, int, int]  # an `Excerpt`: the call's number, start and end
 
 
 def record_of(record: Record) -> dict[str, Any]:
-    """Return the journal as JSON-serializable data, to be written with `own_line`."""
+    """Return the journal as JSON-serializable data, to be written with `trusted_json_line`."""
     begun, entries = record.beginning, record.earlier + record.entries
     return {
         "version": VERSION,

@@ -362,10 +362,12 @@ def _starting_over(reasons: Mapping[str, str], *, whole: bool) -> Iterator[str]:
     """Yield the lines about rollouts that start over. `reasons` is keyed by rollout id."""
     yield f"start over after a restore: {len(reasons)}"
     if whole or len(reasons) <= MOST_NAMED:
-        yield from (f"  {rollout}: {wire.explained(reason)}" for rollout, reason in reasons.items())
+        yield from (
+            f"  {rollout}: {wire.describe_reason(reason)}" for rollout, reason in reasons.items()
+        )
         return
     for reason, count in Counter(reasons.values()).most_common():
-        yield f"  {count}: {wire.explained(reason)}"
+        yield f"  {count}: {wire.describe_reason(reason)}"
     yield "  (--all names each of them)"
 
 

@@ -26,10 +26,10 @@ from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.records import RowRecord, SavedRows, parse_content
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.ends import OUTAGES, Outage
-from quiesce.participants.gym.servers.hold.chunked_records import part_in, put_together
+from quiesce.participants.gym.servers.hold.chunked_records import join_increments, parse_increment
 from quiesce.participants.gym.servers.program.saved import SAVE_POINTS
 from quiesce.participants.gym.servers.resource.request_log import (
-    NOTHING_ASKED,
+    EMPTY_LOG,
     LoggedRequests,
     SavedLog,
 )
@@ -118,7 +118,7 @@ class Server:
 
 def servers_with(gym: SavedPart, kind: str, records: str) -> list[Server]:
     """Return the servers of this kind that saved such records. Others may be third-party ones."""
-    files = (placement.read_path(entry.path) for entry in gym.files())
+    files = (placement.split_path(entry.path) for entry in gym.files())
     found = {name for its, name, file in files if (its, names.records_in(file)) == (kind, records)}
     return [Server(gym, kind, name) for name in sorted(found)]
 
@@ -133,13 +133,13 @@ def sessions_of(server: Server) -> Iterator[dict[str, Any]]:
     def parts() -> Iterator[tuple[str, int, dict[str, Any], LoggedRequests]]:
         """Yield each saved piece of a session as (rollout id, number, line, requests)."""
         for record in server.read("sessions"):
-            line, number, (asked, events) = part_in(record, 2)
+            line, number, (asked, events) = parse_increment(record, 2)
             log = line.get("requests")
-            log = NOTHING_ASKED if log is None else strict.read(SavedLog, log, "a session")
+            log = EMPTY_LOG if log is None else strict.read(SavedLog, log, "a session")
             yield line["rollout_id"], number, line, LoggedRequests.of(log, (asked, events))
 
-    for line, saved in put_together(parts()):
-        yield line | {"requests": strict.write(saved.whole.saved())}
+    for line, saved in join_increments(parts()):
+        yield line | {"requests": strict.write(saved.complete.saved())}
 
 
 # --------------------------------------------------------------------------------------------------
@@ -238,7 +238,7 @@ class _Snapshot:
         if entry.reason not in ("", BEGAN_AFTER) and (
             entry.starts_fresh or entry.state == "dropped"
         ):
-            found = evolve(found, reason=wire.explained(entry.reason))
+            found = evolve(found, reason=wire.describe_reason(entry.reason))
         self._found[entry.rollout_id] = evolve(found, parent=None if fork is None else fork.parent)
         self._change(
             entry.rollout_id, prompt=entry.prompt, agent=placement.service_of(entry.server) or None
@@ -257,7 +257,9 @@ class _Snapshot:
             found = self._found.get(name) or self._new(
                 history=History(rollout_id=name), state="running"
             )
-            self._found[name] = evolve(found, state="starts_over", reason=wire.explained(reason))
+            self._found[name] = evolve(
+                found, state="starts_over", reason=wire.describe_reason(reason)
+            )
 
     def _add_rows(self, plane: SavedPart) -> None:
         """Merge in the rollouts' training rows and per-call token rows from the data plane."""

@@ -18,7 +18,12 @@ from quiesce.jobs.runtime import Runtime
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.data_plane.plane import TRAIN, Row
-from quiesce.participants.gym.protocol.wire import UNREACHABLE, RunReply, RunRequest, explained
+from quiesce.participants.gym.protocol.wire import (
+    UNREACHABLE,
+    RunReply,
+    RunRequest,
+    describe_reason,
+)
 from quiesce.participants.gym.servers.runs.calls import error_code_of
 from quiesce.participants.gym.servers.runs.outages import model_outage
 from quiesce.participants.histories import archive
@@ -104,7 +109,9 @@ class ResultCollector(JobController):
         if members:
             rows = []
             for entry in members:
-                why = self._last_errors.get(entry.rollout_id) or explained(entry.reason or reason)
+                why = self._last_errors.get(entry.rollout_id) or describe_reason(
+                    entry.reason or reason
+                )
                 rows.append(sealed.get(entry.rollout_id, {"error": f"Given up: {why}"}))
             self._write(group, rows)
         await super().drop(group, reason, put_back=put_back)

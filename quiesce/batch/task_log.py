@@ -16,7 +16,7 @@ import msgspec
 from quiesce.batch.line_file import LineFile
 from quiesce.batch.task_files import Task, TaskFile, TaskFileError
 from quiesce.jobs.errors import JobError
-from quiesce.participants.gym.protocol.merge import some
+from quiesce.participants.gym.protocol.merge import join_names
 
 FILE = "started.jsonl"
 
@@ -143,7 +143,7 @@ class TaskLog:
             key = changed[0]
             problem = (
                 f"{name}, {task.where}: task {self._started} has changed since it started, in "
-                f"{some(map(repr, changed))}. It had {_text(before, key):.80}, and now has "
+                f"{join_names(map(repr, changed))}. It had {_text(before, key):.80}, and now has "
                 f"{_text(now, key):.80}."
             )
         raise JobError(

@@ -21,7 +21,7 @@ from starlette.types import ASGIApp
 from quiesce.demo.events import EventLog
 from quiesce.demo.options import PROGRAMS
 from quiesce.participants.data_plane.plane import CaptureSink
-from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.gym.client.connections import ConnectionPool
 from quiesce.participants.gym.servers.serve import serve
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def policy(spec: Spec, name: str) -> ASGIApp:
     return PolicyServer(name, spec.url("upstream"), sink, root, spec.token, inner=inner).app
 
 
-class LoggingTransport(Connections):
+class LoggingTransport(ConnectionPool):
     """A transport to the model that logs every request, including those that a kill interrupts."""
 
     def __init__(self, log: Path) -> None:

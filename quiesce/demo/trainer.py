@@ -49,7 +49,7 @@ from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, DataPlane
 from quiesce.participants.gym.client.actor import GymCoordinator, start_actor
 from quiesce.participants.gym.client.client import GymServer
-from quiesce.participants.gym.client.ray_handle import in_reach
+from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.histories.archive import FOLDER as KEPT_ROLLOUTS
 from quiesce.storage.disk import durable
@@ -359,7 +359,7 @@ class Trainer:
         self.rl = RlController(
             plane.plane,
             self.barrier,
-            in_reach(plane.actor),
+            as_local_actor(plane.actor),
             ListLoader(prompts),
             group_size=GENERATIONS,
             keep_rollouts=spec.places.snapshots / KEPT_ROLLOUTS,
@@ -569,7 +569,7 @@ async def main(path: Path) -> None:
             took_s=time.monotonic() - begun,
         )
         write_atomically(places.sink, plane.sink)
-        await in_reach(plane.actor).until_up(spec.options.deadline_s)
+        await as_local_actor(plane.actor).until_up(spec.options.deadline_s)
         await Trainer(spec, plane, events).live()
 
 

@@ -30,7 +30,7 @@ from quiesce.jobs.servers import TRAINER, JobServers, ServerContext, ServerSpec,
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
-from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.gym.client.connections import ConnectionPool
 from quiesce.participants.gym.servers.http.listening import UNIX, serving
 from quiesce.participants.gym.servers.policy.sink import receiver
 
@@ -59,7 +59,7 @@ class UnixSockets:
 
 class _ToSocket(httpx.AsyncBaseTransport):
     def __init__(self, path: str) -> None:
-        self._inner = Connections(sockets={_ORIGIN: path})
+        self._inner = ConnectionPool(sockets={_ORIGIN: path})
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send the request to the Unix socket, whichever host its URL names."""

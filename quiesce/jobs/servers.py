@@ -23,7 +23,7 @@ from quiesce.jobs.agents import Agent, CommandAgent, loop_of, program_options
 from quiesce.jobs.serializing import Serializer, loads
 from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
 from quiesce.participants.gym.client.actor import GymCoordinator
-from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.gym.client.connections import ConnectionPool
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
@@ -304,7 +304,7 @@ class _Policy:
             timeout_s=SINK_TIMEOUT_S,
             inner=context.network.transport_to(TRAINER),
         )
-        inner = HostedApi(Connections(retries=2), self.api_key)
+        inner = HostedApi(ConnectionPool(retries=2), self.api_key)
         return PolicyServer(
             name, self.upstream, sink, context.root, context.token, inner=inner, **self.options
         ).app

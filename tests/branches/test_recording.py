@@ -117,7 +117,7 @@ def test_a_run_that_uses_none_of_this_has_no_key_that_an_older_server_would_refu
         "expect_call",
         "task",
     }
-    assert wire.record_of(request).keys() == known
+    assert wire.to_json_data(request).keys() == known
 
 
 @pytest.mark.parametrize("stream", [False, True])

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from quiesce.participants.gym.servers.hold.part import own_line
+from quiesce.participants.gym.servers.hold.part import trusted_json_line
 from quiesce.storage.format.jsontext import canonical
 from quiesce.storage.format.manifest import _digest
 from quiesce.storage.format.names import MANIFEST
@@ -54,7 +54,9 @@ def rewrite(snapshot: Path, file: str, edit: Callable[[list[Any]], object]) -> N
     if file == MANIFEST:
         _sign(snapshot, values[0])
         return
-    (snapshot / file).write_bytes(b"".join(map(own_line, values)))  # an index names places (F8)
+    (snapshot / file).write_bytes(
+        b"".join(map(trusted_json_line, values))
+    )  # an index names places (F8)
     manifest = json.loads((snapshot / MANIFEST).read_bytes())
     for entry in manifest["files"]:
         data = (snapshot / entry["path"]).read_bytes()

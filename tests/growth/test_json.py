@@ -13,7 +13,7 @@ import pytest
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.fsm.ports.strict import encoded
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http.asgi import message_of
+from quiesce.participants.gym.servers.http.asgi import parse_message
 from quiesce.storage.format.jsontext import strict_loads
 from tests.growth.cpu_time import assert_linear
 
@@ -74,7 +74,7 @@ def test_a_message_full_of_mistakes_is_read_as_fast_as_a_right_one(wrong: str) -
         sys.settrace(trace)
         try:
             with pytest.raises(Refused) as refused:
-                message_of(kind, body, "a message")
+                parse_message(kind, body, "a message")
         finally:
             sys.settrace(before)
         assert refused.value.code == wire.BAD_REQUEST

@@ -124,7 +124,7 @@ async def test_the_row_of_a_long_reply_is_made_aside(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By the policy server, which serves thousands of others."""
-    threads, real = list[bool](), capture.row_of
+    threads, real = list[bool](), capture.build_row
 
     def row_of(*args: Any, **options: Any) -> Any:
         threads.append(threading.current_thread() is threading.main_thread())
@@ -134,7 +134,7 @@ async def test_the_row_of_a_long_reply_is_made_aside(
         for _ in range(2):
             (await http.post(URL, json=BODY)).raise_for_status()
 
-    monkeypatch.setattr(capture, "row_of", row_of)
+    monkeypatch.setattr(capture, "build_row", row_of)
     model = Model()
     model.script += [[chunk("word", 7) * count, DONE, None] for count in (2, 2000)]
     world = World(tmp_path, loop, upstream=model)

@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 from attrs import define, field, frozen
 
-from quiesce.participants.gym.servers.http.asgi import buffered
+from quiesce.participants.gym.servers.http.asgi import call_buffered
 from quiesce.participants.testing.in_process import build_scope
 from tests.http_faults.processes import OWN, Process, this_loop
 
@@ -113,7 +113,7 @@ def _name_at(url: httpx.URL) -> str:
 async def _serve(
     app: Any, request: httpx.Request, body: bytes, answer: asyncio.Future[httpx.Response]
 ) -> None:
-    reply, complete = await buffered(app, build_scope(request), body)
+    reply, complete = await call_buffered(app, build_scope(request), body)
     if complete or reply.status >= httpx.codes.INTERNAL_SERVER_ERROR:
         _settle(answer, httpx.Response(reply.status, headers=reply.headers, content=reply.body))
     else:

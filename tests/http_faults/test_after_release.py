@@ -45,7 +45,7 @@ def before_writing(monkeypatch: pytest.MonkeyPatch, fault: Callable[[], Awaitabl
             await fault()
         return await on_disk(work, *arguments)
 
-    monkeypatch.setattr(writing, "on_disk", faulty)
+    monkeypatch.setattr(writing, "run_disk_io", faulty)
 
 
 @pytest.mark.parametrize("offered", [True, False], ids=["capture", "servers without it"])

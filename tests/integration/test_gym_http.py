@@ -342,7 +342,7 @@ def test_drain_none_does_not_wait_for_the_model(tmp_path: Path) -> None:
 def test_a_straggler_in_a_tool_is_left_out_and_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gate, "GIVE_UP_SHARE", 0.01)  # the rest is for messages
+    monkeypatch.setattr(gate, "STRAGGLER_SHARE", 0.01)  # the rest is for messages
 
     async def main() -> None:
         world = World(tmp_path / "root", MemoryDataPlane(), prepare_timeout_s=60.0)
@@ -396,7 +396,7 @@ def test_a_restore_gets_past_a_tool_that_hangs_since_the_trainer_died(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And the rollout of that call waits for it, nobody else."""
-    monkeypatch.setattr(gate, "FENCE_PATIENCE_S", 0.1)
+    monkeypatch.setattr(gate, "FENCE_WAIT_S", 0.1)
 
     async def main() -> None:
         world = World(tmp_path / "root", MemoryDataPlane())

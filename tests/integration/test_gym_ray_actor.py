@@ -13,7 +13,7 @@ from quiesce.fsm.ports.outcome import NotReleased, Refused, Unavailable
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.client.actor import start_actor
 from quiesce.participants.gym.client.client import GymServer
-from quiesce.participants.gym.client.ray_handle import in_reach
+from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
 from tests.gym_support import (
@@ -125,7 +125,7 @@ def test_a_rollout_runs_through_a_handle(ray: Any, gym: Served) -> None:
     )
 
     async def main() -> None:
-        reply = await in_reach(handle).run_rollout("a1", request)
+        reply = await as_local_actor(handle).run_rollout("a1", request)
         assert reply.result == {"reward": 1.0}
 
     run(main)

@@ -28,7 +28,7 @@ from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import DataPlane
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
-from quiesce.participants.gym.client.ray_handle import in_reach
+from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.server import AgentServer
@@ -143,7 +143,7 @@ class Trainer:
         self.rl = RlController(
             plane,
             barrier,
-            in_reach(actor),
+            as_local_actor(actor),
             Prompts(job.enough),
             group_size=GROUP,
             max_start_overs=1_000_000,  # as often as the test kills

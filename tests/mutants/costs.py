@@ -15,7 +15,7 @@ OF_JSON = "tests/growth/test_json.py"
 
 # fmt: off
 ROWS = (
-    Safeguard(HEADS, "if self._held_back > limits.HEAD_BYTES and", "if False and",
+    Safeguard(HEADS, "if self._buffered_bytes > limits.HEAD_BYTES and", "if False and",
               "W34: what follows a body does not fill the memory",
               f"{OF_HEADS}::test_what_surrounds_a_body_has_the_limit_of_a_head"),
     Safeguard(HEADS, "return self._app if fits else _TOO_LARGE", "return self._app",

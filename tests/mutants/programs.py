@@ -14,7 +14,7 @@ DOOR = "tests/security/test_door.py"
 
 # fmt: off
 ROWS = (
-    Safeguard(f"{PROGRAM}/saver.py", "await gate.until(lambda: not gate.still)", "pass",
+    Safeguard(f"{PROGRAM}/saver.py", "await gate.until(lambda: not gate.drained)", "pass",
               "P1: no save point changes while a snapshot is written",
               f"{SAVING}::test_nothing_of_a_snapshot_moves_while_the_server_is_held"),
     Safeguard(f"{PROGRAM}/server.py", "if any(place != GATE", "if any(False",

@@ -25,7 +25,7 @@ ROWS = (
               "F3.2: nobody's inspect loads what was not verified",
               f"{OF_PICKLES}::test_a_plugin_looks_only_at_what_was_verified"),
 
-    Safeguard(MERGE, "    if problems:\n        raise ValueError(named(problems))", "",
+    Safeguard(MERGE, "    if problems:\n        raise ValueError(_format_problems(problems))", "",
               "F3.7: parts of a rollout that do not belong together are refused",
               "tests/unit/participants/controller/test_join.py::test_facts_as_the_gym_participant_gives_them"),
     Safeguard(RESTORING, "if rows_saved and lacking:", "if False:",

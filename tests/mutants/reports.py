@@ -48,7 +48,7 @@ ROWS = (
     Safeguard("fsm/running/timing.py", "GROWTH * self._longest_recent_s(now_s)", "self._max_s",
               "S18: one slow save does not put off saving",
               f"{INTERVAL}one_slow_save_delays_the_next_ones_by_seconds"),
-    Safeguard("participants/gym/servers/hold/state.py", "self._waiting_since_s.append(now_s())",
+    Safeguard("participants/gym/servers/hold/gate.py", "self._waiting_since_s.append(now_s())",
               "pass", "H22: a call that waits for the release is counted",
               f"{WAITS}a_rollout_waits_from_its_reply_until_the_release[none-1-3]"),
     Safeguard("fsm/running/save_steps.py", "await self.operation.exit_deferred()", "pass",

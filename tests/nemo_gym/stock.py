@@ -19,8 +19,8 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from quiesce.participants.gym.servers.http.asgi import App
-from quiesce.participants.gym.servers.nemo.inventory import Inventory, reads_sessions
-from quiesce.participants.gym.servers.nemo.wrapping import Settings, resource_server
+from quiesce.participants.gym.servers.nemo.inventory import StateInventory, reads_sessions
+from quiesce.participants.gym.servers.nemo.wrapping import NemoSettings, resource_server
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.rollouts.model_apis import chat, responses
 from quiesce.participants.rollouts.model_apis.api import Generation
@@ -135,7 +135,7 @@ def make(root: Path, token: str) -> ResourceServer:
     server = made(case["name"])
     app = _told(server.setup_webserver(), (root / RAISED).write_text)
     app = _watched(app, server, (root / KEPT).write_text)
-    return resource_server(server, app, Settings(root, token, None, None), case["sessions"])
+    return resource_server(server, app, NemoSettings(root, token, None, None), case["sessions"])
 
 
 def _told(app: App, write: Callable[[str], Any]) -> App:
@@ -151,14 +151,14 @@ def _told(app: App, write: Callable[[str], Any]) -> App:
 
 def _watched(app: App, server: Any, write: Callable[[str], Any]) -> App:
     """A recorded rollout may be too short to show that something is kept."""
-    inventory = Inventory(server)  # it is told of no session: whatever grows is a stray
+    inventory = StateInventory(server)  # it is told of no session: whatever grows is a stray
     if reads_sessions(type(server)):
         write("request.session")
 
     async def watches(scope: Any, receive: Any, send: Any) -> None:
         with inventory.call() if scope["type"] == "http" else contextlib.nullcontext():
             await app(scope, receive, send)
-        if grown := inventory.strays():
+        if grown := inventory.unowned_changes():
             write(", ".join(grown))
 
     return watches

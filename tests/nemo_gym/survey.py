@@ -25,7 +25,7 @@ from unittest.mock import patch
 import httpx
 from attrs import asdict
 
-from quiesce.participants.gym.servers.nemo.inventory import DICTIONARIES, MADE_AGAIN
+from quiesce.participants.gym.servers.nemo.inventory import DICTIONARIES, REPLAYED
 from quiesce.participants.rollouts.model_apis import responses
 from quiesce.participants.rollouts.model_apis.api import Generation
 from quiesce.participants.testing.session_check import _Check
@@ -175,7 +175,7 @@ def look(name: str, lives: ForkServer, folder: Path) -> Found:
     if keeps := (folder / KEPT).exists():
         print(name, "keeps", (folder / KEPT).read_text())
     # Snapshots have these as requests already: another way could not read them.
-    for sessions, how in WAYS[-1 if name in MADE_AGAIN.split() else keeps :]:
+    for sessions, how in WAYS[-1 if name in REPLAYED.split() else keeps :]:
         problem = _tried(lives, folder, name, sessions, lambda: _Check(lives).run(recorded.play))
         if not problem:
             return Found(name, how, recorded.good)

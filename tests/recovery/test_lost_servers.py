@@ -380,7 +380,9 @@ async def test_a_trainer_of_before_a_restore_cannot_empty_a_server(root):
     await job.begin()
     actor = job.trainer.rl.gym
     old = recovery.Recall(incarnation=job.trainer.rl.incarnation - 1, forget=True)
-    telling = actor._client.tell(actor._client.servers["tools"], recovery.RECALL, old, 5.0)
+    telling = actor._client.post_for_report(
+        actor._client.servers["tools"], recovery.RECALL, old, 5.0
+    )
     with pytest.raises(Exception, match=wire.STALE_FENCE):
         await job.trainer.does(telling)
     assert job.servers["tools"].live_runs() == ROLLOUTS

@@ -21,7 +21,7 @@ from starlette.routing import Route
 from quiesce import Anchor
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.nemo.sessions import SESSION_ID
-from quiesce.participants.gym.servers.nemo.wrapping import Settings, resource_server
+from quiesce.participants.gym.servers.nemo.wrapping import NemoSettings, resource_server
 from quiesce.storage.format.names import MANIFEST, records_in
 from quiesce.testing import ToolCall
 from tests.crashes.whole import ThreeSpeeds, Whole, with_whole
@@ -55,7 +55,7 @@ class Pickled(ThreeSpeeds):
             return super()._server(kind, name, *of)
         diary = Diary(name)
         return resource_server(
-            diary, diary.app, Settings(self.root, TOKEN, None, None), ["sessions"]
+            diary, diary.app, NemoSettings(self.root, TOKEN, None, None), ["sessions"]
         )
 
 

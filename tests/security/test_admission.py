@@ -14,7 +14,7 @@ import pytest
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http.listening import listening, tell_without_token
+from quiesce.participants.gym.servers.http.listening import configure_tokenless_access, listening
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from tests.gym_world import KINDS, TOKEN, Counter, World, code
 from tests.integration.http_support import Servers
@@ -68,7 +68,7 @@ def test_without_a_token_there_are_no_control_routes(tmp_path, host, capsys, tri
     """host None: behind another server than ours, which may listen anywhere."""
     server = tools(tmp_path)
     if host is not None:
-        tell_without_token(server.app, host)
+        configure_tokenless_access(server.app, host)
         assert "the control routes do not exist" in capsys.readouterr().err
     for client in (HERE, AWAY):
         assert code(ask(server, client)) == (404, wire.NO_ROUTE)
@@ -77,7 +77,7 @@ def test_without_a_token_there_are_no_control_routes(tmp_path, host, capsys, tri
 
 def test_without_a_token_this_host_may_call_and_is_told_so(tmp_path, capsys):
     server = tools(tmp_path)
-    tell_without_token(server.app, "127.0.0.1")
+    configure_tokenless_access(server.app, "127.0.0.1")
     assert "the control routes are open to this host" in capsys.readouterr().err
     assert ask(server).json()["name"] == "tools"
     assert ask(server, url="http://127.0.0.1:8000").status_code == 200
@@ -89,7 +89,7 @@ def test_without_a_token_this_host_may_call_and_is_told_so(tmp_path, capsys):
 @pytest.mark.parametrize("name", ["evil.example", "localhost.evil.example", "10.0.0.5", "0.0.0.0"])
 def test_a_name_that_was_made_to_lead_here_is_refused(tmp_path, name, tried):
     server = tools(tmp_path)
-    tell_without_token(server.app, "127.0.0.1")
+    configure_tokenless_access(server.app, "127.0.0.1")
     for port in ("", ":8000"):
         assert code(ask(server, url=f"http://{name}{port}")) == (403, wire.FOREIGN)
         tried()
@@ -97,7 +97,7 @@ def test_a_name_that_was_made_to_lead_here_is_refused(tmp_path, name, tried):
 
 def test_a_token_is_told_to_nobody(tmp_path, capsys):
     server = tools(tmp_path, TOKEN)
-    tell_without_token(server.app, "0.0.0.0")
+    configure_tokenless_access(server.app, "0.0.0.0")
     assert capsys.readouterr().err == ""
     assert TOKEN not in repr(server.app._admission)
 
@@ -113,7 +113,7 @@ def test_a_unix_socket_needs_no_token(tmp_path, capsys):
 
     async def main() -> None:
         listener = listening(f"unix:{path}", 0)
-        tell_without_token(server.app, f"unix:{path}")
+        configure_tokenless_access(server.app, f"unix:{path}")
         ports: Any = type("", (), {"sockets": {"tools": listener}})
         servers = Servers({"tools": server.app}, ports)
         task = asyncio.create_task(servers.serve())

@@ -18,7 +18,7 @@ from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import CAPTURE, MAX_DIMENSIONS
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import asgi, limits
-from quiesce.participants.gym.servers.http.asgi import body_of
+from quiesce.participants.gym.servers.http.asgi import read_body
 from quiesce.participants.gym.servers.policy.capture import POLICY_VERSION
 from quiesce.participants.gym.servers.policy.sink import PATH, _Captured, receiver
 from quiesce.participants.rollouts.json_values import json_of
@@ -72,9 +72,9 @@ async def test_a_number_without_end_is_refused(tmp_path: Any, number: str, tried
 def test_no_message_brings_in_what_no_snapshot_could_hold(value: str) -> None:
     """Also one that, unlike a task, has no check of its own."""
     body = '{"key": "k", "row": {"a": %s}}'
-    assert asgi.message_of(_Captured, (body % 1).encode(), "a row").row == {"a": 1}
+    assert asgi.parse_message(_Captured, (body % 1).encode(), "a row").row == {"a": 1}
     with pytest.raises(Refused, match=wire.BAD_REQUEST):
-        asgi.message_of(_Captured, (body % value).encode(), "a row")
+        asgi.parse_message(_Captured, (body % value).encode(), "a row")
 
 
 def test_nobody_looks_into_what_is_nested_too_deeply() -> None:
@@ -169,13 +169,13 @@ async def test_any_header_of_an_answer_reaches_the_loop(
 async def test_a_long_task_is_read_while_others_go_on(
     tmp_path: Any, monkeypatch: pytest.MonkeyPatch, letters: int, aside: bool
 ) -> None:
-    threads, real = list[bool](), asgi.message_of
+    threads, real = list[bool](), asgi.parse_message
 
     def message_of(*of: Any) -> Any:
         threads.append(threading.current_thread() is not threading.main_thread())
         return real(*of)
 
-    monkeypatch.setattr(asgi, "message_of", message_of)
+    monkeypatch.setattr(asgi, "parse_message", message_of)
     assert (await World(tmp_path).run(task={"turns": 0, "say": "x" * letters})).result == []
     assert threads == [aside]
 
@@ -194,10 +194,10 @@ def test_a_long_body_may_come_slowly() -> None:
         for then_s, arrives in ((0.0, True), (400.0, False)):
             request = _streamed(pieces(200, then_s))  # five minutes
             if arrives:
-                assert len(await body_of(request, limits.CALL_BYTES)) == 200 * len(second)
+                assert len(await read_body(request, limits.CALL_BYTES)) == 200 * len(second)
             else:
                 with pytest.raises(Refused, match="did not arrive in time"):
-                    await body_of(request, limits.CALL_BYTES)
+                    await read_body(request, limits.CALL_BYTES)
 
     virtual_time.run(main())
 

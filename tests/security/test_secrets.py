@@ -45,7 +45,7 @@ from quiesce.gym import (
 )
 from quiesce.object_store import BucketStore
 from quiesce.participants.gym.client.client import GymClient
-from quiesce.participants.gym.servers.nemo.wrapping import Settings
+from quiesce.participants.gym.servers.nemo.wrapping import NemoSettings
 from quiesce.storage.folder.key import load_key
 from tests.gym_world import Rows, Upstream, play
 from tests.integration.http_support import serving
@@ -62,12 +62,12 @@ async def nothing(scope: Any, receive: Any, send: Any) -> None:
 
 
 def from_environment(name: str) -> Callable[[str], Any]:
-    def read(token: str) -> Settings:
+    def read(token: str) -> NemoSettings:
         with pytest.MonkeyPatch.context() as patch:
             for one in ("QUIESCE_ROOT", "QUIESCE_TOKEN"):
                 patch.setenv(one, "good")
             patch.setenv(name, token)
-            return Settings.read()
+            return NemoSettings.read()
 
     return read
 
@@ -342,12 +342,12 @@ def test_what_a_stock_server_starts_does_not_find_our_secrets(monkeypatch, tmp_p
 
     class Stock:
         @classmethod
-        def run_webserver(cls) -> tuple[str, list[Settings]]:
-            return seen_by_a_child(), [Settings.read(), Settings.read()]
+        def run_webserver(cls) -> tuple[str, list[NemoSettings]]:
+            return seen_by_a_child(), [NemoSettings.read(), NemoSettings.read()]
 
     child, settings = checkpointed_nemo_server(Stock, sessions=()).run_webserver()
     assert SECRET not in child
-    assert settings == [Settings(tmp_path, SECRET, SECRET, None)] * 2
+    assert settings == [NemoSettings(tmp_path, SECRET, SECRET, None)] * 2
     assert environment()["QUIESCE_TOKEN"] == SECRET
     tried()
 
@@ -397,6 +397,6 @@ def test_nobody_who_prints_an_object_prints_its_secrets():
         shown = field.repr(f"http://me:{SECRET}@host") if callable(field.repr) else ""
         assert field.repr is not True, f"{name} is in the repr of its class"
         assert SECRET not in shown, name
-    settings = Settings(Path("root"), SECRET, SECRET, f"http://{SECRET}@host")
+    settings = NemoSettings(Path("root"), SECRET, SECRET, f"http://{SECRET}@host")
     assert "http://***@host" in repr(settings)
     assert SECRET not in f"{settings!r} {demo_spec()!r}"

@@ -27,7 +27,7 @@ from quiesce import Config, Engine, FolderStore, cli
 from quiesce._query import inspection
 from quiesce.fsm.ports import outcome
 from quiesce.fsm.ports.logs import logger, plain
-from quiesce.participants.gym.servers.http.listening import allowed_host, tell_without_token
+from quiesce.participants.gym.servers.http.listening import allowed_host, configure_tokenless_access
 from quiesce.participants.testing.conformance.rules import RuleViolation
 from quiesce.participants.testing.loop_check.report import WRONG, LoopReport, RestoreResult
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
@@ -530,7 +530,7 @@ def test_where_a_server_listens_is_one_line(text: str, capsys: pytest.CaptureFix
     class App:
         has_token, loopback_only = False, text
 
-    tell_without_token(App(), f"unix:/{text}")
+    configure_tokenless_access(App(), f"unix:/{text}")
     allowed_host(App(), f"10.0.0.1{text}")
     said = capsys.readouterr().err
     assert said.count("\n") == 2

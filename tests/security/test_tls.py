@@ -24,7 +24,7 @@ from starlette.responses import PlainTextResponse
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.gym import GymCoordinator, GymServer, HttpSink, PolicyServer, ResourceServer
 from quiesce.participants.gym.client import tls
-from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.gym.client.connections import ConnectionPool
 from quiesce.participants.gym.servers.policy.sink import receiver
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.serve import serve
@@ -71,7 +71,7 @@ async def served(app: Any) -> AsyncIterator[str]:
     """As `serve` does, in this event loop; the address without its scheme."""
     config = uvicorn.Config(app, port=0, lifespan="off", log_level="error", interface="asgi3")
     config.load()
-    config.ssl = tls.for_servers()
+    config.ssl = tls.server_context()
     server = uvicorn.Server(config)
     task = asyncio.create_task(server.serve())
     await until(lambda: server.started)
@@ -83,7 +83,7 @@ async def served(app: Any) -> AsyncIterator[str]:
 
 
 async def ask(url: str) -> str:
-    async with httpx.AsyncClient(transport=Connections()) as http:
+    async with httpx.AsyncClient(transport=ConnectionPool()) as http:
         return (await http.get(url)).text
 
 
@@ -169,9 +169,9 @@ async def test_the_commands_of_the_page_make_good_certificates(tmp_path, environ
     tools, trainer, ca = (str(tmp_path / name) for name in ("tools.pem", "trainer.pem", "ca.pem"))
     environment(tools, ca)
     async with served(DONE) as address:
-        tls.for_servers().verify_flags |= ssl.VERIFY_X509_STRICT
+        tls.server_context().verify_flags |= ssl.VERIFY_X509_STRICT
         environment(trainer, ca)
-        tls.for_calls().verify_flags |= ssl.VERIFY_X509_STRICT
+        tls.client_context().verify_flags |= ssl.VERIFY_X509_STRICT
         port = address.rpartition(":")[2]
         assert await ask(f"https://localhost:{port}") == "done"
 
@@ -209,7 +209,7 @@ async def test_an_error_says_what_is_wrong_with_the_other_side(tmp_path, ca, env
 def test_a_refused_certificate_is_heard_of_in_several_ways(kind, advised):
     """By which of them is a matter of a millisecond."""
     error = kind("Connection reset by peer")
-    tls.explain(error, "https", answered=False)
+    tls.explain(error, "https", has_responded=False)
     assert ("it may ask for a certificate" in str(error)) is advised
 
 

@@ -39,7 +39,7 @@ def test_no_token_leaves_an_agent_server(tmp_path: Any, header: str, tried: Any)
         world = World(tmp_path)
         world.agent._neighbours.transports["tools"] = httpx.MockTransport(answer)
         reply = await world.run(task={"turns": 1, "say": "x"})
-        acknowledged = wire.Finished("p7_g2", 0, reply.result_digest)
+        acknowledged = wire.ResultRef("p7_g2", 0, reply.result_digest)
         await world.ask(
             "agent", wire.ACKNOWLEDGE, wire.Acknowledge(incarnation=1, results=(acknowledged,))
         )

@@ -10,7 +10,7 @@ from quiesce.participants.controller.cleanup import Reconciler
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.recovery_steps import RecoverySteps
 from quiesce.participants.gym.client.actor import GymCoordinator
-from quiesce.participants.gym.client.health import Health
+from quiesce.participants.gym.client.health import HealthChecker
 from quiesce.participants.gym.client.retire_queue import RetireQueue
 from quiesce.participants.gym.servers.policy.updates import Updates
 from quiesce.participants.gym.servers.resource.sessions import CodecAdapter
@@ -20,7 +20,9 @@ BUGS = {
     "wrong row: token_ids": [
         (training_rows.assemble, "name] for call in calls", "name] for call in calls[1:]")
     ],
-    "wrong row: states": [(CodecAdapter.puts, "rollout_id, state)\n", "rollout_id, state[:-1])\n")],
+    "wrong row: states": [
+        (CodecAdapter.try_import, "rollout_id, state)\n", "rollout_id, state[:-1])\n")
+    ],
     "wrong row: policy_version": [(Updates.current, "else self.version", "else 0")],
     "start-over": [(RecoverySteps.recall, "outlook = self._outlook", "return FAILED")],
     "a snapshot silently lacks a rollout": [
@@ -30,10 +32,12 @@ BUGS = {
         (RlController.until_recovered, 'not hasattr(self.gym, "recover")', "True"),
         (RlController.check_recovered, "self._missed - before", "()"),
     ],
-    "a healthy server was held": [(Health.check, "await together(", "return dict(")],
-    "no last snapshot": [(GymCoordinator.look, "await self._presence.look(timeout_s, 0.0)", "()")],
+    "a healthy server was held": [(HealthChecker.check, "await gather_or_cancel(", "return dict(")],
+    "no last snapshot": [
+        (GymCoordinator.look, "await self._liveness.declare_unreachable_lost(timeout_s, 0.0)", "()")
+    ],
     "left behind": [
-        (RetireQueue.tell, "in at_home.items()", "in ()"),
+        (RetireQueue.enqueue, "in at_home.items()", "in ()"),
         (Reconciler.run_if_due, "has_ended or not due_in_s", "False"),
     ],
 }

@@ -20,25 +20,25 @@ from quiesce.fsm.ports.outcome import NotReleased, Refused, Unavailable
 from quiesce.fsm.ports.participant import IfDiverged
 from quiesce.fsm.ports.secrets import bearer
 from quiesce.fsm.ports.store import Fence
-from quiesce.participants.gym.client import client, topology
+from quiesce.participants.gym.client import topology
 from quiesce.participants.gym.client.client import (
     GymClient,
     GymServer,
     Timing,
     cancel_all,
-    past_failures,
-    to_their_ends,
-    together,
+    gather_all,
+    gather_or_cancel,
+    gather_refusals,
 )
 from quiesce.participants.gym.client.failover import Failover
-from quiesce.participants.gym.client.health import Health, Presence
+from quiesce.participants.gym.client.health import HealthChecker, Liveness
 from quiesce.participants.gym.client.retire_queue import RetireQueue
 from quiesce.participants.gym.protocol import branching, merge, placement, recovery, weights, wire
 from quiesce.participants.gym.protocol.deltas import (
     DeltaReceiver,
     DeltaSender,
     TrackedDict,
-    completed,
+    expand_report,
 )
 from quiesce.participants.gym.protocol.recovery import Outlook, Recall
 
@@ -48,36 +48,36 @@ T = TypeVar("T")
 # Tracks which servers were sent a hold, so that the release reaches all of them.
 
 
-class HeldServers:
+class _HeldServers:
     """The servers that were sent the newest hold, and which of them confirmed it (S6)."""
 
     def __init__(self) -> None:
         # By fence and server name, the instance id of the process that confirmed the hold. It is ""
         # if the server reported no id, and None if it has not confirmed.
-        self._told: dict[Fence, dict[str, str | None]] = {}
+        self._sent: dict[Fence, dict[str, str | None]] = {}
 
     def add(self, fence: Fence, name: str) -> None:
         """Record that this server is being asked to pause, and forget any other fence's servers."""
-        self._told = {fence: self._told.get(fence, {})}  # a newer hold ends the older (H1)
-        self._told[fence].setdefault(name, None)
+        self._sent = {fence: self._sent.get(fence, {})}  # a newer hold ends the older (H1)
+        self._sent[fence].setdefault(name, None)
 
     def confirm(self, fence: Fence, name: str, instance: str = "") -> None:
         """Record that this server has confirmed its pause, with the id of its process."""
-        if name in self._told.get(fence, ()):
-            self._told[fence][name] = instance
+        if name in self._sent.get(fence, ()):
+            self._sent[fence][name] = instance
 
     def remove(self, fence: Fence, name: str) -> None:
         """Record that this server has resumed."""
-        self._told.get(fence, {}).pop(name, None)
+        self._sent.get(fence, {}).pop(name, None)
 
     def confirmed(self, fence: Fence | None) -> dict[str, str]:
         """Return the process instance id, or "", of each server that confirmed this pause."""
-        told = {} if fence is None else self._told.get(fence, {})
-        return {name: instance for name, instance in told.items() if instance is not None}
+        servers = {} if fence is None else self._sent.get(fence, {})
+        return {name: instance for name, instance in servers.items() if instance is not None}
 
-    def to_release(self, fence: Fence, everybody: Iterable[str]) -> frozenset[str]:
+    def to_release(self, fence: Fence, all_servers: Iterable[str]) -> frozenset[str]:
         """Return the servers to release, or all if the fence is unknown, as after a restart."""
-        return frozenset(self._told.get(fence, everybody))
+        return frozenset(self._sent.get(fence, all_servers))
 
 
 # --------------------------------------------------------------------------------------------------
@@ -96,7 +96,7 @@ POLL_S = 1.0  # one long poll of a drain
 POLL_UP_S, UP_PAUSE_S = 5.0, 0.2  # the timeout and the delay for polling a server that starts
 POLL_PAUSE_S = 0.02  # between polls, to avoid a busy loop if a server responds at once
 # These codes mean that the hold has ended or never began, so a release has succeeded (H1, H3).
-LET_GO = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
+ALREADY_RELEASED = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
 OFFER_TIMEOUT_S = 60.0
 
 
@@ -129,14 +129,14 @@ class GymCoordinator:
     ) -> None:
         pauses = {} if retry_pauses_s is None else {"retry_pauses_s": retry_pauses_s}
         client = GymClient(servers, token, run_token=run_token, transport=transport, **pauses)
-        self._client, self._presence = client, Presence(client, lost_after_s)
-        self._retiring = RetireQueue(client, self._presence)
-        self._health = Health(client, self._presence)
-        self._recalling = Failover(client, self._presence, self._health)
+        self._client, self._liveness = client, Liveness(client, lost_after_s)
+        self._retire_queue = RetireQueue(client, self._liveness)
+        self._health = HealthChecker(client, self._liveness)
+        self._failover = Failover(client, self._liveness, self._health)
         self._releasing: dict[str, tuple[Fence, asyncio.Task[None]]] = {}  # by server
         self._goes_back = False
-        self._held_servers = HeldServers()
-        # The fence of the last precopy, and `Presence.emptied` at that time.
+        self._held_servers = _HeldServers()
+        # The fence of the last precopy, and `Liveness.without_state` at that time.
         self._settled: tuple[Fence | None, frozenset[str]] = None, frozenset()
         self._capabilities: dict[str, wire.Capabilities] = {}  # the latest of each server
         self._waits: dict[str, Mapping[str, int]] = {}  # each server's counts at the last release
@@ -164,20 +164,20 @@ class GymCoordinator:
             Refused: The servers cannot be saved together. The code is `not_checkpointable`, and the
                 message lists every problem and its fix.
         """
-        servers, holders = self._presence.members(held), self._held_servers.confirmed(held)
-        known = {
+        servers, holders = self._liveness.members(held), self._held_servers.confirmed(held)
+        by_name = {
             name: capabilities
             for name, capabilities in self._capabilities.items()
             if capabilities.instance and capabilities.instance == holders.get(name)
         }
-        known |= await together(
+        by_name |= await gather_or_cancel(
             {
                 name: self._client.capabilities(server, timeout_s)
                 for name, server in servers.items()
-                if name not in known
+                if name not in by_name
             }
         )
-        self._capabilities = found = {name: known[name] for name in servers}
+        self._capabilities = found = {name: by_name[name] for name in servers}
         modes = {placement.service_of(name): said.mode for name, said in found.items()}
         if stateless := sorted(name for name, mode in modes.items() if mode == "stateless"):
             self._client.context[wire.STATELESS] = ",".join(stateless)
@@ -192,7 +192,7 @@ class GymCoordinator:
             Unavailable: A server is still unreachable after `timeout_s`.
             Refused: A server cannot take part in snapshots. This is raised at once.
         """
-        left_s = countdown(timeout_s)
+        left_s = _countdown(timeout_s)
         while True:
             try:
                 await self.discover_checkpoint_capabilities(POLL_UP_S)
@@ -207,8 +207,8 @@ class GymCoordinator:
     async def precopy(self, message: wire.Precopy) -> Reports:
         """Have the servers write and report what has changed, before they are held (H11)."""
         reports = await self._collect(lambda _: "precopy", message)
-        self._settled = message.fence, frozenset(self._presence.emptied)
-        await self._recalling.catch_up()
+        self._settled = message.fence, frozenset(self._liveness.without_state)
+        await self._failover.catch_up()
         return reports
 
     async def prepare_checkpoint(self, message: wire.Prepare, **for_policies: Any) -> Reports:
@@ -219,15 +219,22 @@ class GymCoordinator:
             **for_policies: Fields of the message to override for policy servers.
         """
         self._health.before_hold()
-        if not all(map(self._presence.answers, self._presence.members(message.fence))):
+        if not all(map(self._liveness.is_healthy, self._liveness.members(message.fence))):
             # Do not hold the others while one server is known to be unhealthy (L15).
             await self.check_members(message.fence, min(RECHECK_S, message.timeout_s / 4))
-        reports = await self._stop("prepare", message, **for_policies)
-        self._captures = {name for name, it in reports.items() if it.counts.get(wire.CAPTURES)}
+        reports = await self._hold("prepare", message, **for_policies)
+        self._captures = {
+            name for name, report in reports.items() if report.counts.get(wire.CAPTURES)
+        }
         fence, emptied = self._settled
-        agents = {agent.name for agent in self._presence.of("agent", message.fence)}
-        if fence == message.fence and (anew := agents & self._presence.emptied - emptied):
-            why = f"{merge.some(anew)} was started anew just now: its rollouts are not back yet"
+        agents = {agent.name for agent in self._liveness.of("agent", message.fence)}
+        if fence == message.fence and (
+            restarted := agents & self._liveness.without_state - emptied
+        ):
+            why = (
+                f"{merge.join_names(restarted)} has just restarted, and its rollouts are not "
+                "recovered yet. Try the save again."
+            )
             raise Unavailable(why)  # The snapshot would lack those rollouts (L13).
         return reports
 
@@ -247,8 +254,8 @@ class GymCoordinator:
             message: The request for all servers.
             past_losses: Whether to complete the other requests after one has failed.
         """
-        held = self._held_servers.confirmed(message.fence).keys() - self._presence.leaving
-        return await (client.to_their_ends if past_losses else together)(
+        held = self._held_servers.confirmed(message.fence).keys() - self._liveness.leaving
+        return await (gather_all if past_losses else gather_or_cancel)(
             {
                 name: self._client.operate("renew", self._client.servers[name], message)
                 for name in held
@@ -270,13 +277,13 @@ class GymCoordinator:
             lambda name: "capture" if name in self._captures else "commit", message
         )
         self._captured = {message.fence: self._captures & reports.keys()}
-        self._recalling.writers = {name: report.instance for name, report in reports.items()}
+        self._failover.writers = {name: report.instance for name, report in reports.items()}
         return reports
 
     async def sync_checkpoint(self, message: wire.Control) -> Reports:
         """Wait until the captured parts are written and fsynced, and return their files."""
         operate, servers = self._client.operate, self._client.servers
-        return await together(
+        return await gather_or_cancel(
             {
                 name: operate("sync", servers[name], message)
                 for name in self._captured[message.fence]
@@ -295,7 +302,7 @@ class GymCoordinator:
         Raises:
             NotReleased: Some servers did not confirm the release. The error has their names.
         """
-        over = frozenset[str]() if message.activate else LET_GO
+        over = frozenset[str]() if message.activate else ALREADY_RELEASED
         return await self._release("resume", message, over)
 
     async def last_waits(self) -> list[Mapping[str, int]]:
@@ -313,11 +320,18 @@ class GymCoordinator:
 
         Other failures are ignored here, because `fence` reports them.
         """
-        tell, servers = self._client.tell, self._presence.members(message.fence).items()
-        refusals = await past_failures(
-            {name: tell(at, wire.CHECK_ROOT, message, message.timeout_s) for name, at in servers}
+        post, servers = self._client.post_for_report, self._liveness.members(message.fence).items()
+        refusals = await gather_refusals(
+            {
+                name: post(server, wire.CHECK_ROOT, message, message.timeout_s)
+                for name, server in servers
+            }
         )
-        return {name: why.detail for name, why in refusals.items() if why.code == wire.IO_ERROR}
+        return {
+            name: refusal.detail
+            for name, refusal in refusals.items()
+            if refusal.code == wire.IO_ERROR
+        }
 
     async def fence(self, message: wire.FenceOff) -> Reports:
         """Hold all servers for a restore, and wait until they are quiet.
@@ -325,8 +339,8 @@ class GymCoordinator:
         Raises:
             Refused: Work that cannot be skipped did not end in time. The code is `busy` (H8).
         """
-        left_s = countdown(message.timeout_s)
-        await self._stop("fence", message)
+        left_s = _countdown(message.timeout_s)
+        await self._hold("fence", message)
         drain = wire.Drain(fence=message.fence, label=message.label, timeout_s=left_s())
         return await self._drain(drain, wire.BUSY, "; if this persists, restart that server")
 
@@ -336,13 +350,13 @@ class GymCoordinator:
         Each server gets the files of its own part, or its share of what other replicas saved.
         """
 
-        async def stage(server: GymServer, whole: wire.Stage) -> wire.Report:
+        async def stage(server: GymServer, unnarrowed: wire.Stage) -> wire.Report:
             """Have one server load its share of the snapshot's files."""
-            members = self._presence.members(whole.fence)
-            own = placement.share(server.kind, server.name, members, whole)
+            members = self._liveness.members(unnarrowed.fence)
+            own = placement.narrow_stage(server.kind, server.name, members, unnarrowed)
             return await self._client.operate("restore", server, own)
 
-        return await self._in_order(message, stage)
+        return await self._call_in_order(message, stage)
 
     async def take_over(self, fence: Fence) -> tuple[str, ...]:
         """Adopt a restore that another coordinator staged, and return the servers' names.
@@ -357,18 +371,18 @@ class GymCoordinator:
 
     async def discard_continuations(self, message: wire.Discard) -> Reports:
         """Drop what is staged for these rollouts, on every server."""
-        return await self._in_order(message, partial(self._client.operate, "discard"))
+        return await self._call_in_order(message, partial(self._client.operate, "discard"))
 
     async def rollback(self, message: wire.Release) -> tuple[Timing, ...]:
         """Drop what is staged and release every server, even if some of them fail.
 
         It returns and raises the same as `resume_checkpoint`.
         """
-        return await self._release("rollback", message, LET_GO)
+        return await self._release("rollback", message, ALREADY_RELEASED)
 
     # -- fan-out -------------------------------------------------------------------------------
 
-    async def _each(
+    async def _call_kind(
         self,
         kind: wire.Kind,
         left_s: LeftS,
@@ -377,48 +391,52 @@ class GymCoordinator:
     ) -> Reports:
         """Call all servers of one kind concurrently, with the remaining time as their timeout."""
         timed = evolve(message, timeout_s=left_s())
-        return await together(
-            {at.name: call(at, timed) for at in self._presence.of(kind, message.fence)}
+        return await gather_or_cancel(
+            {server.name: call(server, timed) for server in self._liveness.of(kind, message.fence)}
         )
 
-    async def _collect(self, operation_of: Callable[[str], str], message: P) -> Reports:
+    async def _collect(self, operation_for: Callable[[str], str], message: P) -> Reports:
         """Send a precopy or a commit to all servers, and return their complete reports.
 
         Policy servers go last, because they need the agents' continuations. Both sides send only
         what the other does not have yet (W20).
         """
 
-        async def ask(server: GymServer, timed: P) -> wire.Report:
+        async def request_report(server: GymServer, timed: P) -> wire.Report:
             """Get one server's report, and retry once in full if a delta was not understood."""
             try:
-                return await ask_for_news(server, timed)
+                return await request_changes(server, timed)
             except Refused as refusal:
                 if refusal.code != wire.UNKNOWN_DELTA:
                     raise
-                return await ask_for_news(server, timed)  # it restarted, so send everything
+                return await request_changes(server, timed)  # it restarted, so send everything
 
-        async def ask_for_news(server: GymServer, timed: P) -> wire.Report:
+        async def request_changes(server: GymServer, timed: P) -> wire.Report:
             """Request only what has changed on a server, and return its complete report."""
-            receiver, operation = self._receivers[server.name], operation_of(server.name)
-            known = evolve(timed, known=receiver.now)
+            receiver, operation = self._receivers[server.name], operation_for(server.name)
+            request = evolve(timed, known=receiver.now)
             if server.kind == "policy":
-                known = self._with_index(server.name, known)
+                request = self._with_index(server.name, request)
             try:
-                return completed(await self._client.operate(operation, server, known), receiver)
+                return expand_report(
+                    await self._client.operate(operation, server, request), receiver
+                )
             except BaseException:
                 receiver.forget()  # it is unknown what arrived, so exchange everything next time
                 if server.kind == "policy":
                     self._senders[server.name].forget()
                 raise
 
-        left_s = countdown(message.timeout_s)
+        left_s = _countdown(message.timeout_s)
         agents, resources = (
-            self._each(kind, left_s, message, ask) for kind in ("agent", "resource")
+            self._call_kind(kind, left_s, message, request_report) for kind in ("agent", "resource")
         )
-        both = await together({"agent": agents, "resource": resources})
+        both = await gather_or_cancel({"agent": agents, "resource": resources})
         lines = merge.continuations(both["agent"])
-        self._index.become({line.rollout_id: line for line in lines})
-        policies = merge.lost_by_all(await self._each("policy", left_s, message, ask))
+        self._index.replace_all({line.rollout_id: line for line in lines})
+        policies = merge.drop_false_lineage_lost(
+            await self._call_kind("policy", left_s, message, request_report)
+        )
         return both["agent"] | policies | both["resource"]
 
     def _with_index(self, policy: str, message: P) -> P:
@@ -426,21 +444,21 @@ class GymCoordinator:
         changed, delta = self._senders[policy].changes_since(self._senders[policy].now)
         return evolve(message, continuations=tuple(changed["continuations"].values()), delta=delta)
 
-    async def _in_order(
+    async def _call_in_order(
         self,
         message: M,
         call: Callable[[GymServer, M], Coroutine[Any, Any, wire.Report]],
     ) -> Reports:
         """Call the policy, agent and resource servers, in that order, under one deadline."""
-        left_s, reports = countdown(message.timeout_s), Reports()
+        left_s, reports = _countdown(message.timeout_s), Reports()
         for kind in wire.STOP_ORDER:
-            reports |= await self._each(kind, left_s, message, call)
+            reports |= await self._call_kind(kind, left_s, message, call)
         return reports
 
-    async def _stop(self, operation: str, message: wire.Control, **for_policies: Any) -> Reports:
+    async def _hold(self, operation: str, message: wire.Control, **for_policies: Any) -> Reports:
         """Send all servers an operation that pauses them, and record which ones confirm it."""
 
-        async def tell(server: GymServer, timed: wire.Control) -> wire.Report:
+        async def hold_one(server: GymServer, timed: wire.Control) -> wire.Report:
             """Pause one server. Record it first, so that it is resumed even if this fails."""
             # before sending, so no release misses it (S6)
             self._held_servers.add(message.fence, server.name)
@@ -449,52 +467,54 @@ class GymCoordinator:
             self._held_servers.confirm(message.fence, server.name, report.instance)
             return report
 
-        return await self._in_order(message, tell)
+        return await self._call_in_order(message, hold_one)
 
-    async def _drain(self, message: wire.Drain, code: str, way_out: str = "") -> Reports:
+    async def _drain(self, message: wire.Drain, code: str, advice: str = "") -> Reports:
         """Wait for all servers' calls in flight. At the deadline, raise `Refused` with `code`."""
-        left_s, reports = countdown(message.timeout_s), Reports()
+        left_s, reports = _countdown(message.timeout_s), Reports()
         # Policy and agent servers wait for each other. Resource servers freeze last, when no
         # rollout calls them any more.
         for kinds in (wire.STOP_ORDER[:2], wire.STOP_ORDER[2:]):
             servers = [
-                server for kind in kinds for server in self._presence.of(kind, message.fence)
+                server for kind in kinds for server in self._liveness.of(kind, message.fence)
             ]
-            reports |= await together(
-                {server.name: self._quiet(server, message, left_s) for server in servers}
+            reports |= await gather_or_cancel(
+                {server.name: self._poll_until_quiet(server, message, left_s) for server in servers}
             )
             if names := merge.blockers(reports):
-                raise Refused(code, f"{names}{way_out}")
+                raise Refused(code, f"{names}{advice}")
         return reports
 
-    async def _quiet(self, server: GymServer, message: wire.Drain, left_s: LeftS) -> wire.Report:
+    async def _poll_until_quiet(
+        self, server: GymServer, message: wire.Drain, left_s: LeftS
+    ) -> wire.Report:
         """Poll until the server is quiet or the deadline has passed."""
         while True:
             poll = evolve(message, timeout_s=min(POLL_S, left_s()))
             report = await self._client.operate("drain", server, poll)
-            self._client.timings.heard(server.name, report.blockers)
+            self._client.timings.record_blockers(server.name, report.blockers)
             if report.quiet or left_s() <= POLL_PAUSE_S:
                 return report
             await asyncio.sleep(POLL_PAUSE_S)
 
     async def _release(
-        self, operation: str, message: wire.Release, over: frozenset[str]
+        self, operation: str, message: wire.Release, success_codes: frozenset[str]
     ) -> tuple[Timing, ...]:
-        """Resume the paused servers, kind by kind. The error codes in `over` count as success."""
+        """Resume the paused servers, kind by kind. Refusals with `success_codes` are ignored."""
 
-        async def let_go(server: GymServer, timed: wire.Release) -> None:
+        async def release_one(server: GymServer, timed: wire.Release) -> None:
             """Resume one server, and stop tracking it as paused."""
             try:
                 report = await self._client.operate(operation, server, timed)
                 self._waits[server.name] = report.counts
             except Refused as refusal:
-                if refusal.code not in over:
+                if refusal.code not in success_codes:
                     raise
             self._held_servers.remove(message.fence, server.name)
 
         targets = self._held_servers.to_release(message.fence, self._client.servers)
-        targets -= self._presence.lost  # their holds end when their leases expire
-        left_s, silent = countdown(message.timeout_s), dict[str, Refused]()
+        targets -= self._liveness.lost  # their holds end when their leases expire
+        left_s, failures = _countdown(message.timeout_s), dict[str, Refused]()
         self._waits = {}
         for kinds_left, kind in zip((3, 2, 1), wire.OPEN_ORDER, strict=True):
             # Each kind gets a share of the time, so that an unreachable server cannot use up all of
@@ -502,15 +522,17 @@ class GymCoordinator:
             timed = evolve(message, timeout_s=left_s() / kinds_left)
             servers = [server for server in self._client.of(kind) if server.name in targets]
             is_restore = operation == "rollback" or message.activate
-            wait = let_go if is_restore else partial(self._while_responsive, let_go)
-            silent |= await past_failures({server.name: wait(server, timed) for server in servers})
-        if silent:
-            raise NotReleased(frozenset(silent), "; ".join(map(str, silent.values())))
+            wait = release_one if is_restore else partial(self._while_responsive, release_one)
+            failures |= await gather_refusals(
+                {server.name: wait(server, timed) for server in servers}
+            )
+        if failures:
+            raise NotReleased(frozenset(failures), "; ".join(map(str, failures.values())))
         return self._client.timings.take()
 
     async def _while_responsive(
         self,
-        let_go: Callable[[GymServer, wire.Release], Coroutine[Any, Any, None]],
+        release_one: Callable[[GymServer, wire.Release], Coroutine[Any, Any, None]],
         server: GymServer,
         message: wire.Release,
     ) -> None:
@@ -518,20 +540,20 @@ class GymCoordinator:
 
         The request continues in the background, so its rollouts need not wait for their lease.
         """
-        name, presence, left_s = server.name, self._presence, countdown(message.timeout_s)
+        name, liveness, left_s = server.name, self._liveness, _countdown(message.timeout_s)
         fence, task = self._releasing.get(name, (None, None))
         poll_s = 0.0
-        if task is None or task.done() or fence != message.fence or not presence.is_silent(name):
-            await client.cancel_all([task])
-            patient = evolve(message, timeout_s=max(message.timeout_s, presence.lost_after_s))
-            task = asyncio.create_task(let_go(server, patient))
+        if task is None or task.done() or fence != message.fence or not liveness.is_silent(name):
+            await cancel_all([task])
+            extended = evolve(message, timeout_s=max(message.timeout_s, liveness.lost_after_s))
+            task = asyncio.create_task(release_one(server, extended))
             task.add_done_callback(lambda done: done.cancelled() or done.exception())
             self._releasing[name], poll_s = (message.fence, task), RELEASE_POLL_S
         while not (await asyncio.wait([task], timeout=min(poll_s, left_s())))[0]:
-            if left_s() and not presence.is_silent(name):
-                await presence.ping([name], min(self._health.patience_s, left_s()))
-            if not task.done() and (presence.is_silent(name) or not left_s()):
-                self._recalling.watch()
+            if left_s() and not liveness.is_silent(name):
+                await liveness.ping([name], min(self._health.timeout_s, left_s()))
+            if not task.done() and (liveness.is_silent(name) or not left_s()):
+                self._failover.watch()
                 raise Unavailable(
                     f"{server} did not answer POST {wire.CHECKPOINT}/resume in time. "
                     "Check that it is running, and read its log"
@@ -541,7 +563,7 @@ class GymCoordinator:
     # -- rollouts --------------------------------------------------------------------------------
 
     async def acknowledge(
-        self, results: Sequence[wire.Finished], timeout_s: float, incarnation: int
+        self, results: Sequence[wire.ResultRef], timeout_s: float, incarnation: int
     ) -> None:
         """Tell the agent servers to drop these results, which the trainer has stored durably.
 
@@ -555,12 +577,16 @@ class GymCoordinator:
         """
         message = wire.Acknowledge(incarnation=incarnation, results=tuple(results))
 
-        async def tell(agent: GymServer) -> None:
+        async def acknowledge_on(agent: GymServer) -> None:
             """Acknowledge to one agent, and have the other servers forget what it reports."""
-            report = await self._client.tell(agent, wire.ACKNOWLEDGE, message, timeout_s)
-            self._retiring.tell({result.rollout_id for result in report.finished}, incarnation)
+            report = await self._client.post_for_report(agent, wire.ACKNOWLEDGE, message, timeout_s)
+            self._retire_queue.enqueue(
+                {result.rollout_id for result in report.finished}, incarnation
+            )
 
-        await together({agent.name: tell(agent) for agent in self._presence.of("agent")})
+        await gather_or_cancel(
+            {agent.name: acknowledge_on(agent) for agent in self._liveness.of("agent")}
+        )
 
     async def retire(self, rollouts: Sequence[str], timeout_s: float, incarnation: int) -> None:
         """Cancel and close the runs of these rollouts, because their group was dropped.
@@ -576,30 +602,30 @@ class GymCoordinator:
             Refused: An agent server failed. This is raised only after all have been tried.
         """
         message = wire.Retire(incarnation=incarnation, rollouts=tuple(rollouts))
-        agents, tell = self._presence.of("agent"), self._client.tell
+        agents, post = self._liveness.of("agent"), self._client.post_for_report
         for rollout_id in rollouts:
             self._client.unanswered.pop(rollout_id, None)
-        refusals = await past_failures(
-            {agent.name: tell(agent, wire.RETIRE, message, timeout_s) for agent in agents}
+        refusals = await gather_refusals(
+            {agent.name: post(agent, wire.RETIRE, message, timeout_s) for agent in agents}
         )
-        self._retiring.tell(rollouts, incarnation)
+        self._retire_queue.enqueue(rollouts, incarnation)
         for refusal in refusals.values():
             raise refusal
 
     async def inventory(self, timeout_s: float, incarnation: int) -> dict[str, tuple[str, ...]]:
         """Return the rollouts that each server has state for, skipping servers that fail (L16)."""
-        presence, found = self._presence, {}
-        if presence.lost - presence.leaving:
-            self._recalling.watch()  # This clears the state of a lost server that is back.
+        liveness, found = self._liveness, {}
+        if liveness.lost - liveness.leaving:
+            self._failover.watch()  # This clears the state of a lost server that is back.
 
-        async def ask(server: GymServer) -> None:
+        async def add_inventory(server: GymServer) -> None:
             """Add the rollouts that this server has state for to `found`."""
             message = recovery.TakeInventory(incarnation=incarnation)
             route, kind = recovery.INVENTORY, recovery.Inventory
-            answer = await self._client.ask(server, route, message, kind, timeout_s)
-            found[server.name] = answer.rollouts
+            response = await self._client.post(server, route, message, kind, timeout_s)
+            found[server.name] = response.rollouts
 
-        await past_failures({name: ask(at) for name, at in presence.present().items()})
+        await gather_refusals({name: add_inventory(at) for name, at in liveness.present().items()})
         return found
 
     async def retire_on(
@@ -607,14 +633,16 @@ class GymCoordinator:
     ) -> None:
         """Have each of these servers forget the rollouts listed for it. Failures are ignored."""
         messages = {
-            self._client.servers[name]: wire.Retire(incarnation=incarnation, rollouts=tuple(over))
-            for name, over in rollouts.items()
+            self._client.servers[name]: wire.Retire(incarnation=incarnation, rollouts=tuple(ids))
+            for name, ids in rollouts.items()
         }
         # Agents go first, because a live run would recreate its state on the other servers.
         for kinds in (("agent",), ("policy", "resource")):
-            await past_failures(
+            await gather_refusals(
                 {
-                    server.name: self._client.tell(server, wire.RETIRE, message, timeout_s)
+                    server.name: self._client.post_for_report(
+                        server, wire.RETIRE, message, timeout_s
+                    )
                     for server, message in messages.items()
                     if server.kind in kinds
                 }
@@ -634,18 +662,18 @@ class GymCoordinator:
         """Run one rollout on an agent server, without a time limit, and return its reply."""
         server = self._client.servers.get(server_name)
         if server is None or server.kind != "agent":
-            known = ", ".join(agent.name for agent in self._client.of("agent"))
-            raise Refused("unknown_server", f"no agent server {server_name!r} (known: {known})")
+            agents = ", ".join(agent.name for agent in self._client.of("agent"))
+            raise Refused("unknown_server", f"no agent server {server_name!r} (known: {agents})")
         if request.past is not None:
             await self.offer(request, OFFER_TIMEOUT_S)
             request = evolve(request, past={"journal": request.past.get("journal")})
         replays = request.expect in ("continuation", "recovery") or request.past is not None
         if self._goes_back and replays and request.attempt_index:
             request = evolve(request, go_back=True)
-        async with self._recalling.watching(server_name):
+        async with self._failover.watching(server_name):
             while True:
                 with contextlib.suppress(TimeoutError):
-                    async with self._presence.connections.calling(server_name):
+                    async with self._liveness.connections.calling(server_name):
                         return await self._client.run(server, request)
                 # The server was restarted. A repeat joins the run if the new process has it.
                 self._client.unanswered[request.rollout_id] = request.run
@@ -664,8 +692,8 @@ class GymCoordinator:
     async def close(self) -> None:
         """Stop the background work, and close the connections to the servers."""
         await cancel_all(task for _, task in self._releasing.values())
-        await self._recalling.aclose()
-        await self._retiring.aclose()
+        await self._failover.aclose()
+        await self._retire_queue.aclose()
         await self._client.aclose()
 
     # -- lost servers (specs/recover.md) -------------------------------------------------------
@@ -681,22 +709,22 @@ class GymCoordinator:
             unsettled: Whether the restored snapshot has rollouts that need to be recovered.
         """
         self._health.published()
-        await self._recalling.remember(newest, restored=restored, unsettled=unsettled)
+        await self._failover.remember(newest, restored=restored, unsettled=unsettled)
 
     async def recover(self) -> Outlook:
         """Check the servers' health, and have the remaining ones read what lost ones had saved."""
-        return await self._recalling.recover()
+        return await self._failover.recover()
 
     async def outlook(self) -> Outlook:
         """Return what is known about the servers' health, without making any request."""
-        return self._recalling.outlook()
+        return self._failover.outlook()
 
     async def look(self, timeout_s: float) -> tuple[str, ...]:
         """Declare lost the replicas that do not respond within `timeout_s`, and return their names.
 
         A replica is declared lost only if another one of its service responds.
         """
-        return tuple(await self._presence.look(timeout_s, 0.0))
+        return tuple(await self._liveness.declare_unreachable_lost(timeout_s, 0.0))
 
     async def check_members(self, fence: Fence, timeout_s: float | None = None) -> None:
         """Check the health of the servers in a hold, and of the links between them.
@@ -709,9 +737,9 @@ class GymCoordinator:
             Unresponsive: A server is lost, unreachable, or cut off from another.
         """
         try:
-            await self._health.check(list(self._presence.members(fence)), timeout_s)
+            await self._health.check(list(self._liveness.members(fence)), timeout_s)
         except Refused:
-            self._recalling.watch()  # Without runs in flight, nothing else would declare it lost.
+            self._failover.watch()  # Without runs in flight, nothing else would declare it lost.
             raise
 
     async def stand_ins(self, names: Sequence[str], timeout_s: float) -> dict[str, list[str]]:
@@ -720,20 +748,20 @@ class GymCoordinator:
         Servers of other coordinators are ignored. If every server has a replacement, none of them
         counts as a replacement for others until `stay` is called.
         """
-        await self._presence.look(timeout_s, self._presence.lost_after_s)
+        await self._liveness.declare_unreachable_lost(timeout_s, self._liveness.lost_after_s)
         ours = filter(self._client.servers.__contains__, names)
-        found = {name: sorted({*self._presence.stand_ins(name)} - {*names}) for name in ours}
+        found = {name: sorted({*self._liveness.replacements(name)} - {*names}) for name in ours}
         if all(found.values()):
-            self._presence.departing.update(found)
+            self._liveness.departing.update(found)
         return found
 
     async def stay(self, names: Sequence[str]) -> None:
         """Let these servers replace others again, after `stand_ins`."""
-        self._presence.departing.difference_update(names)
+        self._liveness.departing.difference_update(names)
 
     async def leave(self, names: Sequence[str]) -> None:
         """Continue without these servers until they restart. Unknown names are ignored."""
-        await self._recalling.leave([name for name in names if name in self._client.servers])
+        await self._failover.leave([name for name in names if name in self._client.servers])
 
     # -- forks (specs/branch.md) -----------------------------------------------------------------
 
@@ -743,7 +771,7 @@ class GymCoordinator:
         Raises:
             Refused: No agent server has the rollout. The code is `unknown_rollout`.
         """
-        copies = await self._copies(self._presence.of("agent"), rollout_id, timeout_s)
+        copies = await self._copies(self._liveness.of("agent"), rollout_id, timeout_s)
         found = [copy for copy in copies.values() if copy.journal or copy.reply]
         if not found:
             why = "it has not begun, or it is over; keep_rollouts keeps the finished ones"
@@ -754,7 +782,11 @@ class GymCoordinator:
     async def sessions(self, rollout_id: str, timeout_s: float) -> dict[str, Any]:
         """Return a copy of each of the rollout's sessions that can be copied, by service."""
         copies = await self._copies(self._homes(rollout_id).values(), rollout_id, timeout_s)
-        return {placement.service_of(at): it.session for at, it in copies.items() if it.session}
+        return {
+            placement.service_of(name): copy.session
+            for name, copy in copies.items()
+            if copy.session
+        }
 
     async def offer(self, request: wire.RunRequest, timeout_s: float) -> None:
         """Announce a fork to its resource servers, with its parent's sessions.
@@ -764,21 +796,25 @@ class GymCoordinator:
         """
         name, homes = request.rollout_id, self._homes(request.rollout_id)
         offers = {
-            homes[service]: branching.Offer(rollout_id=name, lineage=request.lineage, session=it)
-            for service, it in (request.past or {}).get("sessions", {}).items()
+            homes[service]: branching.Offer(rollout_id=name, lineage=request.lineage, session=item)
+            for service, item in (request.past or {}).get("sessions", {}).items()
             if service in homes
         }
-        await together(
+        await gather_or_cancel(
             {
-                server.name: self._if_served(server, branching.OFFER, it, wire.Report, timeout_s)
-                for server, it in offers.items()
+                server.name: self._post_if_served(
+                    server, branching.OFFER, item, wire.Report, timeout_s
+                )
+                for server, item in offers.items()
             }
         )
 
     def _homes(self, rollout_id: str) -> dict[str, GymServer]:
         """Return the resource server that hosts this rollout's session, for each service."""
-        services = placement.services(server.name for server in self._presence.of("resource"))
-        homes = {service: placement.home(rollout_id, at) for service, at in services.items()}
+        services = placement.services(server.name for server in self._liveness.of("resource"))
+        homes = {
+            service: placement.home(rollout_id, replicas) for service, replicas in services.items()
+        }
         return {service: self._client.servers[name] for service, name in homes.items()}
 
     async def _copies(
@@ -786,20 +822,22 @@ class GymCoordinator:
     ) -> dict[str, branching.Copy]:
         """Fetch each server's copy of the rollout's state, skipping servers without that route."""
         message = branching.Lookup(rollout_id=rollout_id)
-        copies = await together(
+        copies = await gather_or_cancel(
             {
-                at.name: self._if_served(at, branching.LOOKUP, message, branching.Copy, timeout_s)
-                for at in servers
+                server.name: self._post_if_served(
+                    server, branching.LOOKUP, message, branching.Copy, timeout_s
+                )
+                for server in servers
             }
         )
         return {name: copy for name, copy in copies.items() if copy is not None}
 
-    async def _if_served(
-        self, server: GymServer, route: str, message: Any, answer: type[T], timeout_s: float
+    async def _post_if_served(
+        self, server: GymServer, route: str, message: Any, response_type: type[T], timeout_s: float
     ) -> T | None:
         """Call an optional route, and return None if the server does not have it."""
         try:
-            return await self._client.ask(server, route, message, answer, timeout_s)
+            return await self._client.post(server, route, message, response_type, timeout_s)
         except Refused as refusal:
             if refusal.code != wire.NO_ROUTE:
                 raise
@@ -813,41 +851,41 @@ class GymCoordinator:
 
     async def before_update(self, message: weights.BeforeUpdate) -> None:
         """Tell the policy servers that the trainer's block is about to run."""
-        for refusal in await self._tell_optional("policy", weights.BEFORE_UPDATE, message):
+        for refusal in await self._post_optional("policy", weights.BEFORE_UPDATE, message):
             raise refusal
 
     async def after_update(self, message: wire.Control) -> list[str]:
         """Have the prefix caches reset, and return a description of each one that was not (U11)."""
-        refusals = await self._tell_optional("policy", weights.AFTER_UPDATE, message)
+        refusals = await self._post_optional("policy", weights.AFTER_UPDATE, message)
         return [refusal.detail for refusal in refusals]
 
     async def stop_clocks(self, message: wire.Control) -> None:
         """Stop the clocks of loops that wait for a frozen model, so they do not time out (U7)."""
-        for refusal in await self._tell_optional("agent", weights.STOP_CLOCKS, message):
+        for refusal in await self._post_optional("agent", weights.STOP_CLOCKS, message):
             raise refusal
 
     async def freeze_models(self, message: wire.Control) -> dict[str, wire.Report]:
         """Pause the model servers in place, for as long as their policy servers are held (U6)."""
-        return await self._tell_policies(weights.FREEZE, message)
+        return await self._post_to_policies(weights.FREEZE, message)
 
     async def set_policy_version(self, message: weights.NewWeights) -> dict[str, wire.Report]:
         """Have the policy servers label new model calls with this version (U8)."""
-        return await self._tell_policies(weights.POLICY_VERSION, message)
+        return await self._post_to_policies(weights.POLICY_VERSION, message)
 
-    async def _tell_policies(self, route: str, message: wire.Control) -> dict[str, wire.Report]:
+    async def _post_to_policies(self, route: str, message: wire.Control) -> dict[str, wire.Report]:
         """POST a message to all policy servers, even if some fail, and return their reports."""
-        tell, policies = self._client.tell, self._presence.of("policy", message.fence)
-        return await to_their_ends(
-            {policy.name: tell(policy, route, message, message.timeout_s) for policy in policies}
+        post, policies = self._client.post_for_report, self._liveness.of("policy", message.fence)
+        return await gather_all(
+            {policy.name: post(policy, route, message, message.timeout_s) for policy in policies}
         )
 
-    async def _tell_optional(
+    async def _post_optional(
         self, kind: wire.Kind, route: str, message: wire.Control
     ) -> list[Refused]:
         """Call an optional route, and return the refusals of the servers that have it."""
-        tell, servers = self._client.tell, self._presence.of(kind, message.fence)
-        refusals = await past_failures(
-            {server.name: tell(server, route, message, message.timeout_s) for server in servers}
+        post, servers = self._client.post_for_report, self._liveness.of(kind, message.fence)
+        refusals = await gather_refusals(
+            {server.name: post(server, route, message, message.timeout_s) for server in servers}
         )
         return [refusal for refusal in refusals.values() if refusal.code != wire.NO_ROUTE]
 
@@ -855,7 +893,7 @@ class GymCoordinator:
 NemoGymActor = GymCoordinator  # the name in 0.1.0, which programs and pickles may use
 
 
-def countdown(timeout_s: float) -> LeftS:
+def _countdown(timeout_s: float) -> LeftS:
     """Return a function that gives the seconds left until a deadline that several calls share."""
     now_s = asyncio.get_running_loop().time
     end_s = now_s() + timeout_s
@@ -884,8 +922,8 @@ def start_actor(
     """
     import ray
 
-    for name, given in (("token", token), ("run_token", run_token)):
-        bearer(given, name)  # fail here, and not later in the actor's process
-    ours = {"max_restarts": 0, "max_task_retries": 0, "max_concurrency": 10_000, "num_cpus": 0}
-    actor = ray.remote(GymCoordinator).options(**(ours | dict(options or {})))
+    for name, value in (("token", token), ("run_token", run_token)):
+        bearer(value, name)  # fail here, and not later in the actor's process
+    defaults = {"max_restarts": 0, "max_task_retries": 0, "max_concurrency": 10_000, "num_cpus": 0}
+    actor = ray.remote(GymCoordinator).options(**(defaults | dict(options or {})))
     return actor.remote(servers, token, run_token=run_token, lost_after_s=lost_after_s)

@@ -23,7 +23,7 @@ from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.secrets import bearer, redacted_url
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.client import tls
-from quiesce.participants.gym.client.connections import Caller, Connections
+from quiesce.participants.gym.client.connections import ConnectionPool, MinimalClient
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
@@ -98,18 +98,24 @@ class Timings:
         finally:
             timed.ended_s = now()
 
-    def heard(self, server: str, blockers: tuple[str, ...]) -> None:
+    def record_blockers(self, server: str, blockers: tuple[str, ...]) -> None:
         """Record what a draining server is waiting for."""
         self._blockers[server] = blockers
 
     def unanswered(self) -> tuple[str, ...]:
         """Return the servers whose response is overdue, and what the draining servers wait for."""
         since_s = asyncio.get_running_loop().time() - SILENT_S
-        asked = (pair for servers in self._timed.values() for pair in servers.items())
+        requests = (pair for servers in self._timed.values() for pair in servers.items())
         silent = [
-            name for name, timed in asked if timed.problem == NO_ANSWER and timed.ended_s < since_s
+            name
+            for name, timed in requests
+            if timed.problem == NO_ANSWER and timed.ended_s < since_s
         ]
-        waiting = (f"{server}: {who}" for server, them in self._blockers.items() for who in them)
+        waiting = (
+            f"{server}: {blocker}"
+            for server, blockers in self._blockers.items()
+            for blocker in blockers
+        )
         return (*silent, *waiting)
 
     def take(self) -> tuple[Timing, ...]:
@@ -173,7 +179,8 @@ class GymClient:
         transport: A transport in place of the network, for tests. It must tolerate being closed.
 
     Attributes:
-        heard: Called with a server's name and instance id when it responds to a control request.
+        on_response: Called with a server's name and instance id when it responds to a control
+            request.
 
     Raises:
         ValueError: Two servers have the same name.
@@ -188,9 +195,9 @@ class GymClient:
         transport: httpx.AsyncBaseTransport | None = None,
         retry_pauses_s: tuple[float, ...] = RETRY_PAUSES_S,
     ) -> None:
-        self.servers = {server.name: server for server in _checked(servers)}
+        self.servers = {server.name: server for server in _check_servers(servers)}
         self.timings = Timings()
-        self.heard: Callable[[str, str], None] = lambda _server, _instance: None
+        self.on_response: Callable[[str, str], None] = lambda _server, _instance: None
         # By rollout id, the runs that got no response but may have reached their server.
         self.unanswered: dict[str, wire.RunId] = {}
         self.context: dict[str, str] = {}  # headers of every request
@@ -201,8 +208,10 @@ class GymClient:
             if server.socket is not None
         }
         control, runs = bearer(token), bearer(run_token, "run_token")
-        self._control = Caller(transport or Connections(sockets=sockets, keep_idle=True), control)
-        self._runs = Caller(transport or Connections(sockets=sockets), runs)
+        self._control = MinimalClient(
+            transport or ConnectionPool(sockets=sockets, keep_idle=True), control
+        )
+        self._runs = MinimalClient(transport or ConnectionPool(sockets=sockets), runs)
 
     def of(self, kind: wire.Kind) -> tuple[GymServer, ...]:
         """Return the servers of this kind."""
@@ -214,9 +223,9 @@ class GymClient:
 
     async def capabilities(self, server: GymServer, timeout_s: float) -> wire.Capabilities:
         """Fetch a server's description of itself, and record that it has responded."""
-        answer = await self._ask(server, "GET", wire.CAPABILITIES, None, timeout_s)
-        capabilities = _read(wire.Capabilities, answer, server, wire.CAPABILITIES)
-        self.heard(server.name, capabilities.instance)
+        response = await self._request(server, "GET", wire.CAPABILITIES, None, timeout_s)
+        capabilities = _read(wire.Capabilities, response, server, wire.CAPABILITIES)
+        self.on_response(server.name, capabilities.instance)
         return capabilities
 
     async def operate(
@@ -230,40 +239,40 @@ class GymClient:
         route = f"{wire.CHECKPOINT}/{operation}"
         slack_s = REPLY_SLACK_S if operation == "drain" else 0.0
         with self.timings.timing(message.fence, operation, server.name):
-            return await self.tell(server, route, message, message.timeout_s + slack_s)
+            return await self.post_for_report(server, route, message, message.timeout_s + slack_s)
 
-    async def tell(
+    async def post_for_report(
         self, server: GymServer, route: str, message: Any, timeout_s: float
     ) -> wire.Report:
         """POST a control message, and return the server's report."""
-        report = await self.ask(server, route, message, wire.Report, timeout_s)
-        self.heard(server.name, report.instance)
+        report = await self.post(server, route, message, wire.Report, timeout_s)
+        self.on_response(server.name, report.instance)
         return report
 
-    async def ask(
+    async def post(
         self, server: GymServer, route: str, message: Any, kind: type[T], timeout_s: float
     ) -> T:
         """POST a control message, and parse the response as `kind`."""
         body = await offload_if_long(message, lambda: _encoded(strict.write(message)))
-        answer = await self._ask(server, "POST", route, body, timeout_s)
-        return await offload_if_long(answer.content, lambda: _read(kind, answer, server, route))
+        response = await self._request(server, "POST", route, body, timeout_s)
+        return await offload_if_long(response.content, lambda: _read(kind, response, server, route))
 
     async def run(self, server: GymServer, request: wire.RunRequest) -> wire.RunReply:
         """Run one rollout, without a time limit. The caller decides whether to retry (R7)."""
-        body, ours = _encoded(wire.record_of(request)), {wire.ROLLOUT: request.rollout_id}
+        body, headers = _encoded(wire.to_json_data(request)), {wire.ROLLOUT: request.rollout_id}
         if self.unanswered.get(request.rollout_id) == request.run:
-            ours[recovery.REPEAT] = "yes"  # so a restarted server does not treat it as a new run
+            headers[recovery.REPEAT] = "yes"  # so a restarted server does not treat it as a new run
         try:
-            answer = await self._runs.request(
-                "POST", f"{server.url}/run", body, **ours, **self.context
+            response = await self._runs.request(
+                "POST", f"{server.url}/run", body, **headers, **self.context
             )
         except httpx.RequestError as error:
             if not isinstance(error, NEVER_SENT):
                 self.unanswered[request.rollout_id] = request.run
-            raise _lost(server, "/run", error) from error
-        if answer.status_code >= httpx.codes.BAD_GATEWAY:
+            raise _unreachable_error(server, "/run", error) from error
+        if response.status_code >= httpx.codes.BAD_GATEWAY:
             self.unanswered[request.rollout_id] = request.run
-        reply = _read(wire.RunReply, answer, server, "/run")
+        reply = _read(wire.RunReply, response, server, "/run")
         self.unanswered.pop(request.rollout_id, None)
         if reply.rollout_id != request.rollout_id:
             what = f"{server} answered /run for {request.rollout_id} with {reply.rollout_id[:80]!r}"
@@ -272,20 +281,20 @@ class GymClient:
 
     # -- sending -------------------------------------------------------------------------------
 
-    async def _ask(
+    async def _request(
         self, server: GymServer, method: str, route: str, body: bytes | None, timeout_s: float
     ) -> httpx.Response:
         """Send a control request with retries. Raise `Unavailable` if it fails or times out."""
         try:
             async with asyncio.timeout(timeout_s):
-                return await self._persist(server, method, route, body)
+                return await self._request_with_retries(server, method, route, body)
         except TimeoutError:
             raise Unavailable(
                 f"{server} did not answer {method} {route} within {timeout_s:.3g} s. "
                 "Check that it is running, and read its log"
             ) from None
 
-    async def _persist(
+    async def _request_with_retries(
         self, server: GymServer, method: str, route: str, body: bytes | None
     ) -> httpx.Response:
         """Send a control request, and retry it after connection errors."""
@@ -294,7 +303,7 @@ class GymClient:
                 return await self._control.request(method, server.url + route, body, **self.context)
             except httpx.RequestError as error:
                 if pause_s is None:
-                    raise _lost(server, route, error) from error
+                    raise _unreachable_error(server, route, error) from error
                 await asyncio.sleep(pause_s)
         raise AssertionError("the last try either returns or raises")
 
@@ -302,11 +311,6 @@ class GymClient:
 def _encoded(message: Any) -> bytes:
     """Encode a message as JSON in ASCII, because UTF-8 cannot represent lone surrogates."""
     return json.dumps(message, separators=(",", ":"), allow_nan=False).encode()
-
-
-def now_s() -> float:
-    """Return the event loop's monotonic time in seconds."""
-    return asyncio.get_running_loop().time()
 
 
 async def cancel_all(tasks: Iterable[asyncio.Task[Any] | None]) -> None:
@@ -317,7 +321,7 @@ async def cancel_all(tasks: Iterable[asyncio.Task[Any] | None]) -> None:
     await asyncio.gather(*running, return_exceptions=True)
 
 
-async def together(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:
+async def gather_or_cancel(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:
     """Run the calls concurrently. The first failure cancels the others and is raised."""
     try:
         async with asyncio.TaskGroup() as group:
@@ -327,37 +331,37 @@ async def together(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:
     return {name: task.result() for name, task in tasks.items()}
 
 
-async def past_failures(calls: Mapping[str, Coroutine[Any, Any, Any]]) -> dict[str, Refused]:
+async def gather_refusals(calls: Mapping[str, Coroutine[Any, Any, Any]]) -> dict[str, Refused]:
     """Run all calls to completion, and return the refusals by name. Other errors are raised."""
-    answers = await asyncio.gather(*calls.values(), return_exceptions=True)
+    results = await asyncio.gather(*calls.values(), return_exceptions=True)
     refusals: dict[str, Refused] = {}
-    for name, answer in zip(calls, answers, strict=True):
-        if isinstance(answer, Refused):
-            refusals[name] = answer
-        elif isinstance(answer, BaseException):
-            raise answer
+    for name, result in zip(calls, results, strict=True):
+        if isinstance(result, Refused):
+            refusals[name] = result
+        elif isinstance(result, BaseException):
+            raise result
     return refusals
 
 
-async def to_their_ends(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:
+async def gather_all(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:
     """Run all calls to completion and return their results, or raise one error for all refusals.
 
     That error is `Unavailable` only if every refusal was.
     """
-    answers: dict[str, T] = {}
+    results: dict[str, T] = {}
 
-    async def note(name: str) -> None:
+    async def store_result(name: str) -> None:
         """Await the named call, and store its result."""
-        answers[name] = await calls[name]
+        results[name] = await calls[name]
 
-    if refusals := (await past_failures({name: note(name) for name in calls})).values():
+    if refusals := (await gather_refusals({name: store_result(name) for name in calls})).values():
         detail = "; ".join(refusal.detail for refusal in refusals)
-        said = [refusal.code for refusal in refusals if not isinstance(refusal, Unavailable)]
-        raise Refused(said[0], detail) if said else Unavailable(detail)
-    return answers
+        codes = [refusal.code for refusal in refusals if not isinstance(refusal, Unavailable)]
+        raise Refused(codes[0], detail) if codes else Unavailable(detail)
+    return results
 
 
-def _checked(servers: Iterable[GymServer]) -> tuple[GymServer, ...]:
+def _check_servers(servers: Iterable[GymServer]) -> tuple[GymServer, ...]:
     """Return the servers as a tuple. Raise ValueError for an invalid or conflicting name."""
     listed = tuple(servers)
     names = [server.name for server in listed]
@@ -371,15 +375,15 @@ def _checked(servers: Iterable[GymServer]) -> tuple[GymServer, ...]:
     return listed
 
 
-def _read(kind: type[T], answer: httpx.Response, server: GymServer, route: str) -> T:
+def _read(kind: type[T], response: httpx.Response, server: GymServer, route: str) -> T:
     """Parse a response as `kind`. Raises `Refused` for an error or an unexpected body."""
     try:
-        body = loads(answer.content)
+        body = loads(response.content)
     # not JSON, a number that is too long, or nested too deeply
     except (ValueError, RecursionError):
         body = None
-    if answer.status_code != httpx.codes.OK:
-        raise _refusal(answer.status_code, body, server, route)
+    if response.status_code != httpx.codes.OK:
+        raise _refusal(response.status_code, body, server, route)
     try:
         return strict.read(kind, body, f"answer of {server} to {route}")
     except strict.BadInput as bad:
@@ -401,8 +405,8 @@ def _refusal(status: int, body: Any, server: GymServer, route: str) -> Refused:
     return Unavailable(f"{server} answered {route} with HTTP {status}. Read its log")
 
 
-def _lost(server: GymServer, route: str, error: httpx.RequestError) -> Unavailable:
+def _unreachable_error(server: GymServer, route: str, error: httpx.RequestError) -> Unavailable:
     """Return the `Unavailable` error for a request that failed in transport."""
     what = str(error) or type(error).__name__
-    way_out = "" if tls.is_to_blame(error) else ". Check that it is running"
-    return Unavailable(f"{server} could not be reached for {route} ({what}){way_out}")
+    advice = "" if tls.is_tls_error(error) else ". Check that it is running"
+    return Unavailable(f"{server} could not be reached for {route} ({what}){advice}")

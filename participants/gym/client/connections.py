@@ -72,14 +72,14 @@ class Http1Connection(httpx.AsyncBaseTransport):
         self._protocol: _Protocol | None = None
 
     @property
-    def over(self) -> bool:
+    def is_spent(self) -> bool:
         """Whether the connection was opened, and cannot take another request."""
         return self._protocol is not None and not self._protocol.is_reusable()
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Return the response as soon as its head has arrived. Raises httpx.TransportError."""
         timeouts = request.extensions.get("timeout", {})
-        if self._protocol is None or self.over:
+        if self._protocol is None or self.is_spent:
             await self.aclose()
             self._protocol = await self._connect(request.url, timeouts.get("connect"))
         return await self._protocol.exchange(request, timeouts)
@@ -295,7 +295,7 @@ _Origin = tuple[str, str, int | None]
 _Idle = deque[tuple[float, httpx.AsyncBaseTransport]]
 
 
-class Connections(httpx.AsyncBaseTransport):
+class ConnectionPool(httpx.AsyncBaseTransport):
     """An httpx transport that reuses the most recently used idle connection.
 
     It replaces httpx's own pool, whose cost per request is quadratic: with 100 idle connections, a
@@ -317,7 +317,7 @@ class Connections(httpx.AsyncBaseTransport):
         self._retries, self._keep_idle = retries, keep_idle
         self._sockets = {_origin(httpx.URL(url)): path for url, path in (sockets or {}).items()}
         self._idle: dict[_Origin, _Idle] = defaultdict(deque)
-        self._answered = set[_Origin]()
+        self._responded = set[_Origin]()
         self._closed = False
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
@@ -333,12 +333,12 @@ class Connections(httpx.AsyncBaseTransport):
         except BaseException as error:
             await connection.aclose()
             if isinstance(error, httpx.TransportError):
-                tls.explain(error, request.url.scheme, answered=origin in self._answered)
+                tls.explain(error, request.url.scheme, has_responded=origin in self._responded)
             raise
-        self._answered.add(origin)
+        self._responded.add(origin)
         assert isinstance(response.stream, httpx.AsyncByteStream)
-        give_back = partial(self._take_back, idle, connection)
-        response.stream = _Lent(response.stream, give_back, connection.aclose)
+        give_back = partial(self._return_to_pool, idle, connection)
+        response.stream = _PooledBody(response.stream, give_back, connection.aclose)
         return response
 
     async def aclose(self) -> None:
@@ -349,9 +349,9 @@ class Connections(httpx.AsyncBaseTransport):
                 await idle.pop()[1].aclose()
 
     def _new_connection(self, origin: _Origin) -> httpx.AsyncBaseTransport:
-        return Http1Connection(tls.for_calls, self._sockets.get(origin), self._retries)
+        return Http1Connection(tls.client_context, self._sockets.get(origin), self._retries)
 
-    async def _take_back(self, idle: _Idle, connection: httpx.AsyncBaseTransport) -> None:
+    async def _return_to_pool(self, idle: _Idle, connection: httpx.AsyncBaseTransport) -> None:
         """Return a connection to the pool, and close those that are surplus or idle too long."""
         now_s = time.monotonic()
         idle.append((now_s, connection))
@@ -362,7 +362,7 @@ class Connections(httpx.AsyncBaseTransport):
 
 
 @define
-class _Lent(httpx.AsyncByteStream):
+class _PooledBody(httpx.AsyncByteStream):
     """A response body that returns its connection to the pool when it is closed.
 
     The connection is dropped if the body was not read to its end.
@@ -393,7 +393,7 @@ class _Lent(httpx.AsyncByteStream):
         await give_back()
 
 
-class Caller:
+class MinimalClient:
     """A minimal HTTP client for the trainer's requests to servers.
 
     A save sends several requests to every server while rollouts wait. The cookies, redirects and
@@ -410,17 +410,21 @@ class Caller:
         self, method: str, url: str, body: bytes | None, **headers: str
     ) -> httpx.Response:
         """Send a request and read its complete response. Raises httpx.RequestError."""
-        more = {"timeout": TIMEOUT.as_dict()}
+        extensions = {"timeout": TIMEOUT.as_dict()}
         request = httpx.Request(
-            method, parsed(url), headers=self._headers | headers, content=body, extensions=more
+            method,
+            _parse_url(url),
+            headers=self._headers | headers,
+            content=body,
+            extensions=extensions,
         )
-        answer = await self.transport.handle_async_request(request)
-        answer.request = request
+        response = await self.transport.handle_async_request(request)
+        response.request = request
         try:
-            await answer.aread()
+            await response.aread()
         finally:
-            await answer.aclose()
-        return answer
+            await response.aclose()
+        return response
 
 
 def _redact(record: logging.LogRecord) -> bool:
@@ -452,4 +456,4 @@ def _origin(url: httpx.URL) -> _Origin:
 
 
 # Each server has only a few URLs, and parsing one takes a tenth of a request.
-parsed = functools.cache(httpx.URL)
+_parse_url = functools.cache(httpx.URL)

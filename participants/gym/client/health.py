@@ -11,10 +11,16 @@ from collections.abc import Collection, Iterable, Sequence
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unavailable, Unresponsive
 from quiesce.fsm.ports.store import Fence
+from quiesce.fsm.running.timing import now_s
 from quiesce.participants.cancellation import CallCanceller
-from quiesce.participants.gym.client.client import GymClient, GymServer, cancel_all, now_s, together
+from quiesce.participants.gym.client.client import (
+    GymClient,
+    GymServer,
+    cancel_all,
+    gather_or_cancel,
+)
 from quiesce.participants.gym.protocol import placement, recovery, wire
-from quiesce.participants.gym.protocol.merge import some
+from quiesce.participants.gym.protocol.merge import join_names
 
 log = logger("quiesce.gym")
 
@@ -22,15 +28,16 @@ log = logger("quiesce.gym")
 # Tracks which Gym servers respond, which have restarted, and which are declared lost (L2).
 
 
-class Presence:
+class Liveness:
     """The coordinator's view of whether each server is alive.
 
     Attributes:
         lost: The replicas that the job continues without.
-        emptied: The servers that no longer have the state that they saved in the newest snapshot.
+        without_state: The servers that no longer have the state that they saved in the newest
+            snapshot.
         ever_lost: The services whose rollouts may be on a replica other than their home.
         losses: Whether any server was lost or restarted.
-        said: The latest capabilities of each server.
+        capabilities: The latest capabilities of each server.
         runs: The /run calls in flight, which are cancelled when their server is declared lost.
     """
 
@@ -40,27 +47,29 @@ class Presence:
         self._client, self.lost_after_s, self.runs = client, lost_after_s, CallCanceller()
         self.services = placement.services(client.servers)
         self.replicas = {name for names in self.services.values() if names[1:] for name in names}
-        self.lost, self.emptied, self.ever_lost = set[str](), set[str](), set[str]()
+        self.lost, self.without_state, self.ever_lost = set[str](), set[str](), set[str]()
         self.losses, self.loss_count = False, 0
         self.connections = (
             CallCanceller()
         )  # /run requests, which are sent again if the server restarts
         self.broken: dict[tuple[str, str], float] = {}  # when each (caller, callee) link broke
         self.departing = set[str]()  # being handed over, so they cannot replace others
-        self.said: dict[str, wire.Capabilities] = {}
+        self.capabilities: dict[str, wire.Capabilities] = {}
         self.instances: dict[str, str] = {}
-        self.anew = set[str]()  # restarted since they were last declared lost
+        self.restarted = set[str]()  # restarted since they were last declared lost
         self.leaving = set[str]()  # handed over, and treated as lost although they respond
         self._silent_since_s: dict[str, float] = {}
         self.errors: dict[str, str] = {}  # the error of each server whose last probe failed
-        self._heard_at_s: dict[str, float] = {}
+        self._responded_at_s: dict[str, float] = {}
         self._probes: dict[asyncio.Task[None], str] = {}
         self._members: tuple[Fence | None, dict[str, GymServer]] = None, {}
-        client.heard = self._heard
+        client.on_response = self._record_response
 
     def present(self) -> dict[str, GymServer]:
         """Return the servers that are not declared lost, by name."""
-        return {name: at for name, at in self._client.servers.items() if name not in self.lost}
+        return {
+            name: server for name, server in self._client.servers.items() if name not in self.lost
+        }
 
     def members(self, fence: Fence | None) -> dict[str, GymServer]:
         """Return the servers in this fence's save, pause or restore, fixed at its start (L8)."""
@@ -74,7 +83,7 @@ class Presence:
         """Return the servers of this kind that are not lost, or were not when `fence` began."""
         return [server for server in self.members(fence).values() if server.kind == kind]
 
-    def answers(self, name: str) -> bool:
+    def is_healthy(self, name: str) -> bool:
         """Return whether the server can work: it responds, and reaches the servers it calls."""
         responds = name not in self._silent_since_s and name not in self.leaving
         return responds and not self._is_cut_off(name)
@@ -92,21 +101,29 @@ class Presence:
         """Return whether the server has missed a request and has not responded since."""
         return name in self._silent_since_s
 
-    def miss(self, name: str, since_s: float | None = None) -> None:
+    def mark_unreachable(self, name: str, since_s: float | None = None) -> None:
         """Mark the server as unreachable until it responds again.
 
         This is skipped if it has responded after `since_s`, or if its control routes never have.
         """
         since_s = now_s() if since_s is None else since_s
-        if name in self.instances and self._heard_at_s.get(name, -math.inf) <= since_s:
+        if name in self.instances and self._responded_at_s.get(name, -math.inf) <= since_s:
             self._silent_since_s.setdefault(name, since_s)
 
-    def stand_ins(self, name: str) -> list[str]:
+    def replacements(self, name: str) -> list[str]:
         """Return the replicas that could replace this server now. Shared state cannot move."""
         replicas = self.services[placement.service_of(name)]
         gone = self.lost | self.departing | {name}
-        others = [self.said[it] for it in replicas if it in self.said and it not in gone]
-        return [it.name for it in others if self.answers(it.name) and it.isolation != "shared"]
+        others = [
+            self.capabilities[replica]
+            for replica in replicas
+            if replica in self.capabilities and replica not in gone
+        ]
+        return [
+            replica.name
+            for replica in others
+            if self.is_healthy(replica.name) and replica.isolation != "shared"
+        ]
 
     async def ping(self, names: Iterable[str], timeout_s: float) -> list[str]:
         """Return those of these servers that do not respond in time, and are not lost."""
@@ -120,46 +137,48 @@ class Presence:
             await asyncio.wait(waited_for, timeout=timeout_s)
         for name, probe in probes.items():
             if not probe.done() and name not in self.lost:
-                self.miss(name, began_s)
+                self.mark_unreachable(name, began_s)
         return [name for name in probes if self.is_silent(name) and name not in self.lost]
 
-    async def look(self, timeout_s: float, patience_s: float) -> list[str]:
+    async def declare_unreachable_lost(self, timeout_s: float, grace_s: float) -> list[str]:
         """Ping all servers, and return the names of those that are now declared lost.
 
-        A server is declared lost if it was unreachable or cut off for `patience_s` before this
+        A server is declared lost if it was unreachable or cut off for `grace_s` before this
         call, still is after `timeout_s`, and has a healthy replica.
         """
-        due_s, given_up = now_s() - patience_s, []
+        due_s, declared_lost = now_s() - grace_s, []
         await self.ping(list(self.instances), timeout_s)
         for name, since_s in list(self._silent_since_s.items()):
             if since_s <= due_s and self._replace(name, "does not answer"):
-                given_up.append(name)
-                for probe in [probe for probe, its in self._probes.items() if its == name]:
+                declared_lost.append(name)
+                for probe in [probe for probe, target in self._probes.items() if target == name]:
                     probe.cancel()  # Its result is no longer needed.
         for (caller, callee), since_s in list(self.broken.items()):
             if since_s <= due_s and self.lost.isdisjoint((caller, callee)):
                 if self._replace(caller, f"cannot reach {callee}"):
-                    given_up.append(caller)
-                elif callee in self.said and self._replace(callee, f"is cut off from {caller}"):
-                    given_up.append(callee)
-        return given_up
+                    declared_lost.append(caller)
+                elif callee in self.capabilities and self._replace(
+                    callee, f"is cut off from {caller}"
+                ):
+                    declared_lost.append(callee)
+        return declared_lost
 
     def _replace(self, name: str, why: str) -> bool:
         """Declare the server lost if another replica can take its rollouts."""
-        if name in self.lost or not (others := self.stand_ins(name)):
+        if name in self.lost or not (others := self.replacements(name)):
             return False
         log.warning("%s %s and is given up: its rollouts go to %s", name, why, ", ".join(others))
-        self._give_up(name)
+        self._declare_lost(name)
         return True
 
     def leave(self, names: Sequence[str]) -> None:
         """Treat these servers as lost until they restart."""
         self.departing.difference_update(names)
         for name in names:
-            if self._give_up(name):
+            if self._declare_lost(name):
                 self.leaving.add(name)
 
-    def _give_up(self, name: str) -> bool:
+    def _declare_lost(self, name: str) -> bool:
         """Declare the server lost, unless it is the last replica of its service.
 
         A snapshot that lacks a whole service cannot be restored (L2).
@@ -168,41 +187,41 @@ class Presence:
         if not {*self.services[service]} - self.lost - {name}:
             return False
         self.lost.add(name)
-        self.anew.discard(name)
+        self.restarted.discard(name)
         self.ever_lost.add(service)
-        self._emptied(name)
+        self._record_state_loss(name)
         return True
 
-    def _emptied(self, name: str) -> None:
+    def _record_state_loss(self, name: str) -> None:
         """Record that this server has lost its state."""
-        self.emptied.add(name)
+        self.without_state.add(name)
         self.losses = True
         self.loss_count += 1
 
     async def _probe(self, name: str, began_s: float) -> None:
         """Request the server's capabilities, and record whether it responded."""
         try:
-            self.said[name] = await self._client.capabilities(
+            self.capabilities[name] = await self._client.capabilities(
                 self._client.servers[name], self.lost_after_s
             )
         except Refused as refusal:
             if isinstance(refusal, Unavailable) or refusal.code == wire.NO_ROUTE:
-                self.miss(name, began_s)
+                self.mark_unreachable(name, began_s)
                 self.errors[name] = refusal.detail
             else:
-                self._heard(name, "")  # a refusal shows that the server is alive
+                self._record_response(name, "")  # a refusal shows that the server is alive
 
-    def _heard(self, name: str, instance: str) -> None:
+    def _record_response(self, name: str, instance: str) -> None:
         """Record that the server has responded, and detect a restart by its new instance id."""
         self._silent_since_s.pop(name, None)
         self.errors.pop(name, None)
-        self._heard_at_s[name] = now_s()
+        self._responded_at_s[name] = now_s()
         if instance and self.instances.setdefault(name, instance) != instance:
             log.info("%s was started anew", name)
             self.instances[name] = instance
             self.leaving.discard(name)
-            self.anew.add(name)
-            self._emptied(name)
+            self.restarted.add(name)
+            self._record_state_loss(name)
             self.connections.interrupt(name)  # A host that lost power never closed them.
 
     async def aclose(self) -> None:
@@ -213,21 +232,21 @@ class Presence:
 # Finds the server or the link that keeps a hold from making progress (L15).
 
 
-PATIENCE_S, MAX_PATIENCE_S = 5.0, 320.0
+CHECK_TIMEOUT_S, MAX_CHECK_TIMEOUT_S = 5.0, 320.0
 FALSE_ALARMS = 3
 
 
-class Health:
-    """Runs health checks, in which a server has `patience_s` to respond.
+class HealthChecker:
+    """Runs health checks, in which a server has `timeout_s` to respond.
 
     A healthy server may block its event loop for longer than that in every save. So the timeout
     doubles when a server has failed three holds in a row but was alive each time. The first
     snapshot that does not need the longer timeout resets it.
     """
 
-    def __init__(self, client: GymClient, presence: Presence) -> None:
-        self._client, self._presence = client, presence
-        self.patience_s = PATIENCE_S
+    def __init__(self, client: GymClient, liveness: Liveness) -> None:
+        self._client, self._liveness = client, liveness
+        self.timeout_s = CHECK_TIMEOUT_S
         self._suspects: dict[str, str | None] = {}  # the instance id of each server that timed out
         self._false_alarms = Counter[str]()  # since the last snapshot, by server
         self._was_slow = False
@@ -236,49 +255,49 @@ class Health:
     async def check(self, members: Collection[str], timeout_s: float | None = None) -> None:
         """Raise `Unresponsive` if one of these servers is lost, unreachable, or cut off."""
         self._check_not_lost(members)
-        await together(
+        await gather_or_cancel(
             {
                 "servers": self._check_servers(members, timeout_s),
-                "links": self._check_links_among(members, timeout_s or self.patience_s),
+                "links": self._check_links_among(members, timeout_s or self.timeout_s),
             }
         )
         self._check_not_lost(members)
 
     def before_hold(self) -> None:
         """Count the servers that were only slow, and double the timeout if that keeps happening."""
-        presence = self._presence
+        liveness = self._liveness
         for name, instance in list(self._suspects.items()):
-            if not presence.is_silent(name):
+            if not liveness.is_silent(name):
                 del self._suspects[name]
-                self._false_alarms[name] += presence.instances.get(name) == instance
+                self._false_alarms[name] += liveness.instances.get(name) == instance
                 if self._false_alarms[name] >= FALSE_ALARMS:
-                    self.patience_s = min(2 * self.patience_s, MAX_PATIENCE_S)
+                    self.timeout_s = min(2 * self.timeout_s, MAX_CHECK_TIMEOUT_S)
 
     def published(self) -> None:
         """Reset the false alarms after a snapshot, and the timeout too if no check was slow."""
         if not self._was_slow:
-            self.patience_s = PATIENCE_S
+            self.timeout_s = CHECK_TIMEOUT_S
         self._was_slow = False
         self._false_alarms.clear()
 
     def _check_not_lost(self, members: Collection[str]) -> None:
         """Raise `Unresponsive` if one of these servers has been declared lost."""
-        if lost := self._presence.lost.intersection(members):
-            raise Unresponsive(f"{some(lost)} was declared lost meanwhile")
+        if lost := self._liveness.lost.intersection(members):
+            raise Unresponsive(f"{join_names(lost)} was declared lost meanwhile")
 
     async def _check_servers(self, members: Collection[str], timeout_s: float | None) -> None:
         """Ping these servers, and raise `Unresponsive` if one does not respond in time."""
         began_s = now_s()
         try:
-            silent = await self._presence.ping(members, timeout_s or self.patience_s)
+            silent = await self._liveness.ping(members, timeout_s or self.timeout_s)
         finally:
-            self._was_slow |= now_s() - began_s > PATIENCE_S
+            self._was_slow |= now_s() - began_s > CHECK_TIMEOUT_S
         if silent:
             if timeout_s is None:
-                self._suspects |= {name: self._presence.instances.get(name) for name in silent}
-            if len(silent) == 1 and (error := self._presence.errors.get(silent[0])):
+                self._suspects |= {name: self._liveness.instances.get(name) for name in silent}
+            if len(silent) == 1 and (error := self._liveness.errors.get(silent[0])):
                 raise Unresponsive(error)
-            servers = some(str(self._client.servers[name]) for name in silent)
+            servers = join_names(str(self._client.servers[name]) for name in silent)
             raise Unresponsive(f"{servers} does not answer. Check that it runs, and read its log")
 
     async def _check_links_among(self, members: Collection[str], timeout_s: float) -> None:
@@ -286,34 +305,34 @@ class Health:
         await self.check_links(members, timeout_s)
         broken = [
             f"{caller} cannot reach {callee}"
-            for caller, callee in self._presence.broken
-            if caller in members and callee not in self._presence.lost
+            for caller, callee in self._liveness.broken
+            if caller in members and callee not in self._liveness.lost
         ]
         if broken:
-            raise Unresponsive(f"{some(broken)}. Check the network between them")
+            raise Unresponsive(f"{join_names(broken)}. Check the network between them")
 
     async def check_links(self, callers: Collection[str], timeout_s: float) -> None:
-        """Update `Presence.broken` with what these servers report, in about 1.5 `timeout_s`."""
-        asked = [
+        """Update `Liveness.broken` with what these servers report, in about 1.5 `timeout_s`."""
+        names = [
             name
             for name in callers
             if self._client.servers[name].kind != "resource" and name not in self._without_route
         ]
-        await together({name: self._update_links(name, timeout_s) for name in asked})
+        await gather_or_cancel({name: self._update_links(name, timeout_s) for name in names})
 
     async def _update_links(self, caller: str, timeout_s: float) -> None:
         """Record which responsive servers `caller` cannot reach, checking new failures twice."""
-        broken, began_s = self._presence.broken, now_s()
-        known = {callee for its, callee in broken if its == caller}
+        broken, began_s = self._liveness.broken, now_s()
+        known = {callee for source, callee in broken if source == caller}
         with contextlib.suppress(Refused):  # The ping detects a caller that is unreachable itself.
             found = await self._unreachable_from(caller, 0.8 * timeout_s)
             # If the trainer cannot reach a server either, the server is at fault and not the link.
             servers = found & self._client.servers.keys()
-            await self._presence.ping(servers, 0.2 * timeout_s)
-            found -= {name for name in servers if self._presence.is_silent(name)}
+            await self._liveness.ping(servers, 0.2 * timeout_s)
+            found -= {name for name in servers if self._liveness.is_silent(name)}
             if found - known:  # Check again, because it may have been blocked until just now.
                 found &= await self._unreachable_from(caller, 0.3 * timeout_s)
-            for callee in sorted(found - self._presence.lost - known):
+            for callee in sorted(found - self._liveness.lost - known):
                 if broken.setdefault((caller, callee), began_s) == began_s:
                     log.warning(
                         "%s cannot reach %s, and its rollouts wait. Check the network.",
@@ -326,8 +345,8 @@ class Health:
         """Ask the server `caller` which servers, or the data plane, it cannot reach."""
         server, message = self._client.servers[caller], recovery.CheckLinks(timeout_s=timeout_s)
         try:
-            links = await self._client.ask(
-                server, recovery.LINKS, message, recovery.Links, timeout_s + self.patience_s
+            links = await self._client.post(
+                server, recovery.LINKS, message, recovery.Links, timeout_s + self.timeout_s
             )
         except Refused as refusal:
             if refusal.code == wire.NO_ROUTE:

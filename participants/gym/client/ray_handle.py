@@ -10,7 +10,7 @@ from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.participants.gym.client.actor import GymCoordinator
 
 
-def in_reach(actor: Any) -> GymCoordinator:
+def as_local_actor(actor: Any) -> GymCoordinator:
     """Return a local actor unchanged, or wrap a Ray handle so that it behaves like one."""
     if not hasattr(actor.prepare_checkpoint, "remote"):
         return cast("GymCoordinator", actor)
@@ -24,10 +24,10 @@ class _RemoteActor:
         self._handle = handle
 
     def __getattr__(self, method: str) -> Any:
-        return partial(_answer, getattr(self._handle, method))
+        return partial(_call_remote, getattr(self._handle, method))
 
 
-async def _answer(method: Any, *args: Any, **options: Any) -> Any:
+async def _call_remote(method: Any, *args: Any, **options: Any) -> Any:
     """Call a remote method, and return its result or raise its error without Ray's wrapper."""
     import ray
     from ray import exceptions

@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client.client import GymClient, cancel_all
-from quiesce.participants.gym.client.health import Presence
+from quiesce.participants.gym.client.health import Liveness
 from quiesce.participants.gym.protocol import placement, wire
 
 TIMEOUT_S = 60.0
@@ -22,27 +22,27 @@ class RetireQueue:
     Delivery is best effort. The controller's next reconciliation repeats what was missed (L16).
     """
 
-    def __init__(self, client: GymClient, presence: Presence) -> None:
-        self._client, self._presence = client, presence
+    def __init__(self, client: GymClient, liveness: Liveness) -> None:
+        self._client, self._liveness = client, liveness
         called = (name for name, server in client.servers.items() if server.kind != "agent")
         self._services = tuple(placement.services(called).values())
         self._waiting = defaultdict[str, deque[wire.Retire]](lambda: deque(maxlen=MAX_WAITING))
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
-    def tell(self, rollouts: Collection[str], incarnation: int) -> None:
+    def enqueue(self, rollouts: Collection[str], incarnation: int) -> None:
         """Queue a message to forget these rollouts for the replicas that may have their state.
 
         If a service has ever lost a replica, all of its remaining replicas get the message.
         """
         at_home = defaultdict[str, list[str]](list)
         for replicas in self._services:
-            if placement.service_of(replicas[0]) in self._presence.ever_lost and rollouts:
-                at_home |= {name: [*rollouts] for name in {*replicas} - self._presence.lost}
+            if placement.service_of(replicas[0]) in self._liveness.ever_lost and rollouts:
+                at_home |= {name: [*rollouts] for name in {*replicas} - self._liveness.lost}
                 continue
             for rollout_id in rollouts:
                 at_home[placement.home(rollout_id, replicas)].append(rollout_id)
-        for name, over in at_home.items():
-            message = wire.Retire(incarnation=incarnation, rollouts=tuple(over))
+        for name, ids in at_home.items():
+            message = wire.Retire(incarnation=incarnation, rollouts=tuple(ids))
             self._waiting[name].append(message)
             task = self._tasks.get(name)
             if task is None or task.done():
@@ -53,7 +53,9 @@ class RetireQueue:
         server, waiting = self._client.servers[name], self._waiting[name]
         while waiting:
             with contextlib.suppress(Refused):
-                await self._client.tell(server, wire.RETIRE, waiting.popleft(), TIMEOUT_S)
+                await self._client.post_for_report(
+                    server, wire.RETIRE, waiting.popleft(), TIMEOUT_S
+                )
 
     async def aclose(self) -> None:
         """Stop sending, and drop the queued messages."""

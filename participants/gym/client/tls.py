@@ -31,26 +31,26 @@ _NOISE = re.compile(r"\[SSL: \w+\] |\.? \(_ssl\.c:\d+\)")
 _CLOSED = httpx.NetworkError | httpx.RemoteProtocolError
 
 
-def for_calls() -> ssl.SSLContext:
+def client_context() -> ssl.SSLContext:
     """Return the client context. Raises ValueError for an invalid file.
 
     The context is shared, because creating one takes longer than a request.
     """
-    return _files(False, *_named()).context()
+    return _files(False, *_paths()).context()
 
 
 def check() -> None:
     """Raise ValueError if this process was given an invalid TLS file."""
-    if any(_named()):
-        for_calls()
+    if any(_paths()):
+        client_context()
 
 
-def for_servers() -> ssl.SSLContext | None:
+def server_context() -> ssl.SSLContext | None:
     """Return the server context, or None if this process has no certificate.
 
     Raises ValueError for an invalid file.
     """
-    cert, ca = _named()
+    cert, ca = _paths()
     if cert is None:
         return None
     files = _files(True, cert, ca)
@@ -64,58 +64,60 @@ def for_servers() -> ssl.SSLContext | None:
     return first
 
 
-def explain(error: httpx.TransportError, scheme: str, *, answered: bool) -> None:
+def explain(error: httpx.TransportError, scheme: str, *, has_responded: bool) -> None:
     """Add advice to an error that TLS may have caused.
 
     Args:
-        answered: Whether the server has responded before, which rules out a wrong URL scheme.
+        has_responded: Whether the server has responded before, which rules out a wrong URL scheme.
     """
-    said = _NOISE.sub("", str(error))
-    if advice := _advice(said):
-        error.args = (f"{said}: {advice}",)
-    elif isinstance(error, _CLOSED) and not (answered or isinstance(error, httpx.ConnectError)):
+    text = _NOISE.sub("", str(error))
+    if advice := _advice(text):
+        error.args = (f"{text}: {advice}",)
+    elif isinstance(error, _CLOSED) and not (
+        has_responded or isinstance(error, httpx.ConnectError)
+    ):
         why = "it has died, or it speaks https. In that case, write https:// in its URL"
         if scheme == "https":
             why = f"it may ask for a certificate, and not have believed ours: see {CERT}"
         error.args = (f"the server closed the connection without an answer: {why}",)
 
 
-def is_to_blame(error: httpx.RequestError) -> bool:
+def is_tls_error(error: httpx.RequestError) -> bool:
     """Return whether the error is a TLS mismatch, which shows that the server is running."""
     return bool(_advice(str(error)))
 
 
-def _advice(said: str) -> str:
+def _advice(text: str) -> str:
     """Return advice for a known TLS error message, or "" for any other."""
-    return next((advice for sign, advice in _ADVICE.items() if sign in said), "")
+    return next((advice for sign, advice in _ADVICE.items() if sign in text), "")
 
 
-class _Files:
+class _ReloadingContext:
     """An SSL context that is rebuilt when its files change.
 
     While the files are invalid, as they are during a write, the previous context stays in use.
     """
 
-    def __init__(self, serves: bool, cert: str | None, ca: str | None) -> None:
-        self._serves, self._cert, self._ca = serves, cert, ca
-        self._made: ssl.SSLContext | None = None
-        self._read: object = None
+    def __init__(self, is_server: bool, cert: str | None, ca: str | None) -> None:
+        self._is_server, self._cert, self._ca = is_server, cert, ca
+        self._context: ssl.SSLContext | None = None
+        self._file_states: object = None
 
     def context(self) -> ssl.SSLContext:
         """Return the SSL context, reloaded if its files have changed and are still valid."""
         found = _state(self._cert), _state(self._ca)
-        if self._made is None or found != self._read:
-            self._read = found
+        if self._context is None or found != self._file_states:
+            self._file_states = found
             try:
-                self._made = _context(self._serves, self._cert, self._ca)
+                self._context = _build_context(self._is_server, self._cert, self._ca)
             except ValueError as error:
-                if self._made is None:
+                if self._context is None:
                     raise
                 log.warning("%s; until then the one that was there before is used", error)
-        return self._made
+        return self._context
 
 
-_files = functools.cache(_Files)
+_files = functools.cache(_ReloadingContext)
 
 
 def _state(path: str | None) -> tuple[int, ...]:
@@ -127,15 +129,15 @@ def _state(path: str | None) -> tuple[int, ...]:
     return found.st_ino, found.st_size, found.st_mtime_ns
 
 
-def _named() -> tuple[str | None, str | None]:
+def _paths() -> tuple[str | None, str | None]:
     """Return the paths of the certificate and the authorities, from the environment."""
     cert, ca = (os.path.expanduser(os.environ.get(name, "")) for name in (CERT, CA))
     return cert or None, ca or None
 
 
-def _context(serves: bool, cert: str | None, ca: str | None) -> ssl.SSLContext:
+def _build_context(is_server: bool, cert: str | None, ca: str | None) -> ssl.SSLContext:
     """Build a server or client SSL context from these PEM files, or raise ValueError."""
-    if serves:
+    if is_server:
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         if ca is not None:
             context.verify_mode = ssl.CERT_REQUIRED

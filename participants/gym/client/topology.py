@@ -14,17 +14,17 @@ from quiesce.participants.gym.protocol import placement, wire
 
 def problems(servers: Mapping[str, GymServer], found: Mapping[str, wire.Capabilities]) -> list[str]:
     """Return the reasons why these servers cannot be saved together, each with its fix."""
-    odd = [
+    found_problems = [
         f"{servers[name]} {problem}"
         for name, capabilities in found.items()
-        for problem in _odd(servers[name], capabilities)
+        for problem in _server_problems(servers[name], capabilities)
     ]
     if not any(server.kind == "policy" for server in servers.values()):
-        odd.append("there is no policy server: list the one in front of the model")
-    return [*odd, *_unlike(found), *_unknown_replicas(servers, found)]
+        found_problems.append("there is no policy server: list the one in front of the model")
+    return [*found_problems, *_replica_mismatches(found), *_unknown_replicas(servers, found)]
 
 
-def _odd(server: GymServer, capabilities: wire.Capabilities) -> Iterable[str]:
+def _server_problems(server: GymServer, capabilities: wire.Capabilities) -> Iterable[str]:
     """Yield the problems in one server's capabilities."""
     version, workers = capabilities.schema_version, capabilities.num_workers
     kind, name = capabilities.kind, capabilities.name
@@ -39,14 +39,14 @@ def _odd(server: GymServer, capabilities: wire.Capabilities) -> Iterable[str]:
         yield f"has {workers} workers, and state in each of them: start it with one"
 
 
-def _unlike(found: Mapping[str, wire.Capabilities]) -> Iterable[str]:
+def _replica_mismatches(found: Mapping[str, wire.Capabilities]) -> Iterable[str]:
     """Yield a problem for each replica that differs from the first one of its service."""
     for replicas in placement.services(found).values():
-        facts = [_must_stay(found[name], replicas) for name in replicas]
-        for name, its in zip(replicas, facts, strict=True):
-            if its != facts[0]:
+        facts = [_server_requirements(found[name], replicas) for name in replicas]
+        for name, own in zip(replicas, facts, strict=True):
+            if own != facts[0]:
                 yield (
-                    f"{name} ({its}) is not like {replicas[0]} ({facts[0]}): start replicas alike, "
+                    f"{name} ({own}) is not like {replicas[0]} ({facts[0]}): start replicas alike, "
                     "or give it a name of its own"
                 )
 
@@ -58,8 +58,10 @@ def _unknown_replicas(
 
     Both must pass the same replicas to `placement.home`.
     """
-    listed = placement.services(name for name, at in servers.items() if at.kind != "agent")
-    policies = {placement.service_of(name) for name, at in servers.items() if at.kind == "policy"}
+    listed = placement.services(name for name, server in servers.items() if server.kind != "agent")
+    policies = {
+        placement.service_of(name) for name, server in servers.items() if server.kind == "policy"
+    }
     several = any(len(listed[service]) > 1 for service in policies)
     for agent, capabilities in found.items():
         try:
@@ -79,15 +81,17 @@ def _unknown_replicas(
             yield f"{agent} calls no policy server by its listed name: give it the listed ones"
 
 
-def must_be_equal(found: Mapping[str, wire.Capabilities]) -> dict[str, dict[str, Any]]:
+def restore_requirements(found: Mapping[str, wire.Capabilities]) -> dict[str, dict[str, Any]]:
     """Return the properties of each service that must be the same at a restore (R10)."""
     return {
-        service: _must_stay(found[replicas[0]], replicas)
+        service: _server_requirements(found[replicas[0]], replicas)
         for service, replicas in placement.services(found).items()
     }
 
 
-def _must_stay(capabilities: wire.Capabilities, replicas: tuple[str, ...]) -> dict[str, Any]:
+def _server_requirements(
+    capabilities: wire.Capabilities, replicas: tuple[str, ...]
+) -> dict[str, Any]:
     """Return the properties of a server that must match across its replicas and at a restore."""
     facts: dict[str, Any] = {
         "kind": capabilities.kind,

@@ -42,27 +42,27 @@ class TrackedDict(Generic[V]):
 
         The set starts with all names. The reader removes those that it has processed.
         """
-        news = dict.fromkeys(self.entries)
-        self._readers.append(news)
-        return news
+        dirty = dict.fromkeys(self.entries)
+        self._readers.append(dirty)
+        return dirty
 
     def put(self, name: str, value: V) -> None:
         """Set an entry, and mark it as changed for all readers."""
         self.entries[name] = value
-        self.stir(name)
+        self.mark_dirty(name)
 
     def drop(self, name: str) -> None:
         """Remove the entry, if there is one."""
         if name in self.entries:
             del self.entries[name]
-            self.stir(name)
+            self.mark_dirty(name)
 
-    def stir(self, name: str) -> None:
+    def mark_dirty(self, name: str) -> None:
         """Mark the entry as changed for all readers."""
-        for news in self._readers:
-            news[name] = None
+        for dirty in self._readers:
+            dirty[name] = None
 
-    def become(self, entries: Mapping[str, V]) -> None:
+    def replace_all(self, entries: Mapping[str, V]) -> None:
         """Replace all entries, and mark those that differ as changed.
 
         Values are compared by identity first, so this is fast if the caller reuses unchanged ones.
@@ -70,10 +70,10 @@ class TrackedDict(Generic[V]):
         old, self.entries = self.entries, dict(entries)
         others = compress(entries, map(is_not, map(old.get, entries), entries.values()))
         for name in [name for name in others if name not in old or old[name] != entries[name]]:
-            self.stir(name)
+            self.mark_dirty(name)
         if not old.keys() <= entries.keys():
             for name in old.keys() - entries.keys():
-                self.stir(name)
+                self.mark_dirty(name)
 
 
 TrackedDicts = Mapping[str, TrackedDict[Any]]  # by the name of the list, such as "rows"
@@ -90,23 +90,23 @@ MAPPINGS, TUPLES = ("revisions", "rows"), ("continuations", "finished")
 class DeltaSender:
     """Tracks which changes one receiver has yet to get."""
 
-    def __init__(self, books: TrackedDicts) -> None:
-        self._books = books
-        self._news = {name: book.changes() for name, book in books.items()}
+    def __init__(self, lists: TrackedDicts) -> None:
+        self._lists = lists
+        self._dirty = {name: tracked.changes() for name, tracked in lists.items()}
         self.now = ""
 
     def changes_since(self, known: str) -> tuple[Lists, wire.Delta]:
         """Return the changes since version `known`, or everything if it is not the latest."""
         since = known if known == self.now else ""
         changed, gone, self.now = Lists(), dict[str, tuple[str, ...]](), uuid4().hex
-        for name, book in self._books.items():
-            news, entries = self._news[name], book.entries
+        for name, tracked in self._lists.items():
+            dirty, entries = self._dirty[name], tracked.entries
             changed[name] = {
-                key: entries[key] for key in (news if since else entries) if key in entries
+                key: entries[key] for key in (dirty if since else entries) if key in entries
             }
-            if since and (lost := tuple(key for key in news if key not in entries)):
+            if since and (lost := tuple(key for key in dirty if key not in entries)):
                 gone[name] = lost
-            news.clear()
+            dirty.clear()
         return changed, wire.Delta(since, self.now, gone)
 
     def forget(self) -> None:
@@ -118,10 +118,10 @@ class DeltaReceiver:
     """Rebuilds one sender's complete lists from its deltas."""
 
     def __init__(self) -> None:
-        self.books: dict[str, TrackedDict[Any]] = defaultdict(TrackedDict)
+        self.lists: dict[str, TrackedDict[Any]] = defaultdict(TrackedDict)
         self.now = ""
 
-    def apply(self, said: Mapping[str, Mapping[str, Any]], delta: wire.Delta) -> TrackedDicts:
+    def apply(self, received: Mapping[str, Mapping[str, Any]], delta: wire.Delta) -> TrackedDicts:
         """Apply a message, and return the complete lists.
 
         Raises Refused(unknown_delta) if its changes apply to a version that this receiver lacks.
@@ -129,16 +129,16 @@ class DeltaReceiver:
         if delta.since and delta.since != self.now:
             self.forget()
             raise Refused(wire.UNKNOWN_DELTA, "it is relative to what was not heard: say all of it")
-        for name, new in said.items():
+        for name, new in received.items():
             if not delta.since:
-                self.books[name].become(new)
+                self.lists[name].replace_all(new)
                 continue
             for key, value in new.items():
-                self.books[name].put(key, value)
+                self.lists[name].put(key, value)
             for key in delta.gone.get(name, ()):
-                self.books[name].drop(key)
+                self.lists[name].drop(key)
         self.now = delta.now
-        return self.books
+        return self.lists
 
     def forget(self) -> None:
         """Forget the last version received, so that the sender must send complete lists."""
@@ -157,12 +157,14 @@ def with_lists(
     report: wire.Report, lists: Mapping[str, Mapping[str, Any]], delta: wire.Delta
 ) -> wire.Report:
     """Return a copy of the report with these per-rollout lists and this delta header."""
-    said: dict[str, Any] = {name: dict(lists[name]) for name in MAPPINGS if name in lists}
-    said |= {name: tuple(lists[name].values()) for name in TUPLES if name in lists}
-    return evolve(report, **said, delta=delta)
+    fields: dict[str, Any] = {name: dict(lists[name]) for name in MAPPINGS if name in lists}
+    fields |= {name: tuple(lists[name].values()) for name in TUPLES if name in lists}
+    return evolve(report, **fields, delta=delta)
 
 
-def completed(report: wire.Report, receiver: DeltaReceiver) -> wire.Report:
+def expand_report(report: wire.Report, receiver: DeltaReceiver) -> wire.Report:
     """Apply a report that may contain only changes, and return it with complete lists."""
-    books = receiver.apply(lists_of(report), report.delta)
-    return with_lists(report, {name: book.entries for name, book in books.items()}, wire.Delta())
+    lists = receiver.apply(lists_of(report), report.delta)
+    return with_lists(
+        report, {name: tracked.entries for name, tracked in lists.items()}, wire.Delta()
+    )

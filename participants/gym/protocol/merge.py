@@ -20,7 +20,7 @@ from quiesce.participants.gym.protocol import branching, placement, wire
 from quiesce.participants.gym.protocol.recovery import Outlook
 
 _NAME = attrgetter("rollout_id")
-_MADE_AGAIN = (wire.REVISION_MISMATCH, wire.LINEAGE_LOST)
+_RECOVERABLE = (wire.REVISION_MISMATCH, wire.LINEAGE_LOST)
 MAX_NAMES = 100  # the most names that one message lists
 
 Reports = Mapping[str, wire.Report]
@@ -46,13 +46,13 @@ class SavedFacts:
     def read(cls, facts: Mapping[str, Mapping[str, Any]], files: Iterable[FileEntry]) -> SavedFacts:
         """Parse the manifest's facts, by participant. Raises ValueError if they are malformed."""
         ours = facts.get("gym", {})
-        said = {key: ours[key] for key in ("restarts", "recover", "displaced") if key in ours}
-        said["ledgers"] = placement.has_ledger(files)
-        read = strict.read(cls, said, "manifest.json, facts of gym")
+        fields = {key: ours[key] for key in ("restarts", "recover", "displaced") if key in ours}
+        fields["ledgers"] = placement.has_ledger(files)
+        read = strict.read(cls, fields, "manifest.json, facts of gym")
         return evolve(read, restarts=left_out(facts))
 
 
-def some(names: Iterable[str]) -> str:
+def join_names(names: Iterable[str]) -> str:
     """Join at most MAX_NAMES names for a message, and say how many more there are."""
     listed = sorted(set(names))
     more = f" and {len(listed) - MAX_NAMES} more" if len(listed) > MAX_NAMES else ""
@@ -64,37 +64,37 @@ def continuations(reports: Reports) -> tuple[wire.Continuation, ...]:
     lines: Iterator[wire.Continuation] = chain.from_iterable(
         report.continuations for report in reports.values()
     )
-    if doubled := _doubled(reports):
-        lines = (line for line in lines if line.rollout_id not in doubled)
+    if duplicates := _claimed_twice(reports):
+        lines = (line for line in lines if line.rollout_id not in duplicates)
     return tuple(lines)
 
 
 def restarts(reports: Reports) -> dict[str, str]:
     """Return the rollouts that start over according to any report, with the reason for each."""
-    reasons = dict.fromkeys(_doubled(reports), wire.TWO_OWNERS)
+    reasons = dict.fromkeys(_claimed_twice(reports), wire.TWO_OWNERS)
     for report in reports.values():
         reasons |= {restart.rollout_id: restart.reason for restart in report.restarts}
     return reasons
 
 
-def lost_by_all(policies: Reports) -> dict[str, wire.Report]:
+def drop_false_lineage_lost(policies: Reports) -> dict[str, wire.Report]:
     """Remove `lineage_lost` from policy servers' reports if one of them has that history.
 
     Every policy server receives every continuation, so each reports those of the others as lost.
     """
     known = {rollout for report in policies.values() for rollout in report.rows}
 
-    def stands(restart: wire.Restart) -> bool:
+    def applies(restart: wire.Restart) -> bool:
         """Return False if the reason is a lost history that some policy server still has."""
         return restart.reason != wire.LINEAGE_LOST or restart.rollout_id not in known
 
     return {
-        name: evolve(report, restarts=tuple(filter(stands, report.restarts)))
+        name: evolve(report, restarts=tuple(filter(applies, report.restarts)))
         for name, report in policies.items()
     }
 
 
-def _doubled(reports: Reports) -> set[str]:
+def _claimed_twice(reports: Reports) -> set[str]:
     """Return the rollouts that more than one agent server claims."""
     both = ((*report.continuations, *report.finished) for report in reports.values())
     holders = [set(map(_NAME, lines)) for lines in both if lines]
@@ -107,17 +107,17 @@ def _doubled(reports: Reports) -> set[str]:
 
 def _on_two_replicas(reports: Reports) -> set[str]:
     """Return the rollouts that have a session or a ledger on two replicas, as after a failover."""
-    doubled = set[str]()
+    duplicates = set[str]()
     for replicas in placement.services(reports).values():
         seen = set[str]()
         for report in map(reports.__getitem__, replicas if len(replicas) > 1 else ()):
             held = report.revisions or report.rows
-            doubled |= seen & held.keys()
+            duplicates |= seen & held.keys()
             seen.update(held)
-    return doubled
+    return duplicates
 
 
-def contradictions(
+def _contradictions(
     reports: Reports, out: Mapping[str, str], *, ledgers: bool
 ) -> dict[str, dict[str, str]]:
     """Return the rollouts whose parts disagree, as {reason code: {rollout: explanation}}.
@@ -160,9 +160,9 @@ def lost_calls(reports: Reports, out: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def named(problems: Mapping[str, str]) -> str:
+def _format_problems(problems: Mapping[str, str]) -> str:
     """Format each rollout's problem for an error message."""
-    return some(f"{rollout} {why}" for rollout, why in problems.items())
+    return join_names(f"{rollout} {why}" for rollout, why in problems.items())
 
 
 def _revisions(reports: Reports) -> dict[str, dict[str, int]]:
@@ -185,7 +185,9 @@ def blockers(reports: Reports) -> str:
 
 def waited_for(reports: Reports) -> list[str]:
     """Return up to MAX_NAMES blockers, each with its server's name, for the status display."""
-    names = [f"{name}: {who}" for name, report in reports.items() for who in report.blockers]
+    names = [
+        f"{name}: {blocker}" for name, report in reports.items() for blocker in report.blockers
+    ]
     return names[:MAX_NAMES]
 
 
@@ -197,7 +199,7 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     out = dict.fromkeys(_on_two_replicas(reports), wire.TWO_OWNERS) | restarts(reports)
     ledgers = placement.has_ledger(file for report in reports.values() for file in report.files)
     ledgers = ledgers or any(report.counts.get(wire.LEDGERS) for report in reports.values())
-    for code, rollouts in contradictions(reports, out, ledgers=ledgers).items():
+    for code, rollouts in _contradictions(reports, out, ledgers=ledgers).items():
         out |= dict.fromkeys(rollouts, code)
     losses = any(outlook.losses for outlook in outlooks)
     # A branch that is not aligned yet is saved as a run to be recovered (B3).
@@ -211,8 +213,8 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
         **({"displaced": displaced} if displaced else {}),
         "_losses": losses,
         "_runs": _runs(reports),
-        "continuations": _standing(out, (report.continuations for report in reports.values())),
-        "finished": _standing(out, (report.finished for report in reports.values())),
+        "continuations": _count_saved(out, (report.continuations for report in reports.values())),
+        "finished": _count_saved(out, (report.finished for report in reports.values())),
         "sessions": sum(len(report.revisions) for report in reports.values()),
         "restarts": out,
         "servers": sorted(reports),
@@ -225,22 +227,22 @@ def _runs(reports: Reports) -> dict[str, tuple[str, int] | None]:
     saved = {
         line.rollout_id: (name, line.attempt_index)
         for name, report in reports.items()
-        for line in cast("Iterable[wire.Finished]", chain(report.continuations, report.finished))
+        for line in cast("Iterable[wire.ResultRef]", chain(report.continuations, report.finished))
     }
     return {**saved, **dict.fromkeys(restarts(reports))}
 
 
 def _recoverable(reports: Reports, out: Mapping[str, str]) -> list[str]:
     """Return the rollouts with a saved journal that lack only what a recovery rebuilds (L13)."""
-    if not (lacking := {name for name, why in out.items() if why in _MADE_AGAIN}):
+    if not (lacking := {name for name, why in out.items() if why in _RECOVERABLE}):
         return []
     restarts = (restart for report in reports.values() for restart in report.restarts)
-    lacking -= {restart.rollout_id for restart in restarts if restart.reason not in _MADE_AGAIN}
+    lacking -= {restart.rollout_id for restart in restarts if restart.reason not in _RECOVERABLE}
     lacking -= _on_two_replicas(reports)
     return sorted(lacking.intersection(map(_NAME, continuations(reports))))
 
 
-def _standing(out: Mapping[str, str], lists: Iterable[tuple[Any, ...]]) -> int:
+def _count_saved(out: Mapping[str, str], lists: Iterable[tuple[Any, ...]]) -> int:
     """Count the rollouts in these lists that do not start over.
 
     A rollout that is on two lists is in `out`, so none is counted twice.
@@ -249,35 +251,37 @@ def _standing(out: Mapping[str, str], lists: Iterable[tuple[Any, ...]]) -> int:
     return len(lines) - (sum(line.rollout_id in out for line in lines) if out else 0)
 
 
-def restore_facts(reports: Reports, said: SavedFacts) -> dict[str, Any]:
+def restore_facts(reports: Reports, saved: SavedFacts) -> dict[str, Any]:
     """Return the facts that the controller joins with its own state during a restore.
 
     Raises ValueError if the parts of a rollout disagree, because it could not continue (R2).
     """
-    doubled = dict.fromkeys(_doubled(reports) - said.restarts.keys(), "is on two agent servers")
-    out = {**said.restarts, **restarts(reports)}
-    problems = dict[str, str](doubled)
-    excused = out | dict.fromkeys(said.recover, "")
-    for why in contradictions(reports, excused, ledgers=said.ledgers).values():
+    duplicates = dict.fromkeys(
+        _claimed_twice(reports) - saved.restarts.keys(), "is on two agent servers"
+    )
+    out = {**saved.restarts, **restarts(reports)}
+    problems = dict[str, str](duplicates)
+    excused = out | dict.fromkeys(saved.recover, "")
+    for why in _contradictions(reports, excused, ledgers=saved.ledgers).values():
         problems |= why
     if problems:
-        raise ValueError(named(problems))
-    standing = standing_continuations(reports, out)
-    kept = finished(reports, out)
+        raise ValueError(_format_problems(problems))
+    unfinished = saved_continuations(reports, out)
+    results = finished(reports, out)
     return {
-        "continuations": len(standing),
-        "finished": len(kept),
+        "continuations": len(unfinished),
+        "finished": len(results),
         "restarts": len(out),
         "servers": sorted(reports),
-        "_continuations": standing,
-        "_finished": kept,
+        "_continuations": unfinished,
+        "_finished": results,
         "_rows": rows(reports, out),
         "_restarts": out,
-        **({"_recover": said.recover} if said.recover else {}),
+        **({"_recover": saved.recover} if saved.recover else {}),
     }
 
 
-def standing_continuations(reports: Reports, out: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+def saved_continuations(reports: Reports, out: Mapping[str, str]) -> dict[str, dict[str, Any]]:
     """Return the position of each unfinished rollout that does not start over."""
     return {
         line.rollout_id: {
@@ -310,12 +314,14 @@ def rows(reports: Reports, out: Mapping[str, str]) -> dict[str, tuple[str, ...]]
     """Return the keys of each rollout's token-capture rows, in order and without duplicates."""
     named: dict[str, tuple[str, ...]] = {}
     for report in reports.values():
-        said = report.rows
+        reported = report.rows
         # Agents and policy servers nearly always agree, so find the differences without a Python
         # loop.
-        differ = compress(said, map(ne, map(named.get, said, said.values()), said.values()))
-        both = {name: tuple(dict.fromkeys((*named[name], *said[name]))) for name in differ}
-        named |= said | both
+        differ = compress(
+            reported, map(ne, map(named.get, reported, reported.values()), reported.values())
+        )
+        both = {name: tuple(dict.fromkeys((*named[name], *reported[name]))) for name in differ}
+        named |= reported | both
     return {name: keys for name, keys in named.items() if name not in out} if out else named
 
 

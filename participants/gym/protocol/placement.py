@@ -57,12 +57,12 @@ def check_server(name: str) -> str:
 # -- in a snapshot: gym/<kind>/<server>/<file> -----------------------------------------------------
 
 
-def place_of(kind: str, server: str) -> str:
+def part_folder(kind: str, server: str) -> str:
     """Return the folder of a server's part, relative to the snapshot."""
     return f"gym/{kind}/{server}"
 
 
-def read_path(path: str) -> tuple[str, str, str]:
+def split_path(path: str) -> tuple[str, str, str]:
     """Split the path of a file in Gym's part into the kind, the server and the file name."""
     folder, _, file = path.rpartition("/")
     _, kind, server = folder.split("/", 2)
@@ -71,12 +71,12 @@ def read_path(path: str) -> tuple[str, str, str]:
 
 def service_at(path: str) -> str:
     """Return the service that saved this file."""
-    return service_of(read_path(path)[1])
+    return service_of(split_path(path)[1])
 
 
 def has_ledger(files: Iterable[FileEntry]) -> bool:
     """Return whether a policy server saved a ledger of its calls. Third-party servers need not."""
-    found = (read_path(entry.path) for entry in files)
+    found = (split_path(entry.path) for entry in files)
     return any(kind == "policy" and names.records_in(file) == "ledger" for kind, _, file in found)
 
 
@@ -86,13 +86,13 @@ def parts_of(
     """Return the files of one service, by the server that saved them."""
     found: dict[str, tuple[FileEntry, ...]] = {}
     for entry in files:
-        its_kind, server, _ = read_path(entry.path)
-        if (its_kind, service_of(server)) == (kind, service):
+        entry_kind, server, _ = split_path(entry.path)
+        if (entry_kind, service_of(server)) == (kind, service):
             found[server] = (*found.get(server, ()), entry)
     return found
 
 
-def share(kind: str, server: str, servers: Iterable[str], stage: Stage) -> Stage:
+def narrow_stage(kind: str, server: str, servers: Iterable[str], stage: Stage) -> Stage:
     """Narrow `stage` to what one server has to read. `servers` lists all current servers.
 
     If a service still has the replicas that saved, each reads only its own part. Otherwise each

@@ -109,7 +109,7 @@ START_OVER = {
 }
 
 
-def explained(reason: str) -> str:
+def describe_reason(reason: str) -> str:
     """Describe a reason code for users. The controller's reasons are plain text already."""
     return f"{START_OVER[reason]} ({reason})" if reason in START_OVER else reason
 
@@ -333,7 +333,7 @@ class Restart:
 
 
 @frozen
-class Finished:
+class ResultRef:
     """Identifies a result that an agent server retains until it is acknowledged."""
 
     rollout_id: str
@@ -371,18 +371,18 @@ class Report:
     continuations: tuple[Continuation, ...] = ()
     revisions: dict[str, int] = field(factory=dict)
     rows: dict[str, tuple[str, ...]] = field(factory=dict)
-    finished: tuple[Finished, ...] = ()
+    finished: tuple[ResultRef, ...] = ()
     restarts: tuple[Restart, ...] = ()
     delta: Delta = Delta()
     instance: str = ""
 
 
-def _task(given: Mapping[str, Any]) -> dict[str, Any]:
+def _task(value: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a task to JSON data, or raise an error that names the bad key (W39).
 
     As a converter of `RunRequest`, it covers every sender.
     """
-    task: dict[str, Any] = as_json(given, "task")
+    task: dict[str, Any] = as_json(value, "task")
     return task
 
 
@@ -489,7 +489,7 @@ class Acknowledge:
     """
 
     incarnation: int
-    results: tuple[Finished, ...]
+    results: tuple[ResultRef, ...]
 
 
 @frozen(kw_only=True)
@@ -508,14 +508,14 @@ class Retire:
     rollouts: tuple[str, ...]
 
 
-def record_of(message: RunRequest | RunReply) -> dict[str, Any]:
+def to_json_data(message: RunRequest | RunReply) -> dict[str, Any]:
     """Convert a message to JSON data, leaving out the optional keys that are not set.
 
     Older readers refuse keys that they do not know. Unlike `strict.write`, this handles values of
     any depth that JSON can have.
     """
-    said = asdict(message, recurse=False).items()
-    plain = {key: list(value) if key == "rows" else value for key, value in said}
+    fields = asdict(message, recurse=False).items()
+    plain = {key: list(value) if key == "rows" else value for key, value in fields}
     if isinstance(message, RunReply):
         plain["resumptions"] = {kind: list(turns) for kind, turns in message.resumptions.items()}
     return {key: value for key, value in plain.items() if value or key not in _OPTIONAL}

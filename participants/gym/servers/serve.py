@@ -17,9 +17,9 @@ from quiesce.participants.gym.servers.http.asgi import is_loopback
 from quiesce.participants.gym.servers.http.listening import (
     UNIX,
     allowed_host,
+    configure_tokenless_access,
     listening,
-    tell,
-    tell_without_token,
+    print_notice,
 )
 from quiesce.participants.replay.event_loop import RunAwareLoop
 
@@ -60,16 +60,16 @@ def serve(
     from quiesce.participants.gym.servers.http.header_limits import configuration
 
     try:
-        context = None if host.startswith(UNIX) else tls.for_servers()
+        context = None if host.startswith(UNIX) else tls.server_context()
     except ValueError as error:
         raise SystemExit(str(error)) from None
     host = allowed_host(app, host)
     try:
         listener = listening(host, port)
     except OSError as error:
-        tell(f"cannot listen on {host}:{port}: {error.strerror}; choose another")
+        print_notice(f"cannot listen on {host}:{port}: {error.strerror}; choose another")
         raise SystemExit(PORT_IN_USE) from None
-    tell_without_token(app, host)
+    configure_tokenless_access(app, host)
     # On many machines the host's own name resolves to 127.0.1.1, so allow that name too.
     named = [f"{host}:{port}", *([names] if isinstance(names, str) else names)]
     app = SameOrigin(app, named, loopback=is_loopback(listener.getsockname()[0]))

@@ -375,7 +375,7 @@ class ServerConformance:
 
     def test_commit_describes_its_files(self, served: Served) -> None:
         served.save()
-        place = served.root / served.snapshot / placement.place_of(self.kind, self.name)
+        place = served.root / served.snapshot / placement.part_folder(self.kind, self.name)
         found = {str(p.relative_to(served.root / served.snapshot)): p for p in place.iterdir()}
         PARTS.must(found.keys() == {file.path for file in served.files}, list(found))
         for file in served.files:

@@ -24,7 +24,7 @@ from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.http.asgi import App
-from quiesce.participants.gym.servers.resource.request_log import is_made_again
+from quiesce.participants.gym.servers.resource.request_log import is_replaying
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.event_loop import RunAwareMixin
 from quiesce.participants.replay.run_clock import RunClock, Timer
@@ -162,7 +162,7 @@ def counted(server: str, app: App, effects: list[TracedCall]) -> App:
 
     async def passed_on(scope: Any, receive: Any, send: Any) -> None:
         """Append the request to `effects` unless it is replayed, then call the app."""
-        if scope["type"] != "http" or is_made_again():
+        if scope["type"] != "http" or is_replaying():
             await app(scope, receive, send)
             return
         body = await read_body(receive)
@@ -348,7 +348,7 @@ class ServerSet(SingleRolloutTrainer):
         """Retire the rollout and stop the apps, which may keep sessions in module globals."""
         retire = wire.Retire(incarnation=RESTORED.incarnation, rollouts=(ROLLOUT,))
         for server in self.client.of("resource"):
-            await self.client.tell(server, wire.RETIRE, retire, timeout_s=30.0)
+            await self.client.post_for_report(server, wire.RETIRE, retire, timeout_s=30.0)
         await self._apps.aclose()
 
     async def save(self, model: ScriptedModel) -> Reports:

@@ -29,7 +29,7 @@ from quiesce.participants.gym.servers.agent.calls import OutgoingCalls, Told
 from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
-from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.hold.gate import ServerGate
 from quiesce.participants.gym.servers.runs.rollout_states import SavedRun, digest_of
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.histories.history import History
@@ -403,7 +403,7 @@ class NoCalls(OutgoingCalls):
 class ReplayTransport(JournalTransport):
     _run: ReplayRun
 
-    def __init__(self, run: ReplayRun, gate: Gate, router: ServiceRouter) -> None:
+    def __init__(self, run: ReplayRun, gate: ServerGate, router: ServiceRouter) -> None:
         super().__init__(run, gate, router)
         self.calls = NoCalls(run, gate, router)
 
@@ -517,7 +517,7 @@ class ReplayServer(AgentServer):
         """Create the run that replays the history, with sleeps shortened."""
         install(sources=self._sources)
         self._run = ReplayRun(
-            request, self._history.journal, self.gate, self._known.stir, sources=self._sources
+            request, self._history.journal, self.gate, self._known.mark_dirty, sources=self._sources
         )
         self._run.replays(self._history)
         return self._run

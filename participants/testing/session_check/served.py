@@ -21,8 +21,8 @@ from typing import Any, cast
 
 import httpx
 
-from quiesce.participants.gym.servers.hold.part import Keyed
-from quiesce.participants.gym.servers.http.asgi import buffered
+from quiesce.participants.gym.servers.hold.part import KeyedRecords
+from quiesce.participants.gym.servers.http.asgi import call_buffered
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.patches import clocks
 from quiesce.participants.rollouts.reply import Reply
@@ -86,7 +86,7 @@ class _Served:
     async def ask(self, request: httpx.Request) -> Reply:
         """Pass an HTTP request directly to the server's app, and return the whole response."""
         scope = build_scope(request) | {"state": dict(self._state)}
-        reply, _ = await buffered(self._server.app, scope, request.content)
+        reply, _ = await call_buffered(self._server.app, scope, request.content)
         return reply
 
     async def export(self) -> list[Any]:
@@ -94,7 +94,7 @@ class _Served:
         done = self._server.export(None)  # type: ignore[arg-type]  # the argument is unused
         if done.report.restarts:
             raise Broke(f"the session is not saved: {done.report.restarts[0].reason}")
-        written: list[Any] = cast("Keyed", done.records["sessions"]).read()
+        written: list[Any] = cast("KeyedRecords", done.records["sessions"]).read()
         return written
 
     async def restore(self, records: list[Any]) -> None:

@@ -25,7 +25,7 @@ from quiesce.demo.events import EffectLog
 from quiesce.demo.servers import TOKEN, sink_at
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import limits
-from quiesce.participants.gym.servers.http.asgi import App, body_of, buffered
+from quiesce.participants.gym.servers.http.asgi import App, call_buffered, read_body
 from quiesce.participants.gym.servers.nemo import checkpointed_nemo_server, sessions_of
 from quiesce.participants.gym.servers.nemo.inventory import RESTART_ONLY
 
@@ -54,7 +54,9 @@ class EffectMiddleware:
             await self._app(scope, receive, send)
             return
         request = Request(scope, receive)
-        reply, _ = await buffered(self._app, scope, await body_of(request, limits.CALL_BYTES))
+        reply, _ = await call_buffered(
+            self._app, scope, await read_body(request, limits.CALL_BYTES)
+        )
         content = reply.body
         if wire.ROLLOUT in request.headers and reply.good:
             content = self._witnessed(request, content)

@@ -26,8 +26,7 @@ from quiesce.participants.gym.servers.agent.rebuilding import (
     revision_of,
 )
 from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
-from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.hold.state import GateView
+from quiesce.participants.gym.servers.hold.gate import GateView, ServerGate
 from quiesce.participants.gym.servers.http.asgi import encoded
 from quiesce.participants.gym.servers.runs.calls import (
     DELAYED,
@@ -98,7 +97,7 @@ Asked = tuple[Outcome, str | None]
 SLACK_S = 0.01  # tolerance, because the two clocks are not read at the same instant
 
 
-async def stand_still(gate: Gate, runs: Iterable[LoopRun]) -> None:
+async def stand_still(gate: ServerGate, runs: Iterable[LoopRun]) -> None:
     """Stop the clocks of the parked runs until the gate opens.
 
     Runs that park later stop their own clocks. A save skips this, because it is too short to
@@ -258,7 +257,7 @@ class OutgoingCalls(Calls):
             run.aligned = True
             self._live.set()
         run.leave(ALIGNING)
-        self._gate.stir()
+        self._gate.wake_drain()
 
     async def _to_its_end(
         self, entry: Entry, work: Callable[[], Awaitable[Told]], *, in_replay: bool
@@ -277,14 +276,14 @@ class OutgoingCalls(Calls):
             outcome = httpx.TransportError(f"{run.rollout_id}: the run that made this call is over")
         finally:
             run.leave(entry.number)
-            self._gate.stir()
+            self._gate.wake_drain()
         run.scheduler.enqueue_outcome(entry.number, outcome)
 
     async def _step(self, entry: Entry, work: Callable[[], Awaitable[Outcome]]) -> Outcome:
         """Run a step's work, and journal its outcome once no pause forbids changes."""
         self._move(entry, STEP)
         outcome = await work()
-        await self._gate.until(lambda: not self._gate.still)
+        await self._gate.until(lambda: not self._gate.drained)
         self.settle(entry, outcome)
         return outcome
 
@@ -327,10 +326,10 @@ class OutgoingCalls(Calls):
             async with self._in_turn(entry, request):
                 if entry.server in self._gate.stateless:
                     return await self._stateless_call(entry, request)
-                await self._wait_at_gate(entry, lambda: not self._gate.still)
+                await self._wait_at_gate(entry, lambda: not self._gate.drained)
                 self._sent.add(entry.number)
                 outcome = await self._on_its_session(entry, request)
-                await self._wait_at_gate(entry, lambda: not self._gate.still)
+                await self._wait_at_gate(entry, lambda: not self._gate.drained)
                 await self._check_refusal(outcome)
                 self.settle(entry, outcome, revision=revision_of(outcome))
                 return outcome

@@ -12,7 +12,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import asgi
-from quiesce.participants.gym.servers.http.asgi import message_of
+from quiesce.participants.gym.servers.http.asgi import parse_message
 from quiesce.participants.rollouts.json_values import json_of, mapping
 
 
@@ -42,7 +42,7 @@ def _is_run_request(body: bytes) -> bool:
     if "rollout_id" not in mapping(json_of(body)):
         return False  # the usual case for a tool's /run, where full validation would be slow
     try:
-        message_of(wire.RunRequest, body, "")
+        parse_message(wire.RunRequest, body, "")
     except Refused:
         return False
     return True

@@ -11,7 +11,7 @@ import httpx
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables.run import CANCEL, FINISH
 from quiesce.participants.gym.protocol import branching, wire
-from quiesce.participants.gym.servers.hold.state import GateView
+from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs.rollout_states import (
     GATE,
     MODEL,
@@ -189,7 +189,7 @@ class LoopRun(Run):
         if self.ahead is not None and self.aligned and not self.over and self.scheduler.is_idle:
             self.ahead.note(self)
         self.stand_still_if_parked()
-        self._gate.stir()
+        self._gate.wake_drain()
 
     def start_over_reason(self) -> str | None:
         """Return the code for why the run cannot be saved, or None if it can."""

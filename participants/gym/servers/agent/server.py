@@ -16,17 +16,17 @@ from starlette.requests import Request
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
+from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import branching, weights, wire
 from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.calls import stand_still
 from quiesce.participants.gym.servers.agent.runs import PARKED_AT, LoopRun
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
-from quiesce.participants.gym.servers.hold.part import Export, Read
+from quiesce.participants.gym.servers.hold.part import PartExport, Read
 from quiesce.participants.gym.servers.hold.routes import Route
-from quiesce.participants.gym.servers.hold.state import now_s
 from quiesce.participants.gym.servers.http.asgi import (
     App,
-    error_answer,
+    error_response,
     log_raised,
 )
 from quiesce.participants.gym.servers.runs import outages
@@ -168,7 +168,7 @@ class AgentServer(RunServer[LoopRun]):
                 # a POST may start work, so it needs the run token (W13)
                 self._run_admission.check(request, NO_RUN_TOKEN)
             except Refused as refusal:
-                await error_answer(refusal)(request.scope, request.receive, send)
+                await error_response(refusal)(request.scope, request.receive, send)
                 return
         await app(request.scope, request.receive, send)
 
@@ -195,7 +195,7 @@ class AgentServer(RunServer[LoopRun]):
         if self._sources:
             clocks.install()
         run = LoopRun(
-            request, record, self.gate.seen_by(request.during_pause), self._known.stir,
+            request, record, self.gate.seen_by(request.during_pause), self._known.mark_dirty,
             sources=self._sources, ahead=self._ahead, branch=branch,
         )  # fmt: skip
         if request.go_back and record and (branch or NO_BRANCH).went_back < MAX_GO_BACKS:
@@ -273,7 +273,7 @@ class AgentServer(RunServer[LoopRun]):
     def begin(self) -> None:
         for run, calls in list(self._left_out.items()):
             # A run stays left out while the same call hangs, so only one save waits for it (H8).
-            if not self.gate.gives_up or calls.isdisjoint(run.under_way):
+            if not self.gate.skips_stragglers or calls.isdisjoint(run.under_way):
                 del self._left_out[run]
                 self._leave_out(run, left_out=False)
         if self._at_model and not self.gate.holds_replies:
@@ -299,7 +299,7 @@ class AgentServer(RunServer[LoopRun]):
         for name in list(self._restless):
             run = self._known.entries.get(name)
             threaded = isinstance(run, LoopRun) and run.scheduler.jobs.any
-            if threaded and self.gate.still:
+            if threaded and self.gate.drained:
                 continue  # the drain found it parked, and its journal cannot change now (H5)
             if isinstance(run, LoopRun) and not run.parked(replies_held=replies_held):
                 moving.append(run)
@@ -329,13 +329,13 @@ class AgentServer(RunServer[LoopRun]):
     def _leave_out(self, run: LoopRun, *, left_out: bool) -> None:
         """Set whether the run is left out of the snapshot that is being taken."""
         run.left_out = left_out
-        self._known.stir(run.rollout_id)
+        self._known.mark_dirty(run.rollout_id)
 
     # Return the runs and results to save. Raises Refused if a run is still active.
-    def export(self, _: wire.Commit) -> Export:
+    def export(self, _: wire.Commit) -> PartExport:
         if self.mode != "restart_only" and (moving := self._moving()):
             raise Refused(wire.BUSY, f"not parked: {', '.join(moving[:100])}")
-        self._part.look()
+        self._part.refresh_changed()
         return self._part.export()
 
     def _stands_still(self, rollout_id: str) -> bool:

@@ -19,7 +19,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.calls import OutgoingCalls, response_of
 from quiesce.participants.gym.servers.agent.runs import LoopRun, error_of
-from quiesce.participants.gym.servers.hold.state import GateView
+from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.digests import BodyDigests

@@ -18,7 +18,7 @@ from quiesce.participants.gym.protocol.deltas import TrackedDict
 LONG_BYTES = 1 << 12  # a line above this size is closed instead of being rewritten
 
 
-class History(Protocol):
+class Growable(Protocol):
     """A record that consists of growing lists, or an increment to one.
 
     Attributes:
@@ -36,27 +36,27 @@ class History(Protocol):
         """Return this history with an increment applied. This is the inverse of `since`."""
 
 
-H = TypeVar("H", bound=History)
+H = TypeVar("H", bound=Growable)
 S = TypeVar("S")
 
 
 @frozen
-class SavedParts(Generic[H]):
+class SavedIncrements(Generic[H]):
     """The lines of one rollout in a snapshot.
 
     Attributes:
         parts: What each line holds, in order.
         before: The history without the last line, or None if there is only one.
-        whole: The complete history.
+        complete: The complete history.
     """
 
     parts: tuple[H, ...]
     before: H | None
-    whole: H
+    complete: H
 
 
 @define(eq=False)
-class _Long(Generic[H]):
+class _SplitRecord(Generic[H]):
     """The lines of a rollout whose record has outgrown one line.
 
     Attributes:
@@ -69,9 +69,9 @@ class _Long(Generic[H]):
     before: H | None = None
     last: tuple[Any, H, H] | None = None
 
-    def part_of(self, whole: H) -> H | None:
-        """Return what `whole` adds to the closed lines, or None if it does not extend them."""
-        return whole if self.before is None else whole.since(self.before)
+    def increment_to(self, complete: H) -> H | None:
+        """Return what `complete` adds to the closed lines, or None if it does not extend them."""
+        return complete if self.before is None else complete.since(self.before)
 
     def close(self) -> None:
         """Mark the last line as final if it is long, so that later items start a new one."""
@@ -80,10 +80,10 @@ class _Long(Generic[H]):
             self.closed.append((version, part))
             self.last = None
 
-    def reopen(self, whole: H) -> None:
-        """Drop the closed lines whose contents no longer match `whole`."""
+    def reopen(self, complete: H) -> None:
+        """Drop the closed lines whose contents no longer match `complete`."""
         while self.closed:
-            part, (_, last) = self.part_of(whole), self.closed[-1]
+            part, (_, last) = self.increment_to(complete), self.closed[-1]
             if part is not None and part.kept != last.kept and _reaches(part.kept, last.kept):
                 return
             self.closed.pop()
@@ -97,24 +97,24 @@ def _reaches(kept: tuple[int, ...], begin: tuple[int, ...]) -> bool:
 
 
 class GrowingRecords(Generic[H]):
-    """Provides the versions and lines of a `Keyed` for records that grow.
+    """Provides the versions and lines of a `KeyedRecords` for records that grow.
 
     Args:
-        whole: Returns a rollout's current version and complete history.
+        complete: Returns a rollout's current version and complete history.
         line: Serializes an increment, given the rollout, the increment and its number.
         grows: If False, each rollout has a single line, however long it is.
     """
 
     def __init__(
         self,
-        whole: Callable[[str], tuple[Any, H]],
+        complete: Callable[[str], tuple[Any, H]],
         line: Callable[[str, H, int], bytes],
         *,
         grows: bool = True,
     ) -> None:
         self.versions = TrackedDict[Any]()
-        self._whole, self._line, self._grows = whole, line, grows
-        self._long: dict[str, _Long[H]] = {}
+        self._complete, self._line, self._grows = complete, line, grows
+        self._long: dict[str, _SplitRecord[H]] = {}
 
     def version(self, name: str) -> Any:
         """Return the version that was last passed to `put` for this rollout."""
@@ -127,17 +127,17 @@ class GrowingRecords(Generic[H]):
         if long is None:
             self.versions.put(name, version)
             return
-        there = len(long.closed)
+        closed_count = len(long.closed)
         if long.last is not None and long.last[0] != version:
             long.close()
-        long.reopen(self._whole(name)[1])
-        for number, (closed, _) in enumerate(long.closed[there:], start=there):
+        long.reopen(self._complete(name)[1])
+        for number, (closed, _) in enumerate(long.closed[closed_count:], start=closed_count):
             self.versions.put(_key(name, number), closed)
-        for number in range(len(long.closed) + 1, there + 1):
+        for number in range(len(long.closed) + 1, closed_count + 1):
             self.versions.drop(_key(name, number))
         self.versions.put(_key(name, len(long.closed)), version)
 
-    def restore(self, name: str, saved: SavedParts[H], version: Any) -> dict[str, Any]:
+    def restore(self, name: str, saved: SavedIncrements[H], version: Any) -> dict[str, Any]:
         """Continue from the lines of a restored snapshot, and return their versions by key.
 
         `version` stands for the last line. Pass a new object if that line is out of date already.
@@ -148,11 +148,13 @@ class GrowingRecords(Generic[H]):
             return {}
         closed = [(object(), part) for part in earlier]
         if self._grows:
-            self._long[name] = _Long(closed, saved.before, (version, last, saved.whole))
-        versions = {_key(name, number): its for number, (its, _) in enumerate(closed)}
+            self._long[name] = _SplitRecord(closed, saved.before, (version, last, saved.complete))
+        versions = {
+            _key(name, number): line_version for number, (line_version, _) in enumerate(closed)
+        }
         versions[_key(name, len(closed))] = version
-        for key, its in versions.items():
-            self.versions.put(key, its)
+        for key, line_version in versions.items():
+            self.versions.put(key, line_version)
         return versions
 
     def drop(self, name: str) -> None:
@@ -167,10 +169,10 @@ class GrowingRecords(Generic[H]):
         name = rollout_of(key)
         if name in self._long:
             return self._line_of_long(name, int(key[len(name) + 1 :] or 0))
-        version, whole = self._whole(name)
-        data = self._line(name, whole, 0)
+        version, complete = self._complete(name)
+        data = self._line(name, complete, 0)
         if len(data) > LONG_BYTES and self._grows:
-            self._long[name] = _Long(last=(version, whole, whole))
+            self._long[name] = _SplitRecord(last=(version, complete, complete))
         return version, data
 
     def _line_of_long(self, name: str, number: int) -> tuple[Any, bytes]:
@@ -179,11 +181,11 @@ class GrowingRecords(Generic[H]):
         if number < len(long.closed):
             version, part = long.closed[number]
             return version, self._line(name, part, number)
-        version, whole = self._whole(name)
+        version, complete = self._complete(name)
         # If another history has begun since the last `put`, this line is never read.
-        part = long.part_of(whole) or whole
+        part = long.increment_to(complete) or complete
         data = self._line(name, part, number)
-        long.last = (version, part, whole) if len(data) > LONG_BYTES else None
+        long.last = (version, part, complete) if len(data) > LONG_BYTES else None
         return version, data
 
 
@@ -209,40 +211,48 @@ def key_of(record: Any) -> str:
     return ""
 
 
-def put_together(lines: Iterable[tuple[str, int, S, H]]) -> Iterator[tuple[S, SavedParts[H]]]:
+def join_increments(
+    lines: Iterable[tuple[str, int, S, H]],
+) -> Iterator[tuple[S, SavedIncrements[H]]]:
     """Join saved lines, and yield each rollout's last metadata with its history.
 
     Each item of `lines` is a rollout id, the line's number, its metadata and its increment. Raises
     ValueError if a line is missing or appears twice.
     """
     found: dict[str, dict[int, tuple[S, H]]] = {}
-    for name, number, said, part in lines:
-        if found.setdefault(name, {}).setdefault(number, (said, part))[1] is not part:
+    for name, number, metadata, part in lines:
+        if found.setdefault(name, {}).setdefault(number, (metadata, part))[1] is not part:
             raise ValueError(f"{name} is there twice")
     for name, numbered in found.items():
         if max(numbered) != len(numbered) - 1:
             raise ValueError(f"{name}: a part of it is missing")
         parts = tuple(numbered[number][1] for number in range(len(numbered)))
-        before, whole = None, parts[0]
+        before, complete = None, parts[0]
         for part in parts[1:]:
-            before, whole = whole, whole.then(part)
-        yield numbered[len(parts) - 1][0], SavedParts(parts, before, whole)
+            before, complete = complete, complete.then(part)
+        yield numbered[len(parts) - 1][0], SavedIncrements(parts, before, complete)
 
 
-def part_key(number: int, part: History) -> dict[str, tuple[int, ...]]:
+def increment_key(number: int, part: Growable) -> dict[str, tuple[int, ...]]:
     """Return the `part` key for an increment's line, or nothing for a rollout's first line."""
     return {"part": (number, *part.kept)} if number else {}
 
 
-def part_in(record: Any, lists: int) -> tuple[Any, int, tuple[int, ...]]:
+def parse_increment(record: Any, lists: int) -> tuple[Any, int, tuple[int, ...]]:
     """Return a line without its `part` key, the line's number, and its `kept` counts.
 
     `lists` is the expected number of counts. Raises ValueError if the key is malformed.
     """
     if not isinstance(record, dict) or "part" not in record:
         return record, 0, (0,) * lists
-    said = record["part"]
-    numbers = isinstance(said, list) and all(type(one) is int and one >= 0 for one in said)
-    if not numbers or len(said) != lists + 1:
+    numbers_field = record["part"]
+    numbers = isinstance(numbers_field, list) and all(
+        type(count) is int and count >= 0 for count in numbers_field
+    )
+    if not numbers or len(numbers_field) != lists + 1:
         raise ValueError(f"part: expected {lists + 1} whole numbers")
-    return {key: record[key] for key in record if key != "part"}, said[0], tuple(said[1:])
+    return (
+        {key: record[key] for key in record if key != "part"},
+        numbers_field[0],
+        tuple(numbers_field[1:]),
+    )

@@ -1,6 +1,7 @@
 """The gate of a Gym server, which handles the trainer's control messages (specs/hold.md).
 
-A gate knows nothing about HTTP. It reaches its server's state only through a `Part`.
+A gate knows nothing about HTTP. It reaches its server's state only through a `Part`. Every
+change of phase is synchronous, so a message takes effect either completely or not at all.
 """
 
 from __future__ import annotations
@@ -9,61 +10,127 @@ import asyncio
 import contextlib
 import math
 import threading
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 from uuid import uuid4
 
 from attrs import evolve, frozen
 
 from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
+from quiesce.fsm.running import gc_control
+from quiesce.fsm.running.machine import Machine
+from quiesce.fsm.running.timing import now_s
 from quiesce.fsm.tables import hold
+from quiesce.fsm.tables.hold import HOLD
 from quiesce.participants.gym.protocol import placement, wire
+from quiesce.participants.gym.protocol.weights import HEADER as WEIGHTS_HEADER
+from quiesce.participants.gym.protocol.weights import WeightsState, pause_id
 from quiesce.participants.gym.servers.hold.part import (
-    Export,
     Part,
+    PartExport,
     SavedLines,
     check_root,
-    on_disk,
     read_part,
+    run_disk_io,
 )
-from quiesce.participants.gym.servers.hold.state import Hold, now_s
 from quiesce.participants.gym.servers.hold.writing import Syncing, Writer
 from quiesce.storage.folder.location import root_path
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import canonical
 
+log = logger("quiesce.gym.gate")
+
 MAX_NAMES = 100  # the most blockers that one response lists
 MAX_SHOWN = 80  # the most characters of a refused name that an error quotes
-GIVE_UP_SHARE = 0.9  # share of prepare's timeout for stragglers; the rest is for responding (H8)
-FENCE_PATIENCE_S = 5.0  # how long a restore waits for calls of runs that it will close (H8)
+STRAGGLER_SHARE = 0.9  # share of prepare's timeout for stragglers; the rest is for responding (H8)
+FENCE_WAIT_S = 5.0  # how long a restore waits for calls of runs that it will close (H8)
 RECOUNT_S = 0.01  # counting thousands of blockers after each change would stall the server
 M = TypeVar("M", bound=wire.Control)
 Work = Callable[[M], Coroutine[Any, Any, wire.Report]]
-_Write = Callable[[wire.Commit, Export, threading.Event], Coroutine[Any, Any, wire.Report]]
+_Write = Callable[[wire.Commit, PartExport, threading.Event], Coroutine[Any, Any, wire.Report]]
+
+
+class GateView(Protocol):
+    """A server's gate as one run sees it. `ServerGate` implements it."""
+
+    @property
+    def closed(self) -> bool:
+        """Whether a pause blocks new work."""
+
+    @property
+    def drained(self) -> bool:
+        """Whether a pause has drained, so that no saved state may change."""
+
+    @property
+    def holds_replies(self) -> bool:
+        """Whether model replies are held back until the pause ends."""
+
+    @property
+    def weights(self) -> WeightsState | None:
+        """The newest known version of the weights and whether they are updating, or None."""
+
+    @property
+    def stateless(self) -> frozenset[str]:
+        """The names of the services that keep no state between calls."""
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        """Wait until the condition holds, checking it whenever the gate changes."""
+
+    async def until_open(self) -> None:
+        """Wait until no pause blocks new work."""
+
+    def wake_drain(self) -> None:
+        """Wake a save that waits for calls in flight, so that it checks them again."""
+
+    def touch(self, *, included: bool = True) -> None:
+        """Report a state change. In a drained pause, an `included` one spoils the save."""
 
 
 @frozen
-class _Answer:
+class _RecordedOperation:
     """An operation of the current fence, recorded so that a retry gets the same response (H2)."""
 
     arguments: bytes
     task: asyncio.Task[wire.Report]
 
 
-class Gate(Hold):
-    """Holds and releases one server. `root` is the snapshot root as this server sees it."""
+class ServerGate:
+    """Holds and releases one server, and tracks the hold's phase, fence and lease (H1, H3).
+
+    Attributes:
+        root: The snapshot root as this server sees it.
+        moved: Whether the part changed while the server had to be quiet.
+        weights: The newest state of the weights that this server has received.
+        on_weights: Called with the previous and the new state when `weights` changes.
+        stateless: The services that keep no state between calls.
+    """
 
     def __init__(self, part: Part[Any], root: Path | str) -> None:
-        super().__init__(part)
+        self.part = part
+        self.drain_mode: Literal["calls", "none"] = "calls"
+        self.fence: Fence | None = None
+        self.moved = False
+        self.weights: WeightsState | None = None
+        self.on_weights: Callable[[WeightsState | None, WeightsState], None] = lambda _, __: None
+        self.stateless = frozenset[str]()
+        self._machine = Machine(HOLD)
+        self._lease_end_s = 0.0
+        self._waiting_since_s: list[float] = []  # when each call began to wait for the current hold
+        self._ended_by = ""  # the event of HOLD that ended the hold of the current fence
+        self._ended_restore = False
+        self._hold_ended = threading.Event()  # set when the hold ends; each hold has a new one
+        self._changed = asyncio.Event()  # set, and then replaced, whenever the gate changes
+        self._blockers_changed = asyncio.Event()  # set when the blockers may have changed
         self._instance = uuid4().hex  # lets the trainer detect a restart
         self.root = root_path(root)
-        self._answers: dict[str, _Answer] = {}  # by event of HOLD
-        self._give_up_at = math.inf
-        place = placement.place_of(part.kind, placement.check_server(part.name))
+        self._responses: dict[str, _RecordedOperation] = {}  # by event of HOLD
+        self._straggler_deadline_s = math.inf
+        place = placement.part_folder(part.kind, placement.check_server(part.name))
         self._writer = Writer(self.root, place, part)
         self._syncing: dict[Fence, Syncing] = {}  # the background write of the last capture
         self._staged_lines: dict[str, SavedLines] = {}
@@ -90,27 +157,108 @@ class Gate(Hold):
         )
 
     @property
-    def gives_up(self) -> bool:
+    def skips_stragglers(self) -> bool:
         """Whether this hold leaves out stragglers instead of failing because of them."""
-        return math.isfinite(self._give_up_at)
+        return math.isfinite(self._straggler_deadline_s)
+
+    # -- for the server behind the gate --------------------------------------------------------
+
+    @property
+    def phase(self) -> str:
+        """The name of the current state of the pause's state machine."""
+        return self._machine.state
+
+    @property
+    def closed(self) -> bool:
+        """Whether new work is blocked, as it is from prepare or fence until the release."""
+        return self.phase != hold.OPEN
+
+    @property
+    def drained(self) -> bool:
+        """Whether nothing may change at all, from the end of the drain until the release."""
+        return self.closed and self.phase not in hold.STOPPING
+
+    @property
+    def holds_replies(self) -> bool:
+        """Whether model replies are held back. With drain="none" that starts at closing (H5)."""
+        return self.drained or (self.closed and self.drain_mode == "none")
+
+    def seen_by(self, during_pause: str) -> GateView:
+        """Return this gate as it applies to a run with this `RunRequest.during_pause` (U12)."""
+        return _EvaluationGate(self, during_pause) if during_pause else self
+
+    def is_held_by(self, pause: str) -> bool:
+        """Return whether the pause with this id holds the server. A save's fence never matches."""
+        state = self.weights
+        if state is None or not (self.closed and state.paused and state.fence == self.fence):
+            return False
+        return pause_id(state.fence) == pause
+
+    def receive_context(self, headers: Mapping[str, str]) -> None:
+        """Store the context that the trainer sends in the headers of every request."""
+        self.receive_weights(headers.get(WEIGHTS_HEADER))
+        if (services := headers.get(wire.STATELESS)) is not None:
+            self.stateless = frozenset(filter(None, services.split(",")))
+
+    def receive_weights(self, header: str | None) -> None:
+        """Store the weights' state from a request header, if it is the newest of this job (U9)."""
+        state = None if header is None else WeightsState.decoded(header)
+        if state is None or (self.fence is not None and self.fence.root != state.fence.root):
+            return
+        if state.follows(before := self.weights):
+            self.weights = state
+            self.on_weights(before, state)
+            self._notify_waiters()
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        """Make a call wait for a condition, which is checked whenever the gate changes.
+
+        During a hold, the wait counts as time that a rollout has lost (H22).
+        """
+        if self.closed and not condition():
+            self._waiting_since_s.append(now_s())
+        while not condition():
+            await self._changed.wait()
+
+    async def until_open(self) -> None:
+        while self.closed:
+            await self._changed.wait()
+
+    def hold_replies(self) -> None:
+        """Switch to drain="none", so that rollouts waiting for the model meet the deadline."""
+        self.drain_mode = "none"
+        self._notify_waiters()
+
+    def wake_drain(self) -> None:
+        """Wake a waiting drain, because its blockers may have changed."""
+        self._blockers_changed.set()
+
+    def touch(self, *, included: bool = True) -> None:
+        """Report a change of state, and wake a waiting drain.
+
+        If the server has to be quiet and the state is `included` in its part, the change
+        invalidates the save (S4, H9).
+        """
+        self.moved = self.moved or (included and self.drained)
+        self.wake_drain()
 
     # -- messages that do not change the hold --------------------------------------------------
 
     async def precopy(self, message: wire.Precopy) -> wire.Report:
         """Write and report what has changed, without a hold or a check of the fence (H11)."""
-        self._lapse_if_due()
+        self._expire_if_due()
         if self.closed:
             raise self._wrong_phase("precopy")
-        return self._report(await self._writer.ahead(message))
+        return self._report(await self._writer.precopy(message))
 
     async def check_root(self, message: wire.Control) -> wire.Report:
         """Raise unless this server can write to the same snapshot folder as the trainer."""
-        await on_disk(check_root, self.root, message.fence)
+        await run_disk_io(check_root, self.root, message.fence)
         return self._report()
 
     def status(self) -> wire.Report:
         """Report the current phase and blockers. This needs no fence, and changes nothing."""
-        self._lapse_if_due()
+        self._expire_if_due()
         return self._report(blockers=self.part.blockers() if self.closed else ())
 
     # -- messages that are meant to be repeated ------------------------------------------------
@@ -119,12 +267,12 @@ class Gate(Hold):
         """Wait up to `timeout_s` until no work is in flight."""
         self._check("drain", message)
         blockers: Sequence[str] = ()
-        if not self.still:
+        if not self.drained:
             self.part.freeze()
             blockers = await self._wait_for_quiet(message)
-        if not blockers and not self.still:
+        if not blockers and not self.drained:
             self._machine.fire(hold.QUIET)
-            self._turn()
+            self._notify_waiters()
         return self._report(blockers=blockers)
 
     async def renew(self, message: wire.Renew) -> wire.Report:
@@ -146,9 +294,9 @@ class Gate(Hold):
 
         async def close(message: wire.Prepare) -> wire.Report:
             """Close the gate for a save, and set when to stop waiting for slow rollouts."""
-            give_up_s = GIVE_UP_SHARE * message.timeout_s
+            give_up_s = STRAGGLER_SHARE * message.timeout_s
             starts_over = message.straggler == "start_over"
-            self._give_up_at = now_s() + give_up_s if starts_over else math.inf
+            self._straggler_deadline_s = now_s() + give_up_s if starts_over else math.inf
             self.drain_mode = message.drain
             self._close(hold.PREPARE, message.lease_s)
             return evolve(self._report(), counts={wire.CAPTURES: 1})
@@ -164,8 +312,8 @@ class Gate(Hold):
 
         async def close(message: wire.FenceOff) -> wire.Report:
             """Close the gate for a restore, and set when to stop waiting for open calls."""
-            patience_s = min(FENCE_PATIENCE_S, GIVE_UP_SHARE * message.timeout_s)
-            self._give_up_at, self.drain_mode = now_s() + patience_s, "none"
+            wait_s = min(FENCE_WAIT_S, STRAGGLER_SHARE * message.timeout_s)
+            self._straggler_deadline_s, self.drain_mode = now_s() + wait_s, "none"
             self._close(hold.FENCE, message.lease_s)
             return self._report()
 
@@ -219,14 +367,14 @@ class Gate(Hold):
         event = hold.MESSAGES[name].event
         # A retry may have another timeout, so that is not compared.
         arguments = canonical(strict.write(evolve(message, timeout_s=0.0)))
-        known = self._answers.get(event)
-        if known is None:
+        recorded = self._responses.get(event)
+        if recorded is None:
             task = asyncio.create_task(self._perform(name, message, work))
             task.add_done_callback(lambda task: self._forget_failure(event, task))
-            self._answers[event] = known = _Answer(arguments, task)
-        elif known.arguments != arguments:
+            self._responses[event] = recorded = _RecordedOperation(arguments, task)
+        elif recorded.arguments != arguments:
             raise Refused(wire.CONFLICT, f"{name} was sent before with other arguments")
-        return await asyncio.shield(known.task)
+        return await asyncio.shield(recorded.task)
 
     async def _perform(self, name: str, message: M, work: Work[M]) -> wire.Report:
         """Run `work(message)`, or raise Refused if the message is no longer allowed."""
@@ -235,44 +383,137 @@ class Gate(Hold):
 
     def _forget_failure(self, event: str, task: asyncio.Task[wire.Report]) -> None:
         """Drop the cached response of an operation that failed, so a retry runs it again."""
-        known = self._answers.get(event)
+        recorded = self._responses.get(event)
         failed = task.cancelled() or task.exception() is not None
-        if failed and known is not None and known.task is task:
-            del self._answers[event]
+        if failed and recorded is not None and recorded.task is task:
+            del self._responses[event]
+
+    # -- which messages are accepted -----------------------------------------------------------
+
+    def _check(self, name: str, message: wire.Control) -> None:
+        """Raise `Refused` if the message is not allowed now. `name` is a key of `hold.MESSAGES`."""
+        self._admit(name, message)
+        if self.phase not in hold.MESSAGES[name].accepted_in:
+            raise self._wrong_phase(name)
+
+    def _admit(self, name: str, message: wire.Control, *, take_over: bool = False) -> None:
+        """Refuse a stale fence, or adopt a newer one and end the older hold (H1)."""
+        self._expire_if_due()
+        fence, current = message.fence, self.fence
+        if current is not None and fence.root != current.root:
+            if self.part.live_runs() and not take_over:
+                raise Refused(
+                    wire.FOREIGN_ROOT,
+                    f"This server has rollouts of another job, whose root is {current.root}. Give "
+                    "this job servers of its own, or end those rollouts with "
+                    "restore(if_foreign='take_over').",
+                )
+            self._adopt(fence)
+        elif current is None or fence > current:
+            self._adopt(fence)
+        elif fence < current:
+            raise Refused(wire.STALE_FENCE, f"{message.label}: a newer fence is known: {current}")
+        elif self._ended_by:
+            event = hold.MESSAGES[name].event
+            if code := hold.refusal_after(self._ended_by, event, restoring=self._ended_restore):
+                raise Refused(code, f"{message.label}: this hold has ended ({self._ended_by})")
 
     def _adopt(self, fence: Fence) -> None:
-        """Switch to a newer fence, ending any older pause and dropping cached responses."""
-        super()._adopt(fence)
-        self._answers.clear()
+        """Switch to a newer fence, ending the older hold and dropping its recorded responses."""
+        if self.closed:
+            log.warning("hold of %s ended by the newer %s", self.fence, fence)
+            self._reopen(hold.NEWER)
+        self.fence, self._ended_by, self._ended_restore = fence, "", False
+        self.moved = False
+        self._responses.clear()
+
+    def _wrong_phase(self, name: str) -> Refused:
+        """Return the error for a message that the current phase does not allow."""
+        why = ": was it started anew since the others stopped?" if self.phase == hold.OPEN else ""
+        return Refused(wire.INVALID_PHASE, f"{name} is not possible while {self.phase}{why}")
+
+    # -- closing and opening -------------------------------------------------------------------
+
+    def _close(self, event: str, lease_s: float) -> None:
+        """Pause the server by this state machine event, for `lease_s` unless renewed."""
+        self._machine.fire(event)
+        self._hold_ended, self._waiting_since_s = threading.Event(), []
+        self._renew(lease_s)
+        gc_control.defer_collections(self, held=True)
+        self.part.begin()
+        self._notify_waiters()
+
+    def _reopen(self, event: str) -> None:
+        """Reopen the gate after a resume, a rollback, an expired lease or a newer fence."""
+        self._ended_by, self._ended_restore = event, self.phase in hold.RESTORING
+        if self._ended_restore and event != hold.RESUME:
+            self.part.drop()
+        self._machine.fire(event)
+        self._hold_ended.set()
+        gc_control.resume_collections(self)
+        self._notify_waiters()
+
+    def _waits(self) -> dict[str, int]:
+        """Return how long the hold has made calls wait so far, as the counts of a report."""
+        waited_s = now_s() * len(self._waiting_since_s) - sum(self._waiting_since_s)
+        runs = self.part.live_runs() if self.part.kind == "agent" else 0
+        return {wire.WAITED_US: round(waited_s * 1e6), wire.LIVE_RUNS: runs}
+
+    def _renew(self, lease_s: float) -> None:
+        """Make the pause expire `lease_s` from now, unless it is renewed again (H3).
+
+        Earlier timers are not cancelled. They find that the lease has not expired, and do nothing.
+        """
+        self._lease_end_s = now_s() + lease_s
+        asyncio.get_running_loop().call_at(self._lease_end_s, self._expire_if_due)
+
+    def _expire_if_due(self) -> None:
+        """End the hold if its lease has expired.
+
+        Every message calls this too, because after a stall messages are handled before timers.
+        """
+        if self.closed and now_s() >= self._lease_end_s:
+            log.warning("hold of %s ended: its lease was not renewed", self.fence)
+            self._reopen(hold.LAPSE)
+
+    def _notify_waiters(self) -> None:
+        """Wake everything that waits for the gate to change."""
+        self._changed.set()
+        self._changed = asyncio.Event()
+        self.wake_drain()
 
     # -- the work ------------------------------------------------------------------------------
 
     async def _wait_for_quiet(self, message: wire.Drain) -> Sequence[str]:
         """Wait until the server is quiet or the timeout ends, and return the current blockers."""
         end_s = now_s() + message.timeout_s
-        while not self.still and (blockers := self._blockers()):
+        while not self.drained and (blockers := self._blockers()):
             at_s = now_s()
             if at_s >= end_s:
                 return blockers
-            self._stirred.clear()
-            until_s = min(end_s, self._give_up_at) if at_s < self._give_up_at else end_s
+            self._blockers_changed.clear()
+            until_s = (
+                min(end_s, self._straggler_deadline_s)
+                if at_s < self._straggler_deadline_s
+                else end_s
+            )
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stirred.wait(), until_s - at_s)
+                await asyncio.wait_for(self._blockers_changed.wait(), until_s - at_s)
             if len(blockers) > MAX_NAMES:
                 await asyncio.sleep(RECOUNT_S)
-            self._must_stand(message)
+            self._check_still_held(message)
         return ()
 
     def _blockers(self) -> Sequence[str]:
         """Return the work that is still in flight, after leaving out stragglers if that is due."""
         blockers = self.part.blockers()
-        if blockers and now_s() >= self._give_up_at:
+        if blockers and now_s() >= self._straggler_deadline_s:
             self.part.give_up()
             return self.part.blockers()
         return blockers
 
     async def _capture(
-        self, message: wire.Commit, export: Export, stop: threading.Event
+        self, message: wire.Commit, export: PartExport, stop: threading.Event
     ) -> wire.Report:
         """Serialize the export and return its report, while it is written in the background."""
         report, syncing = await self._writer.capture(message, export, stop)
@@ -285,18 +526,18 @@ class Gate(Hold):
         """Export the server's state, save it with `write`, and mark the save as committed."""
         export = self.part.export(message)
         self.moved = False
-        self._writing = task = asyncio.create_task(write(message, export, self._over))
+        self._writing = task = asyncio.create_task(write(message, export, self._hold_ended))
         report = await task
-        self._must_stand(message)
+        self._check_still_held(message)
         self._machine.fire(hold.COMMIT)
         return self._report(report)
 
     async def _stage(self, message: wire.Stage) -> wire.Report:
         """Read the server's state from a snapshot, and set it aside until it is activated."""
-        checked, lines = await on_disk(
+        checked, lines = await run_disk_io(
             read_part, self.root, message, self.part.kind, self.part.name, self.part.check
         )
-        self._must_stand(message)
+        self._check_still_held(message)
         report, self._staged_lines = self.part.stage(checked), lines
         self._machine.fire(hold.STAGE)
         return self._report(report)
@@ -306,30 +547,66 @@ class Gate(Hold):
         writing = self._writing
         counts, self._staged_lines = self._waits() if self.closed else {}, {}
         if not self._ended_by:
-            self._let_go(event)
+            self._reopen(event)
         report = evolve(self._report(), counts=counts)
         if writing is not None:  # rollouts resume at once, but the response waits (H4)
             await asyncio.wait([writing])
         return report
 
-    def _must_stand(self, message: wire.Control) -> None:
+    def _check_still_held(self, message: wire.Control) -> None:
         """Raise `Refused` if the message's hold has ended, as it may have during an await."""
         self._check("renew", message)
 
     def _report(
-        self, given: wire.Report | None = None, blockers: Sequence[str] = ()
+        self, report: wire.Report | None = None, blockers: Sequence[str] = ()
     ) -> wire.Report:
-        """Return `given`, or a new report, with the gate's current state and these blockers."""
+        """Return `report`, or a new report, with the gate's current state and these blockers."""
         return evolve(
-            given or wire.Report(phase=self.phase),
+            report or wire.Report(phase=self.phase),
             phase=self.phase,
             fence=self.fence,
             instance=self._instance,
             moved=self.moved,
-            quiet=not blockers and not (self.closed and not self.still),
+            quiet=not blockers and not (self.closed and not self.drained),
             blockers=tuple(map(self.part.waits_for, blockers[:MAX_NAMES])),
             blocker_count=len(blockers),
         )
+
+
+class _EvaluationGate:
+    """The gate for a run that began inside a pause. Every hold but that pause closes it."""
+
+    def __init__(self, gate: ServerGate, pause: str) -> None:
+        self._gate, self._pause = gate, pause
+        self.until, self.wake_drain, self.touch = gate.until, gate.wake_drain, gate.touch
+
+    @property
+    def closed(self) -> bool:
+        """Whether new work is blocked by a pause other than the one this run began in."""
+        return self._gate.closed and not self._gate.is_held_by(self._pause)
+
+    @property
+    def drained(self) -> bool:
+        """Whether another pause than the run's own has drained, so nothing may change."""
+        return self._gate.drained and self.closed
+
+    @property
+    def holds_replies(self) -> bool:
+        """Whether another pause than the run's own holds back model replies."""
+        return self._gate.holds_replies and self.closed
+
+    @property
+    def weights(self) -> WeightsState | None:
+        """The newest known version of the weights and whether they are updating, or None."""
+        return self._gate.weights
+
+    @property
+    def stateless(self) -> frozenset[str]:
+        """The names of the services that keep no state between calls."""
+        return self._gate.stateless
+
+    async def until_open(self) -> None:
+        await self.until(lambda: not self.closed)
 
 
 def _check_folder(message: wire.Commit) -> None:

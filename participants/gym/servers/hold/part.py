@@ -33,7 +33,7 @@ Read = Callable[[str], Iterator[Any]]  # yields the records of a file, given its
 
 
 @frozen
-class Keyed:
+class KeyedRecords:
     """Per-rollout records, of which a save writes only those that have changed.
 
     Attributes:
@@ -49,27 +49,27 @@ class Keyed:
         return [json.loads(line) for _, line in map(self.line, self.versions.entries)]
 
 
-Still = Callable[[str], bool]  # returns whether a rollout is idle at this instant
+IsIdle = Callable[[str], bool]  # returns whether a rollout is idle at this instant
 
 
 @frozen
-class Export:
+class PartExport:
     """The state that a part gives to the writer at a commit (H4).
 
     Attributes:
-        records: The records of each file, by its name. Those that are not `Keyed` may be lazy, but
-            their data must no longer change. A bytes item is one or more finished lines.
+        records: The records of each file, by its name. Those that are not `KeyedRecords` may be
+            lazy, but their data must no longer change. A bytes item is one or more finished lines.
         lists: The report's lists. These must be the same `TrackedDict` objects in every export.
-        still: For a precopy, returns whether a rollout is idle now. Busy ones are not serialized.
+        is_idle: For a precopy, returns whether a rollout is idle now. Busy ones are not serialized.
         without: Returns the export without some rollouts that cannot be serialized. It is None if
             rollouts share their state, so that none can be left out.
     """
 
-    records: Mapping[str, Iterable[Any] | Keyed]
+    records: Mapping[str, Iterable[Any] | KeyedRecords]
     report: wire.Report
     lists: TrackedDicts = field(factory=dict)
-    still: Still = lambda _: True
-    without: Callable[[Collection[str]], Export] | None = None
+    is_idle: IsIdle = lambda _: True
+    without: Callable[[Collection[str]], PartExport] | None = None
 
 
 @frozen
@@ -107,7 +107,7 @@ class Part(Protocol[T]):
     def give_up(self) -> None:
         """Leave out the busy rollouts, which start over if this snapshot is restored."""
 
-    def export(self, commit: wire.Commit) -> Export:
+    def export(self, commit: wire.Commit) -> PartExport:
         """Return all state as of this instant (H4).
 
         Raises:
@@ -117,7 +117,7 @@ class Part(Protocol[T]):
     def before_ahead(self, message: wire.Precopy) -> Iterator[None]:
         """Do most of the work of `ahead` in small pieces, yielding so that other tasks can run."""
 
-    def ahead(self, message: wire.Precopy) -> Export:
+    def ahead(self, message: wire.Precopy) -> PartExport:
         """Return the state for a precopy, in which busy rollouts may be missing (H11)."""
 
     def check(self, read: Read) -> tuple[dict[str, T], wire.Report]:
@@ -159,7 +159,7 @@ class Part(Protocol[T]):
     def live_runs(self) -> int: ...
 
 
-def own_line(value: Any) -> bytes:
+def trusted_json_line(value: Any) -> bytes:
     """Serialize a value like `jsontext.line`, but without checking that it survives a round trip.
 
     Use it only for our own values, which consist of attrs classes, strings, integers, bools and
@@ -174,7 +174,7 @@ def own_line(value: Any) -> bytes:
         return text.encode() + b"\n"
 
 
-async def on_disk(work: Callable[..., T], root: Path, *arguments: Any) -> T:
+async def run_disk_io(work: Callable[..., T], root: Path, *arguments: Any) -> T:
     """Run `work(root, *arguments)` in a thread.
 
     The path in an OSError is made relative to the root, because callers and logs see it (W29).
@@ -241,13 +241,13 @@ def read_part(
     try:
         saved = [
             SavedFolder(root, stage.snapshot, place, stage.files)
-            for place in _places(stage, kind, name)
+            for place in _folders(stage, kind, name)
         ]
     except ValueError as error:
         raise Refused(wire.BAD_REQUEST, str(error)) from None
     if not (root / stage.snapshot).is_dir():
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), stage.snapshot)
-    ours, lines = _ours(stage, name), dict[str, SavedLines]()
+    ours, lines = _record_filter(stage, name), dict[str, SavedLines]()
 
     def read(file: str) -> Iterator[Any]:
         """Yield this server's records from one file, and note where each line is."""
@@ -267,15 +267,15 @@ def read_part(
         raise Refused(wire.BAD_STATE, str(error)[:2000]) from error
 
 
-def _places(stage: wire.Stage, kind: str, name: str) -> list[str]:
+def _folders(stage: wire.Stage, kind: str, name: str) -> list[str]:
     """Return the folders to read: the server's own, or those of all replicas that saved (F5.3)."""
     if not stage.among:
-        return [placement.place_of(kind, name)]
+        return [placement.part_folder(kind, name)]
     saved = placement.parts_of(kind, placement.service_of(name), stage.files)
-    return [placement.place_of(kind, server) for server in saved]
+    return [placement.part_folder(kind, server) for server in saved]
 
 
-def _ours(stage: wire.Stage, name: str) -> Callable[[Any], bool] | None:
+def _record_filter(stage: wire.Stage, name: str) -> Callable[[Any], bool] | None:
     """Return a filter for the records that this server stages, or None if it stages all of them."""
     without = frozenset(stage.without)
     if not without and not stage.among:
@@ -304,19 +304,19 @@ class ExportCache(ABC):
         books: The dicts in which the server keeps its rollouts.
     """
 
-    def __init__(self, *books: TrackedDict[Any]) -> None:
-        self._books = books
-        self._news = [book.changes() for book in books]
+    def __init__(self, *sources: TrackedDict[Any]) -> None:
+        self._sources = sources
+        self._dirty = [source.changes() for source in sources]
         self._restarts: dict[str, wire.Restart] = {}
-        self._odd: set[str] = set()  # rollouts whose current state cannot be serialized
+        self._unserializable: set[str] = set()  # rollouts whose current state cannot be serialized
 
-    def see(self, name: str) -> None:
+    def refresh(self, name: str) -> None:
         """Refresh the cached state of this rollout, unless it is known not to serialize."""
-        if name not in self._odd:
-            self._see(name)
+        if name not in self._unserializable:
+            self._refresh(name)
 
     @abstractmethod
-    def _see(self, name: str) -> None:
+    def _refresh(self, name: str) -> None:
         """Update what is cached for this rollout from the server's live state."""
 
     @abstractmethod
@@ -324,47 +324,47 @@ class ExportCache(ABC):
         """Remove the rollout from what is saved."""
 
     @abstractmethod
-    def export(self) -> Export:
+    def export(self) -> PartExport:
         """Return the cached state. The report's `restarts` names the rollouts that are left out."""
 
-    def without(self, rollouts: Collection[str]) -> Export:
+    def without(self, rollouts: Collection[str]) -> PartExport:
         """Leave out rollouts that cannot be serialized, and return the new export.
 
         They are tried again when they change, and before the next pause.
         """
-        self._odd.update(rollouts)
+        self._unserializable.update(rollouts)
         for name in rollouts:
             self._forget(name)
             self._restarts[name] = wire.Restart(name, wire.BAD_STATE)
         return self.export()
 
-    def look(self, still: Still = lambda _: True) -> None:
+    def refresh_changed(self, is_idle: IsIdle = lambda _: True) -> None:
         """Refresh the rollouts that are marked as changed, except those that are busy right now."""
-        for news in self._news:
-            for name in list(news):
-                if self._is_gone(name) or still(name):
-                    self._see_now(name)
+        for dirty in self._dirty:
+            for name in list(dirty):
+                if self._is_gone(name) or is_idle(name):
+                    self._force_refresh(name)
 
-    def look_at_all(self, still: Still = lambda _: True) -> Iterator[None]:
+    def refresh_all(self, is_idle: IsIdle = lambda _: True) -> Iterator[None]:
         """Refresh all idle rollouts before a pause, yielding after each one.
 
         This also finds changes that were never marked.
         """
-        for name in dict.fromkeys(chain(*[book.entries for book in self._books])):
-            if not self._is_gone(name) and still(name):
-                self._see_now(name)
+        for name in dict.fromkeys(chain(*[source.entries for source in self._sources])):
+            if not self._is_gone(name) and is_idle(name):
+                self._force_refresh(name)
             yield
 
-    def _see_now(self, name: str) -> None:
+    def _force_refresh(self, name: str) -> None:
         """Refresh a rollout even if it failed to serialize, and clear its changed mark."""
-        self._odd.discard(name)
-        self.see(name)
-        for news in self._news:
-            news.pop(name, None)
+        self._unserializable.discard(name)
+        self.refresh(name)
+        for dirty in self._dirty:
+            dirty.pop(name, None)
 
     def _is_gone(self, name: str) -> bool:
         """Return whether the server no longer has this rollout."""
-        for book in self._books:  # noqa: SIM110  a generator is too slow on this hot path
-            if name in book.entries:
+        for source in self._sources:  # noqa: SIM110  a generator is too slow on this hot path
+            if name in source.entries:
                 return False
         return True

@@ -11,8 +11,8 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.recovery import Recall
-from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.hold.part import on_disk, read_part
+from quiesce.participants.gym.servers.hold.gate import ServerGate
+from quiesce.participants.gym.servers.hold.part import read_part, run_disk_io
 from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.http import limits
 
@@ -24,19 +24,22 @@ class RecoveryCache(Generic[T]):
     """Serves the recall route, and caches the records that it reads.
 
     Args:
-        heed: Called with each recall, for whatever else the server has to do about it.
-        useful: Returns whether a record should be cached, replacing any older one.
+        on_recall: Called with each recall, for whatever else the server has to do about it.
+        should_cache: Returns whether a record should be cached, replacing any older one.
 
     Attributes:
-        told: Whether this process has received a recall yet.
+        has_received_recall: Whether this process has received a recall yet.
     """
 
     def __init__(
-        self, gate: Gate, heed: Callable[[Recall], None], useful: Callable[[T], object] = bool
+        self,
+        gate: ServerGate,
+        on_recall: Callable[[Recall], None],
+        should_cache: Callable[[T], object] = bool,
     ) -> None:
-        self._gate, self._heed, self._useful = gate, heed, useful
+        self._gate, self._on_recall, self._should_cache = gate, on_recall, should_cache
         self.by_rollout: dict[str, T] = {}
-        self.told, self._times_emptied = False, 0
+        self.has_received_recall, self._times_emptied = False, 0
         self._reads, self._read_in = 0, dict[str, int]()
         self.route = Route(Recall, self._recall, limits.LISTS_BYTES)
 
@@ -62,8 +65,8 @@ class RecoveryCache(Generic[T]):
         finally:  # if the snapshot cannot be read, rollouts redo turns but are still recovered
             self._check(message)
             self._times_emptied += message.forget
-            self._heed(message)
-            self.told = True
+            self._on_recall(message)
+            self.has_received_recall = True
         return self._gate.status()
 
     def _check(self, message: Recall) -> None:
@@ -85,22 +88,22 @@ class RecoveryCache(Generic[T]):
                 fence=Fence("", 0, 0), label="recall", timeout_s=0.0, snapshot=message.snapshot,
                 files=files, among=() if owner == part.name else message.among or (part.name,),
             )  # fmt: skip
-            (read, _), _ = await on_disk(
+            (read, _), _ = await run_disk_io(
                 read_part, self._gate.root, stage, part.kind, part.name, part.check
             )
-            read = {name: spare for name, spare in read.items() if self._useful(spare)}
+            read = {name: state for name, state in read.items() if self._should_cache(state)}
             self._put(found, read)
 
-    def add(self, spares: dict[str, T]) -> None:
+    def add(self, states: dict[str, T]) -> None:
         """Cache these states, keyed by rollout id, for KEEP_S seconds."""
-        self._put(self.by_rollout, spares)
+        self._put(self.by_rollout, states)
 
-    def _put(self, found: dict[str, T], spares: dict[str, T]) -> None:
-        """Add `spares` to `found`, and schedule their removal after KEEP_S seconds."""
-        found |= spares
+    def _put(self, found: dict[str, T], states: dict[str, T]) -> None:
+        """Add `states` to `found`, and schedule their removal after KEEP_S seconds."""
+        found |= states
         self._reads += 1
-        self._read_in |= dict.fromkeys(spares, self._reads)
-        asyncio.get_running_loop().call_later(KEEP_S, self._expire, self._reads, [*spares])
+        self._read_in |= dict.fromkeys(states, self._reads)
+        asyncio.get_running_loop().call_later(KEEP_S, self._expire, self._reads, [*states])
 
     def _expire(self, read: int, names: list[str]) -> None:
         """Evict the rollouts cached by read number `read`, unless a later one renewed them."""

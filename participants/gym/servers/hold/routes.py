@@ -18,17 +18,17 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
-from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.hold.part import own_line
+from quiesce.participants.gym.servers.hold.gate import ServerGate
+from quiesce.participants.gym.servers.hold.part import trusted_json_line
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.admission import Admission, SameOrigin
 from quiesce.participants.gym.servers.http.asgi import (
     App,
-    answered,
     check_rollout_id,
-    json_answer,
-    message_from,
+    handle_errors,
+    json_response,
     not_found,
+    read_message,
 )
 
 # These messages list rollouts, so they get a higher size limit.
@@ -47,7 +47,7 @@ class Route:
     message: type
     work: Callable[[Any], Awaitable[Any]]
     limit_bytes: int = limits.MESSAGE_BYTES
-    answer: type = wire.Report
+    response_type: type = wire.Report
 
 
 def inventory_route(rollouts_up_to: Callable[[int], Awaitable[Iterable[str]]]) -> Route:
@@ -56,7 +56,7 @@ def inventory_route(rollouts_up_to: Callable[[int], Awaitable[Iterable[str]]]) -
     async def work(message: recovery.TakeInventory) -> recovery.Inventory:
         return recovery.Inventory(tuple(sorted(set(await rollouts_up_to(message.incarnation)))))
 
-    return Route(recovery.TakeInventory, work, answer=recovery.Inventory)
+    return Route(recovery.TakeInventory, work, response_type=recovery.Inventory)
 
 
 class ControlPlane:
@@ -76,7 +76,7 @@ class ControlPlane:
     def __init__(
         self,
         app: App,
-        gate: Gate,
+        gate: ServerGate,
         describe: Callable[[], wire.Capabilities],
         token: str | None,
         extra: Mapping[str, Route],
@@ -103,10 +103,10 @@ class ControlPlane:
         if scope["type"] != "http" or not _is_control(scope["path"]):
             await self._app(scope, receive, send)
             return
-        response = await answered(self._answer(Request(scope, receive)))
+        response = await handle_errors(self._respond(Request(scope, receive)))
         await response(scope, receive, send)
 
-    async def _answer(self, request: Request) -> Response:
+    async def _respond(self, request: Request) -> Response:
         """Authenticate and parse a control request, and return its handler's response."""
         if not (self.has_token or self.private):
             raise Refused(wire.NO_ROUTE, NO_TOKEN)
@@ -114,26 +114,26 @@ class ControlPlane:
         self._gate.receive_context(request.headers)
         path, method = request.scope["path"], request.method
         if (method, path) == ("GET", wire.CAPABILITIES):
-            return json_answer(strict.write(self._describe()))
+            return json_response(strict.write(self._describe()))
         route = self.routes.get(path)
         if route is None or method != "POST":
             return await not_found(request)
         what = f"the body of {path}"
-        message = await message_from(request, route.message, what, route.limit_bytes, _check)
+        message = await read_message(request, route.message, what, route.limit_bytes, _check)
         report = await route.work(message)
         return await offload_if_long(report, lambda: _json_response(report))
 
 
 def _json_response(report: Any) -> Response:
     """Return the report as a JSON response."""
-    return Response(own_line(strict.write(report)), media_type="application/json")
+    return Response(trusted_json_line(strict.write(report)), media_type="application/json")
 
 
 def _is_control(path: str) -> bool:
     return path == wire.PREFIX or path.startswith(f"{wire.PREFIX}/")
 
 
-def _checkpoint_routes(gate: Gate) -> dict[str, Route]:
+def _checkpoint_routes(gate: ServerGate) -> dict[str, Route]:
     """Return the routes of the save and restore operations, by path."""
 
     async def status(_: wire.Control) -> wire.Report:

@@ -23,12 +23,12 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import Changes, DeltaSender, with_lists
 from quiesce.participants.gym.servers.hold.chunked_records import rollout_of
 from quiesce.participants.gym.servers.hold.part import (
-    Export,
-    Keyed,
+    IsIdle,
+    KeyedRecords,
     Part,
+    PartExport,
     SavedLines,
-    Still,
-    on_disk,
+    run_disk_io,
 )
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.tree import run_parallel
@@ -61,17 +61,17 @@ class Writer:
         self._small_bytes = small_bytes
         self._sender: DeltaSender | None = None  # tracks what the trainer already knows
         self._logs: dict[str, SegmentedRecords] = {}
-        self._news: dict[str, Changes] = {}  # by file, the keys that changed since it was written
+        self._dirty: dict[str, Changes] = {}  # by file, the keys that changed since it was written
         # restored lines that no log has adopted yet
         self._restored: dict[str, RestoredRecords] = {}
         self._warned = frozenset[str]()  # rollouts that were logged as left out, and still are
-        self._one = asyncio.Lock()
-        self._stop_ahead = threading.Event()
+        self._lock = asyncio.Lock()
+        self._stop_precopy = threading.Event()
 
     def continue_from(self, files: Mapping[str, SavedLines], activated: Mapping[str, Any]) -> None:
         """Let the next snapshot share the lines of the one that was just restored (F8.7)."""
         self._restored = {}
-        if self._one.locked():  # A write from before the restore still uses the part's lines.
+        if self._lock.locked():  # A write from before the restore still uses the part's lines.
             return
         for name, lines in files.items():
             if lines.size_bytes > self._small_bytes:
@@ -82,32 +82,32 @@ class Writer:
                 }
                 self._restored[name] = RestoredRecords(lines.folder, name, records)
 
-    async def ahead(self, message: wire.Precopy) -> wire.Report:
+    async def precopy(self, message: wire.Precopy) -> wire.Report:
         """Write what has changed, for a precopy.
 
         Raises `Refused` if a commit begins, which then writes the rest. The work continues if the
         caller is cancelled, because no other write may start while it is in progress.
         """
-        task = asyncio.create_task(self._ahead(message))
+        task = asyncio.create_task(self._precopy(message))
         task.add_done_callback(lambda task: task.cancelled() or task.exception())
         return await asyncio.shield(task)
 
-    async def _ahead(self, message: wire.Precopy) -> wire.Report:
+    async def _precopy(self, message: wire.Precopy) -> wire.Report:
         """Write the changed records of idle rollouts before a pause, and return the report."""
-        async with self._one:
-            self._stop_ahead = stop = threading.Event()
+        async with self._lock:
+            self._stop_precopy = stop = threading.Event()
             with gc_control.collections_deferred():
-                turns = _Turns(stop)
+                slicer = _TimeSlicer(stop)
                 for _ in self._part.before_ahead(message):
-                    if turns.due():
-                        await turns.give()
+                    if slicer.is_due():
+                        await slicer.yield_to_loop()
                 export = self._part.ahead(message)
-                export, _ = await self._written(export, turns, compact=True)
-                await on_disk(self._forget_small, self._root)
-                return self._told(export, message)
+                export, _ = await self._write_segments(export, slicer, compact=True)
+                await run_disk_io(self._forget_small, self._root)
+                return self._delta_report(export, message)
 
     async def commit(
-        self, message: wire.Commit, export: Export, stop: threading.Event
+        self, message: wire.Commit, export: PartExport, stop: threading.Event
     ) -> wire.Report:
         """Write and fsync every file of the part.
 
@@ -119,49 +119,51 @@ class Writer:
         return evolve(reports[0], files=files)
 
     async def capture(
-        self, message: wire.Commit, export: Export, stop: threading.Event
+        self, message: wire.Commit, export: PartExport, stop: threading.Event
     ) -> tuple[wire.Report, Syncing]:
         """Commit, but return once the lines are serialized, with the task that writes them.
 
         That task needs nothing more from the part, so it may outlast the hold.
         """
-        made: asyncio.Future[wire.Report] = asyncio.get_running_loop().create_future()
-        committing = self._commit(message, export, made.set_result, stop, threading.Event())
+        serialized: asyncio.Future[wire.Report] = asyncio.get_running_loop().create_future()
+        committing = self._commit(message, export, serialized.set_result, stop, threading.Event())
         syncing = asyncio.create_task(committing)
         syncing.add_done_callback(lambda task: task.cancelled() or task.exception())
-        either: list[asyncio.Future[Any]] = [made, syncing]
+        either: list[asyncio.Future[Any]] = [serialized, syncing]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        if not made.done():
+        if not serialized.done():
             await syncing  # raises
-        return made.result(), syncing
+        return serialized.result(), syncing
 
     async def _commit(
         self,
         message: wire.Commit,
-        export: Export,
+        export: PartExport,
         on_report: Callable[[wire.Report], object],
-        stop_making: threading.Event,
+        stop_serializing: threading.Event,
         stop_writing: threading.Event,
     ) -> tuple[FileEntry, ...]:
         """Write all files and return them, calling `on_report` once lines are serialized."""
 
-        def report(saved: Export) -> None:
-            on_report(self._told(saved, message))
+        def report(saved: PartExport) -> None:
+            on_report(self._delta_report(saved, message))
 
-        self._stop_ahead.set()
-        async with self._one:
+        self._stop_precopy.set()
+        async with self._lock:
             if export.without is not None:
                 export = export.without(())  # the precopy may have left more out meanwhile
             try:
-                export, few = await self._written(export, _Turns(stop_making), report)
-                return await on_disk(
-                    self._write, self._root, message.folder, export, few, stop_writing
+                export, small_files = await self._write_segments(
+                    export, _TimeSlicer(stop_serializing), report
+                )
+                return await run_disk_io(
+                    self._write, self._root, message.folder, export, small_files, stop_writing
                 )
             except OSError:
-                await on_disk(self._forget, self._root)
+                await run_disk_io(self._forget, self._root)
                 raise
 
-    def _told(self, export: Export, message: wire.Precopy) -> wire.Report:
+    def _delta_report(self, export: PartExport, message: wire.Precopy) -> wire.Report:
         """Return the export's report, with only the list entries that the trainer does not have."""
         if self._sender is None:
             self._sender = DeltaSender(export.lists)
@@ -171,18 +173,18 @@ class Writer:
 
     # -- on the event loop ---------------------------------------------------------------------
 
-    async def _written(
+    async def _write_segments(
         self,
-        export: Export,
-        turns: _Turns,
-        on_made: Callable[[Export], None] = lambda _: None,
+        export: PartExport,
+        slicer: _TimeSlicer,
+        on_serialized: Callable[[PartExport], None] = lambda _: None,
         *,
         compact: bool = False,
-    ) -> tuple[Export, dict[str, RecordBatch]]:
+    ) -> tuple[PartExport, dict[str, RecordBatch]]:
         """Write the changed records into new segments, leaving out rollouts that fail to serialize.
 
         Args:
-            on_made: Called when all lines are serialized, before they are fsynced.
+            on_serialized: Called when all lines are serialized, before they are fsynced.
             compact: Whether this is a precopy, which also compacts old segments.
 
         Returns:
@@ -190,71 +192,73 @@ class Writer:
             write whole. A plain file takes one fsync less than a segment.
         """
         while True:
-            odd = dict[str, str]()
-            few = await self._tried(export, turns, odd, on_made, compact=compact)
-            if not odd:
-                return export, few
-            export = self._without(export, odd)
+            failed = dict[str, str]()
+            small_files = await self._try_write_segments(
+                export, slicer, failed, on_serialized, compact=compact
+            )
+            if not failed:
+                return export, small_files
+            export = self._without(export, failed)
 
-    def _without(self, export: Export, odd: Mapping[str, str]) -> Export:
-        """Return the export without the rollouts in `odd`, which maps each to why it failed."""
+    def _without(self, export: PartExport, failed: Mapping[str, str]) -> PartExport:
+        """Return the export without the rollouts in `failed`, which maps each to why it failed."""
         if export.without is None:
-            raise Refused(wire.BAD_STATE, "; ".join(odd.values()))
-        for name in odd.keys() - self._warned:
+            raise Refused(wire.BAD_STATE, "; ".join(failed.values()))
+        for name in failed.keys() - self._warned:
             log.warning(
                 "%s: %s is not saved, and starts over after a restore: %s",
                 self._place,
                 name,
-                odd[name],
+                failed[name],
             )
-        self._warned |= odd.keys()
-        return evolve(export.without(odd), still=export.still)
+        self._warned |= failed.keys()
+        return evolve(export.without(failed), is_idle=export.is_idle)
 
-    async def _tried(
+    async def _try_write_segments(
         self,
-        export: Export,
-        turns: _Turns,
-        odd: dict[str, str],
-        on_made: Callable[[Export], None],
+        export: PartExport,
+        slicer: _TimeSlicer,
+        failed: dict[str, str],
+        on_serialized: Callable[[PartExport], None],
         *,
         compact: bool,
     ) -> dict[str, RecordBatch]:
-        """Make one attempt of `_written`, adding the rollouts that fail to serialize to `odd`."""
-        few, segments = dict[str, RecordBatch](), Segments(self._root)
+        """Try once to write the segments, adding rollouts that fail to serialize to `failed`."""
+        small_files, segments = dict[str, RecordBatch](), _Segments(self._root)
         try:
             for name, keyed in export.records.items():
-                if isinstance(keyed, Keyed):
+                if isinstance(keyed, KeyedRecords):
                     log, records = (
-                        await self._log_of(name, keyed),
-                        _Making(keyed, export.still, odd),
+                        await self._record_log(name, keyed),
+                        _Serializer(keyed, export.is_idle, failed),
                     )
-                    lines = await self._added(segments, log, records, turns, compact=compact)
+                    lines = await self._add_changed(segments, log, records, slicer, compact=compact)
                     if lines is not None:
-                        few[name] = lines
-            if not odd:
-                on_made(export)
+                        small_files[name] = lines
+            if not failed:
+                on_serialized(export)
             await segments.end()
         except BaseException:
             await segments.drop()
             raise
-        return few
+        return small_files
 
-    async def _log_of(self, name: str, keyed: Keyed) -> SegmentedRecords:
+    async def _record_log(self, name: str, keyed: KeyedRecords) -> SegmentedRecords:
         """Return the record log of this file, creating it or taking over a restored one."""
         if name not in self._logs:
             self._logs[name] = SegmentedRecords(name, self._small_bytes)
-            self._news[name] = keyed.versions.changes()
+            self._dirty[name] = keyed.versions.changes()
         if (restored := self._restored.pop(name, None)) is not None:
-            self._news[name].update(dict.fromkeys([*restored.records, *keyed.versions.entries]))
-            self._logs[name] = await on_disk(self._restored_log, self._root, restored)
+            self._dirty[name].update(dict.fromkeys([*restored.records, *keyed.versions.entries]))
+            self._logs[name] = await run_disk_io(self._restored_log, self._root, restored)
         return self._logs[name]
 
-    async def _added(
+    async def _add_changed(
         self,
-        new: Segments,
+        new: _Segments,
         log: SegmentedRecords,
-        records: _Making,
-        turns: _Turns,
+        records: _Serializer,
+        slicer: _TimeSlicer,
         *,
         compact: bool,
     ) -> RecordBatch | None:
@@ -263,20 +267,20 @@ class Writer:
         During the pause nothing changes, so the lines describe one instant even though this yields
         to the event loop. During a precopy, busy rollouts are skipped.
         """
-        stale = log.stale(records.keyed.versions.entries, self._news[log.name], compact=compact)
-        whole, lines = not log.size_bytes, RecordBatch()
+        stale = log.stale(records.keyed.versions.entries, self._dirty[log.name], compact=compact)
+        is_complete, lines = not log.size_bytes, RecordBatch()
         for key in stale:
-            if turns.due():
-                await turns.give()
-            if records.may_be_made(key):
-                if (made := records.line(key)) is not None:
-                    lines.add(key, *made)
-                    turns.long = len(made[1]) > LONG_BYTES
+            if slicer.is_due():
+                await slicer.yield_to_loop()
+            if records.can_serialize(key):
+                if (serialized := records.line(key)) is not None:
+                    lines.add(key, *serialized)
+                    slicer.long = len(serialized[1]) > LONG_BYTES
             elif not compact:
                 raise Refused(wire.BUSY, f"{key} moves, and {log.name}.jsonl needs it")
             if lines.size_bytes >= BATCH_BYTES:
-                lines, whole = await new.add(log, lines), False
-        if whole and lines.size_bytes <= self._small_bytes:
+                lines, is_complete = await new.add(log, lines), False
+        if is_complete and lines.size_bytes <= self._small_bytes:
             return lines
         if lines.keys:
             await new.add(log, lines)
@@ -295,20 +299,20 @@ class Writer:
         self,
         root: Path,
         folder: str,
-        export: Export,
-        few: dict[str, RecordBatch],
+        export: PartExport,
+        small_files: dict[str, RecordBatch],
         stop: threading.Event,
     ) -> tuple[FileEntry, ...]:
-        """Write the server's files into a snapshot folder. `few` has the small files' lines."""
+        """Write the server's files into a snapshot folder, and return their entries."""
         target = PartFolder(root, folder, self._place)
         if target.sealed:
             raise Refused(wire.CONFLICT, f"{folder}: {names.SEALED}")
         with target as part:
             for name, rows in export.records.items():
                 _raise_if_stopped(stop)
-                if name in few:
-                    part.create(f"{name}.jsonl").write(few[name].data)
-                elif isinstance(rows, Keyed):
+                if name in small_files:
+                    part.create(f"{name}.jsonl").write(small_files[name].data)
+                elif isinstance(rows, KeyedRecords):
                     self._logs[name].link_into(part)
                 else:
                     write = part.create(f"{name}.jsonl").write
@@ -329,7 +333,7 @@ class Writer:
             log.forget()
 
 
-class Segments:
+class _Segments:
     """New log segments, which a thread writes while the event loop serializes the next lines.
 
     They take effect once `end` has returned. After an error, none of them does.
@@ -346,22 +350,22 @@ class Segments:
 
         Returns an empty buffer for the next batch.
         """
-        await self._behind(self._add, log, lines)
+        await self._start_in_background(self._add, log, lines)
         before, self._before = self._before, lines
         before.clear()
         return before
 
     async def end(self) -> None:
         """Finish and fsync all segments."""
-        await self._behind(self._end)
-        await self._done()
+        await self._start_in_background(self._end)
+        await self._wait_for_write()
 
-    async def _behind(self, work: Callable[..., None], *arguments: Any) -> None:
+    async def _start_in_background(self, work: Callable[..., None], *arguments: Any) -> None:
         """Wait for the previous write, and then start `work` in the background."""
-        await self._done()
-        self._last = asyncio.create_task(on_disk(work, self._root, *arguments))
+        await self._wait_for_write()
+        self._last = asyncio.create_task(run_disk_io(work, self._root, *arguments))
 
-    async def _done(self) -> None:
+    async def _wait_for_write(self) -> None:
         """Wait for the write in progress, if any, and raise its error."""
         last, self._last = self._last, None
         if last is not None:
@@ -373,7 +377,7 @@ class Segments:
             await asyncio.wait([self._last])
             self._last.exception()  # ignored, because another error is being raised
         if self._writings:
-            await on_disk(self._drop, self._root)
+            await run_disk_io(self._drop, self._root)
 
     # -- in a thread ---------------------------------------------------------------------------
 
@@ -403,38 +407,38 @@ def _new_file(root: Path) -> int:
 
 
 @frozen
-class _Making:
-    """Serializes keyed records, and notes in `odd` which rollouts failed and why."""
+class _Serializer:
+    """Serializes keyed records, and notes in `failed` which rollouts failed and why."""
 
-    keyed: Keyed
-    still: Still
-    odd: dict[str, str]
+    keyed: KeyedRecords
+    is_idle: IsIdle
+    failed: dict[str, str]
 
-    def may_be_made(self, key: str) -> bool:
+    def can_serialize(self, key: str) -> bool:
         """Return whether the record still exists and its rollout is idle.
 
         A pause that began during the precopy may have removed the record.
         """
-        return key in self.keyed.versions.entries and self.still(rollout_of(key))
+        return key in self.keyed.versions.entries and self.is_idle(rollout_of(key))
 
     def line(self, key: str) -> tuple[Any, bytes] | None:
         """Return a record's version and bytes, or None after noting why it cannot be saved."""
         try:
             version, data = self.keyed.line(key)
         except Refused as refusal:
-            self.odd[rollout_of(key)] = refusal.detail
+            self.failed[rollout_of(key)] = refusal.detail
         except Exception as error:  # noqa: BLE001  the record may hold values from user code
-            self.odd[rollout_of(key)] = f"{type(error).__name__}: {error}"
+            self.failed[rollout_of(key)] = f"{type(error).__name__}: {error}"
         else:
             if len(data) <= MAX_LINE_BYTES:
                 return version, data
             why = f"its record has {len(data)} bytes, and {MAX_LINE_BYTES} are the limit"
-            self.odd[rollout_of(key)] = why
+            self.failed[rollout_of(key)] = why
         return None
 
 
-class _Turns:
-    """Splits long work on the event loop into time slices. Call `give` whenever `due` is true."""
+class _TimeSlicer:
+    """Splits long work into time slices. Call `yield_to_loop` whenever `is_due` is true."""
 
     def __init__(self, stop: threading.Event) -> None:
         self._stop, self._end_s = stop, 0.0
@@ -442,7 +446,7 @@ class _Turns:
         self._pieces = 0
         self.long = False  # whether the last work item was long
 
-    def due(self) -> bool:
+    def is_due(self) -> bool:
         """Count one work item, and return whether the time slice is used up.
 
         The clock is not read every time, because that takes as long as a short item.
@@ -450,7 +454,7 @@ class _Turns:
         self._pieces += 1
         return (self.long or self._pieces % PIECES == 1) and self._now_s() >= self._end_s
 
-    async def give(self) -> None:
+    async def yield_to_loop(self) -> None:
         """Yield to the event loop, and start a new slice. Raises `Refused` if told to stop."""
         await asyncio.sleep(0)
         _raise_if_stopped(self._stop)

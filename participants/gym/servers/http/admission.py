@@ -19,7 +19,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http.asgi import (
     App,
     address_of,
-    error_answer,
+    error_response,
     host_of,
     is_loopback,
 )
@@ -32,7 +32,7 @@ OTHER_TOKEN = (
     "this route needs its bearer token: start the caller and this server with the same one"
 )
 # Only browsers send these. No web page may call these routes, not even the server's own.
-_OF_BROWSERS = ("origin", "sec-fetch-site")
+_BROWSER_HEADERS = ("origin", "sec-fetch-site")
 
 
 class Admission:
@@ -44,45 +44,45 @@ class Admission:
     def __init__(self, token: str | None, argument: str = "token") -> None:
         self._secret = bearer(token, argument)  # the expected authorization header
 
-    def check(self, request: Request, without: str) -> None:
+    def check(self, request: Request, remote_error: str) -> None:
         """Refuse a browser with `foreign`, and a wrong token with `unauthorized` (W26, W27).
 
         Args:
-            without: The error message for callers on other hosts, if the server has no token.
+            remote_error: The error message for callers on other hosts, if the server has no token.
         """
-        if any(name in request.headers for name in _OF_BROWSERS):
+        if any(name in request.headers for name in _BROWSER_HEADERS):
             raise Refused(wire.FOREIGN, "a web page may not call this server")
         if self._secret is not None:
-            if not _bears(request, self._secret):
+            if not _has_token(request, self._secret):
                 raise Refused(wire.UNAUTHORIZED, OTHER_TOKEN)
         elif request.client is not None:  # a Unix socket has neither address nor name
             if not is_loopback(request.client.host):
-                raise Refused(wire.UNAUTHORIZED, without)
-            if not _is_here(request):
+                raise Refused(wire.UNAUTHORIZED, remote_error)
+            if not _has_loopback_host(request):
                 why = "without a token, call this server by its loopback address"
                 raise Refused(wire.FOREIGN, why)
 
 
-def _bears(request: Request, secret: bytes) -> bool:
+def _has_token(request: Request, secret: bytes) -> bool:
     """Return whether the request's only Authorization header equals `secret`."""
-    given = _only(b"authorization", request)
+    header = _single_header(b"authorization", request)
     # Compare bytes, because `compare_digest` raises for strings that are not ASCII.
-    return given is not None and hmac.compare_digest(given, secret)
+    return header is not None and hmac.compare_digest(header, secret)
 
 
-def _is_here(request: Request) -> bool:
+def _has_loopback_host(request: Request) -> bool:
     """Return whether the Host header is a loopback host, which rules out DNS rebinding."""
-    authority = _only(b"host", request)
+    authority = _single_header(b"host", request)
     return authority is not None and is_loopback(host_of(authority.decode("latin-1")))
 
 
-def _only(header: bytes, request: Request) -> bytes | None:
+def _single_header(header: bytes, request: Request) -> bytes | None:
     """Return a header's value, or None if it is absent or repeated.
 
     If it is repeated, another component might use the other value.
     """
-    given = [value for name, value in request.scope["headers"] if name == header]
-    return given[0] if len(given) == 1 else None
+    values = [value for name, value in request.scope["headers"] if name == header]
+    return values[0] if len(values) == 1 else None
 
 
 # --------------------------------------------------------------------------------------------------
@@ -93,10 +93,10 @@ def _only(header: bytes, request: Request) -> bytes | None:
 
 
 _PASSED = "quiesce.same_origin"  # marks the scope of a request that has passed the check
-_BY = "give quiesce.gym.serve its host in `names`"
+_ADVICE = "give quiesce.gym.serve its host in `names`"
 _OWN = (b"same-origin", b"none")  # "none" is a typed address or a bookmark
 # An attacker cannot register a name below these domains and point it at 127.0.0.1.
-_NOT_FOR_SALE = ("localhost", "local", "internal", "svc")
+_RESERVED_DOMAINS = ("localhost", "local", "internal", "svc")
 _DEFAULT_PORT = {"http": ":80", "https": ":443"}
 
 
@@ -123,7 +123,7 @@ class SameOrigin:
             try:
                 self._check(scope)
             except Refused as refusal:
-                await _turn_away(refusal, scope, receive, send)
+                await _reject(refusal, scope, receive, send)
                 return
             scope[_PASSED] = True
         await self._app(scope, receive, send)
@@ -143,8 +143,8 @@ class SameOrigin:
 
     def _check_name(self, host: str) -> None:
         """Raise Refused(foreign) unless the host is one of the configured names."""
-        if not self._knows(host):
-            why = f"{host[:200]!r} is no name of this machine: call it localhost, or {_BY}"
+        if not self._is_listed(host):
+            why = f"{host[:200]!r} is no name of this machine: call it localhost, or {_ADVICE}"
             raise Refused(wire.FOREIGN, why)
 
     def _check_origin(self, origin: str, host: str, site: bytes | None, scheme: Any) -> None:
@@ -155,19 +155,19 @@ class SameOrigin:
             own = same and (kind == "https" or scheme not in ("https", "wss"))
         else:
             own = site in _OWN
-        if not (own or self._knows(authority)):
-            why = f"a page of {origin[:200]!r} may not use this server: if it is yours, {_BY}"
+        if not (own or self._is_listed(authority)):
+            why = f"a page of {origin[:200]!r} may not use this server: if it is yours, {_ADVICE}"
             raise Refused(wire.FOREIGN, why)
 
-    def _knows(self, authority: str) -> bool:
+    def _is_listed(self, authority: str) -> bool:
         """Return whether the host, with or without its port, is a configured name."""
         return authority in self._names or host_of(authority) in self._names
 
 
-async def _turn_away(refusal: Refused, scope: Any, receive: Any, send: Any) -> None:
+async def _reject(refusal: Refused, scope: Any, receive: Any, send: Any) -> None:
     """Send the refusal as an HTTP error, or close a WebSocket that cannot take one."""
     if scope["type"] == "http" or "websocket.http.response" in scope.get("extensions", ()):
-        await error_answer(refusal)(scope, receive, send)
+        await error_response(refusal)(scope, receive, send)
     else:
         await send({"type": "websocket.close"})  # closing before accepting results in a 403
 
@@ -185,4 +185,4 @@ def _is_local(authority: bytes) -> bool:
         # 0.0.0.0 reaches this host, and browsers do not report the origin of requests to it.
         return not address.is_unspecified
     last = host.rpartition(".")[2]
-    return last in (host, *_NOT_FOR_SALE) or host == socket.gethostname().lower()
+    return last in (host, *_RESERVED_DOMAINS) or host == socket.gethostname().lower()

@@ -51,29 +51,36 @@ STATUS = {
 _ROLLOUT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 
 
-def json_answer(value: Any, status: int = 200) -> Response:
+def json_response(value: Any, status: int = 200) -> Response:
     """Return a JSON response in ASCII, since models emit lone surrogates, which UTF-8 lacks."""
     return Response(json.dumps(value, allow_nan=False), status, media_type="application/json")
 
 
-def error_answer(refusal: Refused) -> Response:
+def error_response(refusal: Refused) -> Response:
     """Return `{"error": {"code", "detail"}}`, with the code's status in STATUS or else 409."""
     body = {"error": {"code": refusal.code, "detail": refusal.detail}}
-    return json_answer(body, STATUS.get(refusal.code, 409))
+    return json_response(body, STATUS.get(refusal.code, 409))
 
 
-async def answered(work: Awaitable[Response]) -> Response:
+def to_response(reply: Reply) -> Response:
+    """Convert a reply to an ASGI response with the same status, headers and body."""
+    response = Response(reply.body, reply.status)
+    response.raw_headers += encoded(reply.headers)
+    return response
+
+
+async def handle_errors(work: Awaitable[Response]) -> Response:
     """Await a handler, and turn refusals and I/O errors into error responses."""
     try:
         return await work
     except Refused as refusal:
-        return error_answer(refusal)
+        return error_response(refusal)
     except OSError as failure:
         log.error("input or output failed: %s", failure)
-        return error_answer(Refused(wire.IO_ERROR, str(failure)))
+        return error_response(Refused(wire.IO_ERROR, str(failure)))
 
 
-async def body_of(request: Request, limit_bytes: int) -> bytes:
+async def read_body(request: Request, limit_bytes: int) -> bytes:
     """Read the complete body. Raises `Refused` if it is too large or arrives too slowly."""
     chunks, size_bytes = list[bytes](), 0
     try:
@@ -92,7 +99,7 @@ async def body_of(request: Request, limit_bytes: int) -> bytes:
     raise Refused(wire.BAD_REQUEST, "the caller went away")
 
 
-async def message_from(
+async def read_message(
     request: Request,
     kind: type[T],
     what: str,
@@ -109,7 +116,7 @@ async def message_from(
 
     def read() -> T:
         """Parse and validate the body."""
-        message = message_of(kind, body, what)
+        message = parse_message(kind, body, what)
         check(message)
         return message
 
@@ -121,13 +128,13 @@ async def _json_body(request: Request, limit_bytes: int) -> bytes:
 
     A page of another site can send a form or plain text without a CORS preflight, but not JSON.
     """
-    given = request.headers.get("content-type", "").partition(";")[0].strip().lower()
-    if given != "application/json":
+    content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+    if content_type != "application/json":
         raise Refused(wire.NOT_JSON, "send the header content-type: application/json")
-    return await body_of(request, limit_bytes)
+    return await read_body(request, limit_bytes)
 
 
-def message_of(kind: type[T], body: bytes, what: str) -> T:
+def parse_message(kind: type[T], body: bytes, what: str) -> T:
     """Parse a JSON body as a wire message. Raises Refused(bad_request), naming every bad key."""
     try:
         data = strict_loads(body)
@@ -167,7 +174,7 @@ def host_of(authority: str) -> str:
     return authority.partition(":")[0]
 
 
-async def buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]:
+async def call_buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]:
     """Call an ASGI app, and return its complete response and whether it is known to have succeeded.
 
     That is not the case if it raised, left the response unfinished, or returned a server error.
@@ -208,7 +215,7 @@ def _decoded(headers: Any) -> tuple[tuple[str, str], ...]:
     return tuple((name.decode("latin-1"), value.decode("latin-1")) for name, value in headers)
 
 
-def log_raised(to: logging.Logger, who: str, error: BaseException) -> None:
+def log_raised(target: logging.Logger, source: str, error: BaseException) -> None:
     """Log the type and location of an exception from user code.
 
     Its message may quote a prompt, so that is logged only at DEBUG (W29).
@@ -217,11 +224,11 @@ def log_raised(to: logging.Logger, who: str, error: BaseException) -> None:
     where = " < ".join(
         f"{Path(frame.filename).name}:{frame.lineno} {frame.name}" for frame in reversed(frames)
     )
-    to.error("%s raised %s in %s", who, type(error).__name__, where)
-    to.debug("%s raised", who, exc_info=error)
+    target.error("%s raised %s in %s", source, type(error).__name__, where)
+    target.debug("%s raised", source, exc_info=error)
 
 
-async def no_request(
+async def serve_non_http(
     scope: Any, receive: Any, send: Any, close: Callable[[], Awaitable[None]]
 ) -> None:
     """Handle a scope other than HTTP: reject a WebSocket, or call `close` at lifespan shutdown."""
@@ -247,7 +254,7 @@ async def not_found(request: Request) -> Response:
 
 
 @frozen
-class Caller:
+class CallingRun:
     """The run that makes a model or resource call.
 
     Attributes:
@@ -266,12 +273,12 @@ class Caller:
         """The key prefix of the rows that hold the tokens of this run's model calls."""
         return wire.capture_key(self.rollout_id, self.run.attempt_index)
 
-    def is_behind(self, run: wire.RunId, lineage: int) -> bool:
+    def is_stale(self, run: wire.RunId, lineage: int) -> bool:
         """Return whether the given run or lineage has superseded the caller's."""
         same_controller = self.run.incarnation == run.incarnation
         return self.run < run or (same_controller and self.lineage < lineage)
 
-    def begins_anew(self, run: wire.RunId, lineage: int) -> bool:
+    def has_newer_history(self, run: wire.RunId, lineage: int) -> bool:
         """Return whether the caller has a newer history than the given one.
 
         Either its lineage began later, or a new controller took over without a restore.
@@ -279,7 +286,7 @@ class Caller:
         return self.lineage > lineage or self.run.incarnation > run.incarnation
 
 
-def caller_of(headers: Mapping[str, str]) -> Caller:
+def parse_caller(headers: Mapping[str, str]) -> CallingRun:
     """Parse the caller's headers. Raises Refused(bad_request) if one is missing or invalid."""
     rollout_id = check_rollout_id(headers.get(wire.ROLLOUT, ""))
     try:
@@ -290,7 +297,7 @@ def caller_of(headers: Mapping[str, str]) -> Caller:
     if lineage is None or lineage > run.attempt_index:
         raise Refused(wire.BAD_REQUEST, f"header {wire.LINEAGE} is missing or later than the run")
     during_pause = headers.get(wire.DURING_PAUSE, "")
-    return Caller(rollout_id, run, lineage, recovery.RECOVERING in headers, during_pause)
+    return CallingRun(rollout_id, run, lineage, recovery.RECOVERING in headers, during_pause)
 
 
 def call_in(headers: Mapping[str, str], name: str) -> int | None:
@@ -321,7 +328,7 @@ MAX_DECODED = 4  # rounds of percent-decoding; no chain of proxies does more
 _PASSED_OVER = re.compile(r"(?s)[\0- ]|[;?#].*")
 
 
-def below(base: httpx.URL, route: bytes) -> httpx.URL:
+def join_url(base: httpx.URL, route: bytes) -> httpx.URL:
     """Append `route`, an encoded path with its query, to `base` without changing any byte.
 
     Raises Refused(bad_request) if the route could escape the path of `base` (W28).

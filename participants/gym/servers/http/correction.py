@@ -17,12 +17,12 @@ _MARK = f"\n\n: {HEADER} ".encode()
 _HEAD = msgspec.json.Decoder(tuple[int, tuple[tuple[str, str], ...]])
 
 
-def to(reply: Reply) -> bytes:
-    """Return the bytes to end a stream with, so that `applied` returns this reply."""
+def encode(reply: Reply) -> bytes:
+    """Return the bytes to end a stream with, so that `apply` returns this reply."""
     return _MARK + json.dumps([reply.status, reply.headers]).encode() + b"\n" + reply.body
 
 
-def applied(stream: Reply) -> Reply:
+def apply(stream: Reply) -> Reply:
     """Return the reply in a complete stream's correction, or the stream itself if it has none."""
     head, _, body = stream.body.partition(_MARK)[2].partition(b"\n")
     try:

@@ -18,25 +18,25 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import limits
-from quiesce.participants.gym.servers.http.asgi import App, json_answer
+from quiesce.participants.gym.servers.http.asgi import App, json_response
 
 
 def configuration(app: Any, **more: Any) -> uvicorn.Config:
     """Return the uvicorn configuration for our servers. `more` adds or overrides options."""
-    ours: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "http": PROTOCOL,
         "log_level": "warning",
         "access_log": False,
         "timeout_keep_alive": limits.IDLE_TIMEOUT_S,
     }
-    return uvicorn.Config(app, **(ours | more))
+    return uvicorn.Config(app, **(defaults | more))
 
 
 def _refusal(status: int, code: str, detail: str) -> Response:
     """Return a JSON error response that also closes the connection."""
-    answer = json_answer({"error": {"code": code, "detail": detail}}, status)
-    answer.headers["connection"] = "close"
-    return answer
+    response = json_response({"error": {"code": code, "detail": detail}}, status)
+    response.headers["connection"] = "close"
+    return response
 
 
 _TOO_LARGE = _refusal(
@@ -73,7 +73,7 @@ class _Limited(asyncio.Protocol):
     def __init__(self, *args: Any, **named: Any) -> None:
         # the part of the request that is arriving
         self._part: Literal["head", "body"] | None = None
-        self._held_back = 0  # bytes that the parser has buffered until it gets more
+        self._buffered_bytes = 0  # bytes that the parser has buffered until it gets more
         self._timer: asyncio.TimerHandle | None = None
         self._timed: object = None  # what the timer was set for
         super().__init__(*args, **named)
@@ -82,7 +82,7 @@ class _Limited(asyncio.Protocol):
     def app(self) -> App:
         """The app, or a refusal if the head is too large. uvicorn reads this after each head."""
         fits = len(self.headers) <= limits.HEADERS and (
-            self._held_back <= limits.HEAD_BYTES or self._size() <= limits.HEAD_BYTES
+            self._buffered_bytes <= limits.HEAD_BYTES or self._size() <= limits.HEAD_BYTES
         )
         return self._app if fits else _TOO_LARGE
 
@@ -105,9 +105,9 @@ class _Limited(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse the data, and reject the request if its head has grown too large."""
-        self._held_back += len(data)
+        self._buffered_bytes += len(data)
         super().data_received(data)
-        if self._held_back > limits.HEAD_BYTES and not self.transport.is_closing():
+        if self._buffered_bytes > limits.HEAD_BYTES and not self.transport.is_closing():
             self._refuse(_TOO_LARGE)
         self._set_timer()  # uvicorn cancels its own timer whenever a byte arrives
 
@@ -119,7 +119,7 @@ class _Limited(asyncio.Protocol):
             self._cancel_timer()
             self._timed = timed
             if timeout_s is not None:
-                self._timer = asyncio.get_running_loop().call_later(timeout_s, self._give_up)
+                self._timer = asyncio.get_running_loop().call_later(timeout_s, self._on_timeout)
 
     def _timeout_s(self) -> float | None:
         """Return the client's time limit for what it has to send next, or None for no limit."""
@@ -138,18 +138,18 @@ class _Limited(asyncio.Protocol):
             self._timer.cancel()
             self._timer = None
 
-    def _give_up(self) -> None:
+    def _on_timeout(self) -> None:
         """Close the connection after a timeout, with a 408 if a head was incomplete."""
         if self._part == "head":
             self._refuse(_TOO_SLOW)
         else:  # there was no request, or all have had their response
             self.transport.close()
 
-    def _refuse(self, answer: Response) -> None:
+    def _refuse(self, response: Response) -> None:
         """Send this error, unless another response is in progress, and close the connection."""
         self._cancel_timer()
         if self.cycle is None or self.cycle.response_complete:  # never write into another response
-            self.transport.write(_as_sent(answer))
+            self.transport.write(_as_sent(response))
         self.transport.close()
 
 
@@ -162,8 +162,8 @@ class H11Heads(_Limited, H11Protocol):
         """Parse the buffered data, and note which part of a request is still arriving."""
         super().handle_events()
         state = self.conn.their_state
-        self._held_back = len(self.conn.trailing_data[0]) if state is h11.IDLE else 0
-        self._part = "body" if state is h11.SEND_BODY else "head" if self._held_back else None
+        self._buffered_bytes = len(self.conn.trailing_data[0]) if state is h11.IDLE else 0
+        self._part = "body" if state is h11.SEND_BODY else "head" if self._buffered_bytes else None
 
     def send_400_response(self, msg: str) -> None:
         """Reject a malformed request, with a 431 if its head is too large."""
@@ -190,21 +190,21 @@ else:
 
         def on_headers_complete(self) -> None:
             super().on_headers_complete()
-            self._held_back, self._part = 0, "body"
+            self._buffered_bytes, self._part = 0, "body"
 
         def on_body(self, body: bytes) -> None:
-            self._held_back = 0
+            self._buffered_bytes = 0
             super().on_body(body)
 
         def on_message_complete(self) -> None:
-            self._held_back, self._part = 0, None
+            self._buffered_bytes, self._part = 0, None
             super().on_message_complete()
 
     PROTOCOL = HttptoolsHeads
 
 
-def _as_sent(answer: Response) -> bytes:
+def _as_sent(response: Response) -> bytes:
     """Serialize the response as HTTP/1.1 bytes."""
-    line = f"HTTP/1.1 {answer.status_code} {HTTPStatus(answer.status_code).phrase}".encode()
-    headers = (name + b": " + value for name, value in answer.raw_headers)
-    return b"\r\n".join([line, *headers, b"", bytes(answer.body)])
+    line = f"HTTP/1.1 {response.status_code} {HTTPStatus(response.status_code).phrase}".encode()
+    headers = (name + b": " + value for name, value in response.raw_headers)
+    return b"\r\n".join([line, *headers, b"", bytes(response.body)])

@@ -46,19 +46,19 @@ async def serving(app: Any, port: int, host: str = LOOPBACK) -> AsyncIterator[st
             await task
 
 
-def tell_without_token(app: Any, host: str) -> None:
+def configure_tokenless_access(app: Any, host: str) -> None:
     """If the app has no token, enable its control routes only on a private `host` (W26).
 
     It prints to stderr whether they are enabled.
     """
     if getattr(app, "has_token", True):
         return
-    app.private = is_private(host)
+    app.private = _is_private(host)
     who = "are open to this host" if app.private else "do not exist"
-    tell(f"listening on {host} without a token: the control routes {who}")
+    print_notice(f"listening on {host} without a token: the control routes {who}")
 
 
-def is_private(host: str) -> bool:
+def _is_private(host: str) -> bool:
     """Return whether the host is a Unix socket or loopback, which no other machine reaches."""
     return host.startswith(UNIX) or is_loopback(host)
 
@@ -66,13 +66,13 @@ def is_private(host: str) -> bool:
 def allowed_host(app: Any, host: str) -> str:
     """Return `host`, or the loopback address if the app must not be exposed there (W13)."""
     why = getattr(app, "loopback_only", "")
-    if not why or is_private(host):
+    if not why or _is_private(host):
         return host
-    tell(f"listening on {LOOPBACK} and not on {host}: {why}")
+    print_notice(f"listening on {LOOPBACK} and not on {host}: {why}")
     return LOOPBACK
 
 
-def tell(line: str) -> None:
+def print_notice(line: str) -> None:
     """Print a line to stderr, so that the user sees it even if logging is not configured."""
     sys.stderr.write(f"{plain(line)}\n")
 

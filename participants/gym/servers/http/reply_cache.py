@@ -50,7 +50,7 @@ _REFERENCE_BYTES = 8
 # These are plain tuples of plain values, which the garbage collector stops tracking.
 _Text = tuple[bytearray, int, int]  # a page, and a range in it
 _Body = tuple[tuple[_Text, ...], tuple[tuple[bytes, ...], ...]]  # texts, and arrays between them
-_Kept = tuple[str, int, tuple[tuple[str, str], ...], _Body]
+_Entry = tuple[str, int, tuple[tuple[str, str], ...], _Body]
 
 
 class ReplyCache:
@@ -63,25 +63,25 @@ class ReplyCache:
     """
 
     def __init__(self) -> None:
-        self._replies = OrderedDict[tuple[str, str], _Kept]()
+        self._replies = OrderedDict[tuple[str, str], _Entry]()
         self._calls = defaultdict[str, dict[str, None]](dict)  # by rollout
         self._pages = defaultdict[str, bytearray](bytearray)  # the latest page of each rollout
         self._blocks: dict[bytes, bytes] = {}
         self._uses = Counter[bytes]()
         self._bytes = 0
 
-    def get(self, rollout_id: str, call: str, asked: str) -> Reply | None:
-        """Return the cached reply, if the `asked` that was stored with it starts with this one."""
-        kept = self._replies.get((rollout_id, call))
-        if kept is not None and kept[0].startswith(asked):
-            return Reply(kept[1], kept[2], _unpacked(kept[3]))
+    def get(self, rollout_id: str, call: str, fingerprint: str) -> Reply | None:
+        """Return the cached reply, if its request's fingerprint starts with `fingerprint`."""
+        entry = self._replies.get((rollout_id, call))
+        if entry is not None and entry[0].startswith(fingerprint):
+            return Reply(entry[1], entry[2], _unpacked(entry[3]))
         return None
 
-    def put(self, rollout_id: str, call: str, asked: str, reply: Reply) -> None:
-        """Cache a call's reply with its request fingerprint `asked`, evicting the oldest."""
+    def put(self, rollout_id: str, call: str, fingerprint: str, reply: Reply) -> None:
+        """Cache a call's reply with its request fingerprint `fingerprint`, evicting the oldest."""
         self._remove(rollout_id, call)
-        body = self._packed(rollout_id, reply.body)
-        self._replies[rollout_id, call] = asked, reply.status, reply.headers, body
+        body = self._pack(rollout_id, reply.body)
+        self._replies[rollout_id, call] = fingerprint, reply.status, reply.headers, body
         self._calls[rollout_id][call] = None
         self._bytes += _own_bytes(body)
         while self._bytes > limits.KEPT_BYTES:
@@ -93,14 +93,14 @@ class ReplyCache:
             self._remove(rollout_id, call)
 
     def _remove(self, rollout_id: str, call: str) -> None:
-        if (kept := self._replies.pop((rollout_id, call), None)) is not None:
-            self._bytes -= _own_bytes(kept[3])
-            self._release(chain.from_iterable(kept[3][1]))
+        if (entry := self._replies.pop((rollout_id, call), None)) is not None:
+            self._bytes -= _own_bytes(entry[3])
+            self._release(chain.from_iterable(entry[3][1]))
             del self._calls[rollout_id][call]
             if not self._calls[rollout_id]:
                 del self._calls[rollout_id], self._pages[rollout_id]
 
-    def _packed(self, rollout_id: str, body: bytes) -> _Body:
+    def _pack(self, rollout_id: str, body: bytes) -> _Body:
         """Split a body into shared blocks of ids and the text around them.
 
         That text is compressed, because it consists mostly of the keys of logprobs.
@@ -111,12 +111,12 @@ class ReplyCache:
                 body[at : min(at + BLOCK_BYTES, end)] for at in range(start, end, BLOCK_BYTES)
             ]
             texts.append(body[done:start])
-            arrays.append(self._shared(blocks))
+            arrays.append(self._share(blocks))
             done = end
         texts = [zlib.compress(text, 1) for text in (*texts, body[done:])] if arrays else [body]
-        return tuple([self._appended(rollout_id, text) for text in texts]), tuple(arrays)
+        return tuple([self._append(rollout_id, text) for text in texts]), tuple(arrays)
 
-    def _appended(self, rollout_id: str, text: bytes) -> _Text:
+    def _append(self, rollout_id: str, text: bytes) -> _Text:
         """Append the text to the rollout's buffer, and return the buffer and its range."""
         if len(self._pages[rollout_id]) + len(text) > PAGE_BYTES:
             del self._pages[rollout_id]
@@ -124,7 +124,7 @@ class ReplyCache:
         page += text
         return page, len(page) - len(text), len(page)
 
-    def _shared(self, blocks: list[bytes]) -> tuple[bytes, ...]:
+    def _share(self, blocks: list[bytes]) -> tuple[bytes, ...]:
         """Store each distinct block once, count its uses, and return the stored copies."""
         self._bytes += sum(map(len, set(blocks).difference(self._blocks)))
         shared = tuple(map(self._blocks.setdefault, blocks, blocks))

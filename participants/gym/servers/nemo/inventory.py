@@ -27,7 +27,7 @@ _CONSTANTS = {str, bytes, bool, type(None)}
 Named = Iterator[tuple[str, Any]]
 
 
-class Place(NamedTuple):
+class _StateNode(NamedTuple):
     """A value that the walk has found.
 
     Attributes:
@@ -40,7 +40,7 @@ class Place(NamedTuple):
     own: bool
 
 
-class Places:
+class StateWalker:
     """Walks the state of one server, whose FastAPI app is `app`."""
 
     def __init__(self, server: Any, app: Any = None) -> None:
@@ -48,7 +48,7 @@ class Places:
         self._classes = _classes_of(type(server))
         self._modules = _modules_of(self._classes)
 
-    def walk(self, session_ids: Container[str]) -> Iterator[Place]:
+    def walk(self, session_ids: Container[str]) -> Iterator[_StateNode]:
         """Yield each object once, under its shortest path, skipping entries of these sessions."""
         seen = {id(self._server): self._server}
         queue = deque((name, value, True, 1) for name, value in self._roots())
@@ -56,7 +56,7 @@ class Places:
             name, value, own, depth = queue.popleft()
             if type(value) in _CONSTANTS or id(value) in seen:
                 continue
-            yield Place(name, value, own)
+            yield _StateNode(name, value, own)
             if type(value) in (int, float):  # equal numbers may be one object
                 continue
             seen[id(value)] = value
@@ -90,9 +90,9 @@ class Places:
             yield from ((f".{name}", part) for name, part in attributes(value))
 
 
-def items(held: dict[Any, Any] | list[Any] | tuple[Any, ...]) -> list[tuple[Any, Any]]:
+def items(collection: dict[Any, Any] | list[Any] | tuple[Any, ...]) -> list[tuple[Any, Any]]:
     """Return a copy of the items, because tools in other threads may change the collection."""
-    return list(held.items() if isinstance(held, dict) else enumerate(held))
+    return list(collection.items() if isinstance(collection, dict) else enumerate(collection))
 
 
 def attributes(thing: Any) -> Named:
@@ -195,7 +195,7 @@ DICTIONARIES: Sessions = "dictionaries"
 RESTART_ONLY: Sessions = "restart_only"
 
 # `make survey-nemo-gym` tests these lists with each supported release.
-KEEP_NOTHING = """
+STATELESS = """
     aalcr abstention aegis_v4_safety agentif arc_agi arena_judge asr_with_pc bbq
     bunsenbench_chemistry_mcq calendar circle_click circle_count citation_if deepsearchqa
     equivalence_llm_judge equivalence_rule example_multi_step example_single_tool_call
@@ -215,13 +215,13 @@ KEEP_DICTIONARIES = """
     example_multi_turn_gymnasium example_session_state_mgmt indirect_prompt_injection tavily_search
     workplace_assistant
 """
-MADE_AGAIN = """
+REPLAYED = """
     grl_sokoban grl_tetris math_with_code
 """
 
 KNOWN: dict[str, Sessions | tuple[str, ...]] = {
-    **dict.fromkeys(KEEP_NOTHING.split(), ()),
-    **dict.fromkeys(MADE_AGAIN.split(), "replay"),
+    **dict.fromkeys(STATELESS.split(), ()),
+    **dict.fromkeys(REPLAYED.split(), "replay"),
     **dict.fromkeys(KEEP_DICTIONARIES.split(), DICTIONARIES),
 }
 # Attributes of the two search servers that change, but that no rollout depends on.
@@ -246,7 +246,7 @@ def sessions_of(stock: type[Any]) -> Sessions | tuple[str, ...]:
 Keyed = MutableMapping[str, Any] | MutableSet[str]
 
 
-class Inventory:
+class StateInventory:
     """Compares a server's state with what it was before the first call.
 
     Attributes:
@@ -256,10 +256,10 @@ class Inventory:
     def __init__(self, server: Any, app: Any = None) -> None:
         self.session_ids: set[str] = set()
         self._title = type(server).__name__
-        self._places = Places(server, app)
+        self._walker = StateWalker(server, app)
         self._keyed: dict[str, Keyed] = {}
         self._at_start: dict[str, float] | None = None
-        self._strays: list[str] = []
+        self._unowned: list[str] = []
         self._counters: list[str] = []
         self._stale = True
         self._warned: set[str] = set()
@@ -271,7 +271,7 @@ class Inventory:
         While no call begins or ends, as in a pause, one walk serves all sessions.
         """
         if self._at_start is None:  # only now, because the app's lifespan may load data
-            self._look()
+            self._refresh()
         self._stale = True
         try:
             yield
@@ -280,29 +280,33 @@ class Inventory:
 
     def keyed(self) -> dict[str, Keyed]:
         """Return all of the server's dictionaries and sets, by name."""
-        self._look()
+        self._refresh()
         return self._keyed
 
     def holding(self, session_id: str) -> dict[str, Keyed]:
         """Return the server's dictionaries and sets that contain this session id, by name."""
-        return {name: held for name, held in self.keyed().items() if _has(held, session_id)}
+        return {
+            name: collection
+            for name, collection in self.keyed().items()
+            if _has(collection, session_id)
+        }
 
     def forget_unless_held(self, session_id: str) -> None:
         """Forget a session id that no known collection contains.
 
         This is for sessions that belong to no rollout, which are never dropped.
         """
-        if not any(_has(held, session_id) for held in self._keyed.values()):
+        if not any(_has(collection, session_id) for collection in self._keyed.values()):
             self.session_ids.discard(session_id)
 
-    def strays(self) -> list[str]:
+    def unowned_changes(self) -> list[str]:
         """Return the collections whose size changed other than by entries keyed by session id."""
-        self._look()
-        return self._strays
+        self._refresh()
+        return self._unowned
 
     def counters(self) -> list[str]:
         """Return the names of the numbers outside sessions that have changed."""
-        self._look()
+        self._refresh()
         return self._counters
 
     def warn_once(self, names: Iterable[str], problem: str) -> None:
@@ -310,43 +314,43 @@ class Inventory:
             self._warned.add(name)
             log.warning("%s: `%s` %s", self._title, name, problem)
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         """Walk the server's state again if a call may have changed it, and classify it."""
         if not self._stale:
             return
-        self._keyed, self._strays, self._counters, self._stale = {}, [], [], False
+        self._keyed, self._unowned, self._counters, self._stale = {}, [], [], False
         sizes = {}
-        for name, value, own in self._places.walk(self.session_ids):
+        for name, value, own in self._walker.walk(self.session_ids):
             if issubclass(type(value), MutableMapping | MutableSet):
                 self._keyed.setdefault(name, value)
             if own and name not in sizes and not name.startswith(DISPENSABLE):
                 sizes[name] = _size(value)
                 if self._at_start is not None:
-                    self._sort(name, value, sizes[name] - self._at_start.get(name, 0))
+                    self._classify(name, value, sizes[name] - self._at_start.get(name, 0))
         if self._at_start is None:
             self._at_start = sizes
 
-    def _sort(self, name: str, value: Any, growth: float) -> None:
+    def _classify(self, name: str, value: Any, growth: float) -> None:
         """Classify a value whose size changed as a counter, a stray or session state."""
         if not abs(growth) > 0:  # NaN counts as unchanged
             return
-        if any(name.startswith((f"{outer}[", f"{outer}.")) for outer in self._strays):
+        if any(name.startswith((f"{outer}[", f"{outer}.")) for outer in self._unowned):
             return
         if type(value) in (int, float):
             self._counters.append(name)
         elif growth < 0 or name not in self._keyed or not self._by_session(value, int(growth)):
-            self._strays.append(name)
+            self._unowned.append(name)
 
-    def _by_session(self, held: Keyed, added: int) -> bool:
+    def _by_session(self, collection: Keyed, added: int) -> bool:
         """Return whether the newest keys are session ids. There may be too many to check all."""
-        keys = reversed(held) if isinstance(held, dict) else held
+        keys = reversed(collection) if isinstance(collection, dict) else collection
         return self.session_ids.issuperset(list(islice(keys, min(added, MAX_ITEMS))))
 
 
-def _has(held: Keyed, session_id: str) -> bool:
+def _has(collection: Keyed, session_id: str) -> bool:
     """Return whether the collection contains the session id, or False if the test raises."""
     try:
-        return session_id in held
+        return session_id in collection
     except Exception:  # noqa: BLE001  a library's mapping may reject string keys
         return False
 

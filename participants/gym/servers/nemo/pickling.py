@@ -98,9 +98,9 @@ class _Pickler(pickle.Pickler):
         super().__init__(out, protocol=5)
         self._left_out = set(map(id, left_out))
 
-    def persistent_id(self, thing: Any) -> str | None:
+    def persistent_id(self, value: Any) -> str | None:
         """Return a placeholder for an object that must not be copied, or else None."""
-        return "server" if id(thing) in self._left_out else None
+        return "server" if id(value) in self._left_out else None
 
 
 class _Unpickler(Unpickler):

@@ -14,7 +14,7 @@ from typing import Any
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http.asgi import App
-from quiesce.participants.gym.servers.nemo.inventory import Inventory, Keyed
+from quiesce.participants.gym.servers.nemo.inventory import Keyed, StateInventory
 from quiesce.participants.gym.servers.nemo.pickling import pickled, unpickled
 from quiesce.participants.gym.servers.resource.sessions import SessionCodec
 
@@ -42,7 +42,7 @@ def report_sessions(app: Any) -> None:
     app.router.middleware_stack = reporting
 
 
-def expecting_no_state(app: App, inventory: Inventory) -> App:
+def expecting_no_state(app: App, inventory: StateInventory) -> App:
     """Wrap an app that is declared stateless, and warn if its state changes."""
     numbers = itertools.count(1)
 
@@ -55,7 +55,7 @@ def expecting_no_state(app: App, inventory: Inventory) -> App:
             await app(scope, receive, send)
         if next(numbers).bit_count() == 1:  # check after 1, 2, 4, ... calls, to keep the cost low
             inventory.warn_once(
-                inventory.strays(),
+                inventory.unowned_changes(),
                 "changes between calls, and nothing of this server is saved. If rollouts depend "
                 "on it, give `checkpointed_nemo_server` other `sessions` or a `codec`",
             )
@@ -73,19 +73,21 @@ class StockSessions:
         inventory: That codec's inventory, if it has one.
     """
 
-    def __init__(self, app: App, codec: SessionCodec, inventory: Inventory | None = None) -> None:
+    def __init__(
+        self, app: App, codec: SessionCodec, inventory: StateInventory | None = None
+    ) -> None:
         self._app, self._codec, self._inventory = app, codec, inventory
         self._ids: dict[str, list[str]] = {}
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         """Serve a request, and record which session ids its rollout used."""
         inventory = None if scope["type"] == "lifespan" else self._inventory
-        had: dict[str, None] = {}
+        used_ids: dict[str, None] = {}
 
         def report(inner: Any) -> None:
             """Note the session id in this ASGI scope, if it has one."""
             if session_id := inner.get("session", {}).get(SESSION_ID):
-                had[session_id] = None
+                used_ids[session_id] = None
                 if inventory:
                     inventory.session_ids.add(session_id)
 
@@ -96,7 +98,7 @@ class StockSessions:
                 await self._app(scope, receive, send)
         finally:
             report(scope)
-            for session_id in had:
+            for session_id in used_ids:
                 if rollout_id:
                     ids = self._ids.setdefault(rollout_id, [])
                     ids += [session_id] * (session_id not in ids)
@@ -133,12 +135,12 @@ class Dictionaries:
 
     def __init__(self, server: Any, names: Iterable[str] | None = None, app: Any = None) -> None:
         self._server, self._names = server, None if names is None else tuple(names)
-        self.inventory = Inventory(server, app)
+        self.inventory = StateInventory(server, app)
 
     def export_session(self, session_id: str) -> str:
         """Pickle the session's entry in each collection. Raises ValueError if it cannot."""
         if self._names is None:
-            self._refuse_strays()
+            self._refuse_unowned_changes()
         else:
             self.inventory.warn_once(
                 self.inventory.holding(session_id).keys() - self._names,
@@ -146,31 +148,31 @@ class Dictionaries:
                 "name to the `sessions` of `checkpointed_nemo_server`",
             )
         values = {
-            name: None if isinstance(held, MutableSet) else held[session_id]
-            for name, held in self._holding(session_id).items()
+            name: None if isinstance(collection, MutableSet) else collection[session_id]
+            for name, collection in self._holding(session_id).items()
         }
         return pickled(values, self._server)
 
     def import_session(self, session_id: str, state: Any) -> None:
         self.inventory.session_ids.add(session_id)
         for name, value in unpickled(state, self._server).items():
-            held = self._named(name)
-            if isinstance(held, MutableSet):
-                held.add(session_id)
+            collection = self._collection(name)
+            if isinstance(collection, MutableSet):
+                collection.add(session_id)
             else:
-                held[session_id] = value
+                collection[session_id] = value
 
     def drop_session(self, session_id: str) -> None:
-        for held in self._holding(session_id).values():
-            if isinstance(held, MutableSet):
-                held.discard(session_id)
+        for collection in self._holding(session_id).values():
+            if isinstance(collection, MutableSet):
+                collection.discard(session_id)
             else:
-                held.pop(session_id, None)
+                collection.pop(session_id, None)
         self.inventory.session_ids.discard(session_id)
 
-    def _refuse_strays(self) -> None:
+    def _refuse_unowned_changes(self) -> None:
         """Raise ValueError if collections changed outside sessions. Warn if numbers did."""
-        if strays := self.inventory.strays():
+        if strays := self.inventory.unowned_changes():
             names = "`, `".join(strays)
             raise ValueError(
                 f"Cannot tell which session owns what changed in `{names}`. Keep it in a "
@@ -187,15 +189,19 @@ class Dictionaries:
         """Return the saved collections that contain this session id, by name."""
         if self._names is None:
             return self.inventory.holding(session_id)
-        return {name: held for name in self._names if session_id in (held := self._named(name))}
+        return {
+            name: collection
+            for name in self._names
+            if session_id in (collection := self._collection(name))
+        }
 
-    def _named(self, name: str) -> Keyed:
+    def _collection(self, name: str) -> Keyed:
         """Return the server's dictionary or set of this name, or raise ValueError."""
         found = self.inventory.keyed().get(name)
-        held: Keyed | None = getattr(self._server, name, found)
-        if held is None:
+        collection: Keyed | None = getattr(self._server, name, found)
+        if collection is None:
             raise ValueError(
                 f"{type(self._server).__name__} has no dictionary `{name}`: check the name, and "
                 "create it when the server starts"
             )
-        return held
+        return collection

@@ -28,8 +28,8 @@ from quiesce.participants.gym.servers.http.asgi import App, is_loopback
 from quiesce.participants.gym.servers.nemo.inventory import (
     DICTIONARIES,
     RESTART_ONLY,
-    Inventory,
     Sessions,
+    StateInventory,
     sessions_of,
 )
 from quiesce.participants.gym.servers.nemo.sessions import (
@@ -55,10 +55,12 @@ P = ParamSpec("P")
 MODELS = "responses_api_models"
 
 
-def addresses_of(server: Any) -> dict[str, str]:
+def _addresses(server: Any) -> dict[str, str]:
     """Return the URL of every server that this one may call, including itself, by name."""
-    config, policy = server.config, policy_of(server)
-    found = {name: _url(at["host"], at["port"]) for name, _, at in _servers(server)}
+    config, policy = server.config, _policy_name(server)
+    found = {
+        name: _url(settings["host"], settings["port"]) for name, _, settings in _servers(server)
+    }
     # Tests may have no global configuration. Loops then reach the model by its name.
     by_name = "http://" + re.sub(r"[^\w.-]", "-", policy)
     return {policy: by_name} | found | {config.name: _url(config.host, config.port)}
@@ -69,7 +71,7 @@ def _url(host: str, port: int) -> str:
     return f"http://{host or '127.0.0.1'}:{port}"
 
 
-def policy_of(server: Any) -> str:
+def _policy_name(server: Any) -> str:
     """Return the name of the agent's model server, or of the first one if it names none."""
     named = getattr(getattr(server.config, "model_server", None), "name", None)
     models = (name for name, kind, _ in _servers(server) if kind == MODELS)
@@ -81,8 +83,8 @@ def _servers(server: Any) -> Iterator[tuple[str, str, Mapping[str, Any]]]:
 
     The configuration has the form `<name>.<kind>.<folder>.{entrypoint, host, port, ...}`.
     """
-    whole = getattr(server.server_client, "global_config_dict", None)
-    for name, kinds in whole.items() if isinstance(whole, Mapping) else ():
+    config = getattr(server.server_client, "global_config_dict", None)
+    for name, kinds in config.items() if isinstance(config, Mapping) else ():
         for kind, folders in kinds.items() if isinstance(kinds, Mapping) else ():
             for settings in folders.values() if isinstance(folders, Mapping) else ():
                 if isinstance(settings, Mapping) and settings.get("port") is not None:
@@ -99,7 +101,7 @@ ROOT, CAPTURE = "QUIESCE_ROOT", "QUIESCE_CAPTURE"
 
 
 @frozen
-class Settings:
+class NemoSettings:
     """The settings of a checkpointed NeMo Gym server.
 
     Attributes:
@@ -115,20 +117,20 @@ class Settings:
     capture: str | None = field(repr=lambda url: repr(url and redacted_url(url)))
 
     @classmethod
-    def read(cls) -> Settings:
+    def read(cls) -> NemoSettings:
         """Read the settings. Raises ValueError, naming a variable that is missing or invalid."""
-        given = environment()
-        if missing := [name for name in (ROOT, TOKEN) if not given.get(name)]:
+        variables = environment()
+        if missing := [name for name in (ROOT, TOKEN) if not variables.get(name)]:
             raise ValueError(
                 f"a checkpointed server needs {' and '.join(missing)} in its environment: the "
                 "folder of snapshots, and the token that the trainer's GymCoordinator has"
             )
-        run_token, capture = (given.get(name) or None for name in (RUN_TOKEN, CAPTURE))
+        run_token, capture = (variables.get(name) or None for name in (RUN_TOKEN, CAPTURE))
         for name in (TOKEN, RUN_TOKEN):
-            bearer(given.get(name) or None, name)
+            bearer(variables.get(name) or None, name)
         if capture is not None:
             base_url(capture, CAPTURE)
-        return cls(Path(given[ROOT]), given[TOKEN], run_token, capture)
+        return cls(Path(variables[ROOT]), variables[TOKEN], run_token, capture)
 
 
 # --------------------------------------------------------------------------------------------------
@@ -187,8 +189,10 @@ def checkpointed_nemo_server(
     Raises:
         TypeError: `stock` is not a class.
     """
-    saves = sessions_of(stock) if sessions is None else _checked(sessions)
-    made = functools.partial(_front, saves=saves, codec=codec, sink=sink, records=record_requests)
+    session_mode = sessions_of(stock) if sessions is None else _checked(sessions)
+    wrap = functools.partial(
+        _wrapper_app, session_mode=session_mode, codec=codec, sink=sink, records=record_requests
+    )
 
     def setup_webserver(self: Any) -> Any:
         """Build the stock FastAPI app, and wrap it in a quiesce server."""
@@ -196,17 +200,18 @@ def checkpointed_nemo_server(
         def front(inner: App) -> App:
             """Wrap the stock app in a quiesce server and a same-origin check."""
             loopback = is_loopback(str(self.config.host))
-            return SameOrigin(made(self, inner, app), names, loopback=loopback)
+            return SameOrigin(wrap(self, inner, app), names, loopback=loopback)
 
         app = stock.setup_webserver(self)  # type: ignore[attr-defined]
-        surround(app, front)
+        _wrap_outermost(app, front)
         return app
 
     def run_webserver(cls: Any) -> Any:
         """Run the stock server with quiesce's event loop and limits on request heads.
 
         The loop is based on asyncio's own, because the timers of another could not be replayed. The
-        tokens are hidden from the server's setup and its child processes, but not from `Settings`.
+        tokens are hidden from the server's setup and its child processes, but not from
+        `NemoSettings`.
         """
         from nemo_gym.server_utils import uvicorn
 
@@ -224,9 +229,9 @@ def checkpointed_nemo_server(
             uvicorn.run = real
 
     own = {"setup_webserver": setup_webserver, "run_webserver": classmethod(run_webserver)}
-    kept = {"__module__": stock.__module__, "__doc__": stock.__doc__}
+    copied = {"__module__": stock.__module__, "__doc__": stock.__doc__}
     metaclass: Any = type(stock)
-    subclass: type[S] = metaclass(stock.__name__, (stock,), own | kept)
+    subclass: type[S] = metaclass(stock.__name__, (stock,), own | copied)
     return subclass
 
 
@@ -256,34 +261,34 @@ def _with_limits(protocol: Any) -> Any:
     return functools.partial(both, *protocol.args, **protocol.keywords)
 
 
-def surround(app: Any, front: Callable[[App], App]) -> None:
+def _wrap_outermost(app: Any, front: Callable[[App], App]) -> None:
     """Wrap a FastAPI app outside all of its middleware, including any that is added later.
 
     `front` is called at once, so that an error in it stops the server from starting.
     """
     build = app.build_middleware_stack
-    whole: list[App] = []
+    stack: list[App] = []
 
     async def stock(scope: Any, receive: Any, send: Any) -> None:
         """Call the app's own middleware stack, which is built later."""
-        await whole[0](scope, receive, send)
+        await stack[0](scope, receive, send)
 
     around = front(stock)
 
     def built() -> App:
         """Build the app's own middleware stack, and return the wrapper around it."""
-        whole[:] = [build()]
+        stack[:] = [build()]
         return around
 
     app.build_middleware_stack = built
 
 
-def _front(
+def _wrapper_app(
     server: Any,
     app: App,
     fastapi: Any,
     *,
-    saves: Any,
+    session_mode: Any,
     codec: Any,
     sink: CaptureSink | None,
     records: bool,
@@ -294,7 +299,7 @@ def _front(
             f"{server.config.name}: num_workers is {workers + 1}, and a snapshot would see one of "
             "them: leave it out, and run more servers instead"
         )
-    settings = Settings.read()
+    settings = NemoSettings.read()
     # Compare module names, because importing all three classes would add a second to startup.
     bases = {base.__module__ for base in type(server).__mro__}
     if "nemo_gym.base_responses_api_agent" in bases:
@@ -303,7 +308,7 @@ def _front(
         return _model(server, app, settings, sink)
     if "nemo_gym.base_resources_server" in bases:
         report_sessions(fastapi)
-        return resource_server(server, app, settings, saves, codec, fastapi=fastapi).app
+        return resource_server(server, app, settings, session_mode, codec, fastapi=fastapi).app
     if "nemo_gym.base_environment_server" in bases:
         raise TypeError(
             f"{server.config.name} is an environment server, which takes no part in snapshots: "
@@ -312,7 +317,7 @@ def _front(
     raise TypeError(f"{type(server).__name__} is no agent, model or resources server of NeMo Gym")
 
 
-def _agent(server: Any, app: App, settings: Settings, *, records: bool) -> App:
+def _agent(server: Any, app: App, settings: NemoSettings, *, records: bool) -> App:
     """Return an ASGI app that runs a stock agent's /run as the loop of an `AgentServer`."""
     from nemo_gym.server_utils import get_global_aiohttp_client
 
@@ -328,13 +333,13 @@ def _agent(server: Any, app: App, settings: Settings, *, records: bool) -> App:
         return reply.json()
 
     ours = AgentServer(
-        name, loop, addresses_of(server), settings.root, settings.token,
-        run_token=settings.run_token, policy=policy_of(server), app=app, record_requests=records,
+        name, loop, _addresses(server), settings.root, settings.token,
+        run_token=settings.run_token, policy=_policy_name(server), app=app, record_requests=records,
     )  # fmt: skip
     return _with_lifespan_of(app, ours.app, ours.aclose)
 
 
-def _model(server: Any, app: App, settings: Settings, sink: CaptureSink | None) -> App:
+def _model(server: Any, app: App, settings: NemoSettings, sink: CaptureSink | None) -> App:
     """Return an ASGI app that puts a `PolicyServer` in front of a stock model server."""
     if sink is None:
         if settings.capture is None:
@@ -353,12 +358,18 @@ def _model(server: Any, app: App, settings: Settings, sink: CaptureSink | None) 
 
 
 def resource_server(
-    server: Any, app: App, settings: Settings, saves: Any, codec: Any = None, *, fastapi: Any = None
+    server: Any,
+    app: App,
+    settings: NemoSettings,
+    session_mode: Any,
+    codec: Any = None,
+    *,
+    fastapi: Any = None,
 ) -> ResourceServer:
     """Return a `ResourceServer` that wraps the app of a stock resources server.
 
     Args:
-        saves: The `sessions` argument of `checkpointed_nemo_server`.
+        session_mode: The `sessions` argument of `checkpointed_nemo_server`.
         codec: The `codec` argument of `checkpointed_nemo_server`.
         fastapi: The app that has the routes, if `app` is only a wrapper around it.
     """
@@ -367,20 +378,22 @@ def resource_server(
     if codec is not None:
         sessions = StockSessions(app, codec(server))
         return around(sessions, sessions)
-    if not saves:
-        return around(expecting_no_state(app, Inventory(server, fastapi)), mode="stateless")
-    if saves == DICTIONARIES or not isinstance(saves, str):
-        found = Dictionaries(server, None if saves == DICTIONARIES else saves, fastapi)
+    if not session_mode:
+        return around(expecting_no_state(app, StateInventory(server, fastapi)), mode="stateless")
+    if session_mode == DICTIONARIES or not isinstance(session_mode, str):
+        found = Dictionaries(
+            server, None if session_mode == DICTIONARIES else session_mode, fastapi
+        )
         sessions = StockSessions(app, found, found.inventory)
         return around(sessions, sessions)
-    if saves == RESTART_ONLY:
+    if session_mode == RESTART_ONLY:
         log.warning(
             "%s does not declare how its sessions are saved, so its rollouts start over after a "
             'crash. Give `checkpointed_nemo_server` its `sessions`, such as "dictionaries" or '
             '"replay".',
             name,
         )
-    mode: Any = saves
+    mode: Any = session_mode
     return around(app, mode=mode)
 
 

@@ -29,7 +29,7 @@ from quiesce.participants.gym.protocol.offload import offload_if
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
 from quiesce.participants.gym.servers.policy import loop_request
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
-from quiesce.participants.gym.servers.policy.request_rewrite import beside
+from quiesce.participants.gym.servers.policy.request_rewrite import best_effort
 from quiesce.participants.gym.servers.policy.response_parser import ModelReply
 from quiesce.participants.rollouts.json_values import json_of
 from quiesce.participants.rollouts.model_apis import gaps
@@ -105,7 +105,7 @@ def _spans(output: Output, call: CallVersions) -> Iterator[tuple[int, int]]:
 ROWS, WITHOUT_TOKENS = "rows", "rows_without_tokens"
 WITHOUT_VERSION = "rows_without_version"
 ROW_PAUSES_S = (0.05, 0.5, None)  # the pause after each attempt to write a row
-SILENT_TRIES = 20  # Each of those tries is repeated this often while the sink times out.
+TIMEOUT_TRIES = 20  # Each of those tries is repeated this often while the sink times out.
 NO_IDS, NO_LOGPROBS, NO_PROMPT = "token_ids", "logprobs", "prompt_token_ids"
 POLICY_VERSION = "x-policy-version"  # reply header in which a model server names its weights
 
@@ -124,27 +124,27 @@ class Capture:
         self._name, self._sink = name, sink
         self._paths = loop_request.checked_paths(keep_fields)
         self._warned: set[tuple[str, str]] = set()
-        self._writing = ThrottledLog(log)
+        self._write_errors = ThrottledLog(log)
         self._puts_in_flight = 0
         self._next_put_ends: asyncio.Event | None = None  # None until the sink has accepted a row
 
     async def row(
-        self, request: LoopRequest, answer: ModelReply, versions: CallVersions
+        self, request: LoopRequest, reply: ModelReply, versions: CallVersions
     ) -> PackedRow:
         """Build the row of token ids, logprobs and weight versions for one model call."""
-        versions = versions.reported_as(dict(answer.reply.headers).get(POLICY_VERSION, ""))
+        versions = versions.reported_as(dict(reply.reply.headers).get(POLICY_VERSION, ""))
 
         def read() -> PackedRow:
             """Extract the row from the reply, with any `keep_fields`."""
-            row = row_of(request, answer.data, versions, has_gaps=_has_gaps(answer))
+            row = build_row(request, reply.data, versions, has_gaps=_has_gaps(reply))
             if not self._paths:
                 return row
-            kept = (self._paths, json_of(request.body), answer.data, answer.events)
-            return {**row, "fields": json.dumps(loop_request.named_fields(*kept), default=list)}
+            sources = (self._paths, json_of(request.body), reply.data, reply.events)
+            return {**row, "fields": json.dumps(loop_request.named_fields(*sources), default=list)}
 
-        return await offload_if(answer.is_long, read)
+        return await offload_if(reply.is_long, read)
 
-    def check(self, path: str, answer: ModelReply, row: PackedRow) -> None:
+    def check(self, path: str, reply: ModelReply, row: PackedRow) -> None:
         """Count a row, and warn once per API if it lacks tokens.
 
         Raises Refused(tokens_missing) instead if tokens are required.
@@ -153,13 +153,13 @@ class Capture:
         if is_captured(row):
             return
         self.counts[WITHOUT_TOKENS] += 1
-        hint = gaps.HINT if _has_gaps(answer) else answer.format.hint
+        hint = gaps.HINT if _has_gaps(reply) else reply.format.hint
         missing = row["missing"].replace(" ", ", no ")
         problem = f"{path}: the reply has no {missing}: {hint}"
         if self.required:
             raise Refused(wire.TOKENS_MISSING, problem)
-        if self._wanted and (answer.format.name, hint) not in self._warned:
-            self._warned.add((answer.format.name, hint))
+        if self._wanted and (reply.format.name, hint) not in self._warned:
+            self._warned.add((reply.format.name, hint))
             log.warning(
                 "%s: %s. Such rows are marked. Repeats are not logged.", self._name, problem
             )
@@ -184,14 +184,14 @@ class Capture:
                 return bool(self._puts_in_flight)
         return False
 
-    async def _put_through_silence(
+    async def _put_retrying_timeouts(
         self, key: str, row: PackedRow, base: SharedPrefix | None
     ) -> None:
         """Write a row, retrying timeouts if the sink has worked before.
 
         Such a sink is probably just unreachable for now, so its rollouts wait instead of failing.
         """
-        for _ in range(SILENT_TRIES if self._next_put_ends is not None else 0):
+        for _ in range(TIMEOUT_TRIES if self._next_put_ends is not None else 0):
             with contextlib.suppress(TimeoutError):
                 return await put_capture(self._sink, key, row, base)
         return await put_capture(self._sink, key, row, base)
@@ -200,10 +200,10 @@ class Capture:
         """Write a row, pausing between retries. Raises Refused(io_error) if all fail."""
         for pause_s in ROW_PAUSES_S:
             try:
-                await self._put_through_silence(key, row, base)
+                await self._put_retrying_timeouts(key, row, base)
             except (OSError, TimeoutError) as error:
                 if pause_s is None:
-                    self._writing.record(
+                    self._write_errors.record(
                         f"{self._name} could not write token-capture rows",
                         error,
                         "Model calls fail until it can.",
@@ -211,18 +211,18 @@ class Capture:
                     raise Refused(wire.IO_ERROR, f"row {key} was not written: {error}") from error
                 await asyncio.sleep(pause_s)
             else:
-                self._writing.reset()
+                self._write_errors.reset()
                 if UNKNOWN_VERSION in row["span_versions"]:
                     self.counts[WITHOUT_VERSION] += 1
                 return
 
 
-def _has_gaps(answer: ModelReply) -> bool:
+def _has_gaps(reply: ModelReply) -> bool:
     """Return whether the reply may omit some of the tokens that were generated."""
-    return bool(beside(lambda: gaps.has_gaps(answer.data, dict(answer.reply.headers))))
+    return bool(best_effort(lambda: gaps.has_gaps(reply.data, dict(reply.reply.headers))))
 
 
-def row_of(
+def build_row(
     request: LoopRequest, reply: Any, versions: CallVersions, *, has_gaps: bool = False
 ) -> PackedRow:
     """Return the columns of a capture row, which specs/wire.md lists.
@@ -231,7 +231,7 @@ def row_of(
         reply: The parsed reply. A stream must be folded into a single reply.
         has_gaps: Whether the reply omits some generated tokens. If so, the row gets none of them.
     """
-    outputs = beside(lambda: request.format.outputs(reply)) or []
+    outputs = best_effort(lambda: request.format.outputs(reply)) or []
     if has_gaps:
         outputs = [evolve(output, ids=None, logprobs=None) for output in outputs]
     prompts = _prompts(request, outputs)
@@ -292,25 +292,25 @@ def _logprobs(outputs: Sequence[Output]) -> tuple[list[float | None], bool]:
 
     They also count as missing if their number differs from that of the ids.
     """
-    given = [output.logprobs or [] for output in outputs]
-    unfit = any(
+    by_choice = [output.logprobs or [] for output in outputs]
+    mismatched = any(
         output.ids is not None and len(output.ids) != len(logprobs)
-        for output, logprobs in zip(outputs, given, strict=True)
+        for output, logprobs in zip(outputs, by_choice, strict=True)
     )
-    joined = [] if unfit else [number for numbers in given for number in numbers]
+    joined = [] if mismatched else [number for numbers in by_choice for number in numbers]
     generated = any(output.ids != [] or output.chars for output in outputs)
-    return joined, unfit or not outputs or (generated and not joined)
+    return joined, mismatched or not outputs or (generated and not joined)
 
 
 def _finite(logprobs: Sequence[float | None]) -> dict[str, Any]:
     """Return the logprob columns, with each non-finite value replaced and listed separately."""
-    odd = {
+    nonfinite = {
         position: "null" if logprob is None else str(logprob)
         for position, logprob in enumerate(logprobs)
         if logprob is None or not math.isfinite(logprob)
     }
-    kept: Any = list(logprobs)
-    for position in odd:
-        kept[position] = wire.NONFINITE_LOGPROB
-    columns = {"nonfinite_at": list(odd), "nonfinite": " ".join(odd.values())}
-    return {"logprobs": array("d", kept), **columns}
+    finite: Any = list(logprobs)
+    for position in nonfinite:
+        finite[position] = wire.NONFINITE_LOGPROB
+    columns = {"nonfinite_at": list(nonfinite), "nonfinite": " ".join(nonfinite.values())}
+    return {"logprobs": array("d", finite), **columns}

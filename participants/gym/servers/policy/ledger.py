@@ -17,12 +17,18 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
-    SavedParts,
-    part_in,
-    part_key,
-    put_together,
+    SavedIncrements,
+    increment_key,
+    join_increments,
+    parse_increment,
 )
-from quiesce.participants.gym.servers.hold.part import Export, ExportCache, Keyed, Read, own_line
+from quiesce.participants.gym.servers.hold.part import (
+    ExportCache,
+    KeyedRecords,
+    PartExport,
+    Read,
+    trusted_json_line,
+)
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.rollouts.deltas import GrowingList
@@ -32,7 +38,7 @@ from quiesce.participants.rollouts.reply import Reply, call_id, call_number
 # What a policy server remembers of a rollout's prompts, so that it handles only new tokens.
 
 
-class Prompts:
+class _PromptCache:
     """The parser of one rollout's calls, and the token ids of its latest capture row."""
 
     def __init__(self) -> None:
@@ -65,14 +71,14 @@ class Prompts:
 
 
 @define(eq=False)
-class Call:
+class LedgerCall:
     """One model call.
 
     Attributes:
         digest: The digest of the request.
         row: The key of its token-capture row.
-        moving: What the call, and so a drain, is waiting for: "upstream", then "row". It is empty
-            once the call is recorded.
+        waiting_for: What the call, and so a drain, is waiting for: "upstream", then "row". It is
+            empty once the call is recorded.
         task: Produces the reply. It is None once the caller is known to have the reply.
         stream: The reply as it is streamed. Its `head` stays None if the reply is not streamed.
         image_ids: The images in its prompt, once the call is recorded.
@@ -80,14 +86,14 @@ class Call:
 
     digest: str
     row: str
-    moving: str = "upstream"
+    waiting_for: str = "upstream"
     task: asyncio.Task[Reply] | None = None
     stream: ReplyStream = field(factory=ReplyStream)
     image_ids: frozenset[str] = frozenset()
 
 
 @define(eq=False)
-class Ledger:
+class CallLedger:
     """The model calls of one lineage of a rollout.
 
     Attributes:
@@ -97,14 +103,14 @@ class Ledger:
 
     run: wire.RunId
     lineage: int
-    calls: dict[int, Call] = field(factory=dict)
-    recent: dict[int, Call] = field(factory=dict)
-    lines: dict[str, SavedParts[Any]] = field(factory=dict, kw_only=True, repr=False)
+    calls: dict[int, LedgerCall] = field(factory=dict)
+    recent: dict[int, LedgerCall] = field(factory=dict)
+    lines: dict[str, SavedIncrements[Any]] = field(factory=dict, kw_only=True, repr=False)
     recorded: int = 0  # counts changes; together with `number`, it versions what is saved
     number: int = field(factory=itertools.count().__next__)
-    prompts: Prompts = field(factory=Prompts)  # only in memory
+    prompts: _PromptCache = field(factory=_PromptCache)  # only in memory
 
-    def begin(self, number: int, call: Call) -> None:
+    def begin(self, number: int, call: LedgerCall) -> None:
         """Add a call, replacing any call of a lost run that had the same number."""
         if (older := self.calls.get(number)) is not None:
             self.recorded += 1
@@ -112,32 +118,32 @@ class Ledger:
                 older.task.cancel()
         self.calls[number] = self.recent[number] = call
 
-    def learn(self, number: int, row: str) -> None:
+    def add_finished(self, number: int, row: str) -> None:
         """Add a finished call that another process has captured (L10)."""
-        self.calls[number] = Call("", row, moving="")
+        self.calls[number] = LedgerCall("", row, waiting_for="")
         self.recorded += 1
 
-    def record(self, call: Call) -> None:
+    def record(self, call: LedgerCall) -> None:
         """Mark a call as finished, once its row is in the sink."""
-        call.moving = ""
+        call.waiting_for = ""
         self.recorded += 1
 
-    def drop(self, call: Call) -> None:
+    def drop(self, call: LedgerCall) -> None:
         """Remove a call that was not recorded, so that a repeat goes to the model again."""
-        for number in [number for number, known in self.recent.items() if known is call]:
+        for number in [number for number, other in self.recent.items() if other is call]:
             del self.calls[number], self.recent[number]
 
     def abandon(self, number: int) -> None:
         """Cancel this call if it is still being generated."""
         call = self.calls.get(number)
-        if call is not None and call.moving == "upstream" and call.task is not None:
+        if call is not None and call.waiting_for == "upstream" and call.task is not None:
             call.task.cancel()
             self.drop(call)
 
     def forget_replies(self, after: int) -> None:
         """Free the replies up to call `after`, which the caller has and will not request again."""
         for number, call in list(self.recent.items()):
-            if number <= after and not call.moving:
+            if number <= after and not call.waiting_for:
                 call.task = None
                 call.stream = ReplyStream()
                 del self.recent[number]
@@ -179,7 +185,7 @@ class _SavedRows:
     rows: tuple[str, ...]
 
 
-_Numbered = tuple[int, Call]
+_Numbered = tuple[int, LedgerCall]
 _Version = tuple[int, int, wire.Continuation]
 
 
@@ -189,35 +195,37 @@ class LedgerPart(ExportCache):
     Each ledger is saved up to the turn that its rollout's continuation names.
     """
 
-    def __init__(self, ledgers: TrackedDict[Ledger], index: TrackedDict[wire.Continuation]) -> None:
+    def __init__(
+        self, ledgers: TrackedDict[CallLedger], index: TrackedDict[wire.Continuation]
+    ) -> None:
         super().__init__(ledgers, index)
         self._ledgers, self._index = ledgers, index
         # By rollout: the version, the lineage, and the calls that are saved.
-        self._seen: dict[str, tuple[_Version, int, tuple[_Numbered, ...]]] = {}
+        self._selected: dict[str, tuple[_Version, int, tuple[_Numbered, ...]]] = {}
         self._rows = TrackedDict[tuple[str, ...]]()
         self._lines = GrowingRecords(self._calls_of, self._line)
         self._index_lines = GrowingRecords(self._rows_of, _index_line)
 
-    def _see(self, name: str) -> None:
+    def _refresh(self, name: str) -> None:
         """Update what is saved of a rollout. If its last turn is missing, it starts over."""
         ledger, line = self._ledgers.entries.get(name), self._index.entries.get(name)
         self._restarts.pop(name, None)
         if line is None or (ledger is None and line.last_committed_model_call_id is None):
             self._forget(name)  # no agent server saves it, or it has made no model call yet
-        elif not self._remember(name, ledger, line):
+        elif not self._select_calls(name, ledger, line):
             self._forget(name)
             self._restarts[name] = wire.Restart(name, wire.LINEAGE_LOST)
 
-    def _remember(self, name: str, ledger: Ledger | None, line: wire.Continuation) -> bool:
+    def _select_calls(self, name: str, ledger: CallLedger | None, line: wire.Continuation) -> bool:
         """Select the calls to save, or return False if the continuation's turn is missing."""
         if ledger is None:
             return False
         version = ledger.number, ledger.recorded, line
         if self._lines.version(name) == version:
             return True
-        if (calls := _named(ledger, line)) is None:
+        if (calls := _calls_up_to(ledger, line)) is None:
             return False
-        self._seen[name] = version, ledger.lineage, calls
+        self._selected[name] = version, ledger.lineage, calls
         self._rows.put(name, tuple([call.row for _, call in calls]))
         self._lines.put(name, version)
         self._index_lines.put(name, version)
@@ -225,11 +233,11 @@ class LedgerPart(ExportCache):
 
     def _forget(self, name: str) -> None:
         """Remove the rollout from what is saved."""
-        self._seen.pop(name, None)
-        for book in (self._rows, self._lines, self._index_lines):
-            book.drop(name)
+        self._selected.pop(name, None)
+        for tracked in (self._rows, self._lines, self._index_lines):
+            tracked.drop(name)
 
-    def share(self, file: str, restored: Mapping[str, Ledger]) -> dict[str, Any]:
+    def share(self, file: str, restored: Mapping[str, CallLedger]) -> dict[str, Any]:
         """Let the next snapshot reuse a restored file's lines, and return their versions."""
         records = self._lines if file == "ledger" else self._index_lines
         versions: dict[str, Any] = {}
@@ -239,97 +247,108 @@ class LedgerPart(ExportCache):
 
     def _calls_of(self, name: str) -> tuple[Any, GrowingList[_Numbered]]:
         """Return the version and the numbered model calls to save for a rollout."""
-        version, _, calls = self._seen[name]
+        version, _, calls = self._selected[name]
         return version, GrowingList(calls)
 
     def _rows_of(self, name: str) -> tuple[Any, GrowingList[str]]:
         """Return the version and the token row keys to save for a rollout."""
-        return self._seen[name][0], GrowingList(self._rows.entries[name])
+        return self._selected[name][0], GrowingList(self._rows.entries[name])
 
     def _line(self, name: str, calls: GrowingList[_Numbered], number: int) -> bytes:
         """Encode a `_SavedLedger`, or part `number` of one."""
-        (_, _, line), lineage, _ = self._seen[name]
-        return own_line(
+        (_, _, line), lineage, _ = self._selected[name]
+        return trusted_json_line(
             {
                 "rollout_id": name,
                 "attempt_index": line.attempt_index,
                 "lineage": lineage,
                 "calls": [
-                    {"call": call_id(at), "digest": call.digest, "row": call.row}
-                    for at, call in calls.items
+                    {"call": call_id(position), "digest": call.digest, "row": call.row}
+                    for position, call in calls.items
                 ],
-                **part_key(number, calls),
+                **increment_key(number, calls),
             }
         )
 
-    def export(self) -> Export:
+    def export(self) -> PartExport:
         """Return each rollout's model calls and token row keys for a snapshot."""
         records = {
-            "ledger": Keyed(self._lines.versions, self._lines.line),
-            "rows": Keyed(self._index_lines.versions, self._index_lines.line),
+            "ledger": KeyedRecords(self._lines.versions, self._lines.line),
+            "rows": KeyedRecords(self._index_lines.versions, self._index_lines.line),
         }
         report = evolve(
-            report_of(self._rows.entries), rows={}, restarts=tuple(self._restarts.values())
+            _report(self._rows.entries), rows={}, restarts=tuple(self._restarts.values())
         )
-        return Export(records, report, {"rows": self._rows}, without=self.without)
+        return PartExport(records, report, {"rows": self._rows}, without=self.without)
 
 
-def _named(ledger: Ledger, line: wire.Continuation) -> tuple[_Numbered, ...] | None:
+def _calls_up_to(ledger: CallLedger, line: wire.Continuation) -> tuple[_Numbered, ...] | None:
     """Return the calls up to the continuation's last one, or None if that is not recorded."""
     if line.last_committed_model_call_id is None:
         return ()
     calls, last = ledger.calls, call_number(line.last_committed_model_call_id)
-    if last not in calls or calls[last].moving:
+    if last not in calls or calls[last].waiting_for:
         return None
-    return tuple([(at, calls[at]) for at in sorted(calls) if at <= last and not calls[at].moving])
+    return tuple(
+        [
+            (position, calls[position])
+            for position in sorted(calls)
+            if position <= last and not calls[position].waiting_for
+        ]
+    )
 
 
 def _index_line(name: str, rows: GrowingList[str], number: int) -> bytes:
     """Encode a `_SavedRows`, or part `number` of one."""
-    return own_line({"rollout_id": name, "rows": rows.items, **part_key(number, rows)})
+    return trusted_json_line(
+        {"rollout_id": name, "rows": rows.items, **increment_key(number, rows)}
+    )
 
 
-def checked(read: Read) -> tuple[dict[str, Ledger], wire.Report]:
+def read_and_check(read: Read) -> tuple[dict[str, CallLedger], wire.Report]:
     """Read and validate a saved part, and return its ledgers and a report. Raises ValueError."""
     ledgers, rows = dict(_ledgers(read("ledger"))), dict(_rows(read("rows")))
-    index = {name: saved.whole.items for name, saved in rows.items()}
+    index = {name: saved.complete.items for name, saved in rows.items()}
     if index != {name: ledger.rows() for name, ledger in ledgers.items()}:
         raise ValueError("rows.jsonl is not what the ledger says")
     for name, ledger in ledgers.items():
         ledger.lines["rows"] = rows[name]
-    return ledgers, report_of(index)
+    return ledgers, _report(index)
 
 
-def report_of(rows: Mapping[str, tuple[str, ...]]) -> wire.Report:
+def _report(rows: Mapping[str, tuple[str, ...]]) -> wire.Report:
     """Return a report with these row keys by rollout, and counts of rollouts and calls."""
     counts = {"rollouts": len(rows), "calls": sum(map(len, rows.values()))}
     return wire.Report(phase="", counts=counts, rows=dict(rows))
 
 
-def _ledgers(records: Iterable[Any]) -> Iterator[tuple[str, Ledger]]:
+def _ledgers(records: Iterable[Any]) -> Iterator[tuple[str, CallLedger]]:
     """Parse the records of ledger.jsonl, and yield each rollout's id and ledger."""
 
     def lines() -> Iterator[tuple[str, int, _SavedLedger, GrowingList[_Numbered]]]:
         """Yield each line's rollout id, part number, parsed record and calls."""
         for number, record in enumerate(records, start=1):
-            line, part, (kept,) = part_in(record, 1)
+            line, part, (kept,) = parse_increment(record, 1)
             saved = strict.read(_SavedLedger, line, f"ledger.jsonl:{number}")
-            calls = [(call_number(it.call), Call(it.digest, it.row, "")) for it in saved.calls]
+            calls = [
+                (call_number(entry.call), LedgerCall(entry.digest, entry.row, ""))
+                for entry in saved.calls
+            ]
             yield saved.rollout_id, part, saved, GrowingList(tuple(calls), (kept,))
 
-    for saved, parts in put_together(lines()):
-        run, calls = wire.RunId(0, saved.attempt_index), dict(parts.whole.items)
-        yield saved.rollout_id, Ledger(run, saved.lineage, calls, lines={"ledger": parts})
+    for saved, parts in join_increments(lines()):
+        run, calls = wire.RunId(0, saved.attempt_index), dict(parts.complete.items)
+        yield saved.rollout_id, CallLedger(run, saved.lineage, calls, lines={"ledger": parts})
 
 
-def _rows(records: Iterable[Any]) -> Iterator[tuple[str, SavedParts[GrowingList[str]]]]:
+def _rows(records: Iterable[Any]) -> Iterator[tuple[str, SavedIncrements[GrowingList[str]]]]:
     """Parse the records of rows.jsonl, and yield each rollout's id and token row keys."""
 
     def lines() -> Iterator[tuple[str, int, str, GrowingList[str]]]:
         """Yield each line's rollout id and part number, the id again, and its row keys."""
         for number, record in enumerate(records, start=1):
-            line, part, (kept,) = part_in(record, 1)
+            line, part, (kept,) = parse_increment(record, 1)
             saved = strict.read(_SavedRows, line, f"rows.jsonl:{number}")
             yield saved.rollout_id, part, saved.rollout_id, GrowingList(saved.rows, (kept,))
 
-    return put_together(lines())
+    return join_increments(lines())

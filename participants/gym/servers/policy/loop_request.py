@@ -160,12 +160,12 @@ def read_request(
     if overrides and isinstance(data, dict):
         data |= overrides
         body = parser.dumps(data).encode()
-    fields, known = mapping(data), api_of(path, data)
-    chars, images = _measured(fields, known.prompt)
-    large = {name: bool(fields[name]) for name in (known.prompt, "tools") if name in fields}
+    fields, api = mapping(data), api_of(path, data)
+    chars, images = _measured(fields, api.prompt)
+    large = {name: bool(fields[name]) for name in (api.prompt, "tools") if name in fields}
     return LoopRequest(
         body,
-        known,
+        api,
         parser,
         options=data | large if isinstance(data, dict) else None,
         prompt_ids=first_ids(map(fields.get, IN_REQUEST.keys)),

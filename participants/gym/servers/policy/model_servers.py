@@ -26,8 +26,8 @@ LIST_WORKERS = "pass the URLs of its workers to PolicyServer as model_servers"
 Known = Literal["vllm", "sglang"]
 
 
-def _as_tuple(given: str | Sequence[str]) -> tuple[str, ...]:
-    return (given,) if isinstance(given, str) else tuple(given)
+def _as_tuple(value: str | Sequence[str]) -> tuple[str, ...]:
+    return (value,) if isinstance(value, str) else tuple(value)
 
 
 @frozen
@@ -78,12 +78,12 @@ KNOWN: Mapping[str, PauseRoutes] = {
 }
 
 
-def routes_of(given: Known | PauseRoutes | None) -> PauseRoutes | None:
+def routes_of(value: Known | PauseRoutes | None) -> PauseRoutes | None:
     """Resolve "vllm" or "sglang" to its routes, and return a `PauseRoutes` or None as it is."""
-    if given is None or isinstance(given, PauseRoutes):
-        return given
-    check_choice("pause_routes", given, Known)
-    return KNOWN[given]
+    if value is None or isinstance(value, PauseRoutes):
+        return value
+    check_choice("pause_routes", value, Known)
+    return KNOWN[value]
 
 
 class CallFailed(Exception):
@@ -130,8 +130,8 @@ class ModelServer:
             await self._call("POST", self._routes.pause, self._routes.pause_body)
         except CallFailed as error:
             why = f"{self.name} did not pause ({error})"
-            way_out = "check pause_routes; vLLM has these routes only with VLLM_SERVER_DEV_MODE=1"
-            raise Refused(CANNOT_FREEZE, f"{why}: {way_out}") from error
+            advice = "check pause_routes; vLLM has these routes only with VLLM_SERVER_DEV_MODE=1"
+            raise Refused(CANNOT_FREEZE, f"{why}: {advice}") from error
         if False in await self._pause_states(self._samples):
             why = f"{self.name} accepted the pause, but says that it is not paused"
             raise Refused(CANNOT_FREEZE, f"{why}. If it is a router, {LIST_WORKERS}")
@@ -164,22 +164,22 @@ class ModelServer:
         if await self._is_router():
             raise self._not_reset("it is a router", LIST_WORKERS)
         if not paths:
-            way_out = "name the route in pause_routes, or pass reset_cache=False"
-            raise self._not_reset("it is neither vLLM nor SGLang, as far as it says", way_out)
+            advice = "name the route in pause_routes, or pass reset_cache=False"
+            raise self._not_reset("it is neither vLLM nor SGLang, as far as it says", advice)
         for index, path in enumerate(paths):
             try:
-                answer = await self._call("POST", path)
+                response = await self._call("POST", path)
             except CallFailed as error:
                 if index and error.status == httpx.codes.NOT_FOUND:
                     continue
-                way_out = "vLLM has this route only with VLLM_SERVER_DEV_MODE=1"
-                raise self._not_reset(str(error), way_out) from error
-            if answer.get("success") is False:
+                advice = "vLLM has this route only with VLLM_SERVER_DEV_MODE=1"
+                raise self._not_reset(str(error), advice) from error
+            if response.get("success") is False:
                 raise self._not_reset("it reported a failure", "its log says why")
 
-    def _not_reset(self, cause: str, way_out: str) -> Refused:
+    def _not_reset(self, cause: str, advice: str) -> Refused:
         """Return the error for a failed cache reset, with its cause and a remedy."""
-        return Refused(CACHE_NOT_RESET, f"{self.name} kept its prefix cache ({cause}): {way_out}")
+        return Refused(CACHE_NOT_RESET, f"{self.name} kept its prefix cache ({cause}): {advice}")
 
     async def _is_router(self) -> bool:
         """Return whether it lists several workers, as the routers of vLLM and SGLang do."""
@@ -217,7 +217,7 @@ class ModelServer:
         url, what = self._url.copy_with(raw_path=base + path.encode()), f"{method} {path}"
         try:
             async with asyncio.timeout(timeout_s):
-                answer = await self._client.request(
+                response = await self._client.request(
                     method,
                     url,
                     json=dict(body) if method == "POST" else None,
@@ -226,10 +226,10 @@ class ModelServer:
                 )
         except Exception as error:  # the transport may be user code
             raise CallFailed(f"{what.partition('?')[0]}: {type(error).__name__}", None) from error
-        if not answer.is_success:
-            status = answer.status_code
+        if not response.is_success:
+            status = response.status_code
             raise CallFailed(f"{what.partition('?')[0]}: HTTP {status}", status)
-        return mapping(json_of(answer.content))
+        return mapping(json_of(response.content))
 
 
 def model_servers_at(
@@ -243,7 +243,9 @@ def model_servers_at(
     ]
 
 
-async def within(message: wire.Control, task: asyncio.Future[Any], late: Refused) -> None:
+async def wait_before_timeout(
+    message: wire.Control, task: asyncio.Future[Any], late: Refused
+) -> None:
     """Wait for a task, but raise `late` early enough for the sender of `message` to receive it."""
     await asyncio.wait([task], timeout=0.9 * message.timeout_s)
     if not task.done():

@@ -28,15 +28,15 @@ _MARK = f"ids-{secrets.token_hex(16)}-"  # Random, so that no other string begin
 _DECODE_IDS = msgspec.json.Decoder(list[Annotated[int, msgspec.Meta(ge=0, lt=MAX_ID)]]).decode
 
 
-class Places(NamedTuple):
+class PromptIdKeys(NamedTuple):
     """The keys whose values may be prompt ids, and the keys of the objects that may have them."""
 
     keys: tuple[str, ...]
     parents: tuple[str, ...] = ()
 
 
-IN_REQUEST = Places(("prompt_token_ids", "input_ids", "token_ids", "prompt"))
-IN_REPLY = Places(
+IN_REQUEST = PromptIdKeys(("prompt_token_ids", "input_ids", "token_ids", "prompt"))
+IN_REPLY = PromptIdKeys(
     ("prompt_token_ids", "input_ids", "tokens"),
     (
         "choices", "message", "delta", "provider_specific_fields", "sglext", "meta_info",
@@ -57,7 +57,7 @@ class Shortened(NamedTuple):
     original: bytes
     text: bytes
     arrays: Mapping[str, array[int]]
-    places: Places
+    places: PromptIdKeys
 
     def parse(self) -> Any:
         """Return the equivalent of `json_of(original)`, with `arrays` in place of their lists."""
@@ -87,7 +87,7 @@ class PromptParser:
     def __init__(self) -> None:
         self._known: tuple[_Prompt, ...] = ()
 
-    def shorten(self, text: bytes, places: Places) -> Shortened:
+    def shorten(self, text: bytes, places: PromptIdKeys) -> Shortened:
         """Replace the arrays of prompt ids in `text` with placeholders.
 
         A quote that follows a letter closes a string, so an array after `key":` is never inside a

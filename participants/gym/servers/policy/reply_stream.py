@@ -15,14 +15,14 @@ class ReplyStream:
     Attributes:
         head: The status and headers, or None until the first piece arrives.
         correctable: Whether its readers accept a correction, which replaces the reply (W15).
-        over: Whether the stream has ended.
+        ended: Whether the stream has ended.
         broken: Whether it ended before the reply was complete.
     """
 
     def __init__(self, *, correctable: bool = False) -> None:
         self.head: Reply | None = None
         self.correctable = correctable
-        self.over = self.broken = False
+        self.ended = self.broken = False
         self._pieces: list[bytes] = []
         self._grown: asyncio.Event | None = None  # Created lazily, since every call has a stream.
 
@@ -31,25 +31,25 @@ class ReplyStream:
         if piece:
             self.head = self.head or head
             self._pieces.append(piece)
-            self._turn()
+            self._notify_readers()
 
-    def may_start_over(self) -> bool:
+    def is_replaceable(self) -> bool:
         """Return whether readers can still be given a different reply."""
         return self.head is None or self.correctable
 
-    def finish(self, reply: Reply, named: tuple[str, str]) -> None:
+    def finish(self, reply: Reply, row_header: tuple[str, str]) -> None:
         """End the stream with the rest of the final reply, or with a correction if it differs.
 
-        If it differs and readers accept no correction, the stream breaks. `named` is an additional
-        header that readers received with the head.
+        If it differs and readers accept no correction, the stream breaks. `row_header` is an
+        additional header that readers received with the head.
         """
         if self.head is not None:
             sent = b"".join(self._pieces)
-            goes_on = reply.status == self.head.status and reply.body.startswith(sent)
-            as_promised = goes_on and reply.headers == (*self.head.headers, named)
+            continues = reply.status == self.head.status and reply.body.startswith(sent)
+            as_promised = continues and reply.headers == (*self.head.headers, row_header)
             if self.correctable and not as_promised:
-                self._pieces.append(correction.to(reply))
-            elif goes_on:
+                self._pieces.append(correction.encode(reply))
+            elif continues:
                 self._pieces.append(reply.body[len(sent) :])
             else:
                 self.end(broken=True)
@@ -57,23 +57,23 @@ class ReplyStream:
 
     def end(self, *, broken: bool = False) -> None:
         """End the stream. Only the first call has an effect."""
-        if not self.over:
-            self.over, self.broken = True, broken
-            self._turn()
+        if not self.ended:
+            self.ended, self.broken = True, broken
+            self._notify_readers()
 
     async def opened(self) -> None:
         """Wait until the head arrives, or the stream ends without one."""
-        while self.head is None and not self.over:
+        while self.head is None and not self.ended:
             await self._wait_for_change()
 
     async def read(self) -> AsyncIterator[bytes]:
         """Yield the buffered bytes and then new ones, until the stream ends or breaks."""
         position = 0
         while True:
-            if news := self._pieces[position:]:
-                position += len(news)
-                yield b"".join(news)
-            elif self.over:
+            if pieces := self._pieces[position:]:
+                position += len(pieces)
+                yield b"".join(pieces)
+            elif self.ended:
                 return
             else:
                 await self._wait_for_change()
@@ -82,7 +82,7 @@ class ReplyStream:
         self._grown = self._grown or asyncio.Event()
         await self._grown.wait()
 
-    def _turn(self) -> None:
+    def _notify_readers(self) -> None:
         """Wake the readers that wait for more of the stream."""
         if self._grown is not None:
             self._grown.set()

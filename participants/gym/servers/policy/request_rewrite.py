@@ -39,7 +39,7 @@ def _may_generate(path: str) -> bool:
     return not _GENERATES_NOTHING.search(re.split("[/:]", path.rstrip("/"))[-1].lower())
 
 
-def beside(work: Callable[[], T]) -> T | None:
+def best_effort(work: Callable[[], T]) -> T | None:
     """Run one step of token capture, and return None if it raises.
 
     An unexpected reply must still reach the agent loop. Its row then lists what is missing.
@@ -77,20 +77,20 @@ class ModelRequest:
             data: `reply`, parsed.
             first: The parsed first event of the stream.
         """
-        less = beside(partial(self._stripped, reply, data, first)) if self.extra else None
-        return reply if less is None else less
+        stripped = best_effort(partial(self._stripped, reply, data, first)) if self.extra else None
+        return reply if stripped is None else stripped
 
     def _stripped(self, reply: bytes, data: Any, first: Any) -> bytes:
         """Re-encode `reply` without the `extra` fields. Unlike `stripped`, this may raise."""
-        less = _copied(data, self.format.brought)
-        self.format.strip(less, self.extra, first or less)
-        if less is data or less == data:
+        stripped = _copied(data, self.format.brought)
+        self.format.strip(stripped, self.extra, first or stripped)
+        if stripped is data or stripped == data:
             return reply
-        if first and not less:
+        if first and not stripped:
             return b""
         separators = None if _SPACED.match(reply) else (",", ":")
         is_ascii = reply.isascii()
-        text = self.parser.dumps(less, separators=separators, ensure_ascii=is_ascii)
+        text = self.parser.dumps(stripped, separators=separators, ensure_ascii=is_ascii)
         is_utf8 = is_ascii or decodable(reply) == reply
         return text.encode(errors="backslashreplace" if is_utf8 else "surrogateescape")
 
@@ -106,33 +106,33 @@ def _copied(value: Any, shared: Container[object]) -> Any:
     return copy
 
 
-def decodable(said: bytes) -> bytes:
+def decodable(text: bytes) -> bytes:
     """Escape invalid UTF-8, so that `json_of` can parse it.
 
     A token may be half of a character, and some servers write its raw bytes.
     """
-    if said.isascii():
-        return said
-    return said.decode(errors="surrogateescape").encode(errors="surrogatepass")
+    if text.isascii():
+        return text
+    return text.decode(errors="surrogateescape").encode(errors="surrogatepass")
 
 
-def asked_for(request: LoopRequest, wanted: Mapping[str, Any]) -> ModelRequest:
+def with_capture_fields(request: LoopRequest, wanted: Mapping[str, Any]) -> ModelRequest:
     """Return the request with the `wanted` capture fields added.
 
     The body is unchanged if they add nothing, or if it is not a JSON object.
     """
-    known, options = request.format, request.options
-    unchanged = ModelRequest(request.body, known, request.parser)
+    api, options = request.format, request.options
+    unchanged = ModelRequest(request.body, api, request.parser)
     if options is None:
         return unchanged
-    own, more = frozenset(_asks_in(options)), _merged(options, wanted)
-    if not (added := frozenset(_asks_in(more)) - own):
+    own, more = frozenset(_set_fields(options)), _merged(options, wanted)
+    if not (added := frozenset(_set_fields(more)) - own):
         return unchanged
-    brought = known.brought.items()
-    extra = frozenset(name for name, asks in brought if asks & added and not asks & own)
-    names = frozenset(name for ask in added for name in ask.split(":"))
+    brought = api.brought.items()
+    extra = frozenset(name for name, causes in brought if causes & added and not causes & own)
+    names = frozenset(name for field_name in added for name in field_name.split(":"))
     changed = {name: value for name, value in more.items() if value is not options.get(name)}
-    return ModelRequest(request.body_with(changed), known, request.parser, extra, names)
+    return ModelRequest(request.body_with(changed), api, request.parser, extra, names)
 
 
 def _merged(own: Any, wanted: Any) -> Any:
@@ -151,7 +151,7 @@ def _merged(own: Any, wanted: Any) -> Any:
     return own if _is_set(own) else wanted
 
 
-def _asks_in(request: Mapping[str, Any]) -> Iterator[str]:
+def _set_fields(request: Mapping[str, Any]) -> Iterator[str]:
     """Yield the names of the fields that are set, as `name:item` inside lists and objects."""
     for name, value in request.items():
         if isinstance(value, list):

@@ -17,7 +17,11 @@ from quiesce.participants.gym.protocol.ends import caused_by_request
 from quiesce.participants.gym.protocol.offload import LONG_BYTES, offload_if
 from quiesce.participants.gym.servers.policy.prompt_ids import IN_REPLY, Shortened
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
-from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest, beside, decodable
+from quiesce.participants.gym.servers.policy.request_rewrite import (
+    ModelRequest,
+    best_effort,
+    decodable,
+)
 from quiesce.participants.rollouts.json_values import json_of, mapping
 from quiesce.participants.rollouts.model_apis import UNKNOWN, sse
 from quiesce.participants.rollouts.model_apis.api import ABORT, ERROR, ModelApi
@@ -95,7 +99,7 @@ def _failed(what: str) -> Refused:
 
 
 async def read(
-    response: httpx.Response, head: Reply, asked: ModelRequest, stream: ReplyStream
+    response: httpx.Response, head: Reply, request: ModelRequest, stream: ReplyStream
 ) -> ModelReply:
     """Read a response to its end. Raises httpx.RequestError if it does not arrive.
 
@@ -108,71 +112,77 @@ async def read(
     if not (response.is_success and readable and sse.is_stream(response.headers)):
         reply = evolve(head, body=await response.aread())
         if not reply.good:
-            return ModelReply(reply, asked.format, error=reply.body.decode(errors="replace"))
+            return ModelReply(reply, request.format, error=reply.body.decode(errors="replace"))
         if sse.looks_like_a_stream(reply.body):
-            events = _Events(asked, lambda _: None)
-            return await offload_if(len(reply.body) > LONG_BYTES, partial(events.of_whole, reply))
-        text = asked.parser.shorten(decodable(reply.body), IN_REPLY)
-        return await offload_if(len(text.text) > LONG_BYTES, partial(_whole, reply, text, asked))
-    events = _Events(asked, partial(stream.add, head))
+            events = _Events(request, lambda _: None)
+            return await offload_if(
+                len(reply.body) > LONG_BYTES, partial(events.read_complete, reply)
+            )
+        text = request.parser.shorten(decodable(reply.body), IN_REPLY)
+        return await offload_if(
+            len(text.text) > LONG_BYTES, partial(_parse_complete, reply, text, request)
+        )
+    events = _Events(request, partial(stream.add, head))
     lost = await _follow(response, events)
-    answer = await offload_if(events.is_long, partial(events.answer, head))
+    model_reply = await offload_if(events.is_long, partial(events.to_reply, head))
     if lost is not None and not events.ended:
         raise lost
     # Without either header, the end of the body and a lost connection look the same.
-    if answer.unfinished and not {"content-length", "transfer-encoding"} & set(response.headers):
+    if model_reply.unfinished and not {"content-length", "transfer-encoding"} & set(
+        response.headers
+    ):
         raise httpx.RemoteProtocolError("the stream ended half-way")
-    return answer
+    return model_reply
 
 
-def is_aborted(known: ModelApi, body: bytes) -> bool:
-    """Return whether a reply body in the format `known` reports an aborted generation."""
-    return ABORT in known.finish_reasons(json_of(decodable(body)))
+def is_aborted(api: ModelApi, body: bytes) -> bool:
+    """Return whether a reply body in the format `api` reports an aborted generation."""
+    return ABORT in api.finish_reasons(json_of(decodable(body)))
 
 
-async def unless_aborted(known: ModelApi, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+async def unless_aborted(api: ModelApi, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Pass a stream on, but end it with an error if its generation was aborted."""
-    cutter, said = sse.EventSplitter(), list[Any]()
+    splitter, events_data = sse.EventSplitter(), list[Any]()
     async for piece in pieces:
-        for event in cutter.feed(piece):
-            said.append(sse.data_of(decodable(event)))
-            if known.is_last(said[-1]) and _was_aborted(known, said):
+        for event in splitter.feed(piece):
+            events_data.append(sse.data_of(decodable(event)))
+            if api.is_last(events_data[-1]) and _was_aborted(api, events_data):
                 error = {"code": wire.GENERATION_ABORTED, "message": ABORTED}
                 yield sse.event_of({"type": "error", "error": error})
                 return
             yield event
-    yield cutter.rest()
+    yield splitter.rest()
 
 
-def _was_aborted(known: ModelApi, events: Sequence[Any]) -> bool:
-    """Return whether these events in the format `known` report an aborted generation."""
-    return ABORT in known.finish_reasons(beside(partial(known.fold, events)))
+def _was_aborted(api: ModelApi, events: Sequence[Any]) -> bool:
+    """Return whether these events in the format `api` report an aborted generation."""
+    return ABORT in api.finish_reasons(best_effort(partial(api.fold, events)))
 
 
-def _whole(reply: Reply, text: Shortened, asked: ModelRequest) -> ModelReply:
+def _parse_complete(reply: Reply, text: Shortened, request: ModelRequest) -> ModelReply:
     """Parse a non-streamed reply, and strip the token fields that the loop did not request."""
     data = text.parse()
-    error = _words_of(data) if asked.format.has_failed(data) else None
-    reply = evolve(reply, body=asked.stripped(reply.body, data))
-    return ModelReply(reply, asked.format, data, error, is_long=len(text.text) > LONG_BYTES)
+    error = _error_text(data) if request.format.has_failed(data) else None
+    reply = evolve(reply, body=request.stripped(reply.body, data))
+    return ModelReply(reply, request.format, data, error, is_long=len(text.text) > LONG_BYTES)
 
 
 async def _follow(response: httpx.Response, events: _Events) -> httpx.TransportError | None:
     """Feed the stream to `events`, and return the error if the connection was lost."""
-    cutter, lost = sse.EventSplitter(), None
+    splitter, lost = sse.EventSplitter(), None
     try:
         async with asyncio.timeout(None) as linger:
             async for piece in response.aiter_bytes():
-                count = len(events.said)
-                for event in cutter.feed(piece):
+                count = len(events.parsed)
+                for event in splitter.feed(piece):
                     events.take(event)
-                if events.ended and len(events.said) > count:
+                if events.ended and len(events.parsed) > count:
                     linger.reschedule(asyncio.get_running_loop().time() + LINGER_S)
     except httpx.TransportError as error:
         lost = error
     except TimeoutError:
         pass
-    events.take(cutter.rest())  # the standard drops an unterminated event; many clients do not
+    events.take(splitter.rest())  # the standard drops an unterminated event; many clients do not
     return lost
 
 
@@ -180,19 +190,19 @@ class _Events:
     """Collects the events of one stream.
 
     Args:
-        hand_on: Receives each event before the end. The rest wait until the call is recorded.
+        forward: Receives each event before the end. The rest wait until the call is recorded.
 
     Attributes:
-        said: The parsed data of each event.
+        parsed: The parsed data of each event.
         ended: Whether a client would know by now that the reply is complete, or has failed.
     """
 
-    def __init__(self, asked: ModelRequest, hand_on: Callable[[bytes], None]) -> None:
-        self._asked, self._hand_on = asked, hand_on
+    def __init__(self, request: ModelRequest, forward: Callable[[bytes], None]) -> None:
+        self._request, self._forward = request, forward
         self._parsed_bytes = 0
         self._for_the_loop: list[bytes] = []
         self._error: str | None = None
-        self.said: list[Any] = []
+        self.parsed: list[Any] = []
         self.ended = False
 
     @property
@@ -200,11 +210,11 @@ class _Events:
         """Whether the stream is large enough to be processed in a thread."""
         return self._parsed_bytes > LONG_BYTES
 
-    def of_whole(self, reply: Reply) -> ModelReply:
+    def read_complete(self, reply: Reply) -> ModelReply:
         """Read a stream that has arrived in one piece."""
         for event in sse.cut(reply.body):
             self.take(event)
-        return self.answer(reply)
+        return self.to_reply(reply)
 
     def take(self, event: bytes) -> None:
         """Record one event, and forward it without capture data unless the stream has ended."""
@@ -214,36 +224,36 @@ class _Events:
             for line in event.splitlines(keepends=True):
                 self.take(line)
             return
-        if self._asked.format.has_failed(data):
-            self._error = _words_of(data)
+        if self._request.format.has_failed(data):
+            self._error = _error_text(data)
         elif sse.is_error(event):
             self._error = event.decode(errors="replace")
         if data is not None:
-            self.said.append(data)
-        self.ended = self.ended or self._error is not None or self._asked.format.is_last(data)
-        less = self._asked.stripped(text, data, next(iter(self.said), None))
-        if text and not less:
+            self.parsed.append(data)
+        self.ended = self.ended or self._error is not None or self._request.format.is_last(data)
+        stripped = self._request.stripped(text, data, next(iter(self.parsed), None))
+        if text and not stripped:
             return
-        self._for_the_loop.append(event if less == text else sse.with_text(event, less))
+        self._for_the_loop.append(event if stripped == text else sse.with_text(event, stripped))
         if not self.ended:
-            self._hand_on(self._for_the_loop[-1])
+            self._forward(self._for_the_loop[-1])
 
     def _parse(self, text: bytes) -> Any:
         """Parse an event's JSON, reusing the prompt ids that were parsed before."""
-        shortened = self._asked.parser.shorten(text, IN_REPLY)
+        shortened = self._request.parser.shorten(text, IN_REPLY)
         self._parsed_bytes += len(shortened.text)
         return shortened.parse()
 
-    def answer(self, head: Reply) -> ModelReply:
+    def to_reply(self, head: Reply) -> ModelReply:
         """Merge the events so far into one reply, with the status and headers of `head`."""
-        known = self._asked.format
-        folded = beside(partial(known.fold, self.said))
-        finished = self.ended or known is UNKNOWN or all(known.finish_reasons(folded) or [""])
+        api = self._request.format
+        folded = best_effort(partial(api.fold, self.parsed))
+        finished = self.ended or api is UNKNOWN or all(api.finish_reasons(folded) or [""])
         reply = evolve(head, body=b"".join(self._for_the_loop))
-        return ModelReply(reply, known, folded, self._error, not finished, self.said, self.is_long)
+        return ModelReply(reply, api, folded, self._error, not finished, self.parsed, self.is_long)
 
 
-def _words_of(failed: Any) -> str:
+def _error_text(failed: Any) -> str:
     """Return only the error, since a failed response also echoes the added capture fields."""
     inside = mapping(mapping(failed).get("response")) or mapping(failed)
     error = inside.get("error")

@@ -22,27 +22,27 @@ from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.protocol import recovery, weights, wire
 from quiesce.participants.gym.protocol.deltas import DeltaReceiver, TrackedDict
 from quiesce.participants.gym.protocol.offload import offload_if
-from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.hold.part import Export, Part, Read
+from quiesce.participants.gym.servers.hold.gate import GateView, ServerGate
+from quiesce.participants.gym.servers.hold.part import Part, PartExport, Read
 from quiesce.participants.gym.servers.hold.recovery_cache import RecoveryCache
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route, inventory_route
-from quiesce.participants.gym.servers.hold.state import GateView
 from quiesce.participants.gym.servers.http import correction, limits
 from quiesce.participants.gym.servers.http.asgi import (
-    Caller,
-    answered,
-    body_of,
+    CallingRun,
     call_in,
-    caller_of,
     encoded,
-    error_answer,
+    error_response,
+    handle_errors,
     log_raised,
-    no_request,
+    parse_caller,
+    read_body,
+    serve_non_http,
+    to_response,
 )
 from quiesce.participants.gym.servers.http.reply_cache import ReplyCache
 from quiesce.participants.gym.servers.policy import ledger as ledgers
 from quiesce.participants.gym.servers.policy.capture import CallVersions, Capture
-from quiesce.participants.gym.servers.policy.ledger import Call, Ledger
+from quiesce.participants.gym.servers.policy.ledger import CallLedger, LedgerCall
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest, read_request
 from quiesce.participants.gym.servers.policy.model_servers import (
     Known,
@@ -64,7 +64,7 @@ Tokens = Literal["wanted", "required", "given"]
 LONG_REQUEST_BYTES = 2 * limits.MIB  # Parsing this much takes a few ms; more goes to a thread.
 
 
-class PolicyServer(Part[Ledger]):
+class PolicyServer(Part[CallLedger]):
     """A proxy that forwards model calls to an OpenAI-compatible server and captures tokens.
 
     Its attribute `app` is the ASGI app to pass to `serve`.
@@ -111,15 +111,15 @@ class PolicyServer(Part[Ledger]):
         check_choice("tokens", tokens, Tokens)
         self.name = name
         self._capture = Capture(name, sink, tokens=tokens, keep_fields=keep_fields)
-        self._upstream = Upstream(upstream, asks=tokens != "given", inner=inner)
-        self._ledgers = TrackedDict[Ledger]()
+        self._upstream = Upstream(upstream, adds_fields=tokens != "given", inner=inner)
+        self._ledgers = TrackedDict[CallLedger]()
         self._staged = {}
         # Calls in flight, in order, so that a drain need not scan all ledgers.
-        self._under_way: dict[Call, None] = {}
+        self._in_flight: dict[LedgerCall, None] = {}
         self._oldest_incarnation = 0
-        self._heard = DeltaReceiver()
-        self._part = ledgers.LedgerPart(self._ledgers, self._heard.books["continuations"])
-        self.gate, self._kept = Gate(self, root), ReplyCache()
+        self._received = DeltaReceiver()
+        self._part = ledgers.LedgerPart(self._ledgers, self._received.lists["continuations"])
+        self.gate, self._reply_cache = ServerGate(self, root), ReplyCache()
         routes = routes_of(pause_routes)
         servers = model_servers_at(model_servers, self._upstream.client, routes)
         self._freezer = Freezer(self.gate, servers, routes)
@@ -127,10 +127,12 @@ class PolicyServer(Part[Ledger]):
             self.gate, servers, policy_version, versioned_fields or {}, reset_cache=reset_cache
         )
         self.gate.on_weights = self._follow_weights
-        self._recovery_cache = RecoveryCache[Ledger](self.gate, self._heed)
+        self._recovery_cache = RecoveryCache[CallLedger](self.gate, self._on_recall)
         extra = {
             recovery.RECALL: self._recovery_cache.route,
-            recovery.LINKS: Route(recovery.CheckLinks, self._check_links, answer=recovery.Links),
+            recovery.LINKS: Route(
+                recovery.CheckLinks, self._check_links, response_type=recovery.Links
+            ),
             recovery.INVENTORY: inventory_route(self._inventory),
             f"{wire.CHECKPOINT}/resume": Route(wire.Release, self._freezer.resume),
             weights.FREEZE: Route(wire.Control, self._freezer.freeze),
@@ -163,57 +165,57 @@ class PolicyServer(Part[Ledger]):
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
         """Handle an ASGI request: a rollout's model call, its cancellation, or any other."""
         if scope["type"] != "http":
-            await no_request(scope, receive, send, self.aclose)
+            await serve_non_http(scope, receive, send, self.aclose)
             return
         request = Request(scope, receive)
         numbered = request.method == "POST" or wire.CALL in request.headers
         if scope["path"] == wire.ABANDON:
             work = self._abandon(request)
         elif numbered and wire.ROLLOUT in request.headers:
-            work = self._marked(request)
+            work = self._serve_rollout_call(request)
         else:
             # An unidentified caller may be a tool that needs the model to finish a turn. Its call
             # is in no snapshot, so no hold delays it (H7).
-            work = self._forwarded(request)
-        response = await answered(work)
+            work = self._serve_other_call(request)
+        response = await handle_errors(work)
         await response(scope, receive, send)
 
-    async def _forwarded(self, request: Request) -> Response:
+    async def _serve_other_call(self, request: Request) -> Response:
         """Forward a request to the model server without recording it or capturing tokens."""
-        return await self._upstream.pass_on(request, await body_of(request, limits.CALL_BYTES))
+        return await self._upstream.forward(request, await read_body(request, limits.CALL_BYTES))
 
     # -- calls from agent servers --------------------------------------------------------------
 
-    async def _marked(self, request: Request) -> Response:
+    async def _serve_rollout_call(self, request: Request) -> Response:
         """Serve a rollout's model call. A repeat gets the reply of the original call."""
-        caller, number = caller_of(request.headers), call_in(request.headers, wire.CALL)
+        caller, number = parse_caller(request.headers), call_in(request.headers, wire.CALL)
         after = call_in(request.headers, wire.AFTER)
         if number is None:
             raise Refused(wire.BAD_REQUEST, f"header {wire.CALL} is missing")
-        body = await body_of(request, limits.CALL_BYTES)
+        body = await read_body(request, limits.CALL_BYTES)
         digest = body_digest(request.scope["path"].encode() + b"\n" + body)
         self.gate.receive_weights(request.headers.get(weights.HEADER))
-        ledger, gate = self._ledger_of(caller), self.gate.seen_by(caller.during_pause)
+        ledger, gate = self._ledger_for(caller), self.gate.seen_by(caller.during_pause)
         call = ledger.calls.get(number)
         if call is not None and caller.recovering and (call.task is None or call.digest != digest):
             ledger.run = caller.run
             # A recovered run gets the cached reply (L4).
-            if kept := self._kept.get(caller.rollout_id, call.row, digest):
+            if cached := self._reply_cache.get(caller.rollout_id, call.row, digest):
                 self._check_repeat(gate, call, number, digest)
-                return _to_response(kept)
+                return to_response(cached)
             call = None  # the history has diverged, or the reply is no longer cached
         if call is not None:
             self._check_repeat(gate, call, number, digest)
         else:
             if gate.closed:
-                raise self._parked()
-            self._learn(caller, ledger, after, request.headers.get(wire.ROW, ""))
+                raise self._parked_error()
+            self._add_previous_turn(caller, ledger, after, request.headers.get(wire.ROW, ""))
             call = self._begin(caller, ledger, number, digest, after)
             call.stream.correctable = correction.HEADER in request.headers
-            work = self._ask(caller, ledger, call, request, body)
+            work = self._run_call(caller, ledger, call, request, body)
             call.task = asyncio.create_task(work)
-            self._under_way[call] = None
-            call.task.add_done_callback(partial(self._ended, call))
+            self._in_flight[call] = None
+            call.task.add_done_callback(partial(self._on_call_ended, call))
         ledger.run = caller.run
         if call.task is None:
             raise Refused(
@@ -222,46 +224,48 @@ class PolicyServer(Part[Ledger]):
         with self._recovery_cache.serving_call():
             await call.stream.opened()
             if (head := call.stream.head) is None:  # not streamed
-                return _to_response(await _of(call.task))
+                return to_response(await _await_reply(call.task))
         return _StreamedResponse(call.stream, _with_row(head, call), _pieces(call.stream, gate))
 
-    def _ended(self, call: Call, task: asyncio.Task[Reply]) -> None:
+    def _on_call_ended(self, call: LedgerCall, task: asyncio.Task[Reply]) -> None:
         """Stop counting a call as in flight, and wake a save that may be waiting for it."""
-        del self._under_way[call]
-        self.gate.stir()
+        del self._in_flight[call]
+        self.gate.wake_drain()
         if not task.cancelled():
             task.exception()  # mark it as retrieved, since the caller may be gone
 
-    def _ledger_of(self, caller: Caller) -> Ledger:
+    def _ledger_for(self, caller: CallingRun) -> CallLedger:
         """Return the caller's ledger, or a new one for a new history.
 
         Raises Refused(stale_attempt) if the caller's run has been superseded.
         """
-        known = self._ledgers.entries.get(caller.rollout_id)
+        ledger = self._ledgers.entries.get(caller.rollout_id)
         stale = caller.run.incarnation < self._oldest_incarnation
-        if stale or (known and caller.is_behind(known.run, known.lineage)):
+        if stale or (ledger and caller.is_stale(ledger.run, ledger.lineage)):
             raise Refused(wire.STALE_ATTEMPT, f"{caller.rollout_id}: run {caller.run} is over")
-        if known is None or caller.begins_anew(known.run, known.lineage):
-            return Ledger(caller.run, caller.lineage)
-        return known
+        if ledger is None or caller.has_newer_history(ledger.run, ledger.lineage):
+            return CallLedger(caller.run, caller.lineage)
+        return ledger
 
-    def _check_repeat(self, gate: GateView, call: Call, number: int, digest: str) -> None:
+    def _check_repeat(self, gate: GateView, call: LedgerCall, number: int, digest: str) -> None:
         """Refuse a repeated call if its body differs, or while replies are being held."""
         if call.digest != digest:
             raise Refused(wire.CONFLICT, f"{call_id(number)} was sent before with another body")
         if gate.holds_replies:
-            raise self._parked()
+            raise self._parked_error()
 
-    def _learn(self, caller: Caller, ledger: Ledger, after: int | None, row: str) -> None:
+    def _add_previous_turn(
+        self, caller: CallingRun, ledger: CallLedger, after: int | None, row: str
+    ) -> None:
         """Add the previous turn to the ledger if another process has captured it (L10)."""
         if after is not None and after not in ledger.calls:
             own = rf"{re.escape(caller.rollout_id)}(-a[0-9]+)?/{call_id(after)}"
             if re.fullmatch(own, row):
-                ledger.learn(after, row)
+                ledger.add_finished(after, row)
 
     def _begin(
-        self, caller: Caller, ledger: Ledger, number: int, digest: str, after: int | None
-    ) -> Call:
+        self, caller: CallingRun, ledger: CallLedger, number: int, digest: str, after: int | None
+    ) -> LedgerCall:
         """Add a new call to the ledger. Raises Refused if its predecessor `after` is unknown."""
         self._freezer.recover()
         older = self._ledgers.entries.get(caller.rollout_id)
@@ -272,35 +276,42 @@ class PolicyServer(Part[Ledger]):
                 detail = f"{caller.rollout_id}: this server does not know {call_id(after)}"
                 raise Refused(wire.LINEAGE_LOST, detail)
             ledger.forget_replies(after)
-        call = Call(digest, f"{caller.capture_key}/{call_id(number)}")
+        call = LedgerCall(digest, f"{caller.capture_key}/{call_id(number)}")
         ledger.begin(number, call)
         self._ledgers.put(caller.rollout_id, ledger)
         self.gate.touch()
         return call
 
-    def _parked(self) -> Refused:
+    def _parked_error(self) -> Refused:
         """Return the error that tells a caller to send its call again after the pause."""
         return Refused(wire.PARKED, f"policy server {self.name!r} is {self.gate.phase}")
 
-    async def _ask(
-        self, caller: Caller, ledger: Ledger, call: Call, request: Request, body: bytes
+    async def _run_call(
+        self,
+        caller: CallingRun,
+        ledger: CallLedger,
+        call: LedgerCall,
+        request: Request,
+        body: bytes,
     ) -> Reply:
         """Run one call. Its row is in the sink before the caller sees the end of the reply."""
         try:
-            reply = await self._reply_to(call, self._captured(caller, ledger, call, request, body))
+            reply = await self._reply_or_error(
+                call, self._generate_and_capture(caller, ledger, call, request, body)
+            )
             if (wire.ROW, call.row) in reply.headers:
                 ledger.record(call)
-                self._ledgers.stir(caller.rollout_id)
-                self._kept.put(caller.rollout_id, call.row, call.digest, reply)
+                self._ledgers.mark_dirty(caller.rollout_id)
+                self._reply_cache.put(caller.rollout_id, call.row, call.digest, reply)
             call.stream.finish(reply, (wire.ROW, call.row))
             return reply
         finally:
             call.stream.end(broken=True)
-            if call.moving:  # not recorded, so a repeat goes to the model again
+            if call.waiting_for:  # not recorded, so a repeat goes to the model again
                 ledger.drop(call)
-            self.gate.stir()
+            self.gate.wake_drain()
 
-    async def _reply_to(self, call: Call, work: Awaitable[Reply]) -> Reply:
+    async def _reply_or_error(self, call: LedgerCall, work: Awaitable[Reply]) -> Reply:
         """Await a call's reply, and turn any exception into an error reply."""
         try:
             return await work
@@ -314,7 +325,7 @@ class PolicyServer(Part[Ledger]):
             why = f"{call.row} raised {type(error).__name__}: see the log of {self.name}"
             return _error_reply(Refused(wire.IO_ERROR, why))
 
-    def _count_failure(self, call: Call, refusal: Refused) -> None:
+    def _count_failure(self, call: LedgerCall, refusal: Refused) -> None:
         """Count a failed or aborted generation, and log the first of each kind."""
         if not self._capture.counts[refusal.code]:
             log.warning(
@@ -323,14 +334,19 @@ class PolicyServer(Part[Ledger]):
             )  # fmt: skip
         self._capture.counts[refusal.code] += 1
 
-    async def _captured(
-        self, caller: Caller, ledger: Ledger, call: Call, request: Request, body: bytes
+    async def _generate_and_capture(
+        self,
+        caller: CallingRun,
+        ledger: CallLedger,
+        call: LedgerCall,
+        request: Request,
+        body: bytes,
     ) -> Reply:
         """Generate and capture a reply. If it is a turn, a header names its row (W35)."""
         gate, version = self.gate.seen_by(caller.during_pause), self._updates.current()
         after, after_row = call_in(request.headers, wire.AFTER), request.headers.get(wire.ROW, "")
         is_turn = generates(request.scope)
-        asked = await offload_if(
+        loop_request = await offload_if(
             len(body) > LONG_REQUEST_BYTES,
             partial(
                 read_request, request.scope["path"] if is_turn else "", body, ledger.prompts.parser,
@@ -338,30 +354,35 @@ class PolicyServer(Part[Ledger]):
                 ledger.images_up_to(after, after_row),
             ),
         )  # fmt: skip
-        answer = await self._generate(caller, call, request, asked, version)
-        if not (is_turn or (request.method == "POST" and mapping(answer.data).get("choices"))):
-            return answer.reply
-        answer.check_finished()
-        if not answer.succeeded:
-            return answer.for_the_caller()
-        if self._updates.is_superseded(str((asked.options or {}).get("model"))):
+        model_reply = await self._generate(caller, call, request, loop_request, version)
+        if not (is_turn or (request.method == "POST" and mapping(model_reply.data).get("choices"))):
+            return model_reply.reply
+        model_reply.check_finished()
+        if not model_reply.succeeded:
+            return model_reply.for_the_caller()
+        if self._updates.is_superseded(str((loop_request.options or {}).get("model"))):
             version = weights.UNKNOWN_VERSION
-        row = await self._capture.row(asked, answer, CallVersions(version, version))
-        self._capture.check(request.scope["path"], answer, row)
+        row = await self._capture.row(loop_request, model_reply, CallVersions(version, version))
+        self._capture.check(request.scope["path"], model_reply, row)
         await gate.until(lambda: not gate.holds_replies)
-        call.moving = "row"
+        call.waiting_for = "row"
         # Only now is it known whether a pause that this call overlapped has changed the weights.
         if (last := self._updates.current()) != version:
-            row = await self._capture.row(asked, answer, CallVersions(version, last))
+            row = await self._capture.row(loop_request, model_reply, CallVersions(version, last))
         row = {**row, "incarnation": caller.run.incarnation}
         base = ledger.prompts.shared_with(after_row, row)
         await self._capture.put(call.row, row, base)
         ledger.prompts.remember(call.row, row)
         call.image_ids = frozenset(row["image_ids"].split())
-        return _with_row(answer.reply, call)
+        return _with_row(model_reply.reply, call)
 
     async def _generate(
-        self, caller: Caller, call: Call, request: Request, asked: LoopRequest, version: int
+        self,
+        caller: CallingRun,
+        call: LedgerCall,
+        request: Request,
+        loop_request: LoopRequest,
+        version: int,
     ) -> ModelReply:
         """Get the model server's reply. Raises Refused rather than send after a weight update."""
         gate, stream = self.gate.seen_by(caller.during_pause), call.stream
@@ -371,21 +392,25 @@ class PolicyServer(Part[Ledger]):
 
         def before_send() -> None:
             """Have the caller resend, rather than retry during or after an update (U10)."""
-            updating = gate.still and gate.weights is not None and gate.weights.paused
+            updating = gate.drained and gate.weights is not None and gate.weights.paused
             if updating or self._updates.current() != version:
                 raise Refused(wire.PARKED, "the weights are being updated: send the call again")
 
         evaluating = self.gate.is_held_by(caller.during_pause)
         async with self._freezer.thawed() if evaluating else contextlib.nullcontext():
-            answer = await self._upstream.ask(request, asked, stream, before_send)
+            model_reply = await self._upstream.generate(request, loop_request, stream, before_send)
             # A paused model server finishes nothing, so this must be an abort reported as success.
-            if answer.format.hides_aborts and answer.succeeded and await self._freezer.is_paused():
+            if (
+                model_reply.format.hides_aborts
+                and model_reply.succeeded
+                and await self._freezer.is_paused()
+            ):
                 raise Refused(wire.GENERATION_ABORTED, "a paused model server ended the generation")
-        return answer
+        return model_reply
 
     async def _abandon(self, request: Request) -> Response:
         """Cancel the generation of a call for which its caller no longer waits (W54)."""
-        caller, number = caller_of(request.headers), call_in(request.headers, wire.CALL)
+        caller, number = parse_caller(request.headers), call_in(request.headers, wire.CALL)
         ledger = self._ledgers.entries.get(caller.rollout_id)
         if ledger is not None and number is not None and ledger.run == caller.run:
             ledger.abandon(number)
@@ -417,9 +442,9 @@ class PolicyServer(Part[Ledger]):
 
     async def _new_weights(self, message: weights.NewWeights) -> wire.Report:
         """Set the policy version, even if the hold has ended, as the weights did change (U8)."""
-        known, fence = self.gate.fence or message.fence, message.fence
-        if known.root != fence.root or known > fence:
-            raise Refused(wire.STALE_FENCE, f"{message.label}: another fence is known: {known}")
+        current, fence = self.gate.fence or message.fence, message.fence
+        if current.root != fence.root or current > fence:
+            raise Refused(wire.STALE_FENCE, f"{message.label}: another fence is known: {current}")
         self.policy_version = message.policy_version
         return self.gate.status()
 
@@ -442,7 +467,7 @@ class PolicyServer(Part[Ledger]):
         is_stuck = await self._capture.is_stuck(message.timeout_s)
         return recovery.Links((recovery.DATA_PLANE,) if is_stuck else ())
 
-    def _heed(self, message: recovery.Recall) -> None:
+    def _on_recall(self, message: recovery.Recall) -> None:
         """Drop all ledgers if a `recall` message says to forget everything (L7)."""
         for rollout_id in list(self._ledgers.entries) if message.forget else ():
             self._forget(rollout_id)
@@ -451,7 +476,7 @@ class PolicyServer(Part[Ledger]):
         """Cancel the rollout's calls, and drop its ledger and cached replies."""
         self._ledgers.entries[rollout_id].close()
         self._ledgers.drop(rollout_id)
-        self._kept.drop(rollout_id)
+        self._reply_cache.drop(rollout_id)
 
     # -- Part ----------------------------------------------------------------------------------
 
@@ -466,11 +491,11 @@ class PolicyServer(Part[Ledger]):
     # Return the row keys of the model calls that a save still has to wait for.
     def blockers(self) -> list[str]:
         waits = ("row",) if self.gate.drain_mode == "none" else ("upstream", "row")
-        return [call.row for call in self._under_way if call.moving in waits]
+        return [call.row for call in self._in_flight if call.waiting_for in waits]
 
     # Say whether this call is waiting for the model server or for the data plane.
     def waits_for(self, blocker: str) -> str:
-        if any(call.row == blocker and call.moving == "row" for call in self._under_way):
+        if any(call.row == blocker and call.waiting_for == "row" for call in self._in_flight):
             return f"the data plane has not taken the tokens of {blocker}"
         return f"{self._upstream.name} has not answered {blocker}"
 
@@ -478,51 +503,51 @@ class PolicyServer(Part[Ledger]):
     def give_up(self) -> None:
         self.gate.hold_replies()  # their rollouts are saved at the previous turn boundary
 
-    def export(self, commit: wire.Precopy) -> Export:
+    def export(self, commit: wire.Precopy) -> PartExport:
         """Return the ledgers of the rollouts that the commit names.
 
         Raises Refused(unknown_delta) if the sender has to resend all continuations.
         """
-        self._hear(commit)
+        self._update_continuations(commit)
         return self._export()
 
-    def _hear(self, message: wire.Precopy) -> None:
+    def _update_continuations(self, message: wire.Precopy) -> None:
         """Update the known continuations from a message, which may contain only changes."""
         by_rollout = {line.rollout_id: line for line in message.continuations}
-        self._heard.apply({"continuations": by_rollout}, message.delta)
+        self._received.apply({"continuations": by_rollout}, message.delta)
 
-    def _export(self) -> Export:
+    def _export(self) -> PartExport:
         """Return the recorded calls to save, with the capture counters in the report."""
-        self._part.look()
+        self._part.refresh_changed()
         export = self._part.export()
         counts = export.report.counts | self._capture.counts
         return evolve(export, report=evolve(export.report, counts=counts))
 
     # Refresh what is saved of each rollout before a pause, yielding after each one.
     def before_ahead(self, message: wire.Precopy) -> Iterator[None]:
-        self._hear(message)
-        yield from self._part.look_at_all()
+        self._update_continuations(message)
+        yield from self._part.refresh_all()
 
     # Return the state to write before the pause, so that the pause is shorter.
-    def ahead(self, _: wire.Precopy) -> Export:
+    def ahead(self, _: wire.Precopy) -> PartExport:
         return self._export()
 
     # Read and validate this server's snapshot files, and return ledgers and a report.
-    def check(self, read: Read) -> tuple[dict[str, Ledger], wire.Report]:
-        return ledgers.checked(read)
+    def check(self, read: Read) -> tuple[dict[str, CallLedger], wire.Report]:
+        return ledgers.read_and_check(read)
 
     # Cancel all calls, and replace the live ledgers with the restored ones.
     def activate(self, incarnation: int) -> None:
         for ledger in self._ledgers.entries.values():
             ledger.close()
-        self._oldest_incarnation, self._kept = incarnation, ReplyCache()
+        self._oldest_incarnation, self._reply_cache = incarnation, ReplyCache()
         for ledger in self._staged.values():
             ledger.run = wire.RunId(incarnation, ledger.run.attempt_index + 1)
-        self._ledgers.become(self._staged)
+        self._ledgers.replace_all(self._staged)
         self._staged = {}
 
     # Let the next snapshot reuse a restored file's lines, and return their versions.
-    def share(self, file: str, restored: Mapping[str, Ledger]) -> Mapping[str, Any]:
+    def share(self, file: str, restored: Mapping[str, CallLedger]) -> Mapping[str, Any]:
         return self._part.share(file, restored)
 
     # Return the number of rollouts whose model calls this server tracks.
@@ -554,13 +579,13 @@ class _StreamedResponse(Response):
 async def _pieces(stream: ReplyStream, gate: GateView) -> AsyncIterator[bytes]:
     """Yield the stream's pieces. While replies are held, wait unless the stream has ended."""
     async for piece in stream.read():
-        await gate.until(lambda: stream.over or not gate.holds_replies)
+        await gate.until(lambda: stream.ended or not gate.holds_replies)
         if stream.broken:
             return
         yield piece
 
 
-async def _of(task: asyncio.Task[Reply]) -> Reply:
+async def _await_reply(task: asyncio.Task[Reply]) -> Reply:
     """Await a call's reply. Raises Refused(stale_attempt) if the call is cancelled meanwhile."""
     if not task.done():
         await asyncio.wait([task])
@@ -570,16 +595,10 @@ async def _of(task: asyncio.Task[Reply]) -> Reply:
 
 
 def _error_reply(refusal: Refused) -> Reply:
-    said = error_answer(refusal)
-    return Reply(said.status_code, headers_of(said.raw_headers), bytes(said.body))
+    response = error_response(refusal)
+    return Reply(response.status_code, headers_of(response.raw_headers), bytes(response.body))
 
 
-def _with_row(reply: Reply, call: Call) -> Reply:
+def _with_row(reply: Reply, call: LedgerCall) -> Reply:
     """Return the reply with a header that names the row holding the call's tokens."""
     return Reply(reply.status, (*reply.headers, (wire.ROW, call.row)), reply.body)
-
-
-def _to_response(reply: Reply) -> Response:
-    response = Response(reply.body, reply.status)
-    response.raw_headers += encoded(reply.headers)
-    return response

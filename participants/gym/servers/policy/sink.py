@@ -38,18 +38,18 @@ from quiesce.participants.data_plane.packed import (
 )
 from quiesce.participants.data_plane.plane import CAPTURE, CaptureSink, Row
 from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, TokenSpans
-from quiesce.participants.gym.client.connections import Caller, Connections, with_login
+from quiesce.participants.gym.client.connections import ConnectionPool, MinimalClient, with_login
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.admission import Admission
 from quiesce.participants.gym.servers.http.asgi import (
     LOOPBACK,
-    answered,
-    body_of,
-    json_answer,
-    message_from,
-    message_of,
+    handle_errors,
+    json_response,
+    parse_message,
+    read_body,
+    read_message,
 )
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.rollouts.json_values import json_of, mapping
@@ -64,7 +64,7 @@ _TYPECODES = ("i", "q", "d")
 
 
 @frozen
-class Prefix:
+class _OmittedPrefix:
     """The ids that were left out of a prompt, because the capture row `key` begins with them."""
 
     key: str
@@ -86,7 +86,7 @@ class _Head:
     key: str
     row: dict[str, Any]
     arrays: tuple[_Array, ...]
-    prefix: Prefix | None
+    prefix: _OmittedPrefix | None
 
 
 def encode(key: str, row: PackedRow, base: SharedPrefix | None) -> bytes:
@@ -94,11 +94,14 @@ def encode(key: str, row: PackedRow, base: SharedPrefix | None) -> bytes:
     arrays, prefix = dict(_arrays_in(row)), None
     if base is not None and PROMPT in arrays and arrays[PROMPT].typecode == TOKEN_TYPE:
         digest = hashlib.sha256(memoryview(arrays[PROMPT])[: base.length]).hexdigest()
-        prefix, arrays[PROMPT] = Prefix(*base, digest), arrays[PROMPT][base.length :]
+        prefix, arrays[PROMPT] = _OmittedPrefix(*base, digest), arrays[PROMPT][base.length :]
     head = _Head(
         key,
         {name: None if name in arrays else unpack(value) for name, value in row.items()},
-        tuple(_Array(name, it.typecode, len(it) * it.itemsize) for name, it in arrays.items()),
+        tuple(
+            _Array(name, values.typecode, len(values) * values.itemsize)
+            for name, values in arrays.items()
+        ),
         prefix,
     )
     line = json.dumps(head, default=lambda part: asdict(part, recurse=False), allow_nan=False)
@@ -114,10 +117,10 @@ def _arrays_in(row: PackedRow) -> Iterator[tuple[str, Any]]:
             yield name, value
 
 
-def decode(body: bytes) -> tuple[str, dict[str, Any], Prefix | None]:
+def _decode(body: bytes) -> tuple[str, dict[str, Any], _OmittedPrefix | None]:
     """Return the key, the row and its prompt's omitted prefix. Raises Refused or ValueError."""
     line, _, data = body.partition(b"\n")
-    head, start = message_of(_Head, line, "not a capture row"), 0
+    head, start = parse_message(_Head, line, "not a capture row"), 0
     sizes = [part.size_bytes for part in head.arrays]
     if sum(sizes) != len(data) or min(sizes, default=0) < 0:
         raise ValueError(f"the sizes of its arrays do not add up to {len(data)} bytes")
@@ -129,7 +132,7 @@ def decode(body: bytes) -> tuple[str, dict[str, Any], Prefix | None]:
     return head.key, head.row, head.prefix
 
 
-def completed(row: PackedRow, prefix: Prefix, base: PackedRow) -> PackedRow | None:
+def _with_full_prompt(row: PackedRow, prefix: _OmittedPrefix, base: PackedRow) -> PackedRow | None:
     """Return the row with its whole prompt, or None if `base` does not begin with the prefix."""
     try:
         known = _token_bytes(base[PROMPT]) + _token_bytes(base.get(GENERATED, ()))
@@ -185,7 +188,7 @@ class HttpSink:
         self._url = str(base_url(url, "HttpSink")).rstrip("/") + PATH
         if login := with_login(httpx.Request("POST", self._url)).headers.get("authorization"):
             authorization = login.encode()
-        self._http = Caller(inner or Connections(keep_idle=True), authorization)
+        self._http = MinimalClient(inner or ConnectionPool(keep_idle=True), authorization)
         self._timeout_s = timeout_s
         self._takes_binary = self._completes_prompts = True  # until the receiver says otherwise
 
@@ -250,33 +253,33 @@ def receiver(plane: CaptureSink, token: str) -> Starlette:
 
     async def put(request: Request) -> Response:
         """Authenticate a request, and store the row in its body."""
-        admission.check(request, without="")
+        admission.check(request, remote_error="")
         limit_bytes = limits.ROW_BYTES
         try:
             if request.headers.get("content-type") == CONTENT_TYPE:
-                await _put_binary(plane, await body_of(request, limit_bytes))
-                return json_answer({COMPLETES_PROMPTS: supports_packed(plane, "get_packed")})
-            captured = await message_from(request, _Captured, "not a capture row", limit_bytes)
+                await _put_binary(plane, await read_body(request, limit_bytes))
+                return json_response({COMPLETES_PROMPTS: supports_packed(plane, "get_packed")})
+            captured = await read_message(request, _Captured, "not a capture row", limit_bytes)
             await plane.put(captured.key, captured.row)
         except ValueError as error:
             why = f"not a capture row: {error}"
             raise Refused(wire.BAD_REQUEST, why[: limits.DETAIL]) from error
-        return json_answer({})
+        return json_response({})
 
-    async def answer(request: Request) -> Response:
+    async def handle(request: Request) -> Response:
         """Store the request's row, and turn refusals and I/O errors into responses."""
-        return await answered(put(request))
+        return await handle_errors(put(request))
 
-    return Starlette(routes=[Route(PATH, answer, methods=["POST"])])
+    return Starlette(routes=[Route(PATH, handle, methods=["POST"])])
 
 
 async def _put_binary(plane: CaptureSink, body: bytes) -> None:
     """Store a binary row. Raises Refused(conflict) if it must be resent with its full prompt."""
-    key, row, prefix = decode(body)
+    key, row, prefix = _decode(body)
     if prefix is None:
         await put_capture(plane, key, row)
-    elif whole := completed(row, prefix, await _capture_row(plane, prefix.key)):
-        await put_capture(plane, key, whole, SharedPrefix(prefix.key, prefix.length))
+    elif complete := _with_full_prompt(row, prefix, await _capture_row(plane, prefix.key)):
+        await put_capture(plane, key, complete, SharedPrefix(prefix.key, prefix.length))
     else:
         raise Refused(wire.CONFLICT, "The base row is missing or differs. Send the whole prompt.")
 

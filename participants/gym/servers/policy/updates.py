@@ -15,7 +15,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.error_log import ThrottledLog
-from quiesce.participants.gym.client.client import to_their_ends
+from quiesce.participants.gym.client.client import gather_all
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.weights import (
     CACHE_NOT_RESET,
@@ -23,12 +23,12 @@ from quiesce.participants.gym.protocol.weights import (
     UNKNOWN_VERSION,
     WeightsState,
 )
-from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.hold.gate import ServerGate
 from quiesce.participants.gym.servers.policy.model_servers import (
     CallFailed,
     ModelServer,
     PauseRoutes,
-    within,
+    wait_before_timeout,
 )
 from quiesce.storage.disk import durable
 
@@ -50,7 +50,7 @@ class Updates:
 
     def __init__(
         self,
-        gate: Gate,
+        gate: ServerGate,
         servers: Sequence[ModelServer],
         version: int,
         versioned_fields: Mapping[str, str],
@@ -76,8 +76,10 @@ class Updates:
                 self.version = self._initial_version
         elif before is None:
             # After a restore, the user may start the server with the checkpoint's version.
-            told = now.version == UNKNOWN_VERSION and now.checkpoint_version == self.version != 0
-            self.version = self.version if told else now.version
+            has_checkpoint = (
+                now.version == UNKNOWN_VERSION and now.checkpoint_version == self.version != 0
+            )
+            self.version = self.version if has_checkpoint else now.version
         elif (before.version, before.fence.incarnation) != (now.version, now.fence.incarnation):
             self.version = now.version
 
@@ -114,7 +116,7 @@ class Updates:
         late = Refused(CACHE_NOT_RESET, "a model server has not reset its prefix cache in time")
         work = asyncio.create_task(self._after_update())
         try:
-            await within(message, work, late)
+            await wait_before_timeout(message, work, late)
         finally:
             work.cancel()
         return self._gate.status()
@@ -130,7 +132,7 @@ class Updates:
                 )  # fmt: skip
             self._superseded = self._models_before
         if self._reset_cache:
-            await to_their_ends({str(n): s.reset_cache() for n, s in enumerate(self._servers)})
+            await gather_all({str(n): s.reset_cache() for n, s in enumerate(self._servers)})
 
     async def _model_names(self) -> frozenset[str]:
         """Return the first server's model ids, or none if requests get a versioned model."""
@@ -171,21 +173,21 @@ class Freezer:
     """
 
     def __init__(
-        self, gate: Gate, servers: Sequence[ModelServer], routes: PauseRoutes | None
+        self, gate: ServerGate, servers: Sequence[ModelServer], routes: PauseRoutes | None
     ) -> None:
         self._gate, self._servers, self._can_freeze = gate, servers, routes is not None
         self._names = ", ".join(server.name for server in servers)
         self._marker = gate.root / f"frozen-by-{gate.part.name.replace('/', '-')}"
         self._last: asyncio.Task[None] | None = None
         self._freeze: _Freeze | None = None
-        self._trouble = ThrottledLog(log)
+        self._resume_errors = ThrottledLog(log)
         self.frozen = False
 
     def recover(self) -> None:
         """Resume model servers that an earlier process left paused, unless weights are updating."""
         updating = self._gate.weights is not None and self._gate.weights.paused
         if self._last is None and self._can_freeze and not updating:
-            self._then(self._resume_if_marked)
+            self._enqueue(self._resume_if_marked)
 
     def close(self) -> None:
         """Cancel the background tasks, without resuming the model servers."""
@@ -205,7 +207,7 @@ class Freezer:
         They are frozen again before the last such call returns, because the trainer may then
         change the weights. Raises Refused(cannot_freeze).
         """
-        if (freeze := self._freeze) is None or not self._stands(freeze.fence):
+        if (freeze := self._freeze) is None or not self._is_held(freeze.fence):
             yield
             return
         try:
@@ -217,8 +219,8 @@ class Freezer:
     async def _count_evaluation(self, freeze: _Freeze, change: int) -> None:
         """Add `change` to the calls that need the model, and pause or resume it to match."""
         freeze.evaluations += change
-        if self._stands(freeze.fence):
-            await asyncio.shield(self._then(partial(self._adjust, freeze)))
+        if self._is_held(freeze.fence):
+            await asyncio.shield(self._enqueue(partial(self._adjust, freeze)))
 
     # -- routes --------------------------------------------------------------------------------
 
@@ -230,33 +232,35 @@ class Freezer:
                 f"it does not know how to pause {self._names}: start it with "
                 "pause_routes='vllm' or 'sglang', or pause with generations='finish'",
             )
-        if not self._stands(fence := message.fence):
+        if not self._is_held(fence := message.fence):
             raise Refused(wire.INVALID_PHASE, f"{message.label} does not hold this server")
         if self._freeze is None or self._freeze.fence != fence:
             self._freeze = freeze = _Freeze(fence)
-            freeze.pausing = self._then(partial(self._adjust, freeze))
+            freeze.pausing = self._enqueue(partial(self._adjust, freeze))
             freeze.resuming = asyncio.create_task(self._resume_after(freeze))
-        await within(message, self._freeze.pausing, self._late("paused"))
+        await wait_before_timeout(message, self._freeze.pausing, self._timeout_error("paused"))
         return self._gate.status()
 
     async def resume(self, message: wire.Release) -> wire.Report:
         """Open the gate at once, and confirm the release when the model servers run again."""
         report = await self._gate.resume(message)
         if self._freeze is not None and self._freeze.fence == message.fence:
-            await within(message, self._freeze.resuming, self._late("continued"))
+            await wait_before_timeout(
+                message, self._freeze.resuming, self._timeout_error("continued")
+            )
         return report
 
-    def _late(self, done: str) -> Refused:
+    def _timeout_error(self, done: str) -> Refused:
         """Return the error for model servers that have not "paused" or "continued" in time."""
         return Refused(wire.UNREACHABLE, f"{self._names} has not {done} yet")
 
     # -- the model servers ---------------------------------------------------------------------
 
-    def _stands(self, fence: Fence) -> bool:
+    def _is_held(self, fence: Fence) -> bool:
         """Return whether the hold with this fence is still in force, and has drained."""
-        return self._gate.still and self._gate.fence == fence
+        return self._gate.drained and self._gate.fence == fence
 
-    def _then(self, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
+    def _enqueue(self, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
         """Queue an operation to run after the previous one."""
 
         async def after(before: asyncio.Task[None] | None) -> None:
@@ -270,16 +274,16 @@ class Freezer:
 
     async def _resume_after(self, freeze: _Freeze) -> None:
         """Resume the model servers when the hold ends by release, lease expiry or a newer hold."""
-        await self._gate.until(lambda: not self._stands(freeze.fence))
-        await self._then(partial(self._adjust, freeze))
+        await self._gate.until(lambda: not self._is_held(freeze.fence))
+        await self._enqueue(partial(self._adjust, freeze))
 
     async def _adjust(self, freeze: _Freeze) -> None:
         """Pause or resume the model servers, whichever this freeze needs now."""
-        if self._stands(freeze.fence) and not freeze.evaluations:
+        if self._is_held(freeze.fence) and not freeze.evaluations:
             if not self.frozen:
                 self.frozen = True  # set first, since a failed request may still pause them
                 await self._mark(partial(durable.write_file, self._marker, b""))
-                await to_their_ends({str(n): s.pause() for n, s in enumerate(self._servers)})
+                await gather_all({str(n): s.pause() for n, s in enumerate(self._servers)})
         elif self.frozen:
             await self._resume_all()
 
@@ -305,13 +309,15 @@ class Freezer:
             try:
                 await server.resume()
             except CallFailed as error:
-                then = "Check its pause routes and key." if error.is_final else "Retrying."
-                self._trouble.record(f"Could not resume generation on {server.name}", error, then)
+                advice = "Check its pause routes and key." if error.is_final else "Retrying."
+                self._resume_errors.record(
+                    f"Could not resume generation on {server.name}", error, advice
+                )
                 if error.is_final:
                     return
                 await asyncio.sleep(RETRY_PAUSE_S)
             else:
-                self._trouble.reset()
+                self._resume_errors.reset()
                 return
 
     async def _mark(self, change: Callable[[], None]) -> None:

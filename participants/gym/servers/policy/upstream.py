@@ -25,7 +25,7 @@ from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.connections import (
     NEW_CONNECTION,
-    Connections,
+    ConnectionPool,
     no_cookies,
     with_login,
 )
@@ -34,13 +34,13 @@ from quiesce.participants.gym.protocol import weights, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.servers.http import correction
-from quiesce.participants.gym.servers.http.asgi import below, encoded
+from quiesce.participants.gym.servers.http.asgi import encoded, join_url
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.gym.servers.policy.request_rewrite import (
     ModelRequest,
-    asked_for,
     generates,
+    with_capture_fields,
 )
 from quiesce.participants.gym.servers.policy.response_parser import (
     ModelReply,
@@ -72,22 +72,24 @@ _OF_A_FIELD = re.compile(
 )
 
 
-def is_refusal(answer: ModelReply, asked: ModelRequest) -> bool:
+def _rejects_fields(model_reply: ModelReply, sent: ModelRequest) -> bool:
     """Return whether the error calls the request invalid, or mentions a capture field."""
-    if answer.error is None or not asked.added:
+    if model_reply.error is None or not sent.added:
         return False
     # Skip plain words such as `include`, which any error may contain.
-    names = (name for name in asked.added if not name.isalpha())
-    named = any(name in answer.error for name in names) or _OF_A_FIELD.search(answer.error)
-    return bool(named) or answer.reply.status in _NOT_UNDERSTOOD
+    names = (name for name in sent.added if not name.isalpha())
+    named = any(name in model_reply.error for name in names) or _OF_A_FIELD.search(
+        model_reply.error
+    )
+    return bool(named) or model_reply.reply.status in _NOT_UNDERSTOOD
 
 
-def is_vague(answer: ModelReply, asked: ModelRequest) -> bool:
+def _may_reject_fields(model_reply: ModelReply, sent: ModelRequest) -> bool:
     """Return whether the error is a 404 or 500, which may be a rejection or just transient."""
-    return bool(asked.added) and answer.reply.status in _VAGUE
+    return bool(sent.added) and model_reply.reply.status in _VAGUE
 
 
-def kind_of(request: Mapping[str, Any]) -> Hashable:
+def _request_kind(request: Mapping[str, Any]) -> Hashable:
     """Return a key for the request's model and the options that it uses, such as `stream`.
 
     Servers reject capture fields only in certain combinations with these.
@@ -97,7 +99,7 @@ def kind_of(request: Mapping[str, Any]) -> Hashable:
 
 
 @define
-class AcceptedLevel:
+class _AcceptedLevel:
     """The level at which one kind of request is sent.
 
     Losing the tokens of many calls is worse than a few rejections, so fields are dropped slowly and
@@ -105,7 +107,7 @@ class AcceptedLevel:
     """
 
     _level: int = 0
-    _answered: bool = False
+    _has_succeeded: bool = False
     _calls: int = 0
     _lower_in_a_row: int = 0
 
@@ -114,16 +116,16 @@ class AcceptedLevel:
         self._calls += 1
         return self._level if self._calls % RECHECK_CALLS else 0
 
-    def answered_at(self, level: int, *, refused: bool) -> bool:
+    def record_success(self, level: int, *, refused: bool) -> bool:
         """Record a success at `level`, and return whether fewer fields are sent from now on.
 
         Args:
             refused: Whether the server clearly rejected a try with more fields.
         """
         self._lower_in_a_row = self._lower_in_a_row + 1 if level > self._level else 0
-        falls = self._lower_in_a_row >= (1 if refused and not self._answered else IN_A_ROW)
+        falls = self._lower_in_a_row >= (1 if refused and not self._has_succeeded else IN_A_ROW)
         if falls or level <= self._level:
-            self._level, self._answered, self._lower_in_a_row = level, True, 0
+            self._level, self._has_succeeded, self._lower_in_a_row = level, True, 0
         return falls
 
 
@@ -152,12 +154,14 @@ class Upstream:
     """A client for the model server.
 
     Args:
-        asks: Whether to add capture fields to the requests of agent loops.
+        adds_fields: Whether to add capture fields to the requests of agent loops.
         inner: An httpx transport to use instead of the network.
     """
 
-    def __init__(self, url: str, *, asks: bool, inner: httpx.AsyncBaseTransport | None) -> None:
-        self._transport = inner or Connections(retries=2)
+    def __init__(
+        self, url: str, *, adds_fields: bool, inner: httpx.AsyncBaseTransport | None
+    ) -> None:
+        self._transport = inner or ConnectionPool(retries=2)
         self.client = httpx.AsyncClient(
             base_url=base_url(url, "upstream"),
             headers=UNCOMPRESSED,
@@ -166,36 +170,36 @@ class Upstream:
             cookies=no_cookies(),
         )
         self.name = f"the model server {redacted_url(str(self.client.base_url))}"
-        self._asks = asks
+        self._adds_fields = adds_fields
         self._headers = [(name.lower(), value) for name, value in self.client.headers.raw]
         self._url_below = functools.lru_cache(MAX_KINDS)(self._url_below_upstream)
-        self._learned = functools.lru_cache(MAX_KINDS)(lambda *_: AcceptedLevel())
-        self._losing = ThrottledLog(log)
+        self._accepted_level = functools.lru_cache(MAX_KINDS)(lambda *_: _AcceptedLevel())
+        self._connection_errors = ThrottledLog(log)
         self._outside_calls = self._outside_calls_ended = 0  # calls without a rollout
 
-    async def pass_on(self, request: Request, body: bytes) -> Response:
+    async def forward(self, request: Request, body: bytes) -> Response:
         """Forward a request that belongs to no rollout, streaming the response if it is a stream.
 
         Such a caller may be a judge, so it does not get an aborted generation either (W53). Raises
         Refused(upstream_unreachable) or Refused(generation_aborted).
         """
-        known = api_of(request.scope["path"]) if generates(request.scope) else UNKNOWN
-        if known is UNKNOWN:
+        api = api_of(request.scope["path"]) if generates(request.scope) else UNKNOWN
+        if api is UNKNOWN:
             response = await self._open(request, body)
             return self._streamed(response, response.aiter_bytes())
-        known = await offload_if_long(body, lambda: api_of(request.scope["path"], json_of(body)))
+        api = await offload_if_long(body, lambda: api_of(request.scope["path"], json_of(body)))
         with self._counted():
             for pause_s in RETRY_PAUSES_S:
                 response = await self._open(request, body)
                 if response.is_success and sse.is_stream(response.headers):
-                    return self._streamed(response, self._counted_events(response, known))
+                    return self._streamed(response, self._counted_events(response, api))
                 if "ndjson" in response.headers.get("content-type", ""):
                     return self._streamed(response, response.aiter_bytes())
                 content = await _content_of(response)
-                if not await offload_if_long(content, partial(is_aborted, known, content)):
-                    answer = Response(content, response.status_code)
-                    answer.raw_headers += encoded(self._head_of(response).headers)
-                    return answer
+                if not await offload_if_long(content, partial(is_aborted, api, content)):
+                    forwarded = Response(content, response.status_code)
+                    forwarded.raw_headers += encoded(self._head_of(response).headers)
+                    return forwarded
                 await asyncio.sleep(pause_s or 0)
         raise Refused(wire.GENERATION_ABORTED, f"{self.name} aborts every generation")
 
@@ -217,11 +221,11 @@ class Upstream:
             self._outside_calls_ended += 1
 
     async def _counted_events(
-        self, response: httpx.Response, known: ModelApi
+        self, response: httpx.Response, api: ModelApi
     ) -> AsyncIterator[bytes]:
         """Yield a stream's events, counting it as a call in flight without a rollout."""
         with self._counted():
-            async for event in unless_aborted(known, response.aiter_bytes()):
+            async for event in unless_aborted(api, response.aiter_bytes()):
                 yield event
 
     async def _open(self, request: Request, body: bytes) -> httpx.Response:
@@ -231,7 +235,7 @@ class Upstream:
         # new connection.
         harmless = request.method == "GET" or api_of(request.scope["path"]) is not UNKNOWN
         try:
-            return await (self._repeated(send, lambda: True) if harmless else send(True))
+            return await (self._with_retries(send, lambda: True) if harmless else send(True))
         except httpx.RequestError as error:
             raise _unreachable(error) from error
 
@@ -244,11 +248,11 @@ class Upstream:
                 async for piece in pieces:
                     yield piece
 
-        answer = StreamingResponse(then_closed(), response.status_code)
-        answer.raw_headers = encoded(self._head_of(response).headers)
-        return answer
+        streamed = StreamingResponse(then_closed(), response.status_code)
+        streamed.raw_headers = encoded(self._head_of(response).headers)
+        return streamed
 
-    async def ask(
+    async def generate(
         self,
         request: Request,
         own: LoopRequest,
@@ -265,38 +269,38 @@ class Upstream:
             stream: Receives a streamed reply as it arrives, except for its end.
             before_send: Called before each try, and raises if the request may no longer be sent.
         """
-        known, options = own.format, own.options or {}
-        asks = known.asks_for(options) if self._asks else [{}]
-        learned = self._learned(known.name, kind_of(options))
-        level, refused, doubted = learned.first_level(), False, False
+        api, options = own.format, own.options or {}
+        levels = api.asks_for(options) if self._adds_fields else [{}]
+        accepted = self._accepted_level(api.name, _request_kind(options))
+        level, refused, retried = accepted.first_level(), False, False
         while True:
-            asked = asked_for(own, asks[level])
-            send = partial(self._answer, request, asked, stream, before_send)
+            sent = with_capture_fields(own, levels[level])
+            send = partial(self._send_and_read, request, sent, stream, before_send)
             try:
-                answer = await self._repeated(send, stream.may_start_over)
+                model_reply = await self._with_retries(send, stream.is_replaceable)
             except httpx.RequestError as error:
-                if not (isinstance(error, _LOST) and asked.added and stream.may_start_over()):
+                if not (isinstance(error, _LOST) and sent.added and stream.is_replaceable()):
                     raise _unreachable(error) from error
-                level = len(asks) - 1  # a handler that crashes on a field drops its connection
+                level = len(levels) - 1  # a handler that crashes on a field drops its connection
                 continue
-            if not stream.may_start_over():
+            if not stream.is_replaceable():
                 break
-            if is_refusal(answer, asked):
+            if _rejects_fields(model_reply, sent):
                 level, refused = level + 1, True
-            elif is_vague(answer, asked):
+            elif _may_reject_fields(model_reply, sent):
                 # Retry once unchanged, so that a transient error loses no tokens.
-                level, doubted = level + doubted, True
+                level, retried = level + retried, True
             else:
                 break
-        if answer.succeeded and learned.answered_at(level, refused=refused):
+        if model_reply.succeeded and accepted.record_success(level, refused=refused):
             log.warning(
                 "%s refuses %s in some requests for %s: those with the same model and options are "
                 "sent without from now on",
-                self.name, ", ".join(sorted(asks[0].keys() - asks[level].keys())), known.name,
+                self.name, ", ".join(sorted(levels[0].keys() - levels[level].keys())), api.name,
             )  # fmt: skip
-        return answer
+        return model_reply
 
-    async def _repeated(
+    async def _with_retries(
         self, send: Callable[[bool], Awaitable[T]], may_repeat: Callable[[], bool]
     ) -> T:
         """Call `send`, and retry if the connection is lost. Raises the last httpx.RequestError.
@@ -306,35 +310,35 @@ class Upstream:
         tries = 1
         while True:
             try:
-                answer = await send(tries > 1)
+                result = await send(tries > 1)
             except _LOST as error:
                 if tries == TRIES or not may_repeat():
                     raise
-                self._losing.record(f"Lost a connection to {self.name}", error)
+                self._connection_errors.record(f"Lost a connection to {self.name}", error)
                 tries += 1
             else:
-                self._losing.reset()
-                return answer
+                self._connection_errors.reset()
+                return result
 
-    async def _answer(
+    async def _send_and_read(
         self,
         request: Request,
-        asked: ModelRequest,
+        sent: ModelRequest,
         stream: ReplyStream,
         before_send: Callable[[], None],
         new_connection: bool,
     ) -> ModelReply:
         """Call `before_send`, send the model request once, and read its whole reply."""
         before_send()
-        async with aclosing(await self._send(request, asked.body, new_connection)) as response:
-            return await read(response, self._head_of(response), asked, stream)
+        async with aclosing(await self._send(request, sent.body, new_connection)) as response:
+            return await read(response, self._head_of(response), sent, stream)
 
     async def _send(self, request: Request, body: bytes, new_connection: bool) -> httpx.Response:
         """Send a request to the model server once, and return the unread response."""
         url = self._url_of(request)
         headers = [pair for pair in request.headers.raw if pair[0].decode("latin-1") not in _OURS]
-        given = dict(headers)
-        headers = [pair for pair in self._headers if pair[0] not in given] + headers
+        own_headers = dict(headers)
+        headers = [pair for pair in self._headers if pair[0] not in own_headers] + headers
         extensions = {"timeout": _NO_TIMEOUT, NEW_CONNECTION: new_connection}
         outgoing = httpx.Request(
             request.method, url, headers=headers, content=body, extensions=extensions
@@ -355,7 +359,7 @@ class Upstream:
         route = quote(written, safe="%/:@!$&'()*+,;=~").encode() + (b"?" + query if query else b"")
         if self.client.base_url.path.endswith("/v1/") and route.startswith(b"/v1/"):
             route = route.removeprefix(b"/v1")  # OpenAI base URLs usually include it
-        return below(self.client.base_url, route)
+        return join_url(self.client.base_url, route)
 
     def _head_of(self, response: httpx.Response) -> Reply:
         """Return the response's status and headers.
@@ -363,12 +367,12 @@ class Upstream:
         A redirect to the upstream is pointed at this server, so that the call is still captured.
         """
         headers = [
-            (name, self._through_here(value) if name == "location" else value)
+            (name, self._rewrite_redirect(value) if name == "location" else value)
             for name, value in headers_of(response.headers.raw)
         ]
         return Reply(response.status_code, tuple(headers), b"")
 
-    def _through_here(self, location: str) -> str:
+    def _rewrite_redirect(self, location: str) -> str:
         """Turn a redirect to the model server into a path on this server. Others stay."""
         base = self.client.base_url
         path = base.raw_path.decode().rstrip("/") + "/"

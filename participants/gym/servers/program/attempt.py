@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 import httpx
 
-from quiesce.participants.gym.servers.hold.state import now_s
+from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.servers.program.budget import OwnLimits
 from quiesce.participants.gym.servers.program.commands import Commands
 from quiesce.participants.gym.servers.program.history_guard import HistoryGuard
@@ -257,7 +257,7 @@ class ProgramAttempt:
         try:
             outcome, row = await self._calls.ask_model(entry, outgoing)
             run.move(entry.number, GATE)  # count as parked, so that no save waits for a copy (P1)
-            gate.stir()
+            gate.wake_drain()
             await run.until_copied()  # the program must wait until the copy is complete (P2)
             while gate.holds_replies:
                 await gate.until(lambda: not gate.holds_replies)
@@ -269,7 +269,7 @@ class ProgramAttempt:
         finally:
             saver.calls.discard(entry.number)
             run.leave(entry.number)
-            gate.stir()
+            gate.wake_drain()
         run.answered(entry.number)
         saver.tell_if_behind()
         return outcome

@@ -26,11 +26,11 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.servers.http import asgi, limits
 from quiesce.participants.gym.servers.http.asgi import (
-    answered,
-    body_of,
     encoded,
-    error_answer,
-    json_answer,
+    error_response,
+    handle_errors,
+    json_response,
+    read_body,
 )
 from quiesce.participants.gym.servers.program import commands
 from quiesce.participants.gym.servers.program.attempt import ProgramAttempt
@@ -161,7 +161,7 @@ class SandboxGateway:
             await send({"type": "websocket.close"})
             return
         keep_alive = KeepAlive(send)
-        response = await answered(self._answer(Incoming(scope, receive), keep_alive))
+        response = await handle_errors(self._answer(Incoming(scope, receive), keep_alive))
         await keep_alive.finish(response, scope, receive)
 
     async def _answer(self, incoming: Incoming, keep_alive: KeepAlive) -> Response:
@@ -191,7 +191,7 @@ class SandboxGateway:
         except LimitReached as limit:
             # Use 403, because clients retry 409, 429 and 5xx, and some retry 400.
             error = {"type": "permission_error", "code": "limit_reached", "message": str(limit)}
-            return json_answer({"type": "error", "error": error}, httpx.codes.FORBIDDEN)
+            return json_response({"type": "error", "error": error}, httpx.codes.FORBIDDEN)
         except ReplayMismatch as mismatch:
             life.diverge(str(mismatch))
             # Never respond, because the program would act on the response before it is stopped.
@@ -214,7 +214,7 @@ class SandboxGateway:
             for name, value in incoming.headers.items()
             if _FORWARDED.fullmatch(name) and value.isascii()
         } | UNCOMPRESSED
-        body = await body_of(incoming, limits.CALL_BYTES)
+        body = await read_body(incoming, limits.CALL_BYTES)
         if not generates:
             return await self._pass_on(life, life.to_policy(method, target, headers, body))
         request = await offload_if_long(body, lambda: _request(path, body))
@@ -227,7 +227,7 @@ class SandboxGateway:
             if keep_alive.begun and not outcome.good and not failure_of(outcome, model=True):
                 life.lost_calls.defer(request, outcome)
             return _response(outcome)
-        return error_answer(Refused(wire.UNREACHABLE, f"the policy server: {outcome.kind}"))
+        return error_response(Refused(wire.UNREACHABLE, f"the policy server: {outcome.kind}"))
 
     async def _pass_on(self, life: ProgramAttempt, request: httpx.Request) -> Response:
         """Forward a call that generates nothing. It is not recorded, so no hold delays it (H7)."""
@@ -244,7 +244,7 @@ class SandboxGateway:
 async def _command(life: ProgramAttempt, path: str, incoming: Incoming) -> Response:
     """Serve the shell stand-in, which first asks how to run a command and then streams output."""
     if path == "/commands":
-        arguments = await body_of(incoming, limits.CALL_BYTES)
+        arguments = await read_body(incoming, limits.CALL_BYTES)
         if life.patterns.is_helper(arguments):
             return Response(status_code=_STATUS["unrecorded"])
         arguments = life.patterns.without_random_names(arguments)

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.hold.state import now_s
 from quiesce.participants.gym.servers.program.saved import SavedProgram, SavePoint
 from quiesce.participants.gym.servers.runs.rollout_states import RETRY, Run, SavedRun
 from quiesce.participants.rollouts.journal import Beginning, Journal, Record

@@ -19,7 +19,12 @@ from attrs import asdict, define, evolve, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
-from quiesce.participants.gym.servers.hold.part import Export, Keyed, Read, own_line
+from quiesce.participants.gym.servers.hold.part import (
+    KeyedRecords,
+    PartExport,
+    Read,
+    trusted_json_line,
+)
 from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
 from quiesce.participants.gym.servers.runs import saved as of_runs
 from quiesce.participants.gym.servers.runs.rollout_states import (
@@ -234,20 +239,20 @@ class ProgramPart(of_runs.AgentPart):
             rollout_id=name, contents=len(point.needed()), fallbacks=tuple(fallbacks),
             **asdict(_place(point), recurse=False),
         )  # fmt: skip
-        return point, own_line(asdict(line))
+        return point, trusted_json_line(asdict(line))
 
     def _content_line(self, key: str) -> tuple[None, bytes]:
         """Return no version, and the contents.jsonl line for the key `<rollout>/<digest>`."""
         name, _, digest = key.partition("/")
         data = base64.b64encode(self.points.entries[name].contents.get(digest))
-        return None, own_line(_Content(name, digest, data.decode()))
+        return None, trusted_json_line(_Content(name, digest, data.decode()))
 
-    def export(self) -> Export:
+    def export(self) -> PartExport:
         """Return the journals, results, save points and sandbox files for a snapshot."""
         export = super().export()
-        records: dict[str, Iterable[Any] | Keyed] = {
-            SAVE_POINTS: Keyed(self.points, self._point_line),
-            CONTENTS: Keyed(self._contents, self._content_line),
+        records: dict[str, Iterable[Any] | KeyedRecords] = {
+            SAVE_POINTS: KeyedRecords(self.points, self._point_line),
+            CONTENTS: KeyedRecords(self._contents, self._content_line),
             EXTERNAL: [
                 {"rollout_id": name, "state": point.state.value}
                 for name, newest in self.points.entries.items()

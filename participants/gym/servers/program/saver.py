@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from attrs import evolve, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.participants.gym.servers.hold.gate import Gate
+from quiesce.participants.gym.servers.hold.gate import ServerGate
 from quiesce.participants.gym.servers.program import saved
 from quiesce.participants.gym.servers.program.budget import Budget, Limits
 from quiesce.participants.gym.servers.program.command_line import CommandPatterns
@@ -162,7 +162,7 @@ class ServerContext:
     """What all programs of one server share. `saved` is called with each state of a sandbox."""
 
     sandbox: Sandbox
-    gate: Gate
+    gate: ServerGate
     router: ServiceRouter
     counts: Counter[str]
     saved: Callable[[State], None]
@@ -213,7 +213,7 @@ class Saver:
             try:
                 point = await self._point()
                 # No save point may change while the server is held (H9).
-                await gate.until(lambda: not gate.still)
+                await gate.until(lambda: not gate.drained)
                 if run.journal.version == version:  # no call or command has begun or ended (P2)
                     run.reach(self._with_fallback(point))
                     self._failure = ""

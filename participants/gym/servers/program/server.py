@@ -19,7 +19,7 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.ends import MODEL_SERVER, SANDBOX, Outage
-from quiesce.participants.gym.servers.hold.part import Export, Read
+from quiesce.participants.gym.servers.hold.part import PartExport, Read
 from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.http.asgi import LOOPBACK, address_of, log_raised
 from quiesce.participants.gym.servers.http.listening import serving
@@ -230,7 +230,7 @@ class ProgramServer(RunServer[ProgramRun]):
                 'if_diverged="go_back" does nothing for programs. One that diverges tries the next '
                 "way in resume, and then starts over"
             )
-        return ProgramRun(request, saved, self._known.stir)
+        return ProgramRun(request, saved, self._known.mark_dirty)
 
     async def _play(self, run: ProgramRun) -> tuple[Any, str | None]:
         """Start or resume the program, and return its result and its error message."""
@@ -281,7 +281,7 @@ class ProgramServer(RunServer[ProgramRun]):
     async def _fall_back(self, run: ProgramRun, point: saved.SavePoint, why: str) -> None:
         """Move the run back to an earlier save point, and log `why`."""
         # No save point may change while the server is held (H9).
-        await self.gate.until(lambda: not self.gate.still)
+        await self.gate.until(lambda: not self.gate.drained)
         turns = len(run.saved.journal.committed())
         run.fall_back(point)
         self.counts["fell_back"] += 1
@@ -409,8 +409,8 @@ class ProgramServer(RunServer[ProgramRun]):
         self.gate.hold_replies()
 
     # Return each program's last save point and the finished results, for a snapshot.
-    def export(self, _: wire.Commit) -> Export:
-        self._part.look()
+    def export(self, _: wire.Commit) -> PartExport:
+        self._part.refresh_changed()
         return self._part.export()
 
     # Read and validate this server's snapshot files, and return rollouts and a report.

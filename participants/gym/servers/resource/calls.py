@@ -10,11 +10,10 @@ from weakref import WeakValueDictionary
 
 from anyio import CancelScope
 from attrs import frozen
-from starlette.responses import Response
 
 from quiesce.participants.gym.protocol import recovery, wire
-from quiesce.participants.gym.servers.http.asgi import encoded, number_in
-from quiesce.participants.gym.servers.resource.sessions import Session
+from quiesce.participants.gym.servers.http.asgi import number_in
+from quiesce.participants.gym.servers.resource.sessions import ResourceSession
 from quiesce.participants.replay.context import IN_POOLS
 from quiesce.participants.replay.patches import thread_pools
 from quiesce.participants.rollouts.reply import Reply, body_digest
@@ -25,7 +24,7 @@ T = TypeVar("T")
 # Runs each rollout's calls to a resource server one at a time, even across a restore.
 
 
-class Outlived(Exception):
+class RunEnded(Exception):
     """A call has ended, but its run was ended first, as by a restore."""
 
 
@@ -33,45 +32,45 @@ class CallTracker:
     """Tracks the calls in flight.
 
     Attributes:
-        under_way: The cancel scope of each current run's call, by rollout.
+        in_flight: The cancel scope of each current run's call, by rollout.
     """
 
     def __init__(self) -> None:
         thread_pools.install()
-        self.under_way: dict[str, CancelScope] = {}
-        self._turns = WeakValueDictionary[str, asyncio.Lock]()
+        self.in_flight: dict[str, CancelScope] = {}
+        self._locks = WeakValueDictionary[str, asyncio.Lock]()
 
-    def turn_of(self, rollout_id: str) -> asyncio.Lock:
+    def lock_for(self, rollout_id: str) -> asyncio.Lock:
         """Return the rollout's lock, which the caller must hold during `run`."""
-        return self._turns.setdefault(rollout_id, asyncio.Lock())
+        return self._locks.setdefault(rollout_id, asyncio.Lock())
 
     async def run(self, rollout_id: str, work: Coroutine[Any, Any, T]) -> T:
         """Await a call, so that `end_runs` can cancel it.
 
         In that case it raises Outlived, once all of the call's work in threads has ended too.
         """
-        under_way, in_pools = self.under_way, set[Future[Any]]()
+        in_flight, in_pools = self.in_flight, set[Future[Any]]()
         IN_POOLS.set(in_pools)
         try:
             # Unlike cancelling a task, this waits for the thread of a blocking handler.
-            with CancelScope() as under_way[rollout_id]:
+            with CancelScope() as in_flight[rollout_id]:
                 result = await work
         finally:
-            del under_way[rollout_id]
-            if under_way is not self.under_way:
+            del in_flight[rollout_id]
+            if in_flight is not self.in_flight:
                 left = map(asyncio.wrap_future, tuple(in_pools))
                 await asyncio.gather(*left, return_exceptions=True)
-                raise Outlived
+                raise RunEnded
         return result
 
     def running(self) -> set[str]:
         """Return the rollouts with a call in flight, including calls of ended runs."""
-        return {rollout_id for rollout_id, turn in self._turns.items() if turn.locked()}
+        return {rollout_id for rollout_id, lock in self._locks.items() if lock.locked()}
 
     def end_runs(self) -> None:
         """Cancel all calls in flight, because their runs have ended."""
-        over, self.under_way = self.under_way, {}
-        for call in over.values():
+        ended, self.in_flight = self.in_flight, {}
+        for call in ended.values():
             call.cancel()
 
 
@@ -121,7 +120,7 @@ class RequestIdentity:
             headers.get(recovery.EXPECT_CHAIN, ""),
         )
 
-    def on(self, session: Session) -> RequestIdentity:
+    def on(self, session: ResourceSession) -> RequestIdentity:
         """Return a copy with the session's current revision and chain."""
         return RequestIdentity(self.request_id, self.digest, session.revision, session.chain)
 
@@ -129,14 +128,14 @@ class RequestIdentity:
         return f"{self.digest} {self.revision} {self.chain}"
 
 
-def named_apart(
-    request: ToolRequest, rollout_id: str, session: Session, life: int
+def scope_with_unique_rollout(
+    request: ToolRequest, rollout_id: str, session: ResourceSession, generation: int
 ) -> dict[str, Any]:
     """Return the ASGI scope, with a rollout header that is unique to this session.
 
-    The name changes with each history of the rollout, each restore (`life`) and each rewind.
+    The name changes with each history of the rollout, each restore (`generation`) and each rewind.
     """
-    name = f"{rollout_id}.{session.log.name}" + f".{life}" * bool(life)
+    name = f"{rollout_id}.{session.log.name}" + f".{generation}" * bool(generation)
     name += f".r{session.rewind}" * bool(session.rewind)
     marked = wire.ROLLOUT.encode()
     headers = [pair for pair in request.scope["headers"] if pair[0] != marked]
@@ -147,10 +146,3 @@ def at_revision(reply: Reply, revision: int) -> Reply:
     """Return the reply with this session revision in a header, and without Content-Length."""
     headers = [pair for pair in reply.headers if pair[0] not in ("content-length", wire.REVISION)]
     return Reply(reply.status, (*headers, (wire.REVISION, str(revision))), reply.body)
-
-
-def answer_of(reply: Reply) -> Response:
-    """Convert a stored reply to an ASGI response with the same status, headers and body."""
-    response = Response(reply.body, reply.status)
-    response.raw_headers += encoded(reply.headers)
-    return response

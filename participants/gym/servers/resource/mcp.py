@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.gym.servers.http.asgi import App, buffered
+from quiesce.participants.gym.servers.http.asgi import App, call_buffered
 from quiesce.participants.rollouts.json_values import json_of, mapping
 from quiesce.participants.rollouts.model_apis import sse
 
@@ -15,8 +15,8 @@ log = logger("quiesce.gym.resource")
 
 SESSION_ID = b"mcp-session-id"
 _HANDSHAKE = frozenset({"initialize", "notifications/initialized"})
-_OF_THE_BODY = frozenset({b"accept", b"content-length", b"content-type"})
-_NOBODY = {"code": -32601, "message": "in a rollout nobody answers a tool while it works"}
+_BODY_HEADERS = frozenset({b"accept", b"content-length", b"content-type"})
+_REJECTION = {"code": -32601, "message": "in a rollout nobody answers a tool while it works"}
 
 
 def is_handshake(body: bytes) -> bool:
@@ -26,45 +26,45 @@ def is_handshake(body: bytes) -> bool:
     return mapping(json_of(body)).get("method") in _HANDSHAKE
 
 
-def refusing_questions(app: App) -> App:
+def rejecting_server_requests(app: App) -> App:
     """Wrap an app so that its MCP requests to the client get an error at once.
 
     A tool may send its client a request while it works (sampling, elicitation, roots). The agent
     loop would respond in the middle of a call, where nothing can be saved, so it never sees one.
     """
 
-    async def asked(scope: Any, receive: Any, send: Any) -> None:
+    async def wrapper(scope: Any, receive: Any, send: Any) -> None:
         """Serve a request, answering any MCP request to the client with an error."""
         if scope["method"] != "POST" or SESSION_ID not in dict(scope["headers"]):
             await app(scope, receive, send)
             return
         # Such requests arrive in the response, or in the session's separate GET stream.
-        there, over = asyncio.Event(), asyncio.Event()
-        beside = asyncio.create_task(_listen(app, scope, there, over))
-        await there.wait()
+        opened, done = asyncio.Event(), asyncio.Event()
+        listener = asyncio.create_task(_listen(app, scope, opened, done))
+        await opened.wait()
         try:
             await app(scope, receive, _RefusingSend(app, scope, send))
         finally:
-            over.set()
-            await beside
+            done.set()
+            await listener
 
-    return asked
+    return wrapper
 
 
-async def _listen(app: App, scope: Any, there: asyncio.Event, over: asyncio.Event) -> None:
-    """Refuse requests on the session's GET stream until `over`. Set `there` once it is open."""
+async def _listen(app: App, scope: Any, opened: asyncio.Event, done: asyncio.Event) -> None:
+    """Refuse requests on the session's GET stream until `done`. Set `opened` once it is open."""
     begins = iter([{"type": "http.request", "body": b"", "more_body": False}])
 
     async def receive() -> Any:
-        """Return an empty request body, and then a disconnect once `over` is set."""
+        """Return an empty request body, and then a disconnect once `done` is set."""
         message = next(begins, None)
         if message is None:
-            await over.wait()
+            await done.wait()
         return message or {"type": "http.disconnect"}
 
     async def send(_: Any) -> None:
         """Discard the message, and signal that the stream is open."""
-        there.set()
+        opened.set()
 
     listens = {**scope, "method": "GET", "headers": _headers(scope, b"text/event-stream")}
     try:
@@ -72,7 +72,7 @@ async def _listen(app: App, scope: Any, there: asyncio.Event, over: asyncio.Even
     except Exception:  # an app without such a stream sends no requests there
         log.debug("no stream beside the answers", exc_info=True)
     finally:
-        there.set()
+        opened.set()
 
 
 class _RefusingSend:
@@ -87,27 +87,29 @@ class _RefusingSend:
             kind = dict(message.get("headers", ())).get(b"content-type", b"")
             self._events = sse.EventSplitter() if kind.startswith(b"text/event-stream") else None
         elif self._events is not None:
-            kept = [
-                e for e in self._events.feed(message.get("body", b"")) if await self._hands_on(e)
+            forwarded = [
+                e
+                for e in self._events.feed(message.get("body", b""))
+                if await self._should_forward(e)
             ]
             if not message.get("more_body", False):
-                kept.append(self._events.rest())
-            message = {**message, "body": b"".join(kept)}
+                forwarded.append(self._events.rest())
+            message = {**message, "body": b"".join(forwarded)}
         await self._send(message)
 
-    async def _hands_on(self, event: bytes) -> bool:
+    async def _should_forward(self, event: bytes) -> bool:
         """Return whether to forward the event. If it is a request, refuse it instead."""
         message = mapping(sse.data_of(event))
         if "method" not in message or "id" not in message:
             return True
-        refusal = json.dumps({"jsonrpc": "2.0", "id": message["id"], "error": _NOBODY}).encode()
+        refusal = json.dumps({"jsonrpc": "2.0", "id": message["id"], "error": _REJECTION}).encode()
         headers = _headers(self._scope, b"application/json, text/event-stream")
         headers.append((b"content-type", b"application/json"))
-        await buffered(self._app, {**self._scope, "headers": headers}, refusal)
+        await call_buffered(self._app, {**self._scope, "headers": headers}, refusal)
         return False
 
 
 def _headers(scope: Any, accept: bytes) -> list[tuple[bytes, bytes]]:
     """Return the current request's headers, adapted for an extra request with another body."""
-    kept = [pair for pair in scope["headers"] if pair[0] not in _OF_THE_BODY]
-    return [*kept, (b"accept", accept)]
+    forwarded = [pair for pair in scope["headers"] if pair[0] not in _BODY_HEADERS]
+    return [*forwarded, (b"accept", accept)]

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 # These headers are not logged, and a replay takes them from the live call that triggers it. The
 # same goes for the values of other credentials, whose names are logged. Cookies, queries and bodies
 # are in the snapshot, because a session needs them unchanged.
-_OF_THE_CALL = frozenset(
+_LIVE_HEADERS = frozenset(
     {"authorization", "proxy-authorization", wire.ROLLOUT, recovery.EXPECT_CHAIN}
 )
 
@@ -84,7 +84,7 @@ class SavedLog:
 
 
 _NO_READS = Reads()
-NOTHING_ASKED = SavedLog(Beginning("", 0, 0))
+EMPTY_LOG = SavedLog(Beginning("", 0, 0))
 
 
 @frozen
@@ -102,7 +102,7 @@ class LoggedRequests(History[LoggedRequest]):
         return SavedLog(self.beginning, self.entries, self.reads.get("", Reads()))
 
     def record(self) -> dict[str, Any]:
-        """Return the fields of a `SavedLog`, for `own_line` to encode."""
+        """Return the fields of a `SavedLog`, for `trusted_json_line` to encode."""
         reads = self.reads.get("", _NO_READS)
         return {"beginning": self.beginning, "asked": self.entries, "reads": reads}
 
@@ -121,14 +121,14 @@ class RequestLog:
         self._beginning = begun or Beginning.now(_now_us(), _wall_us())
         if seed:
             self._beginning = evolve(self._beginning, seed=seed)
-        self._asked: list[LoggedRequest] = []
+        self._requests: list[LoggedRequest] = []
         self._sources: ClockAndRandom | None = None
         # The offset of the session's clock from this process's. If it is None, the next request
         # sets it so that the clock continues from where it stopped.
         self._ahead_us: int | None = 0
-        self._handles = False
+        self._is_handling = False
         # When the current request arrived, by the session's clock and by the real one.
-        self._came: LoggedRequest | Beginning = self._beginning
+        self._arrival: LoggedRequest | Beginning = self._beginning
         self._began_us: int | None = None
 
     @property
@@ -142,7 +142,7 @@ class RequestLog:
         return self._beginning.seed
 
     @property
-    def behind(self) -> bool:
+    def needs_replay(self) -> bool:
         """Whether saved requests have yet to be replayed to the app."""
         return self._saved is not None
 
@@ -151,29 +151,29 @@ class RequestLog:
         if self._saved is not None:
             return LoggedRequests.of(self._saved)
         reads = {} if self._sources is None else {"": self._sources.reads()}
-        return LoggedRequests(self._beginning, tuple(self._asked), reads=reads)
+        return LoggedRequests(self._beginning, tuple(self._requests), reads=reads)
 
     def current_clock_and_random(self) -> ClockAndRandom | None:
         """Return the sources for the patched clock and random functions, while a request runs."""
-        return self._sources if self._handles else None
+        return self._sources if self._is_handling else None
 
-    async def ask(
+    async def call_and_log(
         self, app: App, scope: MutableMapping[str, Any], body: bytes
     ) -> tuple[Reply, bool]:
         """Call the app and log the request. Return the reply and whether it succeeded."""
         if self._sources is None:
-            self._sources = self._made(Reads())
+            self._sources = self._new_sources(Reads())
         stood_at_us, wall_now_us = self._sources.times_us
         now_us = _now_us()
         if self._ahead_us is None:
             self._ahead_us = stood_at_us - now_us
         at_us = max(now_us + self._ahead_us, stood_at_us)
-        asked = _asked(scope, body, at_us, wall_now_us + at_us - stood_at_us)
-        reply, whole = await self._handle(app, scope, asked)
-        self._asked.append(evolve(asked, answer=_digest(reply)))
-        return reply, whole
+        request = _log_entry(scope, body, at_us, wall_now_us + at_us - stood_at_us)
+        reply, succeeded = await self._handle(app, scope, request)
+        self._requests.append(evolve(request, answer=_digest(reply)))
+        return reply, succeeded
 
-    async def make_again(self, app: App, scope: Mapping[str, Any]) -> None:
+    async def replay(self, app: App, scope: Mapping[str, Any]) -> None:
         """Replay the saved requests to the app, if any are pending. Raises SessionDiverged.
 
         `scope` is that of the live call, which supplies the credentials.
@@ -181,20 +181,20 @@ class RequestLog:
         if self._saved is None:
             return
         saved = self._saved
-        self._sources = self._made(saved.reads)
-        for number, asked in enumerate(saved.asked, start=1):
-            reply, _ = await self._handle(app, _scope(scope, asked), asked)
-            if not _is_as_before(reply, scope, asked):
+        self._sources = self._new_sources(saved.reads)
+        for number, request in enumerate(saved.asked, start=1):
+            reply, _ = await self._handle(app, _scope(scope, request), request)
+            if not _is_as_before(reply, scope, request):
                 raise SessionDiverged(
-                    f"{asked.method} {asked.path}, request {number} of {len(saved.asked)}, "
+                    f"{request.method} {request.path}, request {number} of {len(saved.asked)}, "
                     f"returned a different response (HTTP {reply.status}) when it was sent again. "
-                    f"{_why(scope, asked)}",
+                    f"{_divergence_advice(scope, request)}",
                     reply.body,
                 )
-        self._asked = list(saved.asked)
+        self._requests = list(saved.asked)
         self._ahead_us, self._saved = None, None
 
-    def _made(self, reads: Reads) -> ClockAndRandom:
+    def _new_sources(self, reads: Reads) -> ClockAndRandom:
         """Create the session's clock and random source, which first repeat `reads`."""
         clocks.install()
         return ClockAndRandom(self._beginning, "session", self._now, reads)
@@ -202,30 +202,30 @@ class RequestLog:
     def _now(self) -> tuple[int, int]:
         """Return the request's arrival time plus the time since. In a test, no time passes."""
         since_us = 0 if self._began_us is None else monotonic_ns() // 1000 - self._began_us
-        return self._came.at_us + since_us, self._came.wall_us + since_us
+        return self._arrival.at_us + since_us, self._arrival.wall_us + since_us
 
-    async def _handle(self, app: App, scope: Any, asked: LoggedRequest) -> tuple[Reply, bool]:
+    async def _handle(self, app: App, scope: Any, request: LoggedRequest) -> tuple[Reply, bool]:
         """Call the app on the session's clock. Return the reply and whether it succeeded."""
         assert self._sources is not None
-        self._sources.set(asked.at_us, asked.wall_us)
-        self._came = asked
+        self._sources.set(request.at_us, request.wall_us)
+        self._arrival = request
         self._began_us = monotonic_ns() // 1000 if SESSION.get() is None else None
-        token, self._handles = SESSION.set(self), True
+        token, self._is_handling = SESSION.set(self), True
         from quiesce.participants.gym.servers.http.asgi import (
-            buffered,  # imported here, because `verify` runs without a server
+            call_buffered,  # imported here, because `verify` runs without a server
         )
 
         try:
-            return await buffered(app, scope, asked.body.encode(errors="surrogateescape"))
+            return await call_buffered(app, scope, request.body.encode(errors="surrogateescape"))
         finally:
-            self._handles = False
+            self._is_handling = False
             SESSION.reset(token)
 
 
-def is_made_again() -> bool:
+def is_replaying() -> bool:
     """Return whether the current request is being replayed to rebuild a session."""
     log: RequestLog | None = SESSION.get()
-    return isinstance(log, RequestLog) and log.behind
+    return isinstance(log, RequestLog) and log.needs_replay
 
 
 # Arrival times go through `time`, so that a test can give each attempt its own clock.
@@ -239,7 +239,7 @@ def _wall_us() -> int:
     return time.time_ns() // 1000
 
 
-def _asked(scope: Mapping[str, Any], body: bytes, at_us: int, wall_us: int) -> LoggedRequest:
+def _log_entry(scope: Mapping[str, Any], body: bytes, at_us: int, wall_us: int) -> LoggedRequest:
     """Build the log entry for a request, without its credentials."""
     headers = [(k.decode("latin-1"), v.decode("latin-1")) for k, v in scope["headers"]]
     return LoggedRequest(
@@ -249,7 +249,7 @@ def _asked(scope: Mapping[str, Any], body: bytes, at_us: int, wall_us: int) -> L
         tuple(
             (name, "" if is_credential(name) else value)
             for name, value in headers
-            if name not in _OF_THE_CALL
+            if name not in _LIVE_HEADERS
         ),
         body.decode(errors="surrogateescape"),
         at_us,
@@ -257,40 +257,42 @@ def _asked(scope: Mapping[str, Any], body: bytes, at_us: int, wall_us: int) -> L
     )
 
 
-def _scope(present: Mapping[str, Any], asked: LoggedRequest) -> dict[str, Any]:
+def _scope(present: Mapping[str, Any], request: LoggedRequest) -> dict[str, Any]:
     """Return the ASGI scope of a logged request, with the credentials of the live call."""
-    given = [pair for pair in present["headers"] if pair[0].decode("latin-1") in _OF_THE_CALL]
-    brought = {
+    live_headers = [
+        pair for pair in present["headers"] if pair[0].decode("latin-1") in _LIVE_HEADERS
+    ]
+    credentials = {
         name: value for name, value in present["headers"] if is_credential(name.decode("latin-1"))
     }
-    saved = [(k.encode("latin-1"), v.encode("latin-1")) for k, v in asked.headers]
-    headers = [(name, value or brought.get(name, value)) for name, value in saved]
-    query = with_credentials(asked.query, present["query_string"].decode("latin-1"))
+    saved = [(k.encode("latin-1"), v.encode("latin-1")) for k, v in request.headers]
+    headers = [(name, value or credentials.get(name, value)) for name, value in saved]
+    query = with_credentials(request.query, present["query_string"].decode("latin-1"))
     return {
         **present,
-        "method": asked.method,
-        "path": asked.path,
-        "raw_path": quote(asked.path).encode("ascii"),
+        "method": request.method,
+        "path": request.path,
+        "raw_path": quote(request.path).encode("ascii"),
         "query_string": query.encode("latin-1"),
-        "headers": headers + given,
+        "headers": headers + live_headers,
     }
 
 
-def _is_as_before(reply: Reply, present: Mapping[str, Any], asked: LoggedRequest) -> bool:
+def _is_as_before(reply: Reply, present: Mapping[str, Any], request: LoggedRequest) -> bool:
     """Return whether the response equals the original, apart from the app's address (W38).
 
     An app may know its address from its configuration, and that may have changed.
     """
-    if _digest(reply) == asked.answer:
+    if _digest(reply) == request.answer:
         return True
-    now, then = dict(present["headers"]).get(b"host", b""), dict(asked.headers).get("host", "")
+    now, then = dict(present["headers"]).get(b"host", b""), dict(request.headers).get("host", "")
     moved_back = reply.body.replace(now, then.encode("latin-1"))
-    return _digest(evolve(reply, body=moved_back)) == asked.answer
+    return _digest(evolve(reply, body=moved_back)) == request.answer
 
 
-def _why(present: Mapping[str, Any], asked: LoggedRequest) -> str:
+def _divergence_advice(present: Mapping[str, Any], request: LoggedRequest) -> str:
     """Return the likely cause and remedy for a request whose replay got another response."""
-    had = {name for name, value in asked.headers if is_credential(name) and not value}
+    had = {name for name, value in request.headers if is_credential(name) and not value}
     if lost := had - {name.decode("latin-1") for name, _ in present["headers"]}:
         return f"Snapshots omit its credential {', '.join(lost)}. Send that with every call."
     return "The app's responses depend on more than its requests. Give the server a codec."

@@ -21,21 +21,21 @@ from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
-    SavedParts,
-    part_in,
-    part_key,
-    put_together,
+    SavedIncrements,
+    increment_key,
+    join_increments,
+    parse_increment,
 )
 from quiesce.participants.gym.servers.hold.part import (
-    Export,
     ExportCache,
-    Keyed,
+    IsIdle,
+    KeyedRecords,
+    PartExport,
     Read,
-    Still,
-    own_line,
+    trusted_json_line,
 )
 from quiesce.participants.gym.servers.resource.request_log import (
-    NOTHING_ASKED,
+    EMPTY_LOG,
     LoggedRequests,
     RequestLog,
     SavedLog,
@@ -72,7 +72,7 @@ class SessionCodec(Protocol):
 
 
 @frozen
-class Answer:
+class RecordedResponse:
     """The recorded response to a request id, so that a repeat has no second effect (H2)."""
 
     digest: str
@@ -81,7 +81,7 @@ class Answer:
 
 
 @define(eq=False)
-class Session:
+class ResourceSession:
     """The session of one lineage of a rollout.
 
     Attributes:
@@ -97,14 +97,14 @@ class Session:
     run: wire.RunId
     lineage: int
     revision: int = 0
-    answers: OrderedDict[str, Answer] = field(factory=OrderedDict)
+    answers: OrderedDict[str, RecordedResponse] = field(factory=OrderedDict)
     uncertain: bool = False
     left_out: bool = False
     log: RequestLog = field(factory=RequestLog)
     state: Any = None
     chain: str = ""
     rewind: int = 0
-    lines: SavedParts[LoggedRequests] | None = None
+    lines: SavedIncrements[LoggedRequests] | None = None
     number: int = field(factory=itertools.count().__next__)
 
     @property
@@ -112,25 +112,25 @@ class Session:
         """A value that changes whenever the session's saved record does."""
         return self.number, self.run, self.lineage, self.revision, self.rewind
 
-    def record(self, request_id: str, answer: Answer) -> None:
+    def record(self, request_id: str, response: RecordedResponse) -> None:
         """Store a request's response for repeats, and adopt the history digest in it."""
-        self.answers[request_id] = answer
-        self.chain = dict(answer.reply.headers).get(recovery.CHAIN, "")
+        self.answers[request_id] = response
+        self.chain = dict(response.reply.headers).get(recovery.CHAIN, "")
         if len(self.answers) > MAX_ANSWERS:
             self.answers.popitem(last=False)
 
-    def forget_answers(self, revision: int) -> None:
+    def forget_responses(self, revision: int) -> None:
         """Drop the responses up to this revision, which the caller will not request again."""
         for request_id in [k for k, v in self.answers.items() if v.revision <= revision]:
             del self.answers[request_id]
 
-    def must_be_at(self, revision: int | None, chain: str = "") -> None:
+    def check_state(self, revision: int | None, chain: str = "") -> None:
         """Raise Refused if the caller expects a different state. None and "" match any state."""
         if revision not in (None, self.revision) or chain not in ("", self.chain):
             detail = f"the session is at {self.revision}, the caller expects {revision}"
             raise Refused(wire.REVISION_MISMATCH, detail)
 
-    def begin_anew(self, run: wire.RunId, lineage: int) -> None:
+    def reset(self, run: wire.RunId, lineage: int) -> None:
         """Reset the session for a new history."""
         self.run, self.lineage, self.revision = run, lineage, 0
         self.answers.clear()
@@ -181,12 +181,12 @@ class SessionsPart(ExportCache):
         shared: Whether sessions share their state, so that none can be left out.
 
     Attributes:
-        others: Counts the calls that may have changed any session.
+        global_changes: Counts the calls that may have changed any session.
     """
 
     def __init__(
         self,
-        sessions: TrackedDict[Session],
+        sessions: TrackedDict[ResourceSession],
         codec: SessionCodec | None,
         mode: Mode,
         *,
@@ -194,19 +194,19 @@ class SessionsPart(ExportCache):
     ) -> None:
         super().__init__(sessions)
         self._sessions, self._codec, self._mode, self._shared = sessions, codec, mode, shared
-        self.others = self._seen_others = 0
+        self.global_changes = self._seen_global_changes = 0
         self._revisions = TrackedDict[int]()
-        self._lines = GrowingRecords(self._asked, self._line, grows=mode == "replay")
+        self._lines = GrowingRecords(self._logged_requests, self._line, grows=mode == "replay")
 
-    def look(self, still: Still = lambda _: True) -> None:
+    def refresh_changed(self, is_idle: IsIdle = lambda _: True) -> None:
         """Refresh the changed sessions that are idle, or all if a call may have changed any."""
-        if self._seen_others != self.others:
-            self._seen_others = self.others
+        if self._seen_global_changes != self.global_changes:
+            self._seen_global_changes = self.global_changes
             for name in self._sessions.entries:
-                self._sessions.stir(name)
-        super().look(still)
+                self._sessions.mark_dirty(name)
+        super().refresh_changed(is_idle)
 
-    def _see(self, name: str) -> None:
+    def _refresh(self, name: str) -> None:
         """Update what is saved of this rollout's session, or note why it cannot be saved."""
         session = self._sessions.entries.get(name)
         self._restarts.pop(name, None)
@@ -214,7 +214,7 @@ class SessionsPart(ExportCache):
             self._restarts[name], session = wire.Restart(name, reason), None
         if session is None:
             self._forget(name)
-        elif self._lines.version(name) != (version := (session.version, self.others)):
+        elif self._lines.version(name) != (version := (session.version, self.global_changes)):
             self._lines.put(name, version)
             self._revisions.put(name, session.revision)
 
@@ -223,7 +223,7 @@ class SessionsPart(ExportCache):
         self._lines.drop(name)
         self._revisions.drop(name)
 
-    def share(self, restored: Mapping[str, Session]) -> dict[str, Any]:
+    def share(self, restored: Mapping[str, ResourceSession]) -> dict[str, Any]:
         """Let the next snapshot reuse each restored session's lines until it changes.
 
         The line names an earlier run. That is harmless, because a session accepts every later run
@@ -233,33 +233,35 @@ class SessionsPart(ExportCache):
         for name, session in restored.items():
             lines, session.lines = session.lines, None
             if lines is not None and self._sessions.entries.get(name) is session:
-                versions |= self._lines.restore(name, lines, (session.version, self.others))
+                versions |= self._lines.restore(name, lines, (session.version, self.global_changes))
                 self._revisions.put(name, session.revision)
         return versions
 
-    def export(self) -> Export:
+    def export(self) -> PartExport:
         """Return the sessions' records and revisions for a snapshot."""
         counts = _counts(self._revisions.entries, self._restarts)
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
-        records = {"sessions": Keyed(self._lines.versions, self._lines.line)}
+        records = {"sessions": KeyedRecords(self._lines.versions, self._lines.line)}
         without = None if self._shared else self.without
-        return Export(records, report, {"revisions": self._revisions}, without=without)
+        return PartExport(records, report, {"revisions": self._revisions}, without=without)
 
     def record(self, rollout_id: str) -> dict[str, Any]:
         """Return one session's record, as a snapshot would contain it."""
-        record: dict[str, Any] = json.loads(self._line(rollout_id, self._asked(rollout_id)[1], 0))
+        record: dict[str, Any] = json.loads(
+            self._line(rollout_id, self._logged_requests(rollout_id)[1], 0)
+        )
         return record
 
-    def _asked(self, rollout_id: str) -> tuple[Any, LoggedRequests]:
+    def _logged_requests(self, rollout_id: str) -> tuple[Any, LoggedRequests]:
         """Return the version and the logged requests of a rollout's session."""
         session = self._sessions.entries[rollout_id]
-        return (session.version, self.others), session.log.record()
+        return (session.version, self.global_changes), session.log.record()
 
-    def _line(self, rollout_id: str, asked: LoggedRequests, number: int) -> bytes:
+    def _line(self, rollout_id: str, requests: LoggedRequests, number: int) -> bytes:
         """Export the session through the codec, and encode line `number` of its record."""
         session = self._sessions.entries[rollout_id]
         state = "null" if self._codec is None else _exported(self._codec, rollout_id)
-        return _line(rollout_id, session, asked, number, state)
+        return _line(rollout_id, session, requests, number, state)
 
 
 def _exported(codec: SessionCodec, rollout_id: str) -> str:
@@ -272,7 +274,7 @@ def _exported(codec: SessionCodec, rollout_id: str) -> str:
 
 
 def _line(
-    rollout_id: str, session: Session, asked: LoggedRequests, number: int, state: str
+    rollout_id: str, session: ResourceSession, requests: LoggedRequests, number: int, state: str
 ) -> bytes:
     """Encode a `_SavedSession`, or part `number` of one. `state` is JSON text, and goes last."""
     record = {
@@ -280,24 +282,24 @@ def _line(
         "attempt_index": session.run.attempt_index,
         "lineage": session.lineage,
         "revision": session.revision,
-        "answers": [_answer_record(*answer) for answer in session.answers.items()],
-        "requests": asked.record(),
+        "answers": [_encode_response(*response) for response in session.answers.items()],
+        "requests": requests.record(),
     }
     if number:
-        record |= part_key(number, asked)
-    unfinished = memoryview(own_line(record))[: -len(b"}\n")]
+        record |= increment_key(number, requests)
+    unfinished = memoryview(trusted_json_line(record))[: -len(b"}\n")]
     return b"".join((unfinished, b',"state":', state.encode(), b"}\n"))
 
 
-def _answer_record(request_id: str, answer: Answer) -> dict[str, Any]:
+def _encode_response(request_id: str, response: RecordedResponse) -> dict[str, Any]:
     """Return a recorded response as the JSON object that a snapshot stores."""
     return {
         "request_id": request_id,
-        "digest": answer.digest,
-        "revision": answer.revision,
-        "status": answer.reply.status,
-        "headers": answer.reply.headers,
-        "body_base64": base64.b64encode(answer.reply.body).decode(),
+        "digest": response.digest,
+        "revision": response.revision,
+        "status": response.reply.status,
+        "headers": response.reply.headers,
+        "body_base64": base64.b64encode(response.reply.body).decode(),
     }
 
 
@@ -306,39 +308,44 @@ def _counts(sessions: Sized, restarts: Sized) -> dict[str, int]:
     return {"sessions": len(sessions), "restarts": len(restarts)}
 
 
-def checked(read: Read) -> tuple[dict[str, Session], wire.Report]:
+def read_and_check(read: Read) -> tuple[dict[str, ResourceSession], wire.Report]:
     """Read and validate a saved part, and return its sessions and a report. Raises ValueError."""
     sessions = dict(_sessions(read("sessions")))
     revisions = {name: session.revision for name, session in sessions.items()}
     return sessions, wire.Report("", counts=_counts(sessions, ()), revisions=revisions)
 
 
-def _sessions(records: Iterable[Any]) -> Iterator[tuple[str, Session]]:
+def _sessions(records: Iterable[Any]) -> Iterator[tuple[str, ResourceSession]]:
     """Parse the records of sessions.jsonl, and yield each rollout's id and session."""
 
     def lines() -> Iterator[tuple[str, int, _SavedSession, LoggedRequests]]:
         """Yield each line's rollout id, part number, parsed record and logged requests."""
         for number, record in enumerate(records, start=1):
-            line, part, (asked, events) = part_in(record, 2)
+            line, part, (request_count, events) = parse_increment(record, 2)
             saved = strict.read(_SavedSession, line, f"sessions.jsonl:{number}")
-            requests = saved.requests or NOTHING_ASKED
-            yield saved.rollout_id, part, saved, LoggedRequests.of(requests, (asked, events))
+            requests = saved.requests or EMPTY_LOG
+            yield (
+                saved.rollout_id,
+                part,
+                saved,
+                LoggedRequests.of(requests, (request_count, events)),
+            )
 
-    for saved, parts in put_together(lines()):
+    for saved, parts in join_increments(lines()):
         run = wire.RunId(0, saved.attempt_index)
-        log = RequestLog(parts.whole.saved())
-        session = Session(
+        log = RequestLog(parts.complete.saved())
+        session = ResourceSession(
             run, saved.lineage, saved.revision, log=log, state=saved.state, lines=parts
         )
-        for answer in saved.answers:
-            session.record(answer.request_id, _answer(answer))
+        for response in saved.answers:
+            session.record(response.request_id, _decode_response(response))
         yield saved.rollout_id, session
 
 
-def _answer(saved: _SavedAnswer) -> Answer:
+def _decode_response(saved: _SavedAnswer) -> RecordedResponse:
     """Decode a recorded response from the form that a snapshot stores."""
     body = msgspec.convert(saved.body_base64, bytes)  # three times as fast as `base64`
-    return Answer(saved.digest, saved.revision, Reply(saved.status, saved.headers, body))
+    return RecordedResponse(saved.digest, saved.revision, Reply(saved.status, saved.headers, body))
 
 
 # --------------------------------------------------------------------------------------------------
@@ -357,7 +364,7 @@ class CodecAdapter:
         if self.codec is not None:
             self.codec.drop_session(rollout_id)
 
-    def clear_away(self, rollout_id: str) -> None:
+    def try_drop(self, rollout_id: str) -> None:
         """Drop a finished session, and only log a codec error unless state is shared.
 
         The error must not fail the restore of other sessions. The codec is called again before
@@ -370,7 +377,7 @@ class CodecAdapter:
                 raise
             log.warning("drop_session(%r): %s: %s", rollout_id, type(error).__name__, error)
 
-    def puts(self, rollout_id: str, state: Any) -> bool:
+    def try_import(self, rollout_id: str, state: Any) -> bool:
         """Import a session, and return whether that succeeded.
 
         A failure does not affect other sessions: this rollout expects a revision that is missing,
@@ -385,7 +392,7 @@ class CodecAdapter:
             if self.isolation != "per_session":
                 raise Refused(wire.BAD_STATE, detail) from error
             log.warning("%s starts over: %s", rollout_id, detail)
-            self.clear_away(rollout_id)
+            self.try_drop(rollout_id)
             return False
         return True
 
@@ -395,16 +402,16 @@ class CodecAdapter:
 
 
 CHAIN_LETTERS = 16
-_OF_THE_MOMENT = frozenset({"date", "content-length", recovery.CHAIN})
+_VOLATILE_HEADERS = frozenset({"date", "content-length", recovery.CHAIN})
 
 
-def chained(before: str, asked: str, reply: Reply) -> Reply:
+def chained(before: str, request_digest: str, reply: Reply) -> Reply:
     """Return the reply to a mutation, with the session's next chain digest in a header.
 
     Two histories can reach the same revision, and only the chain tells them apart.
     """
-    headers = [pair for pair in reply.headers if pair[0] not in _OF_THE_MOMENT]
-    digest = hashlib.sha256(repr((before, asked, reply.status, headers)).encode())
+    headers = [pair for pair in reply.headers if pair[0] not in _VOLATILE_HEADERS]
+    digest = hashlib.sha256(repr((before, request_digest, reply.status, headers)).encode())
     digest.update(reply.body)
     return with_chain(reply, digest.hexdigest()[:CHAIN_LETTERS])
 
@@ -416,21 +423,32 @@ def with_chain(reply: Reply, chain: str) -> Reply:
 
 
 def rewind(
-    rollout_id: str, session: Session, spare: Session | None, limit: int, states: CodecAdapter
+    rollout_id: str,
+    session: ResourceSession,
+    saved_session: ResourceSession | None,
+    limit: int,
+    states: CodecAdapter,
 ) -> bool:
     """Rewind the session to revision `limit` or earlier, and return whether it changed.
 
-    It gets the newest state that qualifies: its current one, the saved `spare`, or an empty one.
+    It gets the newest state that qualifies: its current one, the saved `saved_session`, or an empty
+    one.
     """
-    if spare is not None and (spare.lineage != session.lineage or spare.revision > limit):
-        spare = None
-    if (spare.revision if spare else 0) <= session.revision <= limit and not session.uncertain:
+    if saved_session is not None and (
+        saved_session.lineage != session.lineage or saved_session.revision > limit
+    ):
+        saved_session = None
+    if (
+        saved_session.revision if saved_session else 0
+    ) <= session.revision <= limit and not session.uncertain:
         return False
     states.drop(rollout_id)
-    session.begin_anew(session.run, session.lineage)
+    session.reset(session.run, session.lineage)
     session.note_rewind()
-    if spare is not None and states.puts(rollout_id, copy.deepcopy(spare.state)):
-        session.revision, session.chain = spare.revision, spare.chain
-        session.answers.update(spare.answers)
-        session.log = RequestLog(spare.log.record().saved())
+    if saved_session is not None and states.try_import(
+        rollout_id, copy.deepcopy(saved_session.state)
+    ):
+        session.revision, session.chain = saved_session.revision, saved_session.chain
+        session.answers.update(saved_session.answers)
+        session.log = RequestLog(saved_session.log.record().saved())
     return True

@@ -13,7 +13,7 @@ import httpx
 from quiesce.participants.gym.client.client import NEVER_SENT
 from quiesce.participants.gym.protocol import branching, recovery, weights, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
-from quiesce.participants.gym.servers.hold.state import GateView
+from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.http import correction
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, Run
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
@@ -135,7 +135,7 @@ class Calls:
         router.reached.add(entry.server)
         reply = Reply(response.status_code, headers_of(response.headers.raw), content)
         if entry.call is not None and is_stream(response.headers):
-            reply = correction.applied(reply)
+            reply = correction.apply(reply)
         return reply, dict(reply.headers), False
 
     def _identity(self, entry: Entry) -> dict[str, str]:
@@ -179,7 +179,7 @@ class Calls:
     def _move(self, entry: Entry, place: str) -> None:
         """Record where a call is waiting, and wake a save that may be waiting for it."""
         self._run.move(entry.number, place)
-        self._gate.stir()
+        self._gate.wake_drain()
 
     async def _wait_at_gate(self, entry: Entry, condition: Callable[[], bool]) -> None:
         """Wait until the condition holds, and count the call as parked meanwhile."""

@@ -13,7 +13,7 @@ from attrs import define, field, frozen
 
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.hold.chunked_records import SavedParts
+from quiesce.participants.gym.servers.hold.chunked_records import SavedIncrements
 from quiesce.participants.rollouts.journal import Journal, Record, rewound
 from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.records import record_of
@@ -145,7 +145,7 @@ class SavedRun:
     lineage: int
     task_digest: str
     journal: Journal
-    lines: SavedParts[Record] | None = field(default=None, kw_only=True, repr=False)
+    lines: SavedIncrements[Record] | None = field(default=None, kw_only=True, repr=False)
 
     def standing(self) -> SavedRun:
         """Return what a snapshot saves, which is this object itself."""
@@ -178,10 +178,10 @@ class RetainedResult:
         """The id of the run that the result is reported under."""
         return wire.RunId(self.incarnation, self.reply.attempt_index)
 
-    def finished(self) -> wire.Finished:
+    def finished(self) -> wire.ResultRef:
         """Return the rollout id, run number and digest that identify this result in reports."""
         reply = self.reply
-        return wire.Finished(reply.rollout_id, reply.attempt_index, reply.result_digest)
+        return wire.ResultRef(reply.rollout_id, reply.attempt_index, reply.result_digest)
 
 
 RolloutState = Run | SavedRun | RetainedResult

@@ -18,11 +18,17 @@ from quiesce.participants.gym.protocol.branching import ALIGNING
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
-    part_in,
-    part_key,
-    put_together,
+    increment_key,
+    join_increments,
+    parse_increment,
 )
-from quiesce.participants.gym.servers.hold.part import Export, ExportCache, Keyed, Read, own_line
+from quiesce.participants.gym.servers.hold.part import (
+    ExportCache,
+    KeyedRecords,
+    PartExport,
+    Read,
+    trusted_json_line,
+)
 from quiesce.participants.gym.servers.runs.rollout_states import (
     RetainedResult,
     RolloutState,
@@ -60,7 +66,7 @@ class AgentPart(ExportCache):
         self._results = TrackedDict[wire.RunReply]()
         self._lists = {name: TrackedDict[Any]() for name in ("continuations", "finished", "rows")}
 
-    def _see(self, name: str) -> None:
+    def _refresh(self, name: str) -> None:
         """Update what is saved of this rollout, or note why it has to start over."""
         known = self._known.entries.get(name)
         reason = None if known is None else self._start_over_reason(known)
@@ -110,7 +116,7 @@ class AgentPart(ExportCache):
             self._results.drop(name)
             self._lists["finished"].drop(name)
             continuation = continuation_of(run)
-            self._runs[name], self._lines[name] = run, own_line(continuation)
+            self._runs[name], self._lines[name] = run, trusted_json_line(continuation)
             self._journals.put(name, version)
             self._lists["continuations"].put(name, continuation)
             self._lists["rows"].put(name, run.journal.rows())
@@ -134,13 +140,13 @@ class AgentPart(ExportCache):
         """Serialize increment `number` of a rollout's journal as one line."""
         return journal_line(self._runs[name], journal, number)
 
-    def export(self) -> Export:
+    def export(self) -> PartExport:
         """Return the unfinished runs and the unacknowledged results for a snapshot."""
         runs, results = self._runs, self._results.entries
-        records: dict[str, Iterable[Any] | Keyed] = {
+        records: dict[str, Iterable[Any] | KeyedRecords] = {
             "continuations": [b"".join(self._lines.values())],
-            "journals": Keyed(self._journals.versions, self._journals.line),
-            "finished": Keyed(
+            "journals": KeyedRecords(self._journals.versions, self._journals.line),
+            "finished": KeyedRecords(
                 self._results,
                 lambda name: (results[name], _result_line(results[name])),
             ),
@@ -148,7 +154,7 @@ class AgentPart(ExportCache):
         counts = _counts(runs, results, self._restarts)
         counts |= {ALIGNING: len(self._aligning)} if self._aligning else {}
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
-        return Export(records, report, self._lists, without=self.without)
+        return PartExport(records, report, self._lists, without=self.without)
 
 
 def _counts(runs: Sized, results: Sized, restarts: Sized) -> dict[str, int]:
@@ -167,8 +173,8 @@ def _version(run: Run | SavedRun) -> Any:
 
 def journal_line(run: Run | SavedRun, journal: Record, number: int) -> bytes:
     """Serialize a `_SavedJournal`, or its increment with this `number`, as one line."""
-    return own_line(
-        part_key(number, journal)
+    return trusted_json_line(
+        increment_key(number, journal)
         | {
             "rollout_id": run.rollout_id,
             "attempt_index": run.run.attempt_index,
@@ -181,7 +187,7 @@ def journal_line(run: Run | SavedRun, journal: Record, number: int) -> bytes:
 
 def _result_line(reply: wire.RunReply) -> bytes:
     """Serialize a result as a line of finished.jsonl."""
-    return jsontext.line(wire.record_of(reply), "finished.jsonl")
+    return jsontext.line(wire.to_json_data(reply), "finished.jsonl")
 
 
 def checked(read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
@@ -216,10 +222,10 @@ def runs_in(read: Read) -> dict[str, SavedRun]:
             run=wire.RunId(0, saved.attempt_index),
             lineage=saved.lineage,
             task_digest=saved.task_digest,
-            journal=Journal(parts.whole),
+            journal=Journal(parts.complete),
             lines=None if saved.rollout_id in outdated else parts,
         )
-        for saved, parts in put_together(lines)
+        for saved, parts in join_increments(lines)
     }
 
 
@@ -267,7 +273,7 @@ def _journal_lines(read: Read) -> Iterator[_Line]:
         where = f"journals.jsonl:{number}"
         if not isinstance(record, dict) or "journal" not in record:
             raise ValueError(f"{where}: {OLDER_FORM}")
-        line, part, (entries, events) = part_in(record, 2)
+        line, part, (entries, events) = parse_increment(record, 2)
         yield part, strict.read(_SavedJournal, line, where), (entries, events)
 
 

@@ -17,19 +17,19 @@ from starlette.responses import Response
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
-from quiesce.participants.gym.servers.hold.gate import Gate
-from quiesce.participants.gym.servers.hold.part import Export, Part
+from quiesce.participants.gym.servers.hold.gate import ServerGate
+from quiesce.participants.gym.servers.hold.part import Part, PartExport
 from quiesce.participants.gym.servers.hold.recovery_cache import RecoveryCache
 from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.admission import Admission
 from quiesce.participants.gym.servers.http.asgi import (
-    answered,
     check_rollout_id,
-    json_answer,
-    message_from,
-    no_request,
+    handle_errors,
+    json_response,
     not_found,
+    read_message,
+    serve_non_http,
 )
 from quiesce.participants.gym.servers.runs.rollout_states import (
     GATE,
@@ -86,13 +86,15 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self._oldest_incarnation = 0
         self._staged = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self.gate = Gate(self, root)
+        self.gate = ServerGate(self, root)
         self._recovery_cache = RecoveryCache[SavedRun | RetainedResult](self.gate, self._heed)
         extra = {
             recovery.RECALL: self._recovery_cache.route,
-            recovery.LINKS: Route(recovery.CheckLinks, router.check_links, answer=recovery.Links),
+            recovery.LINKS: Route(
+                recovery.CheckLinks, router.check_links, response_type=recovery.Links
+            ),
             recovery.INVENTORY: inventory_route(self._inventory),
-            branching.LOOKUP: Route(branching.Lookup, self._lookup, answer=branching.Copy),
+            branching.LOOKUP: Route(branching.Lookup, self._lookup, response_type=branching.Copy),
             wire.ACKNOWLEDGE: Route(wire.Acknowledge, self._acknowledge, limits.LISTS_BYTES),
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
         }
@@ -129,11 +131,11 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
         """Handle an ASGI request outside the control routes, where only POST /run exists."""
         if scope["type"] != "http":
-            await no_request(scope, receive, send, self.aclose)
+            await serve_non_http(scope, receive, send, self.aclose)
             return
         request = Request(scope, receive)
         serves = (request.method, scope["path"]) == ("POST", "/run")
-        response = await answered(self._answer_run(request) if serves else not_found(request))
+        response = await handle_errors(self._answer_run(request) if serves else not_found(request))
         await response(scope, receive, send)
 
     async def _answer_run(self, request: Request) -> Response:
@@ -141,12 +143,12 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self._run_admission.check(request, NO_RUN_TOKEN)  # before the body is read (W13)
         what = "the body of /run"
         self.gate.receive_context(request.headers)
-        asked = await message_from(request, wire.RunRequest, what, limits.CALL_BYTES)
+        asked = await read_message(request, wire.RunRequest, what, limits.CALL_BYTES)
         if recovery.REPEAT in request.headers and asked.rollout_id not in self._known.entries:
             self._check_not_stale(asked)
             raise Refused(wire.SERVER_LOST, f"{asked.rollout_id}: no run {asked.run} here")
         reply = await self.run(asked)
-        return json_answer(wire.record_of(reply))
+        return json_response(wire.to_json_data(reply))
 
     async def run(self, request: wire.RunRequest) -> wire.RunReply:
         """Run one rollout to its end, and return its reply.
@@ -285,7 +287,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         await asyncio.wait([run.work])
         run.move(RESULT, GATE)
         gate = self.gate.seen_by(run.during_pause)
-        gate.stir()
+        gate.wake_drain()
         await gate.until_open()  # no result is recorded during a hold (H6)
         if run.over:
             return
@@ -316,7 +318,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         over = tuple(result for result in message.results if self._is_over(result.rollout_id))
         return evolve(self.gate.status(), finished=over)
 
-    def _has(self, result: wire.Finished) -> bool:
+    def _has(self, result: wire.ResultRef) -> bool:
         """Return whether this result is retained. Compare digests, as a restore renumbers runs."""
         known = self._known.entries.get(result.rollout_id)
         return (
@@ -374,12 +376,12 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     # Refresh what is saved of each idle rollout before a pause, yielding after each one.
     def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
-        yield from self._part.look_at_all(self._stands_still)
+        yield from self._part.refresh_all(self._stands_still)
 
     # Return the state to write before the pause, which skips busy rollouts.
-    def ahead(self, _: wire.Precopy) -> Export:
-        self._part.look(self._stands_still)
-        return evolve(self._part.export(), still=self._stands_still)
+    def ahead(self, _: wire.Precopy) -> PartExport:
+        self._part.refresh_changed(self._stands_still)
+        return evolve(self._part.export(), is_idle=self._stands_still)
 
     def _stands_still(self, rollout_id: str) -> bool:
         """Return whether the rollout may be saved without a pause, as any known one may."""
@@ -395,7 +397,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self._neighbours.go_home()
         if self._ahead is not None:
             self._ahead.begin_anew(incarnation)
-        self._known.become(
+        self._known.replace_all(
             {name: _next_run(staged, incarnation) for name, staged in self._staged.items()}
         )
         self._staged = {}

@@ -11,10 +11,10 @@ from contextvars import Context
 import httpx
 
 from quiesce.participants.cancellation import CallCanceller
-from quiesce.participants.gym.client.connections import Connections
+from quiesce.participants.gym.client.connections import ConnectionPool
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement, recovery, wire
-from quiesce.participants.gym.servers.http.asgi import App, below
+from quiesce.participants.gym.servers.http.asgi import App, join_url
 
 NOTIFY_DELAY_S, NOTIFY_TIMEOUT_S = 0.1, 30.0
 
@@ -47,11 +47,13 @@ class ServiceRouter:
         itself: tuple[str, App] | None = None,
     ) -> None:
         if not isinstance(inner, Mapping):
-            inner = dict.fromkeys(servers, inner or Connections())
+            inner = dict.fromkeys(servers, inner or ConnectionPool())
         self.urls = {name: base_url(url, f"servers[{name!r}]") for name, url in servers.items()}
         self.transports, self.policy = dict(inner), policy
         # Loops call few routes, and building a URL takes a tenth of a call.
-        self._url = functools.lru_cache(256)(lambda server, route: below(self.urls[server], route))
+        self._url = functools.lru_cache(256)(
+            lambda server, route: join_url(self.urls[server], route)
+        )
         self.services = placement.services(self.urls)
         if policy not in self.services:
             known = ", ".join(self.services)
@@ -99,7 +101,7 @@ class ServiceRouter:
         """Address a request to this replica, if it is addressed to another one."""
         replicated = len(self.services[placement.service_of(server)]) > 1
         if replicated and self._displaced and (found := self._at_address(request.url)) is not None:
-            request.url = below(self.urls[server], found[1])
+            request.url = join_url(self.urls[server], found[1])
             request.headers["host"] = request.url.netloc.decode("ascii")
 
     def notify(self, server: str, request: httpx.Request) -> None:
@@ -126,7 +128,7 @@ class ServiceRouter:
         async def probe(server: str) -> None:
             """Send one request, and record whether the server responded in time."""
             # Any response will do, so the refusal that it gets without a token is enough.
-            request = httpx.Request("GET", below(self.urls[server], wire.CAPABILITIES.encode()))
+            request = httpx.Request("GET", join_url(self.urls[server], wire.CAPABILITIES.encode()))
             try:
                 async with asyncio.timeout(message.timeout_s):
                     await (await self.transports[server].handle_async_request(request)).aread()

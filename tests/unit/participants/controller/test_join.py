@@ -173,7 +173,7 @@ def test_facts_as_the_gym_participant_gives_them() -> None:
     agent = wire.Report(
         phase="staged",
         continuations=(line, doubled),
-        finished=(wire.Finished("p0_g1", 0, "digest"),),
+        finished=(wire.ResultRef("p0_g1", 0, "digest"),),
         rows={"p0_g1": ("p0_g1/call-0",)},
     )
     other = wire.Report(phase="staged", continuations=(doubled,))

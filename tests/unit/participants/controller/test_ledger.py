@@ -9,7 +9,7 @@ import pytest
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
 from quiesce.participants.controller.ledger import MutationPermit, RolloutLedger
-from quiesce.participants.gym.protocol.wire import Finished
+from quiesce.participants.gym.protocol.wire import ResultRef
 
 
 def reserved(*groups: str, size: int = 2) -> RolloutLedger:
@@ -102,7 +102,7 @@ def test_clearing_keeps_what_was_named_since() -> None:
 def test_an_ack_of_an_earlier_run_does_not_count() -> None:
     ledger = sealed(reserved("p0"), "p0_g0")
     ledger.acknowledged(
-        MutationPermit("acknowledge"), [Finished("p0_g0", 7, ""), Finished("nobody", 0, "")]
+        MutationPermit("acknowledge"), [ResultRef("p0_g0", 7, ""), ResultRef("nobody", 0, "")]
     )
     assert [rollout.rollout_id for rollout in ledger.unacknowledged()] == ["p0_g0"]
 

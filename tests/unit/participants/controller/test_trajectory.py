@@ -15,7 +15,7 @@ from quiesce.controller import Trajectory, check_row, trajectories, trajectory
 from quiesce.participants.controller.training_rows import assemble, with_current_columns
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.participants.gym.servers.policy.capture import CallVersions, row_of
+from quiesce.participants.gym.servers.policy.capture import CallVersions, build_row
 from quiesce.participants.gym.servers.policy.loop_request import read_request
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from tests.samples.job import spans_of
@@ -60,7 +60,7 @@ class Call:
         request = json.dumps({"image_data": self.images}).encode()
         versions = CallVersions(4 + number, 4 + number)
         asked = read_request("/v1/completions", request, PromptParser())
-        row = unpack_row(row_of(asked, {"choices": choices}, versions))
+        row = unpack_row(build_row(asked, {"choices": choices}, versions))
         return {**row, "incarnation": 1}
 
 

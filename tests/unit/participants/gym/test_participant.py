@@ -46,7 +46,7 @@ def with_state(gym: ScriptedGym) -> ScriptedGym:
     gym["a0"].part.report = wire.Report(
         "",
         continuations=(continuation("p7_g2", tools=3), continuation("p8_g0", None)),
-        finished=(wire.Finished("p9_g1", 0, "digest"),),
+        finished=(wire.ResultRef("p9_g1", 0, "digest"),),
         restarts=(wire.Restart("p1_g1", "straggler"),),
     )
     gym["p0"].part.report = wire.Report(

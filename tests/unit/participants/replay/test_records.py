@@ -27,7 +27,7 @@ REPORT = wire.Report(
     counts={"continuations": 1},
     continuations=(wire.Continuation(1, "p0_g0", 0, "p0_g0", None, {"tools": 1}),),
     rows={"p0_g0": ("p0_g0/call-1",)},
-    finished=(wire.Finished("p1_g0", 0, "ab"),),
+    finished=(wire.ResultRef("p1_g0", 0, "ab"),),
 )
 REPLY = wire.RunReply(
     rollout_id="p0_g0", attempt_index=0, result={"reward": 0.5}, result_digest="ab",

@@ -9,7 +9,7 @@ import httpx
 import pytest
 from attrs import evolve
 
-from quiesce.participants.gym.servers.http.asgi import buffered
+from quiesce.participants.gym.servers.http.asgi import call_buffered
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.steps import step
 from quiesce.participants.rollouts.journal import Journal
@@ -157,7 +157,7 @@ def test_an_effect_that_was_applied_twice():
 
         async def _mutate(self, rollout_id, session, asking, scope, body):
             if self.restored:
-                await buffered(self.inner, scope, body)
+                await call_buffered(self.inner, scope, body)
             return await super()._mutate(rollout_id, session, asking, scope, body)
 
     def repeating(root, token):

@@ -18,7 +18,7 @@ from quiesce.participants.data_plane.packed import unpack_row, with_packed_lists
 from quiesce.participants.data_plane.plane import BATCH_ROWS  # noqa: E402
 from quiesce.participants.data_plane.records import RowRecord  # noqa: E402
 from quiesce.participants.data_plane.tokens import PrefixTree, TokenSpans  # noqa: E402
-from quiesce.participants.gym.servers.policy.capture import CallVersions, row_of  # noqa: E402
+from quiesce.participants.gym.servers.policy.capture import CallVersions, build_row  # noqa: E402
 from quiesce.participants.gym.servers.policy.loop_request import read_request  # noqa: E402
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser  # noqa: E402
 from quiesce.participants.rollouts.json_values import json_of  # noqa: E402
@@ -53,7 +53,7 @@ def test_capture_rows_go_in_and_come_back_whatever_the_reply() -> None:
     samples = [(sample.path, sample.body) for sample in PLAIN]
     samples += [("/v1/completions", odd), ("/v1/completions", b"not json")]
     rows = {
-        f"p7/call-{number}": row_of(
+        f"p7/call-{number}": build_row(
             read_request(path, b"{}", PromptParser()), json_of(body), CallVersions(number, number)
         )
         for number, (path, body) in enumerate(samples)

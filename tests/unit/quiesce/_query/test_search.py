@@ -83,7 +83,7 @@ async def test_a_session_in_parts_is_one_line(root: Path, monkeypatch) -> None:
     (file,) = (root / saved.snapshot).glob("gym/resource/tools/sessions*")
     assert '"part":' in file.read_text()
     line = json.loads(json.dumps(by_id(root, forkable=True)["p0_g0"].history.sessions["tools"]))
-    known, _ = sessions.checked(lambda _: iter([line]))
+    known, _ = sessions.read_and_check(lambda _: iter([line]))
     live = job.servers["tools"]._sessions.entries["p0_g0"]
     assert known["p0_g0"].log.record().saved() == live.log.record().saved()
 

@@ -443,7 +443,7 @@ async def test_discard_and_rollback_reach_every_server() -> None:
 
 
 async def test_acknowledge_and_retire_go_to_every_agent() -> None:
-    result = wire.Finished("p7_g2", 1, "digest")
+    result = wire.ResultRef("p7_g2", 1, "digest")
     gym = five_servers()
     actor = actor_of(gym)
     await actor.acknowledge([result], 5.0, 1)

@@ -11,7 +11,12 @@ import pytest
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import NotReleased, Refused, SnapshotRejected, Unavailable
-from quiesce.participants.gym.client.client import GymClient, GymServer, past_failures, together
+from quiesce.participants.gym.client.client import (
+    GymClient,
+    GymServer,
+    gather_or_cancel,
+    gather_refusals,
+)
 from quiesce.participants.gym.protocol import wire
 from tests.gym_support import SNAPSHOT, control, prepare, release
 from tests.scripted_gym import RUN_TOKEN, TOKEN, Fault, ScriptedGym
@@ -153,7 +158,7 @@ async def test_together_raises_the_first_failure_and_ends_the_others() -> None:
         raise Refused("busy", "b")
 
     with pytest.raises(Refused, match="busy: b"):
-        await together({"a": waits(), "b": fails()})
+        await gather_or_cancel({"a": waits(), "b": fails()})
     assert ended == ["waits"]
 
 
@@ -169,10 +174,10 @@ async def test_past_failures_goes_on_and_raises_bugs() -> None:
     async def breaks() -> None:
         raise KeyError("a bug")
 
-    failed = await past_failures({"a": fails(), "b": works()})
+    failed = await gather_refusals({"a": fails(), "b": works()})
     assert list(failed) == ["a"]
     with pytest.raises(KeyError):
-        await past_failures({"a": breaks()})
+        await gather_refusals({"a": breaks()})
     assert done == ["works"]
 
 

@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.client import connections
-from quiesce.participants.gym.client.connections import Connections, Http1Connection
+from quiesce.participants.gym.client.connections import ConnectionPool, Http1Connection
 from tests.gym_support import run, until
 from tests.waiting import hung_up
 
@@ -68,7 +68,10 @@ def test_a_request_does_not_look_at_other_connections(monkeypatch: pytest.Monkey
         return real(self)
 
     async def looks_beside(count: int) -> int:
-        async with serving() as (server, url), httpx.AsyncClient(transport=Connections()) as http:
+        async with (
+            serving() as (server, url),
+            httpx.AsyncClient(transport=ConnectionPool()) as http,
+        ):
             await at_once(http, url, server, count)
             looks.clear()
             await http.get(url)
@@ -81,7 +84,7 @@ def test_a_request_does_not_look_at_other_connections(monkeypatch: pytest.Monkey
 
 async def test_a_machine_that_is_gone_is_noticed_by_a_call_that_waits() -> None:
     """It ends no connection, and a run may take hours: only probes tell."""
-    async with serving() as (_, url), httpx.AsyncClient(transport=Connections()) as http:
+    async with serving() as (_, url), httpx.AsyncClient(transport=ConnectionPool()) as http:
         await http.get(url)
         [[(_, connection)]] = http._transport._idle.values()
         sock = connection._protocol.transport.get_extra_info("socket")
@@ -91,7 +94,7 @@ async def test_a_machine_that_is_gone_is_noticed_by_a_call_that_waits() -> None:
 
 async def test_idle_ones_are_closed_beyond_a_number(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "MAX_IDLE", 2)
-    async with serving() as (server, url), httpx.AsyncClient(transport=Connections()) as http:
+    async with serving() as (server, url), httpx.AsyncClient(transport=ConnectionPool()) as http:
         await at_once(http, url, server, 5)
         await until(lambda: server.open == 2)
         await at_once(http, url, server, 2)
@@ -101,7 +104,7 @@ async def test_idle_ones_are_closed_beyond_a_number(monkeypatch: pytest.MonkeyPa
 
 async def test_old_ones_are_closed_while_others_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a pause all of them are old, and everybody begins at the same instant."""
-    async with serving() as (server, url), httpx.AsyncClient(transport=Connections()) as http:
+    async with serving() as (server, url), httpx.AsyncClient(transport=ConnectionPool()) as http:
         await at_once(http, url, server, 5)
         monkeypatch.setattr(connections, "MAX_IDLE_S", -1.0)
         replies = await asyncio.gather(*(http.get(url) for _ in range(20)))
@@ -109,7 +112,7 @@ async def test_old_ones_are_closed_while_others_are_taken(monkeypatch: pytest.Mo
 
 
 async def test_a_call_that_is_cut_off_leaves_nothing_behind() -> None:
-    async with serving() as (server, url), httpx.AsyncClient(transport=Connections()) as http:
+    async with serving() as (server, url), httpx.AsyncClient(transport=ConnectionPool()) as http:
         server.go_on.clear()
         call = asyncio.create_task(http.get(url))
         await until(lambda: server.open > 0)
@@ -125,7 +128,7 @@ async def test_a_call_that_is_cut_off_leaves_nothing_behind() -> None:
 async def test_a_call_that_outlives_its_client_leaves_no_connection() -> None:
     async with serving() as (server, url):
         server.go_on.clear()
-        async with httpx.AsyncClient(transport=Connections()) as http:
+        async with httpx.AsyncClient(transport=ConnectionPool()) as http:
             call = asyncio.create_task(http.get(url))
             await until(lambda: server.open > 0)
         server.go_on.set()
@@ -150,7 +153,7 @@ async def test_a_reply_that_is_cut_off_as_it_is_closed_leaves_no_connection(
         return httpx.Response(200, stream=CutOff())
 
     monkeypatch.setattr(Http1Connection, "handle_async_request", cut_off)
-    async with serving() as (server, url), httpx.AsyncClient(transport=Connections()) as http:
+    async with serving() as (server, url), httpx.AsyncClient(transport=ConnectionPool()) as http:
         with pytest.raises(asyncio.CancelledError):
             await http.get(url)
         await until(lambda: server.open == 0)
@@ -159,7 +162,7 @@ async def test_a_reply_that_is_cut_off_as_it_is_closed_leaves_no_connection(
 async def test_a_url_may_be_a_unix_socket(tmp_path: Path) -> None:
     server, path = Server(), str(tmp_path / "tools")
     listener = await asyncio.start_unix_server(server.handle, path)
-    transport = Connections(sockets={"http://tools": path})
+    transport = ConnectionPool(sockets={"http://tools": path})
     async with httpx.AsyncClient(transport=transport) as http:
         assert (await http.get("http://tools/call")).text == "ok"
     await hung_up(listener, server.writers)
@@ -169,7 +172,7 @@ async def test_a_url_may_be_a_unix_socket(tmp_path: Path) -> None:
 async def test_an_old_connection_is_reused_only_with_keep_idle(
     monkeypatch: pytest.MonkeyPatch, keep_idle: bool, opened: int
 ) -> None:
-    transport = Connections(keep_idle=keep_idle)
+    transport = ConnectionPool(keep_idle=keep_idle)
     async with serving() as (server, url), httpx.AsyncClient(transport=transport) as http:
         await http.get(url)
         monkeypatch.setattr(connections, "MAX_IDLE_S", -1.0)

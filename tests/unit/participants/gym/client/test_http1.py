@@ -17,9 +17,9 @@ import trustme
 
 from quiesce.participants.gym.client.connections import (
     NEW_CONNECTION,
-    Caller,
-    Connections,
+    ConnectionPool,
     Http1Connection,
+    MinimalClient,
 )
 from tests.gym_support import until
 from tests.waiting import hung_up
@@ -57,7 +57,7 @@ async def asking(
 ) -> AsyncIterator[httpx.AsyncClient]:
     listener = await asyncio.start_server(server.handle, "127.0.0.1", 0)
     url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-    through = transport or Connections()
+    through = transport or ConnectionPool()
     async with httpx.AsyncClient(transport=through, base_url=url) as http:
         yield http
     await hung_up(listener, server.writers)
@@ -111,7 +111,7 @@ async def test_half_an_answer_is_an_error_and_the_next_question_has_a_new_connec
 
 async def test_a_control_message_asks_for_no_coding_and_undoes_one_that_comes() -> None:
     server = Server(OK + b"Content-Encoding: gzip\r\n\r\n" + gzip.compress(b"ok"), hang_up=True)
-    caller = Caller(Connections(), None)
+    caller = MinimalClient(ConnectionPool(), None)
     async with asking(server, caller.transport) as http:
         assert (await caller.request("POST", str(http.base_url), b"{}")).text == "ok"
     assert b"accept-encoding: identity\r\n" in server.heard[0]
@@ -128,7 +128,7 @@ async def test_a_request_for_a_new_connection_takes_no_idle_one() -> None:
 async def test_a_server_that_is_away_is_an_error_with_a_reason() -> None:
     async with asking(Server(PLAIN)) as http:
         url = http.base_url
-    async with httpx.AsyncClient(transport=Connections()) as http:
+    async with httpx.AsyncClient(transport=ConnectionPool()) as http:
         with pytest.raises(httpx.ConnectError, match=r"\w"):
             await http.post(url, content=b"{}")
 
@@ -211,7 +211,7 @@ CASES = {
 async def test_responses_and_errors_are_those_of_httpxs_own_transport(case: str) -> None:
     script, request = CASES[case]
     expected = await outcome(httpx.AsyncHTTPTransport(), script, **request)
-    assert await outcome(Connections(), script, **request) == expected
+    assert await outcome(ConnectionPool(), script, **request) == expected
 
 
 async def test_a_response_that_is_closed_early_does_not_reach_the_next_request() -> None:

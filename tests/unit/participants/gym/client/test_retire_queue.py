@@ -12,7 +12,7 @@ import pytest
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client import retire_queue
 from quiesce.participants.gym.client.client import GymClient, GymServer
-from quiesce.participants.gym.client.health import Presence
+from quiesce.participants.gym.client.health import Liveness
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.cluster import Cluster, replicas
@@ -29,8 +29,8 @@ def anyio_backend() -> Any:
     return "asyncio", {"loop_factory": VirtualTimeLoop}
 
 
-def finished(*names: str) -> list[wire.Finished]:
-    return [wire.Finished(name, 0, "digest") for name in names]
+def finished(*names: str) -> list[wire.ResultRef]:
+    return [wire.ResultRef(name, 0, "digest") for name in names]
 
 
 def retired(gym: ScriptedGym, name: str) -> list[str]:
@@ -47,7 +47,7 @@ async def test_a_long_job_leaves_nothing_behind(tmp_path: Any) -> None:
         reply = await cluster.actor.run_rollout(agent, run_request(name, task=TASK))
         assert sum(server.live_runs() for server in others) == 2
         if number % 5:
-            result = wire.Finished(name, 0, reply.result_digest)
+            result = wire.ResultRef(name, 0, reply.result_digest)
             await cluster.actor.acknowledge([result], 5.0, incarnation=1)
         else:
             await cluster.actor.retire([name], 5.0, incarnation=1)
@@ -69,7 +69,7 @@ async def test_each_rollout_is_retired_where_its_home_is() -> None:
     listed = [GymServer(kind, name, f"http://{name[-1]}") for name, kind in kinds.items()]
     names = [f"p{number}_g0" for number in range(20)]
     client = GymClient(listed, None, transport=httpx.MockTransport(answer))
-    retire_queue.RetireQueue(client, Presence(client, 60.0)).tell(names, 1)
+    retire_queue.RetireQueue(client, Liveness(client, 60.0)).enqueue(names, 1)
     await until(lambda: len(told) == 3)
     at_home = [placement.home(name, ("tools/0", "tools/1"))[-1] for name in names]
     for home in "01":

@@ -12,7 +12,7 @@ from quiesce.participants.gym.protocol.deltas import (
     DeltaReceiver,
     DeltaSender,
     TrackedDict,
-    completed,
+    expand_report,
     with_lists,
 )
 
@@ -31,8 +31,8 @@ class Said:
 
     def becomes(self, revisions: dict[str, int]) -> None:
         lines = {name: wire.Continuation(1, name, 0, name, None, {}) for name in revisions}
-        self.books["revisions"].become(revisions)
-        self.books["continuations"].become(lines)
+        self.books["revisions"].replace_all(revisions)
+        self.books["continuations"].replace_all(lines)
 
     def answer(self, known: str) -> wire.Report:
         return with_lists(wire.Report("open"), *self.teller.changes_since(known))
@@ -49,7 +49,7 @@ def test_whatever_gets_lost_the_listener_has_what_was_said_last(said):
         server.becomes(revisions)
         answer = server.answer(listener.now)
         if event != "lost":
-            heard = completed(answer, listener)
+            heard = expand_report(answer, listener)
             assert heard.revisions == revisions
             continued = {continuation.rollout_id for continuation in heard.continuations}
             assert continued == revisions.keys()
@@ -58,7 +58,7 @@ def test_whatever_gets_lost_the_listener_has_what_was_said_last(said):
 def test_only_changes_are_said():
     server, listener = Said(), DeltaReceiver()
     server.becomes({"a": 1, "b": 1, "c": 1})
-    completed(server.answer(""), listener)
+    expand_report(server.answer(""), listener)
     server.becomes({"a": 1, "b": 2})
     answer = server.answer(listener.now)
     assert answer.revisions == {"b": 2}
@@ -99,9 +99,9 @@ def test_a_reader_of_a_book_misses_nothing(changes):
 
 def test_what_stays_as_it_was_is_no_news():
     book = TrackedDict[int]()
-    book.become({"a": 1, "b": 1})
+    book.replace_all({"a": 1, "b": 1})
     news = book.changes()
     assert list(news) == ["a", "b"]
     news.clear()
-    book.become({"a": 1, "b": 2, "c": 1})
+    book.replace_all({"a": 1, "b": 2, "c": 1})
     assert list(news) == ["b", "c"]

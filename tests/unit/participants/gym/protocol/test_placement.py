@@ -10,7 +10,7 @@ from quiesce.participants.gym.client import topology
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.placement import home, share
+from quiesce.participants.gym.protocol.placement import home, narrow_stage
 from tests.gym_support import control, entry
 from tests.scripted_gym import TOKEN
 
@@ -44,7 +44,7 @@ def test_what_a_server_reads() -> None:
     stage = wire.Stage(**control(), snapshot="snapshot_1", files=saved)
 
     def read(kind: str, server: str, *servers: str) -> tuple[object, object]:
-        own = share(kind, server, servers, stage)
+        own = narrow_stage(kind, server, servers, stage)
         return own.files, own.among
 
     assert read("resource", "tools/1", "tools/0", "tools/1") == ((files["tools/1"],), ())

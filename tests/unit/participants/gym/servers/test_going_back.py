@@ -44,7 +44,7 @@ async def test_an_ack_of_the_line_that_is_left_drops_no_result(tmp_path: Path) -
     world, _ = await went_on(tmp_path)
     run = {"attempt_index": 1, "incarnation": 2, "expect": "continuation"}
     reply = await world.run(**run)
-    done = wire.Finished("p7_g2", 1, reply.result_digest)
+    done = wire.ResultRef("p7_g2", 1, reply.result_digest)
     await world.ask("agent", wire.ACKNOWLEDGE, wire.Acknowledge(incarnation=1, results=(done,)))
     assert await world.run(**run) == reply, "it was dropped by an older incarnation's word"
     await world.ask("agent", wire.ACKNOWLEDGE, wire.Acknowledge(incarnation=2, results=(done,)))

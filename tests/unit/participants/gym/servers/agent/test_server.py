@@ -95,13 +95,13 @@ async def test_a_loop_that_fails_is_an_answer(tmp_path, outcome):
 async def test_results_are_kept_until_acknowledged(tmp_path):
     world = World(tmp_path)
     reply = await world.run()
-    unknown = wire.Finished("p9_g9", 0, "d")
-    other = wire.Finished("p7_g2", 0, "another digest")
+    unknown = wire.ResultRef("p9_g9", 0, "d")
+    other = wire.ResultRef("p7_g2", 0, "another digest")
     acknowledge = wire.Acknowledge(incarnation=1, results=(unknown, other))
     assert (await world.ask("agent", wire.ACKNOWLEDGE, acknowledge)).finished == ()
     assert await world.run() == reply
 
-    own = wire.Finished("p7_g2", 0, reply.result_digest)
+    own = wire.ResultRef("p7_g2", 0, reply.result_digest)
     acknowledge = wire.Acknowledge(incarnation=1, results=(unknown, own))
     for _ in range(2):  # its answer may be lost
         assert (await world.ask("agent", wire.ACKNOWLEDGE, acknowledge)).finished == (own,)
@@ -110,7 +110,7 @@ async def test_results_are_kept_until_acknowledged(tmp_path):
 
 async def test_a_newer_run_of_an_acknowledged_rollout_is_not_said_to_be_over(tmp_path):
     world = World(tmp_path)
-    own = wire.Finished("p7_g2", 0, (await world.run()).result_digest)
+    own = wire.ResultRef("p7_g2", 0, (await world.run()).result_digest)
     acknowledge = wire.Acknowledge(incarnation=1, results=(own,))
     await world.ask("agent", wire.ACKNOWLEDGE, acknowledge)
     world.upstream.open.clear()
@@ -605,13 +605,13 @@ async def test_finished_results_are_part_of_the_snapshot(tmp_path):
     world = World(tmp_path)
     reply = await world.run()
     snapshot, saved = await world.save(fence(1))
-    assert saved["agent"].finished == (wire.Finished("p7_g2", 0, reply.result_digest),)
+    assert saved["agent"].finished == (wire.ResultRef("p7_g2", 0, reply.result_digest),)
     world = World(tmp_path)
     await _restored(world, snapshot, saved)
     again = await world.run(attempt_index=1, incarnation=2, expect="finished", lineage=0)
     assert (again.result, again.rows, again.attempt_index) == (reply.result, reply.rows, 1)
     assert world.upstream.asked == []
-    done = wire.Finished("p7_g2", 0, reply.result_digest)  # an ACK owed since before the crash
+    done = wire.ResultRef("p7_g2", 0, reply.result_digest)  # an ACK owed since before the crash
     await world.ask("agent", wire.ACKNOWLEDGE, wire.Acknowledge(incarnation=2, results=(done,)))
     assert code(await world.start(attempt_index=1, incarnation=2)) == (409, wire.STALE_ATTEMPT)
 

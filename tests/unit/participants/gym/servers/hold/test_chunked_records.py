@@ -11,9 +11,9 @@ import pytest
 from quiesce.participants.gym.servers.hold import chunked_records
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
-    part_in,
-    part_key,
-    put_together,
+    increment_key,
+    join_increments,
+    parse_increment,
     rollout_of,
 )
 from quiesce.participants.rollouts.deltas import GrowingList
@@ -53,7 +53,7 @@ class Saved:
     def read(self) -> dict[str, list[int]]:
         def lines() -> Any:
             for _, data in random.sample(list(self.log.values()), len(self.log)):
-                record, part, (kept,) = part_in(json.loads(data), 1)
+                record, part, (kept,) = parse_increment(json.loads(data), 1)
                 yield (
                     record["name"],
                     part,
@@ -61,11 +61,11 @@ class Saved:
                     GrowingList((*record["items"],), (kept,)),
                 )
 
-        return {name: list(saved.whole.items) for name, saved in put_together(lines())}
+        return {name: list(saved.complete.items) for name, saved in join_increments(lines())}
 
 
 def _line(name: str, part: GrowingList[int], number: int) -> bytes:
-    return json.dumps({"name": name, "items": part.items, **part_key(number, part)}).encode()
+    return json.dumps({"name": name, "items": part.items, **increment_key(number, part)}).encode()
 
 
 @pytest.fixture
@@ -120,10 +120,10 @@ def test_lines_that_are_changed_again_and_again_do_not_pile_up(saved):
 def test_a_part_that_is_missing_or_there_twice_is_refused(numbers):
     lines = [("a", number, "a", GrowingList((1,))) for number in numbers]
     with pytest.raises(ValueError, match=r"a is there twice|a: a part of it is missing"):
-        list(put_together(lines))
+        list(join_increments(lines))
 
 
 @pytest.mark.parametrize("part", [3, [1], [1, "2"], [True, 2], [1, 2, 3], [1, -1]])
 def test_a_part_is_read_strictly(part):
     with pytest.raises(ValueError, match="part: expected 2 whole numbers"):
-        part_in({"part": part}, 1)
+        parse_increment({"part": part}, 1)

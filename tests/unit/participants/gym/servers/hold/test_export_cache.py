@@ -13,14 +13,14 @@ async def test_what_an_agent_and_its_tools_did_since_the_last_look_is_seen(tmp_p
     world.counter.open.clear()
     task = world.start()
     await until(lambda: world.resource.live_runs())  # it waits for a tool
-    agent.look()
-    tools.look()
+    agent.refresh_changed()
+    tools.refresh_changed()
     world.upstream.open.clear()
     world.counter.open.set()
     await until(lambda: len(world.upstream.asked) == 2)
     await settle()
-    agent.look()
-    tools.look()
+    agent.refresh_changed()
+    tools.refresh_changed()
     line = agent.export().lists["continuations"].entries["p7_g2"]
     assert line.last_committed_model_call_id == "call-1"
     assert line.resource_state_revisions == {"tools": 1}
@@ -38,11 +38,11 @@ async def test_a_call_that_is_recorded_after_a_later_one_is_seen(tmp_path):
     first = policy.start(1)
     await until(lambda: len(policy.upstream.asked) == 2)
     line = wire.Continuation(1, "p7_g2", 0, "p7_g2", "call-2", {})
-    policy.server._heard.books["continuations"].put("p7_g2", line)
-    part.look()
+    policy.server._received.lists["continuations"].put("p7_g2", line)
+    part.refresh_changed()
     assert part.export().lists["rows"].entries == {"p7_g2": ("p7_g2/call-2",)}
     policy.upstream.open.set()
     await first
-    part.look()
+    part.refresh_changed()
     rows = part.export().lists["rows"].entries
     assert rows == {"p7_g2": ("p7_g2/call-1", "p7_g2/call-2")}

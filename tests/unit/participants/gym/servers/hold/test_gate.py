@@ -14,7 +14,7 @@ from quiesce.fsm.running.machine import IllegalEvent, Machine
 from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.hold import EVENTS, HOLD
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.hold.gate import FENCE_PATIENCE_S, Gate
+from quiesce.participants.gym.servers.hold.gate import FENCE_WAIT_S, ServerGate
 from tests.gym_world import (
     TIMED,
     commit,
@@ -36,7 +36,7 @@ class Rig:
         self.root, self.part = root, ScriptedPart()
         self.part.records = {"rows": [{"a": 1}]}
         self.part.report = wire.Report("", counts={"rows": 1})
-        self.gate = Gate(self.part, root)
+        self.gate = ServerGate(self.part, root)
 
     def pass_time(self, seconds: float) -> None:
         """At once."""
@@ -363,7 +363,7 @@ async def test_drain_waits_for_blockers_and_names_at_most_a_hundred(tmp_path):
     waiting = asyncio.create_task(rig.gate.drain(drain(by)))
     await asyncio.sleep(0)
     rig.part.moving = []
-    rig.gate.stir()
+    rig.gate.wake_drain()
     report = await waiting
     assert (report.quiet, report.phase, report.blockers) == (True, hold.HELD, ())
 
@@ -397,7 +397,7 @@ async def test_a_restore_gives_up_what_does_not_end_soon(tmp_path):
     rig.part.moving = ["p1"]
     assert not (await rig.gate.drain(drain(fence(1), timeout_s=0.0))).quiet
     assert rig.gate.holds_replies
-    rig.pass_time(FENCE_PATIENCE_S)
+    rig.pass_time(FENCE_WAIT_S)
     assert (await rig.gate.drain(drain(fence(1), timeout_s=0.0))).quiet
     assert "give_up" in rig.part.did
 

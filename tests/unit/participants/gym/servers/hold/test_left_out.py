@@ -169,7 +169,7 @@ async def test_what_is_left_out_ahead_while_a_commit_begins_is_named_in_it(tmp_p
     export.without([ODD])  # as the copy ahead does
     (tmp_path / folder_of(fence(1))).mkdir()
     told = await world.resource.gate._writer.commit(
-        commit(fence(1)), export, world.resource.gate._over
+        commit(fence(1)), export, world.resource.gate._hold_ended
     )
     assert restarts({"resource": told}) == LEFT_OUT
 

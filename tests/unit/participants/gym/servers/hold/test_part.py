@@ -11,9 +11,9 @@ from attrs import evolve
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
-from quiesce.participants.gym.servers.hold.part import own_line
+from quiesce.participants.gym.servers.hold.part import trusted_json_line
 from quiesce.participants.gym.servers.policy import ledger as ledgers
-from quiesce.participants.gym.servers.policy.ledger import Call, Ledger
+from quiesce.participants.gym.servers.policy.ledger import CallLedger, LedgerCall
 from tests.gym_world import TIMED, World, code, drain, fence, lines, send, stage
 from tests.unit.participants.gym.servers.agent.test_server import _saved_at_call_2
 
@@ -21,12 +21,14 @@ from tests.unit.participants.gym.servers.agent.test_server import _saved_at_call
 def test_a_turn_whose_call_still_moves_is_not_saved():
     """The agent's index names it, but no reply is recorded here: the rollout starts over."""
     line = wire.Continuation(1, "p7_g2", 0, "p7_g2", "call-1", {})
-    ledger = Ledger(wire.RunId(1, 0), 0, {1: Call("digest", "p7_g2/call-1", moving="row")})
+    ledger = CallLedger(
+        wire.RunId(1, 0), 0, {1: LedgerCall("digest", "p7_g2/call-1", waiting_for="row")}
+    )
     known, index = TrackedDict(), TrackedDict()
     known.put("p7_g2", ledger)
     index.put("p7_g2", line)
     part = ledgers.LedgerPart(known, index)
-    part.look()
+    part.refresh_changed()
     export = part.export()
     assert export.report.restarts == (wire.Restart("p7_g2", wire.LINEAGE_LOST),)
     assert not export.records["ledger"].versions.entries
@@ -34,7 +36,7 @@ def test_a_turn_whose_call_still_moves_is_not_saved():
 
 @pytest.mark.parametrize("text", ["plain", "Grüße 你好 \u2028 \x7f", "\udcff half of a pair"])
 def test_every_text_is_one_line_and_comes_back(text):
-    line = own_line({"body": text, "revision": None})
+    line = trusted_json_line({"body": text, "revision": None})
     assert line.count(b"\n") == 1
     assert line.endswith(b"}\n")
     assert json.loads(line) == {"body": text, "revision": None}

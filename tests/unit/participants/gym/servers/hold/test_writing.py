@@ -17,7 +17,7 @@ from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import offload, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold import writing
-from quiesce.participants.gym.servers.hold.part import Export, Keyed
+from quiesce.participants.gym.servers.hold.part import KeyedRecords, PartExport
 from quiesce.participants.gym.servers.hold.writing import Writer
 from quiesce.participants.testing.in_process import ByHost
 from quiesce.storage.parts.log import SegmentWriter
@@ -159,13 +159,13 @@ class Part:
 
     def __init__(self) -> None:
         self._there = TrackedDict[int]()
-        self._there.become({"a": 1, "b": 1})
+        self._there.replace_all({"a": 1, "b": 1})
 
     def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
         yield from ()
 
-    def ahead(self, _: wire.Precopy) -> Export:
-        return Export({"turns": Keyed(self._there, self._line)}, wire.Report(""))
+    def ahead(self, _: wire.Precopy) -> PartExport:
+        return PartExport({"turns": KeyedRecords(self._there, self._line)}, wire.Report(""))
 
     def _line(self, name: str) -> tuple[int, bytes]:
         version = self._there.entries[name]
@@ -176,5 +176,5 @@ class Part:
 async def test_a_rollout_that_a_pause_finds_gone_is_not_written_ahead(tmp_path):
     """The copy ahead still runs when the server looks at its rollouts for the snapshot."""
     writer = Writer(tmp_path, "gym/agent/a0", Part(), small_bytes=0)
-    await writer.ahead(wire.Precopy(fence=fence(0), **TIMED))
+    await writer.precopy(wire.Precopy(fence=fence(0), **TIMED))
     assert writer._logs["turns"]._at.keys() == {"a"}

@@ -17,9 +17,9 @@ import pytest
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.nemo import checkpointed_nemo_server, sessions_of
-from quiesce.participants.gym.servers.nemo.inventory import Places
+from quiesce.participants.gym.servers.nemo.inventory import StateWalker
 from quiesce.participants.gym.servers.nemo.sessions import Dictionaries, report_sessions
-from quiesce.participants.gym.servers.nemo.wrapping import Settings, resource_server
+from quiesce.participants.gym.servers.nemo.wrapping import NemoSettings, resource_server
 
 HELPERS = """
 NOTES = {}
@@ -76,7 +76,7 @@ class Process:
             await app({**scope, "session": session}, receive, send)
 
         saves = sessions_of(stock) if sessions is None else sessions
-        settings = Settings(root, "secret", None, None)
+        settings = NemoSettings(root, "secret", None, None)
         self.ours = resource_server(self.server, with_session, settings, saves, fastapi=app)
         self.codec: Any = self.ours.inner
 
@@ -216,10 +216,10 @@ async def test_a_stateless_server_that_keeps_something_is_warned_of(start: Start
 
 
 async def test_one_walk_serves_all_sessions_of_a_pause(start: Start, monkeypatch) -> None:
-    process, walk, walks = start(), Places.walk, []
+    process, walk, walks = start(), StateWalker.walk, []
     for who in "abc":
         await process.call(who)
-    monkeypatch.setattr(Places, "walk", lambda *given: walks.append(1) or walk(*given))
+    monkeypatch.setattr(StateWalker, "walk", lambda *given: walks.append(1) or walk(*given))
     for who in "abc":
         process.codec.export_session(who)
     assert len(walks) == 1

@@ -12,10 +12,13 @@ import pytest
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.data_plane.plane import check_row
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.policy.capture import CallVersions, is_captured, row_of
+from quiesce.participants.gym.servers.policy.capture import CallVersions, build_row, is_captured
 from quiesce.participants.gym.servers.policy.loop_request import read_request
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
-from quiesce.participants.gym.servers.policy.request_rewrite import ModelRequest, asked_for
+from quiesce.participants.gym.servers.policy.request_rewrite import (
+    ModelRequest,
+    with_capture_fields,
+)
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.rollouts.model_apis import api_of, sse
 from quiesce.participants.testing.in_process import InProcess, read_body
@@ -80,7 +83,7 @@ def before(sample: Sample, root: Any, **options: Any) -> Policy:
 
 def row_of_reply(reply: Any, path: str = CHAT, request: bytes = b"{}") -> Any:
     return unpack_row(
-        row_of(read_request(path, request, PromptParser()), reply, CallVersions(9, 9))
+        build_row(read_request(path, request, PromptParser()), reply, CallVersions(9, 9))
     )
 
 
@@ -166,12 +169,12 @@ def test_only_what_the_loop_did_not_ask_for_is_taken_out(tmp_path):
 
 def test_includes_of_responses_are_added_to(tmp_path):
     known = api_of("/v1/responses")
-    asked = asked_for(
+    asked = with_capture_fields(
         read_request(known.path, b'{"include": ["x"]}', PromptParser()), known.asks[0]
     )
     assert json.loads(asked.body)["include"] == ["x", "message.output_text.logprobs"]
     assert "logprobs" in asked.extra
-    own = asked_for(read_request(known.path, asked.body, PromptParser()), known.asks[0])
+    own = with_capture_fields(read_request(known.path, asked.body, PromptParser()), known.asks[0])
     assert (own.body, own.extra) == (asked.body, frozenset())
 
 
@@ -198,7 +201,10 @@ def test_a_request_that_is_wrong_by_itself_is_refused_as_the_loop_sent_it(tmp_pa
 
 @pytest.mark.parametrize("body", [b"not json", b"[]", b"", b"[" * 100_000])
 def test_requests_that_are_no_objects_go_on_as_they_are(body):
-    assert asked_for(read_request(CHAT, body, PromptParser()), {"logprobs": True}).body == body
+    assert (
+        with_capture_fields(read_request(CHAT, body, PromptParser()), {"logprobs": True}).body
+        == body
+    )
 
 
 # -- replies that lack something --------------------------------------------------------------

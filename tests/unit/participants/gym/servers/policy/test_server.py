@@ -257,7 +257,7 @@ def test_marked_callers_are_refused_others_pass(tmp_path):
         assert (await policy.control("drain", drain(by))).quiet
         policy.upstream.open.set()
         assert (await stock).status_code == 200
-        assert policy.server.gate.still
+        assert policy.server.gate.drained
 
     run(tmp_path, main)
 
@@ -307,7 +307,7 @@ def test_drain_none_waits_for_a_row_that_is_being_written(tmp_path):
         await until(
             lambda: (
                 "p7_g2" in policy.server._ledgers.entries
-                and policy.server._ledgers.entries["p7_g2"].calls[1].moving == "row"
+                and policy.server._ledgers.entries["p7_g2"].calls[1].waiting_for == "row"
             )
         )
         by = fence(1)

@@ -43,7 +43,7 @@ FIRST = "snapshot_000001-000001"
 
 @pytest.fixture(autouse=True)
 def no_patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate, "FENCE_PATIENCE_S", 0.0)
+    monkeypatch.setattr(gate, "FENCE_WAIT_S", 0.0)
 
 
 class Tools:
@@ -179,7 +179,7 @@ async def test_a_call_that_can_be_cancelled_is(tools: Tools) -> None:
     saved, in_a_thread = await saved_and_hung(tools)
     tools.counter.open.clear()  # for ever
     hung = asyncio.create_task(tools.call(OTHER, 1, "1.0"))
-    await until(lambda: len(tools.server._calls.under_way) == 2)
+    await until(lambda: len(tools.server._calls.in_flight) == 2)
     await tools.restore(fence(1, 2), saved)
     assert code(await hung) == (409, wire.STALE_ATTEMPT)
     assert not in_a_thread.done()
@@ -195,7 +195,7 @@ def test_a_restore_waits_for_shared_state_and_names_the_server(tmp_path: Any) ->
         tools = Tools(tmp_path, isolation="shared")
         tools.counter.open.clear()
         hung = asyncio.create_task(tools.call(HUNG, 0, "1.0"))
-        await until(lambda: tools.server._calls.under_way)
+        await until(lambda: tools.server._calls.in_flight)
         assert (await tools.fence(fence(1, 2))).blockers == (HUNG,)
         tools.counter.open.set()
         assert (await tools.control("drain", drain(fence(1, 2)))).quiet

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from quiesce.participants.gym.protocol.wire import RunId
-from quiesce.participants.gym.servers.resource.calls import ToolRequest, named_apart
+from quiesce.participants.gym.servers.resource.calls import ToolRequest, scope_with_unique_rollout
 from quiesce.participants.gym.servers.resource.request_log import RequestLog
-from quiesce.participants.gym.servers.resource.sessions import Session
+from quiesce.participants.gym.servers.resource.sessions import ResourceSession
 
 
 def test_a_rewound_session_never_has_the_name_of_one_that_was_dropped():
     def name_after_a_rewind():
-        session = Session(RunId(1, 0), 0)
+        session = ResourceSession(RunId(1, 0), 0)
         session.log = RequestLog(seed="the same seed")
         session.note_rewind()
-        return named_apart(ToolRequest({"headers": []}, {}, b""), "p0_g0", session, 0)["headers"]
+        return scope_with_unique_rollout(
+            ToolRequest({"headers": []}, {}, b""), "p0_g0", session, 0
+        )["headers"]
 
     assert name_after_a_rewind() != name_after_a_rewind()

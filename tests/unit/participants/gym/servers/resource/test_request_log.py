@@ -129,7 +129,7 @@ async def test_what_every_call_brings_is_not_remembered() -> None:
     log = request_log.RequestLog()
     of_the_call = [(b"authorization", b"me"), (wire.ROLLOUT.encode(), b"p1_g0")]
     scope = {"type": "http", "method": "GET", "path": "/", "query_string": b""}
-    await log.ask(app, {**scope, "headers": [*of_the_call, (b"x-game", b"1")]}, b"")
+    await log.call_and_log(app, {**scope, "headers": [*of_the_call, (b"x-game", b"1")]}, b"")
     assert log.record().entries[0].headers == (("x-game", "1"),)
 
 

@@ -385,7 +385,7 @@ def test_drain_waits_for_calls_that_may_change_what_is_saved(tmp_path, isolation
         tools.counter.open.clear()
         call = asyncio.create_task(tools.call("r1", 0))
         stock = asyncio.create_task(tools.client.post("/add", json={"n": 1}))
-        await until(lambda: tools.server._calls.under_way and tools.server._unmarked)
+        await until(lambda: tools.server._calls.in_flight and tools.server._calls_without_rollout)
         by = fence(1)
         await tools.control("prepare", prepare(by))
         report = await tools.control("drain", drain(by, timeout_s=0.0))
@@ -425,7 +425,7 @@ def test_a_session_that_a_stranger_may_have_changed_is_saved_again(tmp_path):
         await tools.call("r1", 0)
         tools.counter.open.clear()
         stock = asyncio.create_task(tools.client.post("/add", json={"n": 1}))
-        await until(lambda: tools.server._unmarked)
+        await until(lambda: tools.server._calls_without_rollout)
         for number, count in enumerate((5, 6), start=1):
             counts["p7_g2"] = count
             by = fence(number)
