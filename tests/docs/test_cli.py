@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import Preempted
+from quiesce._query.locations import INTERRUPTED, OK, REFUSED, USAGE
 from quiesce.cli import COMMANDS, command
 from quiesce.cli.command import parsers
 from quiesce.cli.run import SOME_FAILED
@@ -31,8 +32,8 @@ def test_a_command_has_a_section_with_exactly_its_options(name: str) -> None:
 
 def test_the_exit_codes_are_listed() -> None:
     listed = list(map(int, re.findall(r"^\| (\d+) \|", COMMON, re.MULTILINE)))
-    failures = [command.REFUSED, command.USAGE, SOME_FAILED, command.INTERRUPTED]
-    assert listed == [command.OK, *failures, Preempted(None).code]
+    failures = [REFUSED, USAGE, SOME_FAILED, INTERRUPTED]
+    assert listed == [OK, *failures, Preempted(None).code]
 
 
 def test_the_durations_are_understood() -> None:

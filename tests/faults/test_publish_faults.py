@@ -39,7 +39,15 @@ def test_no_operation_escapes_the_shim() -> None:
     text = "".join(Path(module.__file__).read_text() for module in (durable, tree))
     called = set(re.findall(r"\bos\.([a-z_0-9]+)\(", text))
     assert "fsync" in called
-    assert called - COUNTED <= {"fspath", "geteuid", "getpid", "kill", "strerror"}
+    hints = {"posix_fadvise"}  # Their errors are ignored.
+    assert called - COUNTED - hints <= {
+        "fsencode",
+        "fspath",
+        "geteuid",
+        "getpid",
+        "kill",
+        "strerror",
+    }
 
 
 def test_a_failed_fsync_of_data_ends_the_draft(tmp_path: Path) -> None:

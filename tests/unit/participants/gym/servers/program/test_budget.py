@@ -7,7 +7,7 @@ import math
 import httpx
 import pytest
 
-from quiesce.participants.gym.servers.program import budget, server
+from quiesce.participants.gym.servers.program import budget, runs, server
 from quiesce.participants.gym.servers.program.command_line import CommandLine
 from quiesce.participants.gym.servers.runs.rollout_states import MODEL, RETRY
 from tests.program_world import DictSandbox, World, saved_at, starts_over, until
@@ -18,7 +18,7 @@ from tests.waiting import settle
 def clock(monkeypatch):
     """The stopwatches' time, which moves only when a test adds to `clock[0]`."""
     now_s = [0.0]
-    monkeypatch.setattr(budget, "now_s", lambda: now_s[0])
+    monkeypatch.setattr(runs, "now_s", lambda: now_s[0])
     monkeypatch.setattr(server, "CHECK_LIMITS_S", 0.002)
     return now_s
 
