@@ -52,25 +52,25 @@ class ServerErrorLog:
     def counts(self) -> dict[str, int]:
         """Return the number of errors in each server's current series."""
         return {
-            server: sum(trouble.count for trouble in kinds.values())
+            server: sum(errors.count for errors in kinds.values())
             for server, kinds in self._kinds.items()
         }
 
-    def record(self, server: str, who: str, kind: str, error: Exception) -> None:
-        """Record that a request of the caller `who` to this server failed."""
-        self._retrying[server].add(who)
-        self._kinds[server][kind].record(f"{server} returned no result for {who}", error)
+    def record(self, server: str, caller: str, kind: str, error: Exception) -> None:
+        """Record that a request of the caller `caller` to this server failed."""
+        self._retrying[server].add(caller)
+        self._kinds[server][kind].record(f"{server} returned no result for {caller}", error)
 
-    def record_success(self, server: str, who: str) -> None:
-        """Record that the caller `who` got a response, which may end the server's series."""
-        helped = who in self._retrying.get(server, ())
-        self.forget_caller(server, who)
-        if helped or server not in self._retrying:
+    def record_success(self, server: str, caller: str) -> None:
+        """Record that the caller `caller` got a response, which may end the server's series."""
+        had_failed = caller in self._retrying.get(server, ())
+        self.forget_caller(server, caller)
+        if had_failed or server not in self._retrying:
             self._kinds.pop(server, None)
 
-    def forget_caller(self, server: str, who: str) -> None:
-        """Record that the caller `who` is no longer retrying this server."""
-        if (asking := self._retrying.get(server)) is not None:
-            asking.discard(who)
-            if not asking:
+    def forget_caller(self, server: str, caller: str) -> None:
+        """Record that the caller `caller` is no longer retrying this server."""
+        if (retrying := self._retrying.get(server)) is not None:
+            retrying.discard(caller)
+            if not retrying:
                 del self._retrying[server]

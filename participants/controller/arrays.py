@@ -73,7 +73,7 @@ def padded_batch(
     """
     check_choice("side", side, Side)
     np, sequences = _import_numpy(), list(_sequences(rows, need_logprobs))
-    longest = max((one.length for one in sequences), default=0)
+    longest = max((sequence.length for sequence in sequences), default=0)
     width = longest if length is None else length
     if width < longest:
         raise ValueError(
@@ -84,11 +84,13 @@ def padded_batch(
     batch = {name: np.full(shape, fill, kind) for name, (kind, fill) in _PER_TOKEN.items()}
     batch["input_ids"][:] = pad_id
     batch["attention_mask"] = np.zeros(shape, "int64")
-    for line, one in enumerate(sequences):
-        place = slice(0, one.length) if side == "right" else slice(width - one.length, width)
-        batch["attention_mask"][line, place] = 1
+    for line, sequence in enumerate(sequences):
+        columns = (
+            slice(0, sequence.length) if side == "right" else slice(width - sequence.length, width)
+        )
+        batch["attention_mask"][line, columns] = 1
         for name in _PER_TOKEN:
-            batch[name][line, place] = one.tokens.pop(name)
+            batch[name][line, columns] = sequence.tokens.pop(name)
     return batch | _per_sequence(sequences)
 
 
@@ -109,10 +111,14 @@ def packed_batch(rows: Iterable[Row | HasRow], *, need_logprobs: bool = True) ->
     """
     np, sequences = _import_numpy(), list(_sequences(rows, need_logprobs))
     batch = {
-        name: np.concatenate([np.empty(0, kind), *(one.tokens.pop(name) for one in sequences)])
+        name: np.concatenate(
+            [np.empty(0, kind), *(sequence.tokens.pop(name) for sequence in sequences)]
+        )
         for name, (kind, _) in _PER_TOKEN.items()
     }
-    batch["cu_seqlens"] = np.cumsum([0, *(one.length for one in sequences)], dtype="int32")
+    batch["cu_seqlens"] = np.cumsum(
+        [0, *(sequence.length for sequence in sequences)], dtype="int32"
+    )
     return batch | _per_sequence(sequences)
 
 
@@ -141,28 +147,33 @@ def _dtype_if_empty(column: str) -> str:
 
 def _sequences(rows: Iterable[Row | HasRow], need_logprobs: bool) -> Iterator[_Sequence]:
     """Yield the token sequences of all rows, each with its row's index and reward."""
-    for index, given in enumerate(rows):
-        row: Any = getattr(given, "packed_row", given)
+    for index, item in enumerate(rows):
+        row: Any = getattr(item, "packed_row", item)
         if not hasattr(row, "keys"):
             raise ValueError(
                 f"Item {index} is a {type(row).__name__}, not a training row or a rollout. Pass "
                 "the values of a dict of rows, or the rollouts of all groups in one list."
             )
         reward = float(row.get("reward", "nan"))
-        for one in trajectories(row, need_logprobs=need_logprobs):
-            length = len(one.prompt_ids) + len(one.completion_ids)
-            yield _Sequence(_per_token(one, length), length, len(one.prompt_ids), index, reward)
+        for trajectory in trajectories(row, need_logprobs=need_logprobs):
+            length = len(trajectory.prompt_ids) + len(trajectory.completion_ids)
+            yield _Sequence(
+                _per_token(trajectory, length), length, len(trajectory.prompt_ids), index, reward
+            )
 
 
-def _per_token(one: Trajectory, length: int) -> dict[str, Array]:
+def _per_token(trajectory: Trajectory, length: int) -> dict[str, Array]:
     """Return a trajectory's ids, mask, logprobs and so on, as arrays with one item per token."""
-    np, start = _import_numpy(), len(one.prompt_ids)
+    np, start = _import_numpy(), len(trajectory.prompt_ids)
     tokens = {name: np.full(length, fill, kind) for name, (kind, fill) in _PER_TOKEN.items()}
     tokens["position_ids"][:] = np.arange(length)
-    tokens["input_ids"][:start], tokens["input_ids"][start:] = one.prompt_ids, one.completion_ids
-    tokens["loss_mask"][start:], tokens["logprobs"][start:] = one.mask, one.logprobs
-    tokens["calls"][start:] = one.calls
-    tokens["policy_versions"][start:] = one.policy_versions or UNKNOWN_VERSION
+    tokens["input_ids"][:start], tokens["input_ids"][start:] = (
+        trajectory.prompt_ids,
+        trajectory.completion_ids,
+    )
+    tokens["loss_mask"][start:], tokens["logprobs"][start:] = trajectory.mask, trajectory.logprobs
+    tokens["calls"][start:] = trajectory.calls
+    tokens["policy_versions"][start:] = trajectory.policy_versions or UNKNOWN_VERSION
     return tokens
 
 
@@ -170,10 +181,10 @@ def _per_sequence(sequences: list[_Sequence]) -> dict[str, Array]:
     """Return the arrays that have one item per sequence: lengths, row indices and rewards."""
     np = _import_numpy()
     return {
-        "lengths": np.array([one.length for one in sequences], "int64"),
-        "prompt_lengths": np.array([one.prompt_length for one in sequences], "int64"),
-        "row_indices": np.array([one.row_index for one in sequences], "int64"),
-        "rewards": np.array([one.reward for one in sequences], "float32"),
+        "lengths": np.array([sequence.length for sequence in sequences], "int64"),
+        "prompt_lengths": np.array([sequence.prompt_length for sequence in sequences], "int64"),
+        "row_indices": np.array([sequence.row_index for sequence in sequences], "int64"),
+        "rewards": np.array([sequence.reward for sequence in sequences], "float32"),
     }
 
 

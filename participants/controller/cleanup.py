@@ -1,4 +1,4 @@
-"""Deletes what the servers and the data plane hold of rollouts that are stored or over."""
+"""Deletes what the servers and the data plane hold of rollouts that are stored or have ended."""
 
 from __future__ import annotations
 
@@ -18,13 +18,21 @@ from quiesce.participants.data_plane.plane import CAPTURE, DataPlane
 from quiesce.participants.error_log import ThrottledLog
 
 _log = logger("quiesce.controller")
+_acks_log = logger("quiesce.acks")
 
-# --------------------------------------------------------------------------------------------------
-# What the acknowledgement outbox and the reconciler need from the controller that owns them.
+ACK_BATCH = 256  # results per message
+SEND_TIMEOUT_S = 10.0
+
+RECONCILE_EVERY_S = 60.0
+RECONCILE_TIMEOUT_S = 3.0
+_ROLLOUT_ID = re.compile(r"p(?P<number>[0-9]{1,18})(f(?P<fork>[0-9]{1,18}))?_g[0-9]+")
 
 
 class CleanupOwner(Protocol):
-    """A view of `RlController`. A restore replaces some of its attributes, so do not cache them."""
+    """What cleanup needs from `RlController`.
+
+    A restore replaces some of these attributes, so do not cache them.
+    """
 
     plane: DataPlane
     gym: GymCalls
@@ -44,20 +52,14 @@ class CleanupOwner(Protocol):
         """Return a context for one ledger change. It yields None if a restore has made it stale."""
 
 
-# --------------------------------------------------------------------------------------------------
-# Acknowledges results that the controller has stored, so that Gym can delete its copies.
-#
-# The ledger lists the pending acknowledgements. One becomes pending in the mutation that stores and
-# seals the training row, so it is never sent earlier. While dispatch is stopped, the outbox sends
-# nothing on its own, and a snapshot saves unsent acknowledgements as pending.
-
-
-_acks_log = logger("quiesce.acks")
-ACK_BATCH = 256  # results per message
-SEND_TIMEOUT_S = 10.0
-
-
 class AckOutbox:
+    """Acknowledges results that the controller has stored, so that Gym can delete its copies.
+
+    The ledger lists the pending acknowledgements. One becomes pending in the mutation that stores
+    and seals the training row, so it is never sent earlier. While dispatch is stopped, the outbox
+    sends nothing on its own, and a snapshot saves unsent acknowledgements as pending.
+    """
+
     def __init__(self, rl: CleanupOwner) -> None:
         self._rl = rl
         self.errors = ThrottledLog(_acks_log)
@@ -69,8 +71,8 @@ class AckOutbox:
             async with asyncio.timeout(limit_s):
                 await self._send_all(limit_s)
         except (Refused, OSError, TimeoutError) as error:
-            owed = len(self._rl.ledger.unacknowledged())
-            self.errors.record(f"Could not acknowledge {owed} results", error)
+            pending = len(self._rl.ledger.unacknowledged())
+            self.errors.record(f"Could not acknowledge {pending} results", error)
         else:
             self.errors.reset()
         return len(self._rl.ledger.unacknowledged())
@@ -88,36 +90,29 @@ class AckOutbox:
         """
         async with self._sending:
             incarnation, refusals = self._rl.incarnation, list[Refused]()
-            owed = self._rl.ledger.unacknowledged()[::-1]
+            pending = self._rl.ledger.unacknowledged()[::-1]
             for batch in (
-                owed[start : start + ACK_BATCH] for start in range(0, len(owed), ACK_BATCH)
+                pending[start : start + ACK_BATCH] for start in range(0, len(pending), ACK_BATCH)
             ):
                 try:
                     await call_gym(self._rl.gym.acknowledge(batch, limit_s, incarnation))
                 except Refused as refusal:
                     refusals.append(refusal)
                     continue
-                async with self._rl.change("acknowledge", incarnation) as slot:
-                    if slot is not None:
-                        self._rl.ledger.acknowledged(slot, batch)
+                async with self._rl.change("acknowledge", incarnation) as permit:
+                    if permit is not None:
+                        self._rl.ledger.acknowledged(permit, batch)
             if refusals:
                 raise refusals[0]
 
 
-# --------------------------------------------------------------------------------------------------
-# Deletes what the servers and the data plane still hold of rollouts that are over (L16).
-#
-# Any single message can be lost, and a server that was declared lost can wake up and write. So this
-# compares what exists with the ledger, and does not depend on how it got there.
-
-
-RECONCILE_EVERY_S = 60.0
-RECONCILE_TIMEOUT_S = 3.0
-_ROLLOUT_ID = re.compile(r"p(?P<number>[0-9]{1,18})(f(?P<fork>[0-9]{1,18}))?_g[0-9]+")
-
-
 class Reconciler:
-    """Deletes leftovers once a minute, and whenever the last unfinished rollout has ended."""
+    """Deletes what the servers and the data plane still hold of ended rollouts (L16).
+
+    Any single message can be lost, and a server that was declared lost can wake up and write. So
+    this compares what exists with the ledger, and does not depend on how it got there. It runs once
+    a minute, and whenever the last unfinished rollout has ended.
+    """
 
     def __init__(self, rl: CleanupOwner) -> None:
         self._rl, self._errors = rl, ThrottledLog(_log)
@@ -147,17 +142,19 @@ class Reconciler:
         assert self._gym is not None
         rl, incarnation = self._rl, self._rl.incarnation
         try:
-            held = await call_gym(self._gym.inventory(RECONCILE_TIMEOUT_S, incarnation))
-            over = {server: list(filter(self._has_ended, names)) for server, names in held.items()}
-            if over := {server: names for server, names in over.items() if names}:
-                await call_gym(self._gym.retire_on(over, RECONCILE_TIMEOUT_S, incarnation))
+            inventory = await call_gym(self._gym.inventory(RECONCILE_TIMEOUT_S, incarnation))
+            ended = {
+                server: list(filter(self._has_ended, names)) for server, names in inventory.items()
+            }
+            if ended := {server: names for server, names in ended.items() if names}:
+                await call_gym(self._gym.retire_on(ended, RECONCILE_TIMEOUT_S, incarnation))
             # Rollouts that are still in the ledger have their rows cleared through it.
             rows = [
                 key for key in await rl.plane.keys(CAPTURE) if self._has_left_ledger(owner_of(key))
             ]
             if rows:
-                async with rl.change("clear", incarnation) as slot:
-                    if slot is not None and not rl.gate.closed:
+                async with rl.change("clear", incarnation) as permit:
+                    if permit is not None and not rl.gate.closed:
                         await rl.plane.clear(CAPTURE, rows)
         except (Refused, OSError, TimeoutError) as error:
             self._errors.record("Could not delete what finished rollouts have left", error)

@@ -1,8 +1,8 @@
 """`RlController`, the built-in implementation of `RlState`.
 
-It combines a ledger, a loader, a replay index, a dispatch gate and an acknowledgement outbox on top
-of a data plane. Each of these changes is one barrier mutation, so a snapshot never contains half of
-it:
+It combines a ledger, a loader, a training queue, a dispatch gate and an acknowledgement outbox on
+top of a data plane. Each of these changes is one barrier mutation, so a snapshot never contains
+half of it:
 
 - Drawing a prompt and reserving its group.
 - Storing a training row, sealing its ledger entry, queuing its acknowledgement and clearing its
@@ -164,14 +164,17 @@ class RlController:
         keep_rollouts: Path | str | None = None,
     ) -> None:
         if (servers is not None and not servers) or group_size < 1 or max_start_overs < 0:
-            raise ValueError("RlController needs an agent server and a group_size of at least 1")
+            raise ValueError(
+                "RlController needs at least one agent server, a group_size of at least 1, "
+                "and a max_start_overs of at least 0."
+            )
         if not 0 <= max_masked < group_size:
             raise ValueError(
-                f"max_masked is {max_masked!r}: it must be from 0 to {group_size - 1}, so that a "
-                f"group of {group_size} keeps a member"
+                f"max_masked is {max_masked!r}. It must be from 0 to {group_size - 1}, so that a "
+                f"group of {group_size} keeps at least one rollout."
             )
         if max_outages < 0:
-            raise ValueError(f"max_outages is {max_outages!r}: it must be 0 or more")
+            raise ValueError(f"max_outages is {max_outages!r}. It must be 0 or more.")
         self.plane, self.barrier, self.gym, self.loader = plane, barrier, gym, loader
         self._servers, self._turns = tuple(servers or ()), turns
         self.max_start_overs = max_start_overs
@@ -207,16 +210,16 @@ class RlController:
         if self.loader.exhausted:
             return None
         incarnation, servers = self.incarnation, await self.agents()
-        async with self.change("draw", incarnation) as slot:
+        async with self.change("draw", incarnation) as permit:
             number = self.loader.drawn
-            prompt = None if slot is None else self.loader.draw()
-            if slot is None or prompt is None:
+            prompt = None if permit is None else self.loader.draw()
+            if permit is None or prompt is None:
                 return None
             first = number * self.group_size
             turn = range(first, first + self.group_size)
             in_turn = [servers[index % len(servers)] for index in turn]
             group = self._group_name(number, prompt)
-            self.ledger.reserve(slot, group, prompt, in_turn)
+            self.ledger.reserve(permit, group, prompt, in_turn)
             return group
 
     def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
@@ -233,12 +236,12 @@ class RlController:
         if entry is None:
             return None
         server = await self.gate.wait_for_server(*await self.candidates(entry))
-        async with self.change("dispatch", incarnation) as slot:
+        async with self.change("dispatch", incarnation) as permit:
             entry = self.ledger.get(rollout_id)
-            if slot is None or entry is None or entry.state != "reserved":
+            if permit is None or entry is None or entry.state != "reserved":
                 return None
             request = self._request(entry)  # the loader may not have its prompt
-            self.ledger.dispatch(slot, rollout_id, server)
+            self.ledger.dispatch(permit, rollout_id, server)
             return request
 
     async def candidates(self, entry: LedgerEntry) -> Sequence[str]:
@@ -269,17 +272,17 @@ class RlController:
         gym = cast("RecoveryCalls", self.gym)
         with contextlib.suppress(TimeoutError, Refused):
             async with asyncio.timeout(limit_s):
-                outlook = await call_gym(gym.outlook())
-                if outlook.loss_count == self._losses_settled and not self._any_without_server():
+                health = await call_gym(gym.outlook())
+                if health.loss_count == self._losses_settled and not self._any_without_server():
                     return True
-                if outlook.silent or (outlook := await call_gym(gym.recover())).silent:
+                if health.silent or (health := await call_gym(gym.recover())).silent:
                     return True  # The save either fails, or `check_recovered` decides.
                 calm = 0
                 while calm < CALM_POLLS:
                     self.backoffs.interrupt_all()
                     await asyncio.sleep(POLL_S)
                     calm = 0 if self._any_without_server() else calm + 1
-                self._losses_settled = outlook.loss_count
+                self._losses_settled = health.loss_count
                 return True
         return False
 
@@ -290,7 +293,7 @@ class RlController:
     async def unsaved(
         self, runs: Mapping[str, tuple[str, int] | None], *, after_loss: bool
     ) -> dict[str, str]:
-        """Return the started rollouts that Gym's part silently lacks, with the reasons (S20).
+        """Return the started rollouts that no server saved or reported, with reasons (S20).
 
         Args:
             runs: The server and run number of each saved rollout, and None for each that Gym
@@ -317,7 +320,7 @@ class RlController:
         return reasons
 
     def check_recovered(self, runs: Collection[str]) -> None:
-        """Abort the save if a run that is being recovered is missing from Gym's part.
+        """Abort the save if no server has saved a run that is moving off a lost server.
 
         A server may have been lost since `until_recovered`, or a run that was sent may not have
         arrived yet. The same run never aborts two saves in a row (L13).
@@ -374,7 +377,9 @@ class RlController:
             OSError: The data plane failed. It may be a TimeoutError.
         """
         if not reply.is_outage:
-            raise ValueError(f"{reply.rollout_id} met no outage: its end is {reply.end!r}")
+            raise ValueError(
+                f"Cannot mask {reply.rollout_id}. Its end {reply.end!r} is not an outage."
+            )
         async with self._masking:
             entry = self.in_flight(request)
             if entry is None:
@@ -384,7 +389,7 @@ class RlController:
 
     async def _seal(self, request: RunRequest, reply: RunReply) -> bool:
         """Store the run's training row and mark it finished. Return False if it is stale."""
-        async with self.mutation("finish") as slot:
+        async with self.mutation("finish") as permit:
             entry = self.in_flight(request)
             if entry is None:
                 return False
@@ -396,15 +401,15 @@ class RlController:
                 # Its group was dropped meanwhile.
                 await self.plane.clear(TRAIN, [entry.rollout_id])
                 return False
-            self.ledger.seal(slot, entry.rollout_id, reply.result_digest, row, reply.rows)
+            self.ledger.seal(permit, entry.rollout_id, reply.result_digest, row, reply.rows)
             self.costs.ended_turns += len(self._without_shared_rows(reply.rows, [entry]))
             if reply.is_outage:
-                self.ledger.mask(slot, entry.rollout_id)
+                self.ledger.mask(permit, entry.rollout_id)
                 self.costs.count("rollouts_masked", reply.end)
             if all(sibling.state == "sealed" for sibling in self.ledger.group(entry.group)):
                 self.replay.add(entry.group)
                 self.forks.release(entry.group, self.ledger)
-            await self._clear(slot)
+            await self._clear(permit)
             return True
 
     async def start_over(self, request: RunRequest, reason: str, *, counted: bool = True) -> None:
@@ -420,19 +425,19 @@ class RlController:
             return
         if counted and entry.start_overs >= self.max_start_overs:
             _log.warning(
-                "%s: gave up after %d start-overs: %s",
+                "Dropping group %s, because a rollout failed again after %d start-overs (%s).",
                 *(entry.group, entry.start_overs, describe_reason(reason)),
             )
             await self.drop(entry.group, GAVE_UP)
             return
-        async with self.mutation("start_over") as slot:
+        async with self.mutation("start_over") as permit:
             name = entry.rollout_id
             rows = keys_by_rollout(await self.plane.keys(CAPTURE), [name])[name]
             # Earlier histories are already counted, and a fork reuses its shared turns.
             lost = set(rows).difference(entry.rows, self.forks.shared_rows([entry], rows))
             tokens = await count_tokens(self.plane, lost)
             if self.in_flight(request) is not None:
-                self.ledger.restart(slot, name, reason, rows, counted=counted)
+                self.ledger.restart(permit, name, reason, rows, counted=counted)
                 self.costs.started_over(reason, len(lost), tokens)
 
     async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
@@ -469,14 +474,14 @@ class RlController:
         """
         incarnation = self.incarnation
         await self.gate.wait_open()
-        async with self.change("drop", incarnation) as slot:
+        async with self.change("drop", incarnation) as permit:
             keys = await self.plane.keys(CAPTURE)
             # Read after the await, because a sibling may have dropped the group meanwhile.
             members = self.ledger.group(group)
-            if slot is None or not members or members[0].is_closed:
+            if permit is None or not members or members[0].is_closed:
                 return
             rows = keys_by_rollout(keys, [entry.rollout_id for entry in members])
-            self.ledger.drop(slot, group, reason, rows)
+            self.ledger.drop(permit, group, reason, rows)
             self.costs.count("rollouts_dropped", reason, len(members))
             generated = self._without_shared_rows(chain.from_iterable(rows.values()), members)
             self.costs.ended_turns += live_turns(generated, members)
@@ -496,8 +501,8 @@ class RlController:
                 group,
                 error,
             )
-        async with self.mutation("clear") as slot:
-            await self._clear(slot)
+        async with self.mutation("clear") as permit:
+            await self._clear(permit)
 
     def _note_drop(self, prompt: int, reason: str) -> None:
         """Let a subclass record a drop. It is called once per group, inside the mutation."""
@@ -519,12 +524,12 @@ class RlController:
             return claimed
         if self.replay.ready(groups) is None:
             return None
-        async with self.change("claim", self.incarnation) as slot:
-            if slot is None or self.replay.ready(groups) is None:
+        async with self.change("claim", self.incarnation) as permit:
+            if permit is None or self.replay.ready(groups) is None:
                 return None
             names = self.replay.claim(step, groups)
             for name in names:
-                self.ledger.claim(slot, name)
+                self.ledger.claim(permit, name)
             return names
 
     async def rows(self, step: int, *, arrays: bool = False) -> dict[str, dict[str, Any]]:
@@ -569,14 +574,16 @@ class RlController:
         due = range(self.step + 1, step + 1)
         unclaimed = [number for number in (*due, step) if self.replay.claimed_by(number) is None]
         if unclaimed:
-            raise InvariantError(f"step {unclaimed[0]} has claimed nothing")
+            raise InvariantError(
+                f"Cannot commit step {unclaimed[0]}, which has claimed nothing. Call claim() first."
+            )
         steps = sorted(number for number in map(int, self.replay.claims) if number <= step)
         groups = [group for number in steps for group in self.replay.claimed_by(number) or ()]
         members = [entry.rollout_id for group in groups for entry in self.ledger.group(group)]
         self.committing = True
         try:
-            async with self.change("optimizer_commit", self.incarnation) as slot:
-                if slot is None:
+            async with self.change("optimizer_commit", self.incarnation) as permit:
+                if permit is None:
                     raise restoring.stale_step_error(step)
                 rows = keys_by_rollout(await self.plane.keys(CAPTURE), members)
                 named = {key for entry in self.ledger.uncleared() for key in entry.rows}
@@ -585,8 +592,8 @@ class RlController:
                 await write_anchor()
                 self.costs.redone(UNUSED, len(unused), tokens)
                 for number in steps:
-                    self.ledger.train(slot, self.replay.trained(number), number, rows)
-                await self._clear(slot)
+                    self.ledger.train(permit, self.replay.trained(number), number, rows)
+                await self._clear(permit)
         finally:
             self.committing = False
 
@@ -636,7 +643,7 @@ class RlController:
                 reply, prompt=entry.prompt, agent=service_of(entry.server), rows=rows
             )
         except (OSError, TimeoutError, ValueError) as error:
-            _log.warning("%s is not kept: %s", reply.rollout_id, error)
+            _log.warning("Could not archive the history of %s (%s).", reply.rollout_id, error)
         else:
             await self._archive.keep(history, request.incarnation)
 
@@ -678,7 +685,10 @@ class RlController:
         """
         actions = actions_for(self.group_size if n is None and actions is None else n, actions)
         if len(actions) <= self.max_masked:
-            raise ValueError(f"a group needs more than max_masked={self.max_masked} forks")
+            raise ValueError(
+                f"A forked group needs more than max_masked={self.max_masked} rollouts. Pass a "
+                "larger n."
+            )
         incarnation, servers = self.incarnation, await self.agents()
         history = await self._packed_history(parent) if isinstance(parent, str) else parent
         point = ForkPoint.of(history, turn, actions)
@@ -693,14 +703,19 @@ class RlController:
             )  # fmt: skip
             # Fail now if a server refuses the fork.
             await cast("Forks", self.gym).offer(first, TIMEOUT_S)
-            async with self.change("draw", incarnation) as slot:
-                if slot is None:
-                    raise Refused(RESTORED, f"{point.parent} is not forked: the job was restored")
+            async with self.change("draw", incarnation) as permit:
+                if permit is None:
+                    raise Refused(
+                        RESTORED,
+                        f"Could not fork {point.parent}, because the job was restored meanwhile.",
+                    )
                 copies = (point.copies(name, shared).items() for name in names)
                 if rows := dict(chain.from_iterable(copies)):
                     await put_packed(self.plane, CAPTURE, rows, {})
                 turns = range(self.forks.count, self.forks.count + len(names))
-                self.ledger.reserve(slot, group, prompt, [servers[n % len(servers)] for n in turns])
+                self.ledger.reserve(
+                    permit, group, prompt, [servers[n % len(servers)] for n in turns]
+                )
                 self.forks.add(group, point)
         return group
 
@@ -708,12 +723,12 @@ class RlController:
         """Return the parent's prompt index, or raise `Refused` if forks could not be trained on."""
         prompt, generation = parent.prompt, point.task.get("generation")
         if prompt is None or as_json(self._task(prompt, generation), "task") != point.task:
-            why = "its task is not in this controller's loader. Fork it with a Runner."
+            why = "Its task is not in this controller's loader. Fork it with a Runner."
         elif not parent.rows.keys() >= set(point.rows):
-            why = "its token-capture rows were not loaded. Read it with forkable=True."
+            why = "Its token-capture rows were not loaded. Read it with forkable=True."
         else:
             return prompt
-        raise Refused(NOT_FORKABLE, f"{point.parent}: {why}")
+        raise Refused(NOT_FORKABLE, f"Cannot fork {point.parent}. {why}")
 
     # -- state -----------------------------------------------------------------------------------
 
@@ -760,14 +775,14 @@ class RlController:
     # Return a copy of the controller's state for a snapshot.
     def state(self) -> RlCut:
         counts = self.conservation()
-        place = self.loader.state_dict()
+        position = self.loader.state_dict()
         late_steps = self._anchors.late_steps(self.replay)
-        books = ControllerState(
-            self.ledger, self.replay, place, self.costs.saved(), self.forks, late_steps
+        saved = ControllerState(
+            self.ledger, self.replay, position, self.costs.saved(), self.forks, late_steps
         )
         finished = [entry for entry in self.ledger.entries() if not entry.unfinished]
         return RlCut(
-            books.records(),
+            saved.records(),
             counts,
             settled=tuple(entry.rollout_id for entry in finished),
             train=tuple(entry.row_key for entry in finished if entry.needs_row),
@@ -775,7 +790,7 @@ class RlController:
 
     # Replace the state with saved records, and return what becomes of each rollout.
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
-        books = (
+        saved = (
             ControllerState.read(state)
             if state is not None
             else ControllerState(loader=self._initial_position)
@@ -786,20 +801,20 @@ class RlController:
             # then must not look like one that the snapshot never had. It fails the restore later,
             # when the data plane reconciles.
             capture, train = found.data_plane.get("_capture"), found.data_plane.get("_train")
-            books, loaded = restoring.resolve(
-                books,
+            saved, loaded = restoring.resolve(
+                saved,
                 found,
                 await self.plane.keys(CAPTURE) if capture is None else capture,
                 await self.plane.keys(TRAIN) if train is None else train,
                 servers=await self.agents(),
                 max_start_overs=self.max_start_overs,
                 rows_saved=capture is not None and train is not None,
-                other_prompts=switches_data_set(self.loader, books.loader),
+                other_prompts=switches_data_set(self.loader, saved.loader),
             )
         discarded = await discarded_work(self.plane, loaded)
         # Let running mutations finish on the state that they began with.
         async with self.barrier.cut():
-            self._replace(books)
+            self._replace(saved)
             self.losses.roll_back()
             if found is not None:
                 self._replaced, self.incarnation = self.incarnation, found.incarnation
@@ -832,7 +847,7 @@ class RlController:
     # -- costs ---------------------------------------------------------------------------------
 
     async def see_progress(self) -> None:
-        """Record the job's progress in `costs`.
+        """Count the turns played so far, so that `costs` can tell what a crash has lost.
 
         It does nothing while dispatch is stopped, because a restore may be replacing the rows.
 
@@ -860,7 +875,7 @@ class RlController:
     def _without_shared_rows(
         self, keys: Iterable[str], members: Iterable[LedgerEntry] | None = None
     ) -> set[str]:
-        """Return these capture rows without those that unfinished forks copied from a parent."""
+        """Return these model calls' row keys, except those that forks copied from a parent."""
         own = set(keys)
         entries = self.ledger.entries() if members is None else members
         return own.difference(self.forks.shared_rows(entries, own))
@@ -875,11 +890,11 @@ class RlController:
             kind: The mutation's label, which the ledger checks.
         """
         async with self.barrier.mutation(kind):
-            slot = MutationPermit(kind)
+            permit = MutationPermit(kind)
             try:
-                yield slot
+                yield permit
             finally:
-                slot.close()
+                permit.close()
                 self.bell.notify()
 
     @asynccontextmanager
@@ -893,18 +908,18 @@ class RlController:
             kind: The mutation's label, which the ledger checks.
             incarnation: The incarnation in which the change was requested.
         """
-        async with self.mutation(kind) as slot:
-            yield slot if incarnation == self.incarnation else None
+        async with self.mutation(kind) as permit:
+            yield permit if incarnation == self.incarnation else None
 
     async def tend(self) -> None:
-        """Send pending acknowledgements, clear unneeded rows, and reconcile if that is due.
+        """Acknowledge stored results, and delete the rows and server state of ended rollouts.
 
         It does nothing while dispatch is stopped.
         """
         await self.outbox.flush_while_open()
         if self.ledger.uncleared() and not self.gate.closed:
-            async with self.mutation("clear") as slot:
-                await self._clear(slot)
+            async with self.mutation("clear") as permit:
+                await self._clear(permit)
         await self.reconciler.run_if_due()
 
     def conservation(self) -> dict[str, int]:
@@ -923,21 +938,21 @@ class RlController:
             self._servers = tuple(await self.gym.agents())
         return self._servers
 
-    def _replace(self, books: ControllerState) -> None:
+    def _replace(self, saved: ControllerState) -> None:
         """Replace the state. If the new one is inconsistent, raise ValueError and keep the old."""
         before = self.loader.state_dict()
         try:
-            if books.loader is not None:
-                self.loader.load_state_dict(books.loader)
-            check_group_counts(books.ledger, books.queue, self.loader.drawn, books.forks.count)
+            if saved.loader is not None:
+                self.loader.load_state_dict(saved.loader)
+            check_group_counts(saved.ledger, saved.queue, self.loader.drawn, saved.forks.count)
         except (ValueError, InvariantError) as error:
             self.loader.load_state_dict(before)
             raise ValueError(str(error)) from error
-        self.ledger, self.replay, self.forks = books.ledger, books.queue, books.forks
-        self.costs.load(books.costs)
+        self.ledger, self.replay, self.forks = saved.ledger, saved.queue, saved.forks
+        self.costs.load(saved.costs)
         self.bell.notify()
 
-    async def _clear(self, slot: MutationPermit) -> None:
+    async def _clear(self, permit: MutationPermit) -> None:
         """Delete the rows that are no longer needed. After a failure, the next call retries them.
 
         Nothing is deleted while dispatch is stopped. Gym's part may name these rows, and the
@@ -945,13 +960,15 @@ class RlController:
         """
         if self.gate.closed:
             return
-        owing = self.ledger.uncleared()
-        over = [entry.row_key for entry in owing if entry.row_key and entry.is_closed]
+        uncleared = self.ledger.uncleared()
+        closed_rows = [entry.row_key for entry in uncleared if entry.row_key and entry.is_closed]
         try:
-            await self.plane.clear(CAPTURE, [key for entry in owing for key in entry.rows])
-            await self.plane.clear(TRAIN, over)
+            await self.plane.clear(CAPTURE, [key for entry in uncleared for key in entry.rows])
+            await self.plane.clear(TRAIN, closed_rows)
         except (OSError, TimeoutError) as error:
-            self._clear_errors.record(f"Could not delete the rows of {len(owing)} rollouts", error)
+            self._clear_errors.record(
+                f"Could not delete the rows of {len(uncleared)} rollouts", error
+            )
             return
         self._clear_errors.reset()
-        self.ledger.cleared(slot, owing)
+        self.ledger.cleared(permit, uncleared)

@@ -24,8 +24,8 @@ Name = Literal[
 MEANINGS: Mapping[Name, str] = {
     "turns_redone": "Model calls whose replies were thrown away",
     "tokens_redone": "Tokens that those calls had generated",
-    "rollouts_dropped": "Rollouts of groups that were given up",
-    "rollouts_masked": "Rollouts that a group went on without",
+    "rollouts_dropped": "Rollouts of groups that were dropped",
+    "rollouts_masked": "Rollouts that were left out of their group after an outage",
     "rollouts_recovered": "Rollouts that continued after their server was lost",
     "start_overs": "Histories that were thrown away",
     "ends": "Replies of agent servers",
@@ -41,7 +41,7 @@ def _check_counts(_: object, __: object, value: float | Mapping[str, float]) -> 
     """Raise ValueError unless every number is between 0 and `MAX_COUNT`."""
     for number in value.values() if isinstance(value, Mapping) else [value]:
         if not 0 <= number <= MAX_COUNT:
-            raise ValueError(f"{number!r} is not a count")
+            raise ValueError(f"a cost counter must be between 0 and 2**63, not {number!r}")
 
 
 @frozen
@@ -115,10 +115,10 @@ class Costs:
         turns = max(self._seen_turns, self.ended_turns)
         return CostRecord(dict(self._counts), turns, self._tokens_per_turn)
 
-    def merge_previous(self, note: CostRecord) -> None:
+    def merge_previous(self, record: CostRecord) -> None:
         """Merge in the counters and progress that the previous trainer process recorded."""
-        self._merge(note)
-        self._seen_turns = note.turns
+        self._merge(record)
+        self._seen_turns = record.turns
 
     # -- in a snapshot -------------------------------------------------------------------------
 
@@ -132,17 +132,17 @@ class Costs:
         self.ended_turns = saved.turns
 
     def restored(self, live_turns: int) -> int:
-        """Count and return the turns that the job was last seen to have but the snapshot lacks."""
+        """After a restore, count and return the turns that were played but are not saved."""
         lost = max(0, self._seen_turns - self.ended_turns - live_turns)
         self.redone(RESTORE, lost, round(lost * self._tokens_per_turn))
         self.record_progress(live_turns, None)
         return lost
 
-    def _merge(self, note: CostRecord) -> None:
+    def _merge(self, record: CostRecord) -> None:
         """Raise each counter to its value in `to_record`, if that is higher."""
-        for key, count in note.counts.items():
+        for key, count in record.counts.items():
             self._counts[key] = max(count, self._counts.get(key, 0))
-        self._tokens_per_turn = self._tokens_per_turn or note.tokens_per_turn
+        self._tokens_per_turn = self._tokens_per_turn or record.tokens_per_turn
 
 
 def _rounded(count: float) -> float:
@@ -150,12 +150,8 @@ def _rounded(count: float) -> float:
     return int(count) if count == int(count) else round(count, 6)
 
 
-# --------------------------------------------------------------------------------------------------
-# Counts the turns and tokens in capture rows. A failure to count is never raised.
-
-
 def live_turns(keys: Iterable[str], entries: Iterable[LedgerEntry]) -> int:
-    """Count the turns in unfinished rollouts' current histories, given all capture row keys."""
+    """Count the turns of unfinished rollouts, given the row key of every model call."""
     by_run = Counter(key.partition("/")[0] for key in keys)
     return sum(
         by_run[capture_key(entry.rollout_id, run)]
@@ -166,11 +162,11 @@ def live_turns(keys: Iterable[str], entries: Iterable[LedgerEntry]) -> int:
 
 
 async def count_tokens(plane: DataPlane, keys: Collection[str]) -> int:
-    """Count the generated tokens in these capture rows. Return 0 if any cannot be read."""
+    """Count the generated tokens in these model calls' rows, or return 0 if reading fails."""
     tokens = 0
     try:
-        for some in batches(keys):
-            rows = await get_packed(plane, CAPTURE, some)
+        for batch in batches(keys):
+            rows = await get_packed(plane, CAPTURE, batch)
             generated = (row.get("token_ids") for row in rows.values())
             tokens += sum(len(ids) for ids in generated if isinstance(ids, Sized))
     except (KeyError, ValueError, OSError, TimeoutError):

@@ -16,8 +16,8 @@ from quiesce.participants.gym.protocol.wire import ResultRef, RunReply, RunReque
 
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# The gate that controls sending to servers, and a notifier for changes of controller state.
+Route = Callable[[Mapping[str, Any]], str]
+NO_ANSWER = "no_answer"  # The reason for a start-over when the server did not respond.
 
 
 class ChangeNotifier:
@@ -86,9 +86,9 @@ class DispatchGate:
 
         The result holds only at the moment of return, so send immediately.
         """
-        while not (let := [server for server in servers if self.allows(server)]):
+        while not (allowed := [server for server in servers if self.allows(server)]):
             await self._notifier.next_event().wait()
-        return let[0]
+        return allowed[0]
 
     async def wait_open(self) -> None:
         """Wait until the gate is open."""
@@ -109,10 +109,6 @@ class DispatchGate:
         """Wait until the gate is closed."""
         while not self.closed:
             await self._notifier.next_event().wait()
-
-
-# --------------------------------------------------------------------------------------------------
-# The protocols through which the controller calls Gym.
 
 
 class GymCalls(Protocol):
@@ -166,14 +162,6 @@ async def call_gym(call: Awaitable[T]) -> T:
         raise
     except Exception as error:
         raise Refused("no_answer", repr(error)) from error
-
-
-# --------------------------------------------------------------------------------------------------
-# Chooses the agent servers that may run a rollout.
-
-
-Route = Callable[[Mapping[str, Any]], str]
-NO_ANSWER = "no_answer"  # The reason for a start-over when the server did not respond.
 
 
 def candidates(

@@ -53,14 +53,16 @@ class ForkedGroups:
         if not any(entry.unfinished for entry in ledger.group(group)):
             self.points.pop(group, None)
 
-    def shared_rows(self, entries: Iterable[LedgerEntry], there: Collection[str]) -> Iterator[str]:
-        """Yield the capture row keys in `there` that unfinished forks copied from their parents.
+    def shared_rows(
+        self, entries: Iterable[LedgerEntry], existing: Collection[str]
+    ) -> Iterator[str]:
+        """Yield the keys in `existing` of the model calls that unfinished forks share with parents.
 
         A fork that starts over needs these rows again, although no server names them.
         """
         for entry in entries:
             if entry.unfinished and (point := self.points.get(entry.group)):
-                yield from filter(there.__contains__, point.keys(entry.rollout_id))
+                yield from filter(existing.__contains__, point.keys(entry.rollout_id))
 
     def columns(self, entry: LedgerEntry, rows: Iterable[str]) -> dict[str, Any]:
         """Return the extra columns of a fork's training row, given its capture row keys."""
@@ -80,5 +82,5 @@ class ForkedGroups:
         if not records:
             return cls()
         saved = (strict.read(_SavedFork, record, "a forked group") for record in records[1:])
-        made = strict.read(_SavedCount, records[0], "the number of forked groups")
-        return cls(made.groups, {one.group: one.point for one in saved})
+        counter = strict.read(_SavedCount, records[0], "the number of forked groups")
+        return cls(counter.groups, {fork.group: fork.point for fork in saved})

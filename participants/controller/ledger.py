@@ -20,10 +20,6 @@ from quiesce.participants.data_plane.participant import TRAINING_ROW
 from quiesce.participants.gym.protocol.wire import ResultRef
 from quiesce.participants.rollouts.json_values import to_builtins
 
-# --------------------------------------------------------------------------------------------------
-# A rollout's entry in the ledger.
-
-
 RolloutState = Literal["reserved", "dispatched", "sealed", "claimed", "trained", "dropped"]
 UNFINISHED: tuple[RolloutState, ...] = ("reserved", "dispatched")
 NEEDS_ROW: tuple[RolloutState, ...] = ("sealed", "claimed")
@@ -31,6 +27,20 @@ CLOSED: tuple[RolloutState, ...] = ("trained", "dropped")
 Expect = Literal["fresh", "continuation", "finished", "recovery"]
 # The `reason` of a rollout that was masked after an outage, and the column that marks its row.
 MASKED = "masked"
+
+# For each state, the states from which a rollout may enter it.
+_ALLOWED_FROM: Mapping[RolloutState, tuple[RolloutState, ...]] = {
+    "dispatched": ("reserved",),
+    "reserved": ("dispatched",),  # for its next run
+    "sealed": ("dispatched",),
+    "claimed": ("sealed",),
+    "trained": ("claimed",),
+    "dropped": ("reserved", "dispatched", "sealed"),
+}
+
+GROUP_STATES = ("trained", "claimed", "buffered", "in_flight", "reserved", "dropped")
+# A group's state has the name of its rollouts' state, except for these.
+_GROUP_STATE_NAMES = {"dispatched": "in_flight", "sealed": "buffered"}
 
 
 @frozen(kw_only=True)
@@ -119,21 +129,6 @@ class LedgerEntry:
         return evolve(self.next_run("fresh"), lineage=run, reason=reason, start_overs=start_overs)
 
 
-# --------------------------------------------------------------------------------------------------
-# The ledger, which has one entry per rollout and is the source of truth in a restore.
-
-
-# For each state, the states from which a rollout may enter it.
-_ALLOWED_FROM: Mapping[RolloutState, tuple[RolloutState, ...]] = {
-    "dispatched": ("reserved",),
-    "reserved": ("dispatched",),  # for its next run
-    "sealed": ("dispatched",),
-    "claimed": ("sealed",),
-    "trained": ("claimed",),
-    "dropped": ("reserved", "dispatched", "sealed"),
-}
-
-
 class MutationPermit:
     """A token that proves that a barrier mutation is running. It expires with the mutation."""
 
@@ -147,9 +142,13 @@ class MutationPermit:
     def check(self, *kinds: str) -> None:
         """Raise `InvariantError` unless the mutation is still running and of one of these kinds."""
         if not self._open:
-            raise InvariantError(f"ledger change after its barrier mutation {self.kind!r} ended")
+            raise InvariantError(
+                f"The ledger was changed after the barrier mutation {self.kind!r} had ended."
+            )
         if self.kind not in kinds:
-            raise InvariantError(f"ledger change in mutation {self.kind!r}, not in one of {kinds}")
+            raise InvariantError(
+                f"This ledger change needs a mutation of a kind in {kinds}, not {self.kind!r}."
+            )
 
 
 @frozen
@@ -225,9 +224,10 @@ class RolloutLedger:
 
     def unacknowledged(self) -> tuple[ResultRef, ...]:
         """Return the unacknowledged results, which Gym still retains."""
-        owing = (self._entries[rollout_id] for rollout_id in self._acks)
+        entries = (self._entries[rollout_id] for rollout_id in self._acks)
         return tuple(
-            ResultRef(entry.rollout_id, entry.attempt_index, entry.result_digest) for entry in owing
+            ResultRef(entry.rollout_id, entry.attempt_index, entry.result_digest)
+            for entry in entries
         )
 
     def uncleared(self) -> tuple[LedgerEntry, ...]:
@@ -239,10 +239,10 @@ class RolloutLedger:
         counts = Counter({"trained": self.totals.trained})
         counts["dropped"] = sum(self.totals.dropped.values())
         for name in self._groups:
-            place = _group_state(name, {entry.state for entry in self.group(name)})
-            if place not in CLOSED:
-                counts[place] += 1
-        return {place: counts[place] for place in GROUP_STATES}
+            state = _group_state(name, {entry.state for entry in self.group(name)})
+            if state not in CLOSED:
+                counts[state] += 1
+        return {state: counts[state] for state in GROUP_STATES}
 
     def records(self) -> Sequence[Any]:
         """Return the entries as JSON records for a snapshot, serialized on access."""
@@ -256,18 +256,23 @@ class RolloutLedger:
 
     # -- changes, each inside a barrier mutation -------------------------------------------------
 
-    def begin(self, slot: MutationPermit, step: int) -> None:
+    def begin(self, permit: MutationPermit, step: int) -> None:
         """Record the step that the trainer had reached before the first prompt was drawn."""
-        slot.check("draw")
-        _require(not self._entries, f"step {step} cannot be where a ledger with rollouts begins")
+        permit.check("draw")
+        _require(
+            not self._entries, f"Cannot start at step {step}. The ledger already has rollouts."
+        )
         self.totals = evolve(self.totals, trained_step=int(step))
 
     def reserve(
-        self, slot: MutationPermit, group: str, prompt: int, servers: Sequence[str]
+        self, permit: MutationPermit, group: str, prompt: int, servers: Sequence[str]
     ) -> None:
         """Add a group for a drawn prompt, with one rollout for each item of `servers`."""
-        slot.check("draw")
-        _require(group not in self._groups and bool(servers), f"group {group} is reserved twice")
+        permit.check("draw")
+        _require(
+            group not in self._groups and bool(servers),
+            f"Group {group} is already reserved, or has no servers.",
+        )
         for number, server in enumerate(servers):
             self._put(
                 LedgerEntry(
@@ -280,21 +285,21 @@ class RolloutLedger:
             )
 
     def dispatch(
-        self, slot: MutationPermit, rollout_id: str, server: str | None = None
+        self, permit: MutationPermit, rollout_id: str, server: str | None = None
     ) -> LedgerEntry:
         """Mark the run as sent to `server`, by default the one that it was assigned to."""
-        slot.check("dispatch")
+        permit.check("dispatch")
         entry = self._entries[rollout_id]
         return self._change(evolve(entry, state="dispatched", server=server or entry.server))
 
     def seal(
-        self, slot: MutationPermit, rollout_id: str, result: str, row: str, rows: tuple[str, ...]
+        self, permit: MutationPermit, rollout_id: str, result: str, row: str, rows: tuple[str, ...]
     ) -> None:
         """Mark the rollout as finished, once its training row is in the data plane.
 
         `result` and `row` are digests. `rows` are the keys of the capture rows to clear.
         """
-        slot.check("finish")
+        permit.check("finish")
         before = self._entries[rollout_id]
         self._change(
             evolve(
@@ -308,14 +313,14 @@ class RolloutLedger:
             )
         )
 
-    def mask(self, slot: MutationPermit, rollout_id: str) -> None:
+    def mask(self, permit: MutationPermit, rollout_id: str) -> None:
         """Record that the sealed rollout's training row is only a placeholder."""
-        slot.check("finish")
+        permit.check("finish")
         self._put(evolve(self._entries[rollout_id], reason=MASKED))
 
     def restart(
         self,
-        slot: MutationPermit,
+        permit: MutationPermit,
         rollout_id: str,
         reason: str,
         rows: tuple[str, ...],
@@ -327,35 +332,38 @@ class RolloutLedger:
         Gym refers to the capture rows in `rows` until that run arrives, so they are cleared only
         after it has ended.
         """
-        slot.check("start_over")
+        permit.check("start_over")
         self._change(
             evolve(self._entries[rollout_id].restarted(reason, counted=counted), rows=rows)
         )
 
-    def recover(self, slot: MutationPermit, rollout_id: str, server: str) -> None:
+    def recover(self, permit: MutationPermit, rollout_id: str, server: str) -> None:
         """Schedule the next run on `server` with the same history, after a server was lost."""
-        slot.check("recover")
+        permit.check("recover")
         entry = self._entries[rollout_id]
         self._change(evolve(entry.next_run("recovery"), server=server, rows=entry.rows))
 
-    def claim(self, slot: MutationPermit, group: str) -> None:
+    def claim(self, permit: MutationPermit, group: str) -> None:
         """Mark a finished group's rollouts as taken by a training step."""
-        slot.check("claim")
+        permit.check("claim")
         for entry in self.group(group):
             self._change(evolve(entry, state="claimed"))
 
     def train(
         self,
-        slot: MutationPermit,
+        permit: MutationPermit,
         groups: Sequence[str],
         step: int,
         rows: Mapping[str, tuple[str, ...]],
     ) -> None:
         """Mark a committed step's groups as trained. `rows` has the capture rows to clear."""
-        slot.check("optimizer_commit")
+        permit.check("optimizer_commit")
         # The step can be an earlier one, if it claimed groups after a restore whose anchor already
         # covered its number (R12).
-        _require(step <= self.totals.trained_step + 1, f"step {step} is not the next one")
+        _require(
+            step <= self.totals.trained_step + 1,
+            f"Cannot commit step {step}. The next step is {self.totals.trained_step + 1}.",
+        )
         for entry in chain.from_iterable(map(self.group, groups)):
             self._change(evolve(entry, state="trained", rows=rows.get(entry.rollout_id, ())))
         trained = self.totals.trained + len(groups)
@@ -363,22 +371,22 @@ class RolloutLedger:
         self.totals = evolve(self.totals, trained=trained, trained_step=last_step)
 
     def drop(
-        self, slot: MutationPermit, group: str, reason: str, rows: Mapping[str, tuple[str, ...]]
+        self, permit: MutationPermit, group: str, reason: str, rows: Mapping[str, tuple[str, ...]]
     ) -> None:
         """Mark a group as dropped. `rows` has the capture rows to clear, by rollout."""
-        slot.check("drop")
-        _require(group in self._groups, f"group {group} has left, and cannot be dropped")
+        permit.check("drop")
+        _require(group in self._groups, f"Cannot drop group {group}, which is not in the ledger.")
         for entry in self.group(group):
             capture = rows.get(entry.rollout_id, ())
             self._change(evolve(entry, state="dropped", reason=reason, rows=capture))
         self.totals = self.totals.after_drop(reason)
 
-    def cleared(self, slot: MutationPermit, rollouts: Iterable[LedgerEntry]) -> None:
+    def cleared(self, permit: MutationPermit, rollouts: Iterable[LedgerEntry]) -> None:
         """Record that the rows which these entries named have been deleted from the data plane.
 
         If an entry has changed since, the rows that were added to it still have to be cleared.
         """
-        slot.check("finish", "start_over", "drop", "optimizer_commit", "clear")
+        permit.check("finish", "start_over", "drop", "optimizer_commit", "clear")
         for before in rollouts:
             entry = self._entries.get(before.rollout_id)
             if entry is not None:
@@ -386,9 +394,9 @@ class RolloutLedger:
                 row_key = "" if before.is_closed else entry.row_key
                 self._put(evolve(entry, rows=rows, row_key=row_key))
 
-    def acknowledged(self, slot: MutationPermit, results: Iterable[ResultRef]) -> None:
+    def acknowledged(self, permit: MutationPermit, results: Iterable[ResultRef]) -> None:
         """Record that Gym has deleted these results. Entries that are gone are ignored."""
-        slot.check("acknowledge")
+        permit.check("acknowledge")
         for result in results:
             entry = self._entries.get(result.rollout_id)
             if entry is not None and entry.attempt_index == result.attempt_index:
@@ -398,13 +406,18 @@ class RolloutLedger:
 
     def _change(self, entry: LedgerEntry) -> LedgerEntry:
         """Store an entry with a new state, after checking that the transition is allowed."""
-        name, before, of = (
+        name, before, allowed = (
             entry.rollout_id,
             self._entries[entry.rollout_id],
             _ALLOWED_FROM[entry.state],
         )
-        _require(before.state in of, f"{name} is {before.state}; {entry.state} follows only {of}")
-        _require(bool(entry.row_key) or not entry.needs_row, f"{name}: no training row")
+        _require(
+            before.state in allowed, f"{name} is {before.state}, so it cannot become {entry.state}."
+        )
+        _require(
+            bool(entry.row_key) or not entry.needs_row,
+            f"{name} is {entry.state}, but has no training row.",
+        )
         self._put(entry)
         return entry
 
@@ -432,13 +445,6 @@ class RolloutLedger:
             del self._groups[entry.group]
 
 
-GROUP_STATES = ("trained", "claimed", "buffered", "in_flight", "reserved", "dropped")
-_GROUP_STATE_NAMES = {
-    "dispatched": "in_flight",
-    "sealed": "buffered",
-}  # Other states keep their names.
-
-
 def _group_state(group: str, states: set[RolloutState]) -> str:
     """Return the state of a group, given the states of its rollouts."""
     if len(states) == 1:
@@ -446,7 +452,7 @@ def _group_state(group: str, states: set[RolloutState]) -> str:
         return _GROUP_STATE_NAMES.get(state, state)
     _require(
         states <= {"reserved", "dispatched", "sealed"},
-        f"siblings of {group} contradict: {sorted(states)}",
+        f"The rollouts of group {group} are in conflicting states {sorted(states)}.",
     )
     return "in_flight"
 

@@ -1,4 +1,7 @@
-"""Loaders, which choose the next prompt and can save and restore their position."""
+"""Loaders, which choose the next prompt and can save and restore their position.
+
+A saved position holds a fingerprint of the data set, made from a sample of its rows (R11).
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,11 @@ from quiesce.participants.rollouts.json_values import to_builtins
 
 _log = logger("quiesce.controller")
 
-# --------------------------------------------------------------------------------------------------
-# Fingerprints a data set from a sample of its rows (R11).
-
 
 # Snapshots hold digests of the sample, so changing this number would invalidate them all.
 SAMPLE_ROWS = 100
+
+IfOther = Literal["raise", "start", "continue"]
 
 
 def column_digests(rows: Sequence[Any]) -> dict[str, str]:
@@ -36,15 +38,15 @@ def column_digests(rows: Sequence[Any]) -> dict[str, str]:
         first, second = _digests(rows, sample), _digests(rows, sample)
     except Exception as error:  # noqa: BLE001  An unreadable row should fail only its own group.
         _log.warning(
-            "a row of the data set cannot be read (%r), so a restore knows the data set only by "
-            "its length: give it a name, ListLoader(..., name=...)",
+            "Could not read a row of the data set (%r), so a restore can recognize the data set "
+            "only by its length. Give it a name with ListLoader(..., name=...).",
             error,
         )
         return {}
     return dict(sorted(first.items() & second.items()))
 
 
-def changed_columns(saved: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
+def _changed_columns(saved: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
     """Return the columns that differ, or none if columns were only added or only removed."""
     lost, gained = saved.items() - now.items(), now.items() - saved.items()
     return sorted({column for column, _ in lost | gained}) if lost and gained else []
@@ -60,14 +62,7 @@ def _digests(rows: Sequence[Any], sample: Sequence[int]) -> dict[str, str]:
         for column, value in row.items() if isinstance(row, dict) else [("", row)]:
             if value is not None:
                 cells[column][index] = digest(value)
-    return {column: digest(of_rows) for column, of_rows in cells.items()}
-
-
-# --------------------------------------------------------------------------------------------------
-# Loaders, which choose the next prompt and can save and restore their position.
-
-
-IfOther = Literal["raise", "start", "continue"]
+    return {column: digest(column_cells) for column, column_cells in cells.items()}
 
 
 class OtherDataSet(ValueError):
@@ -130,10 +125,10 @@ class ListPosition:
     @classmethod
     def read(cls, state: Mapping[str, Any]) -> ListPosition:
         """Parse a saved position. Raise ValueError if it is invalid or outside of its list."""
-        place = strict.read(cls, state, "the loader's place")
-        if not all(0 <= index < place.length for index in (place.next, *place.spare)):
-            raise ValueError(f"the loader's place is outside of its list: {place}")
-        return place
+        position = strict.read(cls, state, "the loader's position")
+        if not all(0 <= index < position.length for index in (position.next, *position.spare)):
+            raise ValueError(f"the loader's saved position is outside of its list ({position})")
+        return position
 
 
 class ListLoader:
@@ -161,9 +156,9 @@ class ListLoader:
         if len(tasks) == 0 or (epochs is not None and epochs < 1):
             raise ValueError("ListLoader needs at least one task and one epoch")
         if not isinstance(name, str | None):
-            raise ValueError(f"ListLoader: name must be a text, not {name!r}")
+            raise ValueError(f"The name of a ListLoader must be a string, not {name!r}.")
         if if_other not in get_args(IfOther):
-            raise ValueError(f"ListLoader: if_other is one of {get_args(IfOther)}: {if_other!r}")
+            raise ValueError(f"if_other must be one of {get_args(IfOther)}, not {if_other!r}.")
         self._tasks, self._epochs, self._if_other = tasks, epochs, if_other
         columns = column_digests(tasks) if name is None else {}
         self._position = ListPosition(len(tasks), name=name, columns=columns)
@@ -179,18 +174,20 @@ class ListLoader:
 
     # Return the index of the next prompt, or None if there are no more.
     def draw(self) -> int | None:
-        at = self._position
-        if at.spare:
-            self._position = evolve(at, drawn=at.drawn + 1, spare=at.spare[1:])
-            return at.spare[0]
-        if at.ended:
+        position = self._position
+        if position.spare:
+            self._position = evolve(position, drawn=position.drawn + 1, spare=position.spare[1:])
+            return position.spare[0]
+        if position.ended:
             return None
-        epoch, following = at.epoch, at.next + 1
-        if following == at.length:
+        epoch, following = position.epoch, position.next + 1
+        if following == position.length:
             epoch, following = epoch + 1, 0
         ended = self._ends_at(epoch)
-        self._position = evolve(at, drawn=at.drawn + 1, epoch=epoch, next=following, ended=ended)
-        return at.next
+        self._position = evolve(
+            position, drawn=position.drawn + 1, epoch=epoch, next=following, ended=ended
+        )
+        return position.next
 
     # Have this prompt drawn again before any new one.
     def put_back(self, index: int) -> None:
@@ -207,49 +204,57 @@ class ListLoader:
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        place = ListPosition.read(state)
-        if difference := self._difference(place):
-            _log.warning("another data set (%s): if_other=%r applies", difference, self._if_other)
+        position = ListPosition.read(state)
+        if difference := self._difference(position):
+            _log.warning(
+                "The snapshot was taken with another data set (%s). Applying if_other=%r.",
+                difference,
+                self._if_other,
+            )
             if self._if_other == "start":
-                place = ListPosition(self._position.length, place.drawn)
-        ended = place.ended and self._ends_at(place.epoch)  # The job may have more epochs now.
+                position = ListPosition(self._position.length, position.drawn)
+        ended = position.ended and self._ends_at(
+            position.epoch
+        )  # The job may have more epochs now.
         self._position = evolve(
-            place, ended=ended, name=self._position.name, columns=self._position.columns
+            position, ended=ended, name=self._position.name, columns=self._position.columns
         )
 
     def _ends_at(self, epoch: int) -> bool:
         """Return whether this epoch, counted from 0, is past the last one."""
         return self._epochs is not None and bool(epoch >= self._epochs)
 
-    def _difference(self, place: ListPosition) -> str:
+    def _difference(self, position: ListPosition) -> str:
         """Describe how the data set of a saved position differs from this one, or return "".
 
         Raises:
             OtherDataSet: They differ, and `if_other` does not allow that difference.
         """
         here, ways = self._position, {"start": "to begin this one at its first prompt"}
-        if place.length != here.length:
-            found = f"it is of a list of {place.length} prompts, this list has {here.length}"
+        if position.length != here.length:
+            found = f"it had {position.length} prompts, and this list has {here.length}"
         else:
-            found = self._other_content(place)
-            ways["continue"] = "to keep the place in the same prompts after an edit"
+            found = self._other_content(position)
+            ways["continue"] = "to keep the position if you only edited the prompts"
         if found and self._if_other not in ways:
             choices = ", or ".join(f'if_other="{way}" {what}' for way, what in ways.items())
             raise OtherDataSet(
-                f"the loader's place belongs to another data set: {found}. Start with the same "
+                f"the snapshot was taken with another data set ({found}). Start with the same "
                 f"data set in the same order, or give ListLoader {choices}"
             )
         return found
 
-    def _other_content(self, place: ListPosition) -> str:
+    def _other_content(self, position: ListPosition) -> str:
         """Describe how the saved data set's name or content differs from this one, or return ""."""
         name, columns = self._position.name, self._position.columns
-        if place.name is not None:
-            return "" if place.name == name else f"its name was {place.name!r}, and is {name!r}"
+        if position.name is not None:
+            return (
+                "" if position.name == name else f"its name was {position.name!r}, and is {name!r}"
+            )
         # The data set got its name after the snapshot, so compare the content.
-        if name is not None and place.columns:
+        if name is not None and position.columns:
             columns = column_digests(self._tasks)
-        changed = changed_columns(place.columns, columns)
+        changed = _changed_columns(position.columns, columns)
         return (
             f"values or their order differ in {join_names(map(repr, changed))}" if changed else ""
         )

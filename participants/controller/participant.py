@@ -63,7 +63,7 @@ class Controller(Participant):
     # -- save ----------------------------------------------------------------------------------
 
     async def preflight(self, attempt: Attempt) -> None:
-        """Skip the save during a commit, or if nothing changed since the last published one."""
+        """Skip the save while a training step commits, or if nothing has changed since the last."""
         if not isinstance(self.rl, Watched):
             return
         if self.rl.committing:
@@ -91,7 +91,7 @@ class Controller(Participant):
             self._gave_up_waiting = attempt.fence
 
     async def _unsaved(self, attempt: Attempt) -> dict[str, str]:
-        """Check Gym's part against the ledger, and return the rollouts that it lacks (S20)."""
+        """Return the started rollouts that no server has saved, with the reasons (S20)."""
         gym, unsaved = attempt.facts.get("gym", {}), {}
         if (runs := gym.get("_runs")) is None:
             return {}
@@ -117,11 +117,13 @@ class Controller(Participant):
         self._saved = (attempt.fence, seen, attempt.anchor)
         facts = {**index, "_settled": list(cut.settled), "_train": list(cut.train)}
         if isinstance(self.rl, RlController):
-            facts["_open"] = {it.rollout_id for it in self.rl.ledger.entries() if it.unfinished}
+            facts["_open"] = {
+                entry.rollout_id for entry in self.rl.ledger.entries() if entry.unfinished
+            }
         return facts | ({"restarts": unsaved} if unsaved else {})
 
     async def resume(self, attempt: Attempt | Restore) -> None:
-        """Open dispatch, except to servers that have not confirmed their release.
+        """Resume sending rollouts, except to servers that have not confirmed that they resumed.
 
         Those servers get no work until they are open again. After a restore, this makes the pump
         send each unfinished rollout as its next run.
@@ -136,7 +138,7 @@ class Controller(Participant):
     # -- restore -------------------------------------------------------------------------------
 
     async def fence(self, restore: Restore) -> None:
-        """Stop dispatch. Without a snapshot, also reset the state, since `restore` is skipped."""
+        """Stop sending rollouts before a restore. Without a snapshot, also reset the state."""
         self.rl.stop_dispatch()
         self._saved = self._before = None
         if restore.snapshot is None:
@@ -157,8 +159,8 @@ class Controller(Participant):
             check_index(snapshot.facts.get(self.name, {}), {"records": index.records})
             loaded = await self._load(records, found)
         except ValueError as error:
-            whole = any(isinstance(one, OtherDataSet) for one in (error, error.__cause__))
-            way_out = "" if whole else DAMAGED
+            is_intact = any(isinstance(cause, OtherDataSet) for cause in (error, error.__cause__))
+            way_out = "" if is_intact else DAMAGED
             raise SnapshotRejected(snapshot.id, self.name, str(error), way_out) from error
         return dict(strict.write(loaded))
 
@@ -190,13 +192,17 @@ class Controller(Participant):
         """
         try:
             index, records = _read(saved)
-            said = {"records": index.records, "counts": index.counts}
+            summary = {"records": index.records, "counts": index.counts}
             if not records.keys() >= set(REQUIRED_RECORDS):
-                return said
-            books = ControllerState.read(records)
+                return summary
+            controller_state = ControllerState.read(records)
         except ValueError as error:
             raise SnapshotRejected(INSPECTED, cls.name, str(error)) from error
-        return {**said, "_state": books, **references(books.ledger.entries())}
+        return {
+            **summary,
+            "_state": controller_state,
+            **references(controller_state.ledger.entries()),
+        }
 
 
 @frozen
@@ -209,9 +215,11 @@ class _Index:
 
 def check_index(facts: Facts, found: Facts) -> None:
     """Raise ValueError if the manifest's `facts` and the index list different records."""
-    said, there = (index.get("records") for index in (facts, found))
-    if said is not None and said != there:
-        raise ValueError(f"{INDEX}.json names {there}; the manifest says {said}")
+    expected, actual = (index.get("records") for index in (facts, found))
+    if expected is not None and expected != actual:
+        raise ValueError(
+            f"{INDEX}.json lists the records {actual}, but the manifest lists {expected}"
+        )
 
 
 def _write(part: PartWriter, records: Records, index: Mapping[str, Any]) -> None:

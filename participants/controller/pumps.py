@@ -115,12 +115,12 @@ class RolloutPump:
         self._bad_tasks, self.last_refusal = 0, ""
         incarnation = self.rl.incarnation
         async with asyncio.TaskGroup() as tasks:
-            tending, admitting = (
+            cleaning, admitting = (
                 tasks.create_task(self._keep_cleaning_up()),
                 tasks.create_task(self._keep_admitting_servers()),
             )
             while True:
-                heard = self.rl.bell.next_event()
+                changed = self.rl.bell.next_event()
                 if groups is not None and incarnation != self.rl.incarnation:
                     break  # These groups were chosen before a restore.
                 self._start(tasks, self._waiting(groups))
@@ -129,8 +129,8 @@ class RolloutPump:
                     await self._draw(tasks)
                 if self._done(groups):
                     break
-                await heard.wait()
-            tending.cancel()
+                await changed.wait()
+            cleaning.cancel()
             admitting.cancel()
         await self.rl.tend()
 
@@ -143,7 +143,10 @@ class RolloutPump:
         loader, dropped = self.rl.loader, self.rl.ledger.totals.dropped
         all_bad = self._bad_tasks and loader.exhausted and dropped.get(BAD_TASK) == loader.drawn
         if all_bad or self._bad_tasks >= MAX_BAD_TASKS:
-            what = f"no prompt of the last {self._bad_tasks} can be sent; repair the data set"
+            what = (
+                f"None of the last {self._bad_tasks} prompts could be sent. Fix the data set. "
+                "The last error was"
+            )
             raise BadValue(what, self.last_refusal)
 
     def _done(self, groups: Collection[str] | None) -> bool:
@@ -190,17 +193,17 @@ class RolloutPump:
     async def _keep_cleaning_up(self) -> None:
         """Keep acknowledging results and clearing rows, and back off after a failure."""
         while True:
-            heard = self.rl.bell.next_event()
+            changed = self.rl.bell.next_event()
             await self.rl.tend()
             if self.rl.owes and not self.rl.gate.closed:
                 await self._sleep(self._backoff_s(self.rl.troubles))
             else:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(self.rl.reconciler.due_in_s()):
-                        await heard.wait()
+                        await changed.wait()
 
     async def _keep_admitting_servers(self) -> None:
-        """Periodically check whether the servers that the gate excludes can take work again.
+        """Periodically check whether servers that were unresponsive after a save are back.
 
         Runs that wait at the gate have not been sent, so they trigger no health check themselves.
         """
@@ -241,7 +244,7 @@ class RolloutPump:
             except Exception as error:  # noqa: BLE001  The loader is user code.
                 why = error
             await self._sleep(self._backoff_s(attempt))
-        await self._drop(rollout_id, NO_TASK, f"the loader does not give its prompt: {why!r}")
+        await self._drop(rollout_id, NO_TASK, f"the loader raised {why!r}")
         return None
 
     async def _drop(self, rollout_id: str, reason: str, why: str) -> None:
@@ -268,7 +271,7 @@ class RolloutPump:
         return True
 
     async def _follow_run(self, request: wire.RunRequest) -> None:
-        """Drive a run until it has finished, is stale, is resubmitted or starts over."""
+        """Follow the `RECOVER` table until the run ends, is resubmitted or starts over."""
         state, reason, waits = RECOVER.initial, "", 0
         while (step := RECOVER.states[state].step) and (entry := self.rl.in_flight(request)):
             event = OK
@@ -320,22 +323,22 @@ class RolloutPump:
             Refused: The server rejects the run token, and no run of this trainer has ever had a
                 response. The code is `unauthorized`.
         """
-        again: str | None = None
+        reason: str | None = None
         attempt = 0
         while attempt < self._attempts:
             if self.rl.in_flight(request) is None:
                 return None
-            again = await self._send_once(server, request)
-            if again is None or again in FINAL:
-                return again
-            if self._recovery.has_health_checks and again == UNRELEASED:
-                return again  # A health check shows whether the server is still paused.
+            reason = await self._send_once(server, request)
+            if reason is None or reason in FINAL:
+                return reason
+            if self._recovery.has_health_checks and reason == UNRELEASED:
+                return reason  # A health check shows whether the server is still paused.
             if self._recovery.has_health_checks and attempt + 1 == self._attempts:
                 break  # Skip the last delay, so that the health check directly follows the failure.
             attempt += await self._back_off(server, request, attempt)
-        if again == wire.UNAUTHORIZED and not self._has_had_response:
-            why = f"{server} takes no rollout of this trainer: give both the same run_token"
-            raise Refused(again, why)
+        if reason == wire.UNAUTHORIZED and not self._has_had_response:
+            why = f"{server} rejects this trainer's run token. Give both the same run_token."
+            raise Refused(reason, why)
         return NO_ANSWER
 
     async def _back_off(self, server: str, request: wire.RunRequest, attempt: int) -> bool:
@@ -392,7 +395,7 @@ class RolloutPump:
             if reply.error is not None and not self.rl.keeps_errors:
                 if reply.error.startswith(wire.UNSENDABLE):
                     raise BadValue(request.rollout_id, reply.error)
-                _log.warning("%s: its loop failed: %s", request.rollout_id, reply.error)
+                _log.warning("The agent loop of %s failed: %s", request.rollout_id, reply.error)
                 return LOOP_FAILED
             await self._retry_on_plane_error(partial(self.rl.finish, request, reply))
         except BadValue:
@@ -408,6 +411,6 @@ class RolloutPump:
                 self._server_errors.record(server, request.rollout_id, refusal.code, refusal)
             return refusal.code
         except (ValueError, OSError, TimeoutError) as error:  # Never store a made-up reward.
-            _log.warning("%s: %s", request.rollout_id, error)
+            _log.warning("Could not store the result of %s: %s", request.rollout_id, error)
             return BAD_RESULT
         return None

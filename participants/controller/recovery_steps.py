@@ -1,6 +1,6 @@
 """The steps of the `RECOVER` table, in which a run waits, is resubmitted or starts over.
 
-specs/recover.md describes the table.
+specs/recover.md describes the table. `Outages` handles the runs that an outage ended (W51).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ FAILING_CALL_WEIGHT = (
 
 
 def event_of(reason: str) -> str:
-    """Return the event for the step `play`. `reason` is why it had no result, or "" if it had."""
+    """Map the reason why a run had no result, or "" if it had one, to a `RECOVER` event."""
     if not reason:
         return OK
     if reason == NO_ANSWER:
@@ -76,23 +76,23 @@ class RecoverySteps:
             self._apply_health(await call_gym(self._gym.recover()))
         except Refused:
             return AWAY  # The actor itself is unreachable.
-        outlook = self._health
-        if entry.server in outlook.lost:
-            ready = not outlook.reading and await self._replicas(entry)
+        health = self._health
+        if entry.server in health.lost:
+            ready = not health.reading and await self._replicas(entry)
             return self._count(entry, LOST) if ready else AWAY
-        if entry.server in outlook.silent:
+        if entry.server in health.silent:
             return FAILED if excused and await self._is_stranded(entry) else AWAY
-        if entry.server in outlook.held or outlook.reading:
+        if entry.server in health.held or health.reading:
             return AWAY
         self._rl.gate.admit(entry.server)  # The server is open, even if it has not confirmed that.
         if reason == NO_ANSWER:
             return OK if excused else FAILED
-        if reason in PERHAPS_LOST and outlook.silent - {*await self._rl.agents()}:
+        if reason in PERHAPS_LOST and health.silent - {*await self._rl.agents()}:
             # An unreachable server may have restarted, and cannot be sent `recall` yet.
             return AWAY
-        if reason in PERHAPS_LOST and not outlook.losses:
+        if reason in PERHAPS_LOST and not health.losses:
             return FAILED
-        if reason == wire.SERVER_AWAY and outlook.silent:
+        if reason == wire.SERVER_AWAY and health.silent:
             return OK
         return self._count(entry, OK, FAILING_CALL_WEIGHT if reason == wire.SERVER_AWAY else 1)
 
@@ -103,10 +103,10 @@ class RecoverySteps:
             return
         others = await self._replicas(entry) if entry.server in self._health.lost else []
         server = home(name, others or [entry.server])
-        async with rl.mutation("recover") as slot:
+        async with rl.mutation("recover") as permit:
             if rl.in_flight(request) is not None:
                 _log.info("%s is resubmitted to %s: %s", name, server, wire.describe_reason(reason))
-                rl.ledger.recover(slot, name, server)
+                rl.ledger.recover(permit, name, server)
                 rl.recoveries.resubmitted(name, entry.attempt_index + 1, reason)
 
     async def start_over(self, request: wire.RunRequest, reason: str) -> None:
@@ -116,10 +116,10 @@ class RecoverySteps:
         """
         if (entry := self._rl.in_flight(request)) is None:
             return
-        away = entry.server in self._health.silent and event_of(reason) != FAILED
-        if away or reason == wire.GIVEN_UP:
+        is_unreachable = entry.server in self._health.silent and event_of(reason) != FAILED
+        if is_unreachable or reason == wire.GIVEN_UP:
             reason = NO_ANSWER  # This reason routes the rollout to the next server.
-        excused = away and self._count(entry, OK) == OK
+        excused = is_unreachable and self._count(entry, OK) == OK
         await self._rl.start_over(request, reason, counted=not excused)
         self._rl.recoveries.forget(request.rollout_id)
         if not excused:
@@ -137,20 +137,20 @@ class RecoverySteps:
                 self._apply_health(evolve(self._health, lost=now.lost))
 
     async def admit_open_servers(self) -> None:
-        """Resume sending to servers that did not confirm a release, once they are open."""
+        """Resume sending to servers that were unresponsive after a save and now accept work."""
         if self._gym is not None:
             with contextlib.suppress(Refused):
-                self._apply_health(outlook := await call_gym(self._gym.recover()))
-                for name in self._rl.gate.excluded - outlook.silent - outlook.held:
+                self._apply_health(health := await call_gym(self._gym.recover()))
+                for name in self._rl.gate.excluded - health.silent - health.held:
                     self._rl.gate.admit(name)
 
-    def _apply_health(self, outlook: Outlook) -> None:
+    def _apply_health(self, health: Outlook) -> None:
         """Apply the actor's latest report on the health of its servers."""
-        for name in outlook.lost - self._health.lost:
+        for name in health.lost - self._health.lost:
             self._rl.backoffs.interrupt(name)
-        self._health, self._rl.avoided = outlook, outlook.lost
-        self._rl.recoveries.unreachable = outlook.silent
-        for name in outlook.lost:
+        self._health, self._rl.avoided = health, health.lost
+        self._rl.recoveries.unreachable = health.silent
+        for name in health.lost:
             self._rl.gate.admit(name)  # Let waiting runs through, so that they learn of the loss.
 
     def _count(self, entry: LedgerEntry, event: str, times: int = 1) -> str:
@@ -160,9 +160,9 @@ class RecoverySteps:
 
     async def _replicas(self, entry: LedgerEntry) -> list[str]:
         """Return the replicas of the entry's agent that are neither lost nor unreachable."""
-        service, away = service_of(entry.server), self._health.lost | self._health.silent
+        service, unavailable = service_of(entry.server), self._health.lost | self._health.silent
         agents = await self._rl.agents()
-        return [name for name in agents if service_of(name) == service and name not in away]
+        return [name for name in agents if service_of(name) == service and name not in unavailable]
 
     async def _is_stranded(self, entry: LedgerEntry) -> bool:
         """Return whether no replica can continue the rollout, but another agent can restart it."""
@@ -172,10 +172,6 @@ class RecoverySteps:
             return False
         others -= self._health.silent | self._health.lost
         return bool(others) and not await self._replicas(entry)
-
-
-# --------------------------------------------------------------------------------------------------
-# Handles rollouts that were ended by an outage (W51).
 
 
 class Outages:
@@ -202,16 +198,16 @@ class Outages:
         rl.costs.count("ends", reply.end)
         if rl.in_flight(request) is not None:
             rl.recoveries.record_end(reply)
-        met = self._consecutive.pop(name, 0)
+        outages = self._consecutive.pop(name, 0)
         if not reply.is_outage:
             return False
-        if not met:
+        if not outages:
             _log.warning("%s gets no reward: %s", name, reply.error)
         await self._persist(partial(rl.mask, request, reply))
         if rl.in_flight(request) is not None:
-            await self._back_off(met)
-            counted = met >= rl.max_outages
+            await self._back_off(outages)
+            counted = outages >= rl.max_outages
             await self._persist(partial(rl.start_over, request, reply.end, counted=counted))
             if (entry := rl.ledger.get(name)) is not None and entry.unfinished:
-                self._consecutive[name] = met + 1
+                self._consecutive[name] = outages + 1
         return True

@@ -1,4 +1,18 @@
-"""Computes the controller's restored state from its saved records and Gym's part, without I/O."""
+"""Computes the controller's restored state from its saved records and Gym's part, without I/O.
+
+The saved ledger is the source of truth, and Gym's part says how far each rollout got:
+
+    ledger      Gym's part              outcome
+    not started anything                starts as run n+1
+    finished    anything                retained here, and dropped in Gym
+    unfinished  finished result *       gets its result at once, as run n+1
+    unfinished  continuation *          continues as run n+1
+    unfinished  anything else, nothing  starts over as run n+1
+    unknown     anything                discarded on every server
+
+    * It must be from the same run, and from the same server or one of its replicas, and all of
+    its capture rows must be in the data plane (R10).
+"""
 
 from __future__ import annotations
 
@@ -19,23 +33,6 @@ from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import capture_key
 
-# --------------------------------------------------------------------------------------------------
-# Decides what happens to each rollout in a restore, by joining the ledger with Gym's part.
-#
-# The saved ledger is the source of truth, and Gym's part says how far each rollout got:
-#
-#     ledger      Gym's part              outcome
-#     not started anything                starts as run n+1
-#     finished    anything                retained here, and dropped in Gym
-#     unfinished  finished result *       gets its result at once, as run n+1
-#     unfinished  continuation *          continues as run n+1
-#     unfinished  anything else, nothing  starts over as run n+1
-#     unknown     anything                discarded on every server
-#
-#     * It must be from the same run, and from the same server or one of its replicas, and all of
-#     its capture rows must be in the data plane (R10).
-
-
 # The reason of a rollout that had not started at the cut. Saved ledgers hold this text.
 BEGAN_AFTER = "began after the snapshot"
 # Human-readable reasons for starting over. Gym supplies further reasons as codes.
@@ -46,6 +43,11 @@ CAPTURE_MISSING = "its token-capture rows are missing"
 TRAIN_MISSING = "its training row is missing"
 OTHER_PROMPTS = "other_prompts"  # A group was dropped because its prompt will not be used again.
 ROWS_MISSING = (CAPTURE_MISSING, TRAIN_MISSING)
+
+REQUIRED_RECORDS = ("ledger", "totals", "loader", "replay")
+# A group was dropped because a rollout started over too often or cannot succeed.
+GAVE_UP = "gave_up"
+RESTORED = "restored"  # A restore has replaced the state since the operation began.
 
 
 @frozen
@@ -113,7 +115,7 @@ def _entry_after_restore(
 
 
 def mismatch_reason(entry: LedgerEntry, server: str, attempt_index: int) -> str:
-    """Return why this saved run is not the entry's history, or "" if it is."""
+    """Return why a run that this server saved cannot continue the rollout, or "" if it can."""
     if server != entry.server and service_of(server) != service_of(entry.server):
         return OTHER_SERVER
     # Until a recovery run has started, its history is saved under the previous run.
@@ -144,16 +146,6 @@ def _describe_outcome(before: LedgerEntry, after: LedgerEntry) -> str:
     return f"{runs}, continues {where}"
 
 
-# --------------------------------------------------------------------------------------------------
-# Computes the controller's restored state from its saved records and Gym's part, without I/O.
-
-
-REQUIRED_RECORDS = ("ledger", "totals", "loader", "replay")
-# A group was dropped because a rollout started over too often or cannot succeed.
-GAVE_UP = "gave_up"
-RESTORED = "restored"  # A restore has replaced the state since the operation began.
-
-
 @frozen
 class ControllerState:
     """The controller's complete state, as it is saved.
@@ -176,18 +168,18 @@ class ControllerState:
         """Parse saved records. Raise ValueError, naming what is missing or invalid."""
         for name in REQUIRED_RECORDS:
             if name not in records or (name != "ledger" and len(records[name]) != 1):
-                raise ValueError(f"the controller's records must hold {name!r}")
+                raise ValueError(f"the controller's saved record {name!r} is missing or repeated")
         if not isinstance(loader := records["loader"][0], Mapping):
-            raise ValueError(f"the loader's place is {loader!r}")
+            raise ValueError(f"the loader's saved position must be a JSON object, not {loader!r}")
         ledger = RolloutLedger.read(records["ledger"], records["totals"][0])
-        replay = strict.read(TrainingQueue, records["replay"][0], "the replay index")
+        queue = strict.read(TrainingQueue, records["replay"][0], "the training queue")
         costs = (records.get("costs") or [{}])[0]  # Older snapshots have no costs.
         forks = ForkedGroups.read(records.get("forks", ()))
         late = tuple(records.get("late_steps", ()))
-        if any(type(step) is not int or replay.claimed_by(step) is None for step in late):
+        if any(type(step) is not int or queue.claimed_by(step) is None for step in late):
             raise ValueError(f"late_steps names a step that has claimed nothing: {late!r}")
         return cls(
-            ledger, replay, loader, strict.read(CostRecord, costs, "the run's costs"), forks, late
+            ledger, queue, loader, strict.read(CostRecord, costs, "the run's costs"), forks, late
         )
 
     def records(self) -> Records:
@@ -204,7 +196,7 @@ class ControllerState:
 
 
 def resolve(
-    books: ControllerState,
+    saved: ControllerState,
     found: Found,
     capture: Collection[str],
     train: Collection[str],
@@ -219,7 +211,7 @@ def resolve(
     Every unfinished rollout gets its next run number.
 
     Args:
-        books: The saved state. Its replay index and forks are changed in place.
+        saved: The saved state. Its training queue and forks are changed in place.
         found: What the other participants restored.
         capture: The keys of the capture rows that exist.
         train: The keys of the training rows that exist.
@@ -232,8 +224,8 @@ def resolve(
         ValueError: A saved row is missing, or the ledger does not match the trainer's checkpoint
             (R6).
     """
-    claims = dict(books.queue.claims)
-    totals, entries = _align_with_checkpoint(books, found.anchor_step)
+    claims = dict(saved.queue.claims)
+    totals, entries = _align_with_checkpoint(saved, found.anchor_step)
     gym, capture, train = GymPart.read(found.gym), frozenset(capture), frozenset(train)
     if rows_saved:
         entries = _with_unreceived_as_unsent(entries, gym, capture)
@@ -244,25 +236,30 @@ def resolve(
     lacking = [entry for entry in joined if entry.starts_fresh and entry.reason in ROWS_MISSING]
     if rows_saved and lacking:
         raise ValueError(join_names(f"{entry.rollout_id}: {entry.reason}" for entry in lacking))
-    given_up = {
+    dropped_groups = {
         entry.group for entry in joined if entry.unfinished and entry.start_overs > max_start_overs
     }
     reason = GAVE_UP
     if other_prompts:
-        given_up, reason = {entry.group for entry in joined if not entry.is_closed}, OTHER_PROMPTS
+        dropped_groups, reason = (
+            {entry.group for entry in joined if not entry.is_closed},
+            OTHER_PROMPTS,
+        )
         # No result is retained.
         joined = [entry if entry.is_closed else entry.restarted(reason) for entry in joined]
-    after = [_dropped(entry, reason) if entry.group in given_up else entry for entry in joined]
-    if given_up:
-        totals = totals.after_drop(reason, len(given_up))
+    after = [
+        _dropped(entry, reason) if entry.group in dropped_groups else entry for entry in joined
+    ]
+    if dropped_groups:
+        totals = totals.after_drop(reason, len(dropped_groups))
     for group in {entry.group for entry in after if entry.state != "sealed"}:
-        books.queue.remove(group)
-    restored = evolve(books, ledger=RolloutLedger(after, totals))
-    for group in list(books.forks.points):
-        books.forks.release(group, restored.ledger)
-    kept = tuple(entry.rollout_id for entry in joined if not entry.unfinished)
-    loaded = _summarize(entries, after, gym, kept)
-    rows = dict.fromkeys((*loaded.keep_capture, *books.forks.shared_rows(after, capture)))
+        saved.queue.remove(group)
+    restored = evolve(saved, ledger=RolloutLedger(after, totals))
+    for group in list(saved.forks.points):
+        saved.forks.release(group, restored.ledger)
+    finished = tuple(entry.rollout_id for entry in joined if not entry.unfinished)
+    loaded = _summarize(entries, after, gym, finished)
+    rows = dict.fromkeys((*loaded.keep_capture, *saved.forks.shared_rows(after, capture)))
     steps = _discarded_steps(claims, entries)
     return restored, evolve(loaded, keep_capture=tuple(rows), discarded_steps=steps)
 
@@ -270,48 +267,51 @@ def resolve(
 def stale_step_error(step: int) -> Refused:
     """Return the error for an operation on a step that began before a restore."""
     return Refused(
-        RESTORED, f"step {step} is of before the restore: go on from the checkpoint that it named"
+        RESTORED, f"The job was restored during step {step}. Continue from the restored checkpoint."
     )
 
 
 def check_group_counts(
-    ledger: RolloutLedger, replay: TrainingQueue, drawn: int, forked: int = 0
+    ledger: RolloutLedger, queue: TrainingQueue, drawn: int, forked: int = 0
 ) -> dict[str, int]:
     """Check that every group is accounted for, and return the number in each state.
 
     The sum drawn + forked must equal trained + claimed + buffered + in flight + reserved + dropped,
-    and the ledger must agree with the replay index. Otherwise it raises `InvariantError`.
+    and the ledger must agree with the training queue. Otherwise it raises `InvariantError`.
     """
-    places = ledger.count_by_state()
-    if (counted := sum(places.values()) - forked) != drawn:
-        raise InvariantError(f"{drawn} prompts were drawn, the ledger has {counted}: {places}")
-    index = len(replay.buffered), sum(map(len, replay.claims.values()))
-    if index != (places["buffered"], places["claimed"]):
-        raise InvariantError(f"replay index (buffered, claimed) {index}, ledger {places}")
-    return {"drawn": drawn, **({"forked": forked} if forked else {}), **places}
+    counts = ledger.count_by_state()
+    if (counted := sum(counts.values()) - forked) != drawn:
+        raise InvariantError(f"{drawn} prompts were drawn, but the ledger has {counted} ({counts})")
+    queued = len(queue.buffered), sum(map(len, queue.claims.values()))
+    if queued != (counts["buffered"], counts["claimed"]):
+        raise InvariantError(
+            f"the training queue has {queued[0]} buffered and {queued[1]} claimed groups, but the "
+            f"ledger has {counts}"
+        )
+    return {"drawn": drawn, **({"forked": forked} if forked else {}), **counts}
 
 
 def _align_with_checkpoint(
-    books: ControllerState, anchor_step: int | None
+    saved: ControllerState, anchor_step: int | None
 ) -> tuple[Totals, list[LedgerEntry]]:
-    """Mark the steps that the anchor contains as trained, and undo later claims (R6)."""
-    totals = books.ledger.totals
+    """Mark steps up to the trainer's checkpoint as trained, and requeue later ones (R6)."""
+    totals = saved.ledger.totals
     anchor = totals.trained_step if anchor_step is None else anchor_step
     late = tuple(
-        group for step in books.late_steps for group in books.queue.claims.pop(str(step), ())
+        group for step in saved.late_steps for group in saved.queue.claims.pop(str(step), ())
     )
-    trained, undone = books.queue.roll_back(anchor)
-    undone, books.queue.buffered = late + undone, late + books.queue.buffered
+    trained, undone = saved.queue.roll_back(anchor)
+    undone, saved.queue.buffered = late + undone, late + saved.queue.buffered
     if totals.trained_step > anchor:
         raise ValueError(
-            f"the ledger has trained step {totals.trained_step}, whose rows are gone, but the "
-            f"trainer's checkpoint is of step {anchor}"
+            f"step {totals.trained_step} was committed and its rows were deleted, but the "
+            f"trainer's checkpoint is from step {anchor}"
         )
     states: dict[str, RolloutState] = dict.fromkeys(trained, "trained")
     states |= dict.fromkeys(undone, "sealed")
     entries = [
         evolve(entry, state=states.get(entry.group, entry.state))
-        for entry in books.ledger.entries()
+        for entry in saved.ledger.entries()
     ]
     totals = evolve(totals, trained=totals.trained + len(trained), trained_step=anchor)
     return totals, entries
@@ -332,15 +332,15 @@ def _discarded_steps(
 def _with_unreceived_as_unsent(
     entries: Sequence[LedgerEntry], gym: GymPart, capture: Collection[str]
 ) -> list[LedgerEntry]:
-    """Mark new runs as unsent if Gym does not know them and they have no turns.
+    """Mark new runs as unsent if no server saved them and they have no turns.
 
     Such a run was sent as the save began. It waited at its paused server, and never started.
     """
-    known, with_turns = gym.rollouts(), {key.partition("/")[0] for key in capture}
+    staged, with_turns = gym.rollouts(), {key.partition("/")[0] for key in capture}
     return [
         evolve(entry, state="reserved")
         if (entry.state, entry.expect) == ("dispatched", "fresh")
-        and entry.rollout_id not in known
+        and entry.rollout_id not in staged
         and capture_key(entry.rollout_id, entry.attempt_index) not in with_turns
         else entry
         for entry in entries
@@ -353,13 +353,13 @@ def _with_current_server(entry: LedgerEntry, gym: GymPart, servers: Sequence[str
     That is the server that staged it, or else its previous server, or else its `home` among the
     current replicas.
     """
-    alike = [name for name in servers if service_of(name) == service_of(entry.server)]
+    replicas = [name for name in servers if service_of(name) == service_of(entry.server)]
     part = gym.saved_run(entry.rollout_id)
-    if part is not None and part["server"] in alike:
+    if part is not None and part["server"] in replicas:
         return evolve(entry, server=part["server"])
     if entry.server in servers:
         return entry
-    return evolve(entry, server=home(entry.rollout_id, alike or servers))
+    return evolve(entry, server=home(entry.rollout_id, replicas or servers))
 
 
 def _dropped(entry: LedgerEntry, reason: str) -> LedgerEntry:
@@ -368,13 +368,16 @@ def _dropped(entry: LedgerEntry, reason: str) -> LedgerEntry:
 
 
 def _summarize(
-    before: Sequence[LedgerEntry], after: Sequence[LedgerEntry], gym: GymPart, kept: tuple[str, ...]
+    before: Sequence[LedgerEntry],
+    after: Sequence[LedgerEntry],
+    gym: GymPart,
+    finished: tuple[str, ...],
 ) -> Loaded:
     """Summarize a restore's decisions, given the ledger entries before and after it."""
     begun = {entry.rollout_id: entry.reason for entry in after if entry.starts_fresh}
-    going_on = [entry for entry in after if entry.unfinished and not entry.starts_fresh]
-    continued = [entry.rollout_id for entry in going_on if entry.expect != "finished"]
-    answered = [entry.rollout_id for entry in going_on if entry.expect == "finished"]
+    continuing = [entry for entry in after if entry.unfinished and not entry.starts_fresh]
+    continued = [entry.rollout_id for entry in continuing if entry.expect != "finished"]
+    answered = [entry.rollout_id for entry in continuing if entry.expect == "finished"]
     dropped = {entry.rollout_id for entry in after if entry.state == "dropped"}
     surviving = [*continued, *answered]
     return Loaded(
@@ -384,7 +387,7 @@ def _summarize(
         continued=tuple(continued),
         answered=tuple(answered),
         started_over={name: reason for name, reason in begun.items() if reason != BEGAN_AFTER},
-        kept=kept,
+        kept=finished,
         not_started=tuple(name for name, reason in begun.items() if reason == BEGAN_AFTER),
         dropped={
             new.rollout_id: new.reason

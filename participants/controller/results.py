@@ -57,26 +57,31 @@ async def put_row(
         row = {MASKED: reply.end} if reply.is_outage else _call_assemble(assemble, calls, reply)
         row |= {"rollout": entry.rollout_id, "group": entry.group, "prompt": entry.prompt, **more}
         row = with_rolled_back(row, rollbacks)
-        row_digest = digest_by_value({name: _digest_input(it) for name, it in row.items()}, "row")
+        row_digest = digest_by_value(
+            {name: _digest_input(value) for name, value in row.items()}, "row"
+        )
         tag = {"group": entry.group, "run": entry.attempt_index}
         await put_packed(plane, TRAIN, {entry.rollout_id: row}, tag)
     except (ValueError, OSError, TimeoutError, InvariantError):
         raise
     except Exception as error:
-        raise ValueError(f"its result makes no training row: {error!r}") from error
+        raise ValueError(f"Could not build a training row from the result ({error!r}).") from error
     return row_digest
 
 
 def _call_assemble(assemble: Assemble, calls: list[PackedRow], reply: RunReply) -> dict[str, Any]:
     """Call `assemble`, with plain rows unless it is marked as accepting packed ones."""
-    if not any(assemble is known for known in PACKED_ASSEMBLERS):
+    if not any(assemble is assembler for assembler in PACKED_ASSEMBLERS):
         return cast("dict[str, Any]", to_builtins(assemble(list(map(unpack_row, calls)), reply)))
     row = assemble(calls, reply)
-    return {name: it if type(it) in PACKED_TYPES else to_builtins(it) for name, it in row.items()}
+    return {
+        name: value if type(value) in PACKED_TYPES else to_builtins(value)
+        for name, value in row.items()
+    }
 
 
 def _digest_input(value: Any) -> Any:
-    """Return what represents a column in the row's digest, without expanding a packed column."""
+    """Return the value to hash for a column, without expanding compact arrays into lists."""
     if type(value) is TokenSpans:
         return [(chunk.id, start, stop) for chunk, start, stop in value.spans]
     # An array with a non-finite number is not hashed here, so that the digest rejects it.

@@ -143,10 +143,10 @@ class ChecksAnchors(Protocol):
     """An optional extension of `RlState` that compares step numbers with anchors (R12)."""
 
     def anchor_saved(self, anchor: Anchor | None) -> None:
-        """Record the anchor of a new snapshot. It is called during the cut, before `state`."""
+        """Record which trainer checkpoint a new snapshot belongs to, just before `state`."""
 
     def anchor_restored(self, anchor: Anchor | None) -> None:
-        """Record the anchor of the restored snapshot. It is called before dispatch opens."""
+        """Record which trainer checkpoint was restored, before any rollout is sent again."""
 
 
 @runtime_checkable
@@ -161,7 +161,7 @@ class AwaitsRecovery(Protocol):
         """
 
     def check_recovered(self, runs: Collection[str]) -> None:
-        """Raise `Unavailable` during the cut if a run that is being recovered is missing.
+        """Raise `Unavailable` if the snapshot lacks a run that is moving off a lost server.
 
         Args:
             runs: The rollouts that Gym's part accounts for.

@@ -72,20 +72,20 @@ class StepLoader:
 
     def outdated(self, step: int, tasks: Sequence[Task]) -> range:
         """Return the numbers of the step's earlier prompts if `tasks` differs from them."""
-        known = self._position.steps.get(str(step))
-        if known is None or known.digests == _digests(tasks):
+        recorded = self._position.steps.get(str(step))
+        if recorded is None or recorded.digests == _digests(tasks):
             return range(0)
-        return range(known.first, known.first + len(known.digests))
+        return range(recorded.first, recorded.first + len(recorded.digests))
 
     def set_tasks(self, step: int, tasks: Sequence[Task], drawn: Container[int]) -> range:
         """Set a step's tasks, and return their numbers. Unchanged tasks keep their numbers.
 
         `drawn` holds the prompts that already have a group. The others are queued for `draw`.
         """
-        digests, known = _digests(tasks), self._position.steps.get(str(step))
-        if known is None or known.digests != digests:
-            known = self._position.steps[str(step)] = StepPrompts(self.drawn, digests)
-        numbers = range(known.first, known.first + len(tasks))
+        digests, recorded = _digests(tasks), self._position.steps.get(str(step))
+        if recorded is None or recorded.digests != digests:
+            recorded = self._position.steps[str(step)] = StepPrompts(self.drawn, digests)
+        numbers = range(recorded.first, recorded.first + len(tasks))
         self._tasks = dict(zip(numbers, tasks, strict=True))
         self._to_draw = [number for number in numbers if number not in drawn]
         return numbers
@@ -93,11 +93,13 @@ class StepLoader:
     def has(self, number: int) -> bool:
         """Return whether this prompt belongs to a step that no checkpoint contains."""
         steps = self._position.steps.values()
-        return any(0 <= number - handed.first < len(handed.digests) for handed in steps)
+        return any(0 <= number - prompts.first < len(prompts.digests) for prompts in steps)
 
     def forget(self, step: int) -> None:
         """Forget all steps up to and including this one, because a checkpoint contains them."""
-        steps = {name: handed for name, handed in self._position.steps.items() if int(name) > step}
+        steps = {
+            name: prompts for name, prompts in self._position.steps.items() if int(name) > step
+        }
         self._position = StepPosition(self.drawn, steps)
 
     # -- Loader --------------------------------------------------------------------------------
@@ -121,7 +123,9 @@ class StepLoader:
 
     def put_back(self, index: int) -> None:
         """Raise ValueError, because only the trainer decides which prompts are repeated."""
-        raise ValueError(f"prompt {index}: the trainer's own data loader decides what comes again")
+        raise ValueError(
+            f"Cannot put prompt {index} back. Pass it to play() again in a later step."
+        )
 
     def task(self, index: int) -> dict[str, Any]:
         """Return a copy of the current step's task with this prompt number."""
@@ -132,7 +136,7 @@ class StepLoader:
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._position = strict.read(StepPosition, state, "the loader's place")
+        self._position = strict.read(StepPosition, state, "the loader's position")
         self._tasks, self._to_draw = {}, []
 
 
@@ -141,7 +145,10 @@ class _StepController(RlController):
 
     async def fork(self, *_: Any, **__: Any) -> str:
         """Raise `Refused`, because a step has exactly one group for each task."""
-        raise Refused(NOT_FORKABLE, "a step has one group for each of its tasks: use a Runner")
+        raise Refused(
+            NOT_FORKABLE,
+            "StepRollouts cannot add a forked group to a step. Fork with a Runner instead.",
+        )
 
 
 class StepRollouts:
@@ -235,9 +242,9 @@ class StepRollouts:
             as_json(task, "task", f"task {number} of step {step} is not JSON")
         await self._drop(step, self._loader.outdated(step, tasks))
         self.rl.losses.step_requested(step)
-        async with self.rl.mutation("draw") as slot:  # Draw all of the step's prompts or none.
+        async with self.rl.mutation("draw") as permit:  # Draw all of the step's prompts or none.
             if self._loader.drawn == 0:
-                self.rl.ledger.begin(slot, step - 1)
+                self.rl.ledger.begin(permit, step - 1)
             numbers = self._loader.set_tasks(step, tasks, self._groups())
             while await self.rl.draw() is not None:
                 pass
@@ -246,12 +253,14 @@ class StepRollouts:
         await self._pump.run(groups)
         if await self.rl.claim(step, groups) is None:
             if incarnation != self.rl.incarnation:
-                raise Refused(RESTORED, f"step {step} began before a restore: play it again")
-            why = self._pump.last_refusal or "a rollout started over too often; see the log"
+                raise Refused(
+                    RESTORED, f"The job was restored during step {step}. Play the step again."
+                )
+            why = self._pump.last_refusal or "a rollout started over too often (see the log)"
             raise Refused(
                 GAVE_UP,
-                f"step {step}: {why}. Play the step again when that is repaired: it keeps what is "
-                "finished",
+                f"step {step}: {why}. Play the step again after fixing that. Finished rollouts "
+                "are not repeated.",
             )
         return [entry.rollout_id for group in groups for entry in self.rl.ledger.group(group)]
 
@@ -265,13 +274,13 @@ class StepRollouts:
         """Drop the groups of these replaced prompts, and of steps that the trainer skipped."""
         if numbers and self.rl.replay.claimed_by(step) is not None:
             raise ValueError(
-                f"step {step} has its rollouts: one batch of prompts belongs to each step. Play "
-                "those of an evaluation, or of a second generation, in another way"
+                f"Step {step} was already played with other prompts, and each step has one batch. "
+                "For an evaluation or a second batch, use quiesce.rollouts.Runner."
             )
         if numbers:
             _log.warning(
-                "step %d: the trainer brings other prompts than before; the rollouts of %d are "
-                "dropped. Was it resumed with other data, another seed or batch size?",
+                "Step %d has other prompts than before, so the rollouts of %d prompts are dropped. "
+                "Check that the trainer was resumed with the same data, seed and batch size.",
                 step,
                 len(numbers),
             )

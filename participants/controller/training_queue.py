@@ -1,6 +1,7 @@
 """The training queue, which lists the complete groups and the steps that have claimed them.
 
 It holds only names. The rows are in the data plane, and the rollouts' states are in the ledger.
+`AnchorCheck` compares those steps with the steps of the trainer's checkpoints.
 """
 
 from __future__ import annotations
@@ -15,8 +16,10 @@ from quiesce.participants.controller.ledger import Totals
 
 _log = logger("quiesce.controller")
 
-# --------------------------------------------------------------------------------------------------
-# The replay index, which lists the complete groups and the steps that have claimed them.
+SAME_NUMBER = (
+    "Give a step the same number in claim() or play(), in commit() or saved(), and in "
+    "Anchor(step, ...). Count from 1, because step 0 is the model before training"
+)
 
 
 @define
@@ -38,7 +41,7 @@ class TrainingQueue:
     def add(self, group: str) -> None:
         """Queue a group whose rollouts are all sealed."""
         if group in self.buffered:
-            raise InvariantError(f"group {group} is buffered twice")
+            raise InvariantError(f"Group {group} is already in the training queue.")
         self.buffered += (group,)
 
     def remove(self, group: str) -> None:
@@ -59,7 +62,10 @@ class TrainingQueue:
         """Assign this many queued groups, or the named ones, to a step, and return their names."""
         claimed = self.ready(groups)
         if self.claimed_by(step) is not None or claimed is None:
-            raise InvariantError(f"step {step} cannot claim {groups}")
+            raise InvariantError(
+                f"Step {step} cannot claim {groups}. It has already claimed groups, or the "
+                "requested ones are not complete."
+            )
         self.buffered = tuple(group for group in self.buffered if group not in claimed)
         self.claims[str(step)] = claimed
         return claimed
@@ -69,54 +75,50 @@ class TrainingQueue:
         return self.claims.pop(str(step))
 
     def roll_back(self, anchor_step: int) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Clear all claims, and requeue at the front the groups of steps after the anchor (R6).
+        """Clear all claims, and requeue first the groups of steps after the checkpoint (R6).
 
         Returns:
             The groups of the steps that the anchor contains, and the requeued groups.
         """
         claims = sorted((int(step), groups) for step, groups in self.claims.items())
-        kept = tuple(group for step, groups in claims if step <= anchor_step for group in groups)
+        trained = tuple(group for step, groups in claims if step <= anchor_step for group in groups)
         undone = tuple(group for step, groups in claims if step > anchor_step for group in groups)
         self.claims, self.buffered = {}, undone + self.buffered
-        return kept, undone
-
-
-# --------------------------------------------------------------------------------------------------
-# Compares the step numbers that a trainer claims and commits with those of its anchors (R12).
-
-
-SAME_NUMBER = (
-    "Give a step the same number in claim() or play(), in commit() or saved(), and in "
-    "Anchor(step, ...). Count from 1, because step 0 is the model before training"
-)
+        return trained, undone
 
 
 class AnchorCheck:
-    """Remembers which steps had claimed their rows when the current anchor first appeared."""
+    """Compares the steps that a trainer claims and commits with its checkpoints' steps (R12).
+
+    It remembers which steps had claimed their rows when the current checkpoint first appeared.
+    """
 
     def __init__(self) -> None:
         self._anchor: Anchor | None = None
         self._claimed_before = frozenset[str]()
         self._warned = False
 
-    def observe(self, anchor: Anchor | None, replay: TrainingQueue) -> None:
+    def observe(self, anchor: Anchor | None, queue: TrainingQueue) -> None:
         """If the trainer's checkpoint is a new one, note which steps have already claimed rows."""
         if anchor != self._anchor:
-            self._anchor, self._claimed_before = anchor, frozenset(replay.claims)
+            self._anchor, self._claimed_before = anchor, frozenset(queue.claims)
 
-    def late_steps(self, replay: TrainingQueue) -> tuple[int, ...]:
+    def late_steps(self, queue: TrainingQueue) -> tuple[int, ...]:
         """Return the steps that claimed their rows after the anchor's checkpoint was written.
 
         Only steps that the anchor's number covers are included. The checkpoint cannot contain them.
         """
         if self._anchor is None:
             return ()
-        later = map(int, replay.claims.keys() - self._claimed_before)
+        later = map(int, queue.claims.keys() - self._claimed_before)
         return tuple(sorted(step for step in later if step <= self._anchor.step))
 
-    def warn_of_mismatch(self, replay: TrainingQueue, totals: Totals) -> None:
-        """Warn at every snapshot that cannot be restored, and once for any other mismatch."""
-        if self._anchor is None or not (replay.claims or totals.trained or totals.trained_step):
+    def warn_of_mismatch(self, queue: TrainingQueue, totals: Totals) -> None:
+        """Warn if the step of the trainer's checkpoint is not the last committed step.
+
+        It warns at every snapshot that cannot be restored, and otherwise once.
+        """
+        if self._anchor is None or not (queue.claims or totals.trained or totals.trained_step):
             return
         step, committed = self._anchor.step, totals.trained_step
         if step < committed:
@@ -126,7 +128,7 @@ class AnchorCheck:
                 "engine.exclusive() block. %s.",
                 *(step, committed, SAME_NUMBER),
             )
-        elif not self._warned and (step > committed or self.late_steps(replay)):
+        elif not self._warned and (step > committed or self.late_steps(queue)):
             self._warned = True
             _log.warning(
                 "The anchor is step %d, but the trainer has not committed that step. A restore may "

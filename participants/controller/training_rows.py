@@ -28,7 +28,7 @@ PACKED_ASSEMBLERS: list[object] = []
 
 
 def owner(capture_row: str) -> str:
-    """Return the rollout that a capture row belongs to. Raise ValueError for any other key."""
+    """Return the rollout id in a key such as `p7_g2/call-0`, or raise ValueError."""
     found = _CAPTURE.fullmatch(capture_row)
     if found is None:
         raise ValueError(f"{capture_row!r} is not the key of a token-capture row")
@@ -36,19 +36,19 @@ def owner(capture_row: str) -> str:
 
 
 def owner_of(capture_row: str) -> str:
-    """Return the rollout that a capture row belongs to, or "" for any other key."""
-    known = _CAPTURE.fullmatch(capture_row)
-    return known["rollout"] if known else ""
+    """Return the rollout id in a key such as `p7_g2/call-0`, or "" for any other key."""
+    match = _CAPTURE.fullmatch(capture_row)
+    return match["rollout"] if match else ""
 
 
 def keys_by_rollout(
     capture_rows: Iterable[str], rollouts: Iterable[str]
 ) -> dict[str, tuple[str, ...]]:
-    """Return the capture row keys of each of these rollouts. Other keys are ignored."""
+    """Group keys such as `p7_g2/call-0` by these rollouts, and ignore those of others."""
     found: dict[str, list[str]] = {rollout_id: [] for rollout_id in rollouts}
     for key in capture_rows:
-        if (mine := found.get(owner_of(key))) is not None:
-            mine.append(key)
+        if (own_keys := found.get(owner_of(key))) is not None:
+            own_keys.append(key)
     return {rollout_id: tuple(keys) for rollout_id, keys in found.items()}
 
 
@@ -67,7 +67,7 @@ def digest_by_value(value: Any, name: str) -> str:
 
 
 def with_current_columns(call: Row) -> Row:
-    """Return a capture row with the columns that earlier releases did not write.
+    """Return a model call's token row, adding the columns that earlier releases lacked.
 
     A restored rollout can have both old and new rows. Rows that quiesce did not write are returned
     unchanged.
@@ -90,7 +90,7 @@ def with_current_columns(call: Row) -> Row:
 
 
 def takes_packed_rows(function: F) -> F:
-    """Mark an `assemble` function that needs no plain lists in its capture rows."""
+    """Decorate an `assemble` function that accepts token ids as arrays instead of lists."""
     PACKED_ASSEMBLERS.append(function)
     return function
 
@@ -122,7 +122,7 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
 
 
 def _per_call_columns(calls: Sequence[Row]) -> dict[str, Any]:
-    """Return the columns that concatenation would get wrong, and the counts that split them."""
+    """Return per-call counts, and the columns that cannot be joined by concatenation."""
     logprob_counts = [len(call["logprobs"]) for call in calls]
     starts = accumulate(logprob_counts, initial=0)
     experts = (choice for call in calls for choice in json.loads(call["routed_experts"]))
@@ -170,8 +170,8 @@ def with_rolled_back(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
         return dict(row)
     incarnations = row.get("incarnation") or [0] * len(versions)
     lost = [
-        any(made < restore and _may_exceed(label, version) for restore, version in rollbacks)
-        for made, label in zip(incarnations, versions, strict=True)
+        any(incarnation < restore and _may_exceed(label, version) for restore, version in rollbacks)
+        for incarnation, label in zip(incarnations, versions, strict=True)
     ]
     return {**row, "rolled_back": list(map(int, lost))}
 
@@ -200,7 +200,7 @@ def reward(reply: RunReply) -> float:
     value: Any = reply.result.get("reward") if isinstance(reply.result, Mapping) else None
     if (number := finite(value)) is not None:
         return number
-    why = f"the result has no numeric `reward`: {value!r:.80}; return one finite float"
+    why = f"the result has no numeric `reward`: {value!r:.80}. Return one finite float"
     if isinstance(value, str | None):
         raise ValueError(f"{reply.rollout_id}: {why}")
     raise BadValue(reply.rollout_id, why)

@@ -23,9 +23,6 @@ from quiesce.participants.gym.protocol.wire import NONFINITE_LOGPROB
 T = TypeVar("T")
 log = logger("quiesce.controller")
 
-# --------------------------------------------------------------------------------------------------
-# Splits the concatenated columns of a training row into the generations that they came from.
-
 
 @frozen
 class CapturedChoice:
@@ -50,7 +47,7 @@ class CapturedChoice:
     routed_experts: Any
 
 
-def generations_of(row: Row) -> Iterator[CapturedChoice]:
+def _generations_of(row: Row) -> Iterator[CapturedChoice]:
     """Yield a row's generations in the order of their calls.
 
     Raises:
@@ -63,7 +60,7 @@ def generations_of(row: Row) -> Iterator[CapturedChoice]:
     prompt_counts = row.get("prompt_counts", [1] * turns)
     lengths = row["choice_lengths"]
     if (sum(choice_counts), sum(prompt_counts)) != (len(lengths), len(row["prompt_lengths"])):
-        raise ValueError("not one prompt and one choice for each of its calls")
+        raise ValueError("the numbers of prompts and choices do not match the model calls")
     missing = [text.split() for text in json.loads(row.get("missing", "[]")) or [""] * turns]
     prompt_ids, generated = _token_columns(row)
     prompts = _split(_slices(prompt_ids, row["prompt_lengths"]), prompt_counts)
@@ -140,10 +137,6 @@ def _slices(values: Sequence[T], lengths: Sequence[int]) -> list[Sequence[T]]:
     return [values[start:stop] for start, stop in pairwise(accumulate(lengths, initial=0))]
 
 
-# --------------------------------------------------------------------------------------------------
-# Turns the captured calls of a rollout into token sequences to train on (T2).
-
-
 # Generations in which each prompt begins with the prompt and the ids of the previous one.
 Chain = list[CapturedChoice]
 
@@ -200,14 +193,14 @@ def trajectories(row: Mapping[str, Any], *, need_logprobs: bool = True) -> list[
     if MASKED in row or not row["turns"]:
         return []
     chains = _chains(_usable_generations(row))
-    made = [_merge_chain(chain, row, need_logprobs=need_logprobs) for chain in chains]
-    if made and not len(row["logprobs"]) and need_logprobs:
+    sequences = [_merge_chain(chain, row, need_logprobs=need_logprobs) for chain in chains]
+    if sequences and not len(row["logprobs"]) and need_logprobs:
         raise ValueError(
             f"{_rollout_name(row)}: the model server gave no logprobs. "
             "See docs/reference/model-servers.md, or pass "
             "need_logprobs=False if the trainer computes them"
         )
-    return [sequence for sequence in made if any(sequence.mask)]
+    return [sequence for sequence in sequences if any(sequence.mask)]
 
 
 def trajectory(row: Mapping[str, Any]) -> Trajectory:
@@ -222,8 +215,8 @@ def trajectory(row: Mapping[str, Any]) -> Trajectory:
     for before, after in pairwise(generations):
         if not _extends(after, before):
             raise ValueError(
-                f"{_rollout_name(row)}: call {after.call} does not go on where the last ended. Use "
-                "trajectories(row), which returns several sequences"
+                f"{_rollout_name(row)}: call {after.call} does not continue the previous call's "
+                "tokens. Use trajectories(row), which returns several sequences."
             )
     return _merge_chain(generations, row, need_logprobs=bool(len(row["logprobs"])))
 
@@ -231,10 +224,14 @@ def trajectory(row: Mapping[str, Any]) -> Trajectory:
 def _usable_generations(row: Mapping[str, Any]) -> list[CapturedChoice]:
     """Return the generations whose tokens and context are known, or raise ValueError if none."""
     try:
-        generations = list(generations_of(row)) if row["turns"] else []
+        generations = list(_generations_of(row)) if row["turns"] else []
     except ValueError as error:
         raise ValueError(f"{_rollout_name(row)}: {error}") from None
-    usable = [one for one in generations if one.ids is not None and one.prompt_ids]
+    usable = [
+        generation
+        for generation in generations
+        if generation.ids is not None and generation.prompt_ids
+    ]
     if not usable:
         raise ValueError(
             f"{_rollout_name(row)}: no call has both token ids and prompt ids. "
@@ -252,12 +249,15 @@ def _chains(generations: Sequence[CapturedChoice]) -> list[Chain]:
     extended that chain later also extends the shorter ones that remain.
     """
     chains: list[Chain] = []
-    for one in sorted((one for one in generations if one.ids), key=lambda one: len(one.prompt_ids)):
+    for generation in sorted(
+        (generation for generation in generations if generation.ids),
+        key=lambda generation: len(generation.prompt_ids),
+    ):
         chains.sort(key=lambda chain: _length(chain[-1]), reverse=True)
-        if (chain := next((c for c in chains if _extends(one, c[-1])), None)) is None:
-            chains.append([one])
+        if (chain := next((c for c in chains if _extends(generation, c[-1])), None)) is None:
+            chains.append([generation])
         else:
-            chain.append(one)
+            chain.append(generation)
     return sorted(chains, key=lambda chain: chain[0].call)
 
 
@@ -283,20 +283,24 @@ def _merge_chain(chain: Chain, row: Mapping[str, Any], *, need_logprobs: bool) -
     """Merge generations that extend one another into one sequence with a loss mask."""
     start = end = len(chain[0].prompt_ids)
     logprobs, mask, versions, calls = list[float](), list[int](), list[int](), list[int]()
-    for one in chain:
-        written, ids = len(one.prompt_ids) - end, one.ids or []
-        given = one.logprobs or [NONFINITE_LOGPROB] * len(ids)
-        trained = [logprob > NONFINITE_LOGPROB or not need_logprobs for logprob in given]
+    for generation in chain:
+        written, ids = len(generation.prompt_ids) - end, generation.ids or []
+        reported = generation.logprobs or [NONFINITE_LOGPROB] * len(ids)
+        trained = [logprob > NONFINITE_LOGPROB or not need_logprobs for logprob in reported]
         if not all(trained):
             _warn_once("A sampled token has no finite logprob, so its mask is 0.")
         absent = 0.0 if need_logprobs else math.nan
-        logprobs += [0.0] * written + [p if p > NONFINITE_LOGPROB else absent for p in given]
+        logprobs += [0.0] * written + [p if p > NONFINITE_LOGPROB else absent for p in reported]
         mask += [0] * written + list(map(int, trained))
-        calls += [one.call] * (written + len(ids))
+        calls += [generation.call] * (written + len(ids))
         if "policy_version" in row:
-            first = one.versions[0] if one.versions else int(row["policy_version"][one.call])
-            versions += [first] * written + one.versions
-        end = _length(one)
+            first = (
+                generation.versions[0]
+                if generation.versions
+                else int(row["policy_version"][generation.call])
+            )
+            versions += [first] * written + generation.versions
+        end = _length(generation)
     last, images = chain[-1], json.loads(row["images"]) if chain[-1].images else []
     return Trajectory(
         prompt_ids=list(last.prompt_ids[:start]),
@@ -306,7 +310,7 @@ def _merge_chain(chain: Chain, row: Mapping[str, Any], *, need_logprobs: bool) -
         policy_versions=versions,
         calls=calls,
         images=[images[index] for index in last.images],
-        routed_experts=[one.routed_experts for one in chain],
+        routed_experts=[generation.routed_experts for generation in chain],
     )
 
 

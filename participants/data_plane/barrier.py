@@ -82,7 +82,7 @@ class AsyncBarrier:
             yield
             return
         if self._cut is not None and task is self._cut.task:
-            raise InvariantError(f"mutation {kind!r} inside a cut would wait for itself")
+            raise InvariantError(f"Starting the mutation {kind!r} inside a cut would deadlock.")
         await self._enter()
         self._kinds[task] = kind
         self._mutations += 1
@@ -101,12 +101,12 @@ class AsyncBarrier:
         """
         task = _current_task()
         if self._cut is not None:
-            raise InvariantError("cuts do not nest: another cut waits or runs")
+            raise InvariantError("Cannot start a cut while another cut is waiting or running.")
         if task in self._kinds:
             kind = self._kinds[task]
-            raise InvariantError(f"a cut inside mutation {kind!r} would wait for itself")
+            raise InvariantError(f"Starting a cut inside mutation {kind!r} would deadlock.")
         self._cut = cut = _Cut(task)
-        asked, entered = self._clock(), None
+        requested, entered = self._clock(), None
         try:
             while self._entered:
                 self._idle.clear()
@@ -119,8 +119,8 @@ class AsyncBarrier:
             self._cut, now = None, self._clock()
             self._entered += cut.delayed
             cut.ended.set()
-            waited_s = (now if entered is None else entered) - asked
-            self.last_cut = CutTimes(waited_s, now - asked, cut.delayed)
+            waited_s = (now if entered is None else entered) - requested
+            self.last_cut = CutTimes(waited_s, now - requested, cut.delayed)
 
     async def _enter(self) -> None:
         """Count this task as a running mutation, after waiting for any cut to end."""

@@ -58,12 +58,12 @@ def decode_columns(data: Any, chunks: Mapping[str, Chunk]) -> dict[str, Any]:
     }
 
 
-def collect_chunks(row: PackedRow, known: dict[str, Chunk]) -> None:
-    """Add the chunks that the row needs to `known`."""
+def collect_chunks(row: PackedRow, chunks: dict[str, Chunk]) -> None:
+    """Add the blocks of token ids that the row uses, and their ancestors, to `chunks`."""
     for last in chunks_of(row):
         chunk: Chunk | None = last
-        while chunk is not None and chunk.id not in known:
-            known[chunk.id], chunk = chunk, chunk.parent
+        while chunk is not None and chunk.id not in chunks:
+            chunks[chunk.id], chunk = chunk, chunk.parent
 
 
 def encode_chunk(chunk: Chunk) -> dict[str, Any]:
@@ -77,7 +77,7 @@ def encode_chunk(chunk: Chunk) -> dict[str, Any]:
 
 
 def decode_chunks(records: Iterable[Any]) -> dict[str, Chunk]:
-    """Return the chunks by id, whatever their order. Raises ValueError if one is invalid."""
+    """Parse saved blocks of token ids, and return them by id. Raises ValueError."""
     chunks: dict[str, Chunk] = {}
     for saved in _parents_first(records):
         parent = None if saved.parent is None else _get_chunk(chunks, saved.parent)
@@ -98,7 +98,7 @@ def _parents_first(records: Iterable[Any]) -> Iterator[_Chunk]:
 
 
 def _get_chunk(chunks: Mapping[str, Chunk], chunk_id: str) -> Chunk:
-    """Return the chunk with this id, or raise ValueError if it is missing."""
+    """Return the block of token ids with this id, or raise ValueError if it is missing."""
     if chunk_id not in chunks:
         raise ValueError(f"token chunk {chunk_id!r:.40} is missing")
     return chunks[chunk_id]
@@ -130,7 +130,9 @@ def _decode_numbers(saved: _Numbers) -> array[Any]:
     numbers: array[Any] = array(saved.type)
     size, planes = numbers.itemsize, saved.planes
     if not planes or len(saved.data) % len(planes) or not 0 <= min(planes) <= max(planes) < size:
-        raise ValueError(f"{len(saved.data)} bytes are not the planes {planes!r:.40} of an array")
+        raise ValueError(
+            f"a packed array is corrupt ({len(saved.data)} bytes for byte planes {planes!r:.40})"
+        )
     count = len(saved.data) // len(planes)
     data = bytearray(count * size)
     for number, at in enumerate(planes):

@@ -117,7 +117,7 @@ class MemoryDataPlane:
     # -- PackedPlane ---------------------------------------------------------------------------
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:  # noqa: ARG002
-        """Store a capture row like `put`, but in quiesce's packed form."""
+        """Store one model call's token row like `put`, but in quiesce's packed form."""
         await self.put_packed(CAPTURE, {key: row}, {})
 
     async def put_packed(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:

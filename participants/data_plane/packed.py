@@ -54,7 +54,7 @@ class PackedSink(Protocol):
     """A `CaptureSink` that also takes packed rows."""
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        """Store a packed capture row. It contains its full prompt, so `base` is only a hint."""
+        """Store one model call's token row. It has the full prompt, so `base` is only a hint."""
 
 
 class PackedPlane(PackedSink, Protocol):
@@ -111,9 +111,9 @@ async def get_packed(plane: DataPlane, partition: str, keys: Iterable[str]) -> d
 
 
 def chunks_of(row: PackedRow) -> list[Chunk]:
-    """Return the chunks that the row refers to directly."""
+    """Return the shared blocks of token ids that the row's columns point to directly."""
     spans = [value.spans for value in row.values() if type(value) is TokenSpans]
-    return list({span.chunk.id: span.chunk for some in spans for span in some}.values())
+    return list({span.chunk.id: span.chunk for column in spans for span in column}.values())
 
 
 def check_packed(key: str, row: PackedRow) -> None:
@@ -140,7 +140,10 @@ def pack_row(row: Row, tree: PrefixTree) -> dict[str, Any]:
 
 def with_packed_lists(row: Row) -> dict[str, Any]:
     """Return a copy of the row in which long lists are arrays, if that keeps their items' types."""
-    return {name: it if type(it) in _IMMUTABLE_TYPES else _packed(it) for name, it in row.items()}
+    return {
+        name: value if type(value) in _IMMUTABLE_TYPES else _packed(value)
+        for name, value in row.items()
+    }
 
 
 def _packed(value: Any) -> Any:
@@ -161,8 +164,8 @@ def as_tokens(ids: Any) -> TokenSpans | None:
     """Return a column as token spans, or None if it does not hold token ids."""
     if type(ids) is TokenSpans:
         return ids
-    whole = _split(ids, None)
-    return PrefixTree().add(whole[0]) if whole else None
+    parts = _split(ids, None)
+    return PrefixTree().add(parts[0]) if parts else None
 
 
 def concatenate(values: Sequence[Any]) -> Any:
@@ -217,7 +220,7 @@ def _split(ids: Any, lengths: Any) -> list[bytes]:
 
     The result is empty if the value does not hold token ids.
     """
-    if type(ids) is list and all(type(one) is int and 0 <= one < 2**31 for one in ids):
+    if type(ids) is list and all(type(token) is int and 0 <= token < 2**31 for token in ids):
         ids = array(TOKEN_TYPE, ids)
     if type(ids) is not array or ids.typecode != TOKEN_TYPE:
         return []

@@ -63,14 +63,16 @@ INSPECTED = "(the one inspected)"  # a placeholder, because a part does not know
 
 _log = logger("quiesce.data_plane")
 _MOVED = (
-    "rows came or went while they were saved: a writer did not drain, or changes rows outside "
-    "the barrier"
+    "Rows were added or deleted while they were being saved. Make sure that every writer stops "
+    "during a save, or changes rows only inside barrier.mutation()."
 )
 
 
 def row_missing(partition: str, key: str, wanted_by: str) -> Refused:
     """Return the error for a save or restore that would lose a row."""
-    return Refused(ROW_MISSING, f"{wanted_by} names row {key!r}, which is not in {partition!r}")
+    return Refused(
+        ROW_MISSING, f"{wanted_by} needs row {key!r}, which is missing from partition {partition!r}"
+    )
 
 
 @frozen
@@ -143,9 +145,9 @@ class DataPlanePart(Participant):
     async def precopy(self, attempt: Attempt) -> None:
         """Write the changed rows before the pause, and repeat that while many are changing."""
         for _ in range(PRECOPY_ROUNDS if self._precopies else 0):
-            held = await self._list()
+            listing = await self._list()
             async with attempt.precopy_part() as part:
-                stale = await self._write_changes(attempt, part, held, self._read_remaining)
+                stale = await self._write_changes(attempt, part, listing, self._read_remaining)
             if stale <= FEW_ROWS:
                 break
 
@@ -160,9 +162,9 @@ class DataPlanePart(Participant):
             Refused: A training row is missing (`row_missing`), or rows changed while they were
                 being written (`moved_during_cut`).
         """
-        held, ledger = await self._list(), attempt.facts.get("controller", {})
+        listing, ledger = await self._list(), attempt.facts.get("controller", {})
         sealed = frozenset(ledger.get("_settled", ()))
-        if lost := [key for key in ledger.get("_train", ()) if key not in held.train]:
+        if lost := [key for key in ledger.get("_train", ()) if key not in listing.train]:
             raise row_missing(TRAIN, lost[0], "the ledger")
         named = attempt.facts.get("gym", {}).get("_rows", {})
         unfinished = ledger.get("_open", named)  # A server may not know of a drop yet.
@@ -170,26 +172,29 @@ class DataPlanePart(Participant):
             rollout: ROW_MISSING
             for rollout, rows in named.items()
             if rollout in unfinished and rollout not in sealed
-            if not held.capture.keys() >= set(rows)
+            if not listing.capture.keys() >= set(rows)
         }
-        if half_born := held.uncommitted_names():
-            _log.warning("rows without commit mark in the cut: %s", ", ".join(half_born))
+        if half_born := listing.uncommitted_names():
+            _log.warning(
+                "These rows were only partly written when the snapshot was taken: %s",
+                ", ".join(half_born),
+            )
         async with attempt.until_seal(attempt.part()) as part:
             try:
-                await self._write(attempt, part, held)
+                await self._write(attempt, part, listing)
             except KeyError as error:  # The row was cleared after it was listed.
-                raise Refused("moved_during_cut", f"{error.args[0]}: {_MOVED}") from error
-            if await self._has_changed(held):
+                raise Refused("moved_during_cut", f"{error.args[0]}. {_MOVED}") from error
+            if await self._has_changed(listing):
                 raise Refused("moved_during_cut", _MOVED)
-        return {**held.counts(), "half_born": half_born, "restarts": incomplete}
+        return {**listing.counts(), "half_born": half_born, "restarts": incomplete}
 
     async def fence(self, restore: Restore) -> None:
         """Warn if a job starts without a snapshot and the plane has rows. They are left as is."""
         if restore.snapshot is None and (present := len(await self._list())):
             _log.warning(
-                "this job starts from nothing, and the data plane holds %d rows already. They stay "
-                "until the next restore, which deletes them. If somebody needs them, stop this job "
-                "and give it a data plane of its own; if nobody does, %s",
+                "This job starts without a snapshot, but the data plane already holds %d rows. The "
+                "next restore will delete them. If they are needed, stop this job and give it its "
+                "own data plane. Otherwise, %s.",
                 present,
                 self.way_to_empty,
             )
@@ -200,21 +205,27 @@ class DataPlanePart(Participant):
         The existing rows are backed up until a rollback is no longer possible (R9). Gym is already
         fenced, so it writes no more of them (R4).
         """
-        held = await self._list()
-        if present := len(held):
+        listing = await self._list()
+        if present := len(listing):
             _log.warning(
-                "%d rows of before are put aside, and deleted when all is restored", present
+                "The data plane already holds %d rows. They are backed up, and will be deleted "
+                "once the restore succeeds.",
+                present,
             )
-            self._backup = await self._back_up(restore, held)
-            await self._clear_all(held)
+            self._backup = await self._back_up(restore, listing)
+            await self._clear_all(listing)
         self._loading, self._references, self._restored = restore.fence, ChunkReferences(), {}
         locations = await self._load(restore) or {}
-        held = await self._list()
-        self._note_restored(restore, locations, held)
+        listing = await self._list()
+        self._note_restored(restore, locations, listing)
         if restore.snapshot is not None:
-            said = restore.snapshot.facts.get(self.name, {})
-            check_counts(restore.snapshot.id, said, held.counts())
-        return {**held.counts(), "_train": dict(held.train), "_capture": list(held.capture)}
+            expected = restore.snapshot.facts.get(self.name, {})
+            check_counts(restore.snapshot.id, expected, listing.counts())
+        return {
+            **listing.counts(),
+            "_train": dict(listing.train),
+            "_capture": list(listing.capture),
+        }
 
     # Adopt the rows that another process loaded for this restore, so a rollback deletes them.
     async def take_over(self, restore: Restore) -> None:
@@ -226,15 +237,18 @@ class DataPlanePart(Participant):
         Raises:
             Refused: A row that it needs is missing. The code is `row_missing`.
         """
-        join = restore.facts["controller"]
-        held = await self._list()
-        kept = {TRAIN: frozenset(join["keep_train"]), CAPTURE: frozenset(join["keep_capture"])}
-        for partition, present in ((TRAIN, held.train), (CAPTURE, held.capture)):
-            if lost := sorted(kept[partition] - present.keys()):
+        decisions = restore.facts["controller"]
+        listing = await self._list()
+        needed = {
+            TRAIN: frozenset(decisions["keep_train"]),
+            CAPTURE: frozenset(decisions["keep_capture"]),
+        }
+        for partition, present in ((TRAIN, listing.train), (CAPTURE, listing.capture)):
+            if lost := sorted(needed[partition] - present.keys()):
                 raise row_missing(partition, lost[0], "the restored ledger")
-        for partition, present in ((TRAIN, held.train), (CAPTURE, held.capture)):
-            leftover = [key for key in present if key not in kept[partition]]
-            await self._clear(partition, [*leftover, *held.half_born.get(partition, ())])
+        for partition, present in ((TRAIN, listing.train), (CAPTURE, listing.capture)):
+            leftover = [key for key in present if key not in needed[partition]]
+            await self._clear(partition, [*leftover, *listing.half_born.get(partition, ())])
 
     async def resume(self, attempt: Attempt | Restore) -> None:
         """Delete the backup of the replaced rows once a restore has taken effect."""
@@ -264,29 +278,32 @@ class DataPlanePart(Participant):
         counts = {"train_rows": len(train), "capture_rows": len(capture)}
         return counts | {"_has": has_rows(train, capture)}
 
-    # -- how rows are kept ---------------------------------------------------------------------
+    # -- how rows are saved --------------------------------------------------------------------
 
     @property
     def _precopies(self) -> bool:
-        """Whether to precopy rows. The cut needs versions to tell if such a copy is current."""
+        """Whether to write rows before the pause, which needs row versions to detect changes."""
         return supports_packed(self.plane, "row_versions")
 
-    async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
+    async def _write(self, attempt: Attempt, part: PartWriter, listing: Listing) -> None:
         """Write the listed rows into the snapshot, except those that are already saved."""
-        await self._write_changes(attempt, part, held, self._read)
+        await self._write_changes(attempt, part, listing, self._read)
 
     async def _write_changes(
         self,
         attempt: Attempt,
         part: PartWriter,
-        held: Listing,
+        listing: Listing,
         read: Callable[[str, Iterable[str]], AsyncIterator[Mapping[str, Any]]],
     ) -> int:
         """Write the rows and chunks that are not saved yet. Return how many rows were stale."""
         restored, self._restored = self._restored, {}
         references, due = self._references, 0
         for partition in PARTITIONS:
-            tags, versions = held.tags.get(partition, {}), self._versions(attempt, held, partition)
+            tags, versions = (
+                listing.tags.get(partition, {}),
+                self._versions(attempt, listing, partition),
+            )
             keyed = partial(part.keyed, partition, versions, restored.get(partition))
             stale, write = await attempt.in_thread(keyed)
             stale += references.retain(partition, versions).difference(stale)
@@ -297,20 +314,22 @@ class DataPlanePart(Participant):
         await attempt.in_thread(partial(_write_chunks, part, dict(references.chunks), restored))
         return due
 
-    def _versions(self, attempt: Attempt, held: Listing, partition: str) -> Mapping[str, Hashable]:
+    def _versions(
+        self, attempt: Attempt, listing: Listing, partition: str
+    ) -> Mapping[str, Hashable]:
         """Return a version for each key. If none is known, a new one forces a rewrite."""
-        tags = held.tags.get(partition, {})
-        if held.versions is not None:
-            known = held.versions.get(partition, {})
+        tags = listing.tags.get(partition, {})
+        if listing.versions is not None:
+            versions = listing.versions.get(partition, {})
         elif partition == CAPTURE:
             # A capture row that a history names never changes again. Any other row may.
             named = attempt.facts.get("gym", {}).get("_rows", {}).values()
-            known = {key: self._references for keys in named for key in keys}
+            versions = {key: self._references for keys in named for key in keys}
         else:
-            known = {}
-        if known.keys() == tags.keys():
-            return known
-        return {key: known[key] if key in known else object() for key in tags}
+            versions = {}
+        if versions.keys() == tags.keys():
+            return versions
+        return {key: versions[key] if key in versions else object() for key in tags}
 
     def _write_rows(
         self, write: Callable[[str, Any], None], rows: Mapping[str, Any], tags: Mapping[str, Tag]
@@ -329,30 +348,32 @@ class DataPlanePart(Participant):
         locations: dict[str, dict[str, Location]] = {partition: {} for partition in PARTITIONS}
         for partition in PARTITIONS:
             located = saved.located(partition)
-            while some := await restore.in_thread(partial(_next_batch, located)):
-                records = [record for record, _ in some]
+            while batch := await restore.in_thread(partial(_next_batch, located)):
+                records = [record for record, _ in batch]
                 await self._put(restore, partition, records)
-                locations[partition] |= {record.key: location for record, location in some}
-                self._references.update(partition, {it.key: chunks_of(it.packed) for it in records})
+                locations[partition] |= {record.key: location for record, location in batch}
+                self._references.update(
+                    partition, {row.key: chunks_of(row.packed) for row in records}
+                )
         self._tokens.adopt(self._references.chunks.values())
         # Rows from earlier releases hold full prompts, so write them again instead of sharing.
         return {**locations, TOKENS: saved.chunk_locations} if saved.has(TOKENS) else {}
 
     def _note_restored(
-        self, restore: Restore, locations: Mapping[str, Mapping[str, Location]], held: Listing
+        self, restore: Restore, locations: Mapping[str, Mapping[str, Location]], listing: Listing
     ) -> None:
         """Remember the restored records, so that the next save can share unchanged ones."""
-        if held.versions is None:
+        if listing.versions is None:
             locations = {name: found for name, found in locations.items() if name == TOKENS}
         for name, found in locations.items():
-            versions = (held.versions or {}).get(name, {})
+            versions = (listing.versions or {}).get(name, {})
             records = {key: (versions.get(key), location) for key, location in found.items()}
             self._restored[name] = RestoredRecords(restore.saved(), name, records)
 
     async def _read(self, partition: str, keys: Iterable[str]) -> AsyncIterator[Mapping[str, Any]]:
         """Yield rows from the plane in batches, in the form that `_to_record` takes."""
-        for some in batches(keys):
-            yield await get_packed(self.plane, partition, some)
+        for batch in batches(keys):
+            yield await get_packed(self.plane, partition, batch)
 
     async def _read_remaining(
         self, partition: str, keys: Iterable[str]
@@ -402,34 +423,34 @@ class DataPlanePart(Participant):
         plane = cast("PackedPlane", self.plane)
         return {name: await plane.row_versions(name) for name in PARTITIONS}
 
-    async def _has_changed(self, held: Listing) -> bool:
+    async def _has_changed(self, listing: Listing) -> bool:
         """Return whether rows have changed since this listing.
 
         Comparing versions, where that is possible, is much faster than listing the rows again.
         """
-        is_cheap = type(self.plane) is MemoryDataPlane and held.versions is not None
-        if is_cheap and held.versions == await self._row_versions():
+        is_cheap = type(self.plane) is MemoryDataPlane and listing.versions is not None
+        if is_cheap and listing.versions == await self._row_versions():
             return False
-        return not _same(held, await self._list())
+        return not _same(listing, await self._list())
 
-    async def _back_up(self, restore: Restore, held: Listing) -> RowBackup:
+    async def _back_up(self, restore: Restore, listing: Listing) -> RowBackup:
         """Back up the listed rows in a temporary file."""
-        aside = RowBackup()
+        backup = RowBackup()
 
         def write(partition: str, rows: Mapping[str, Any], tags: Mapping[str, Tag]) -> None:
-            aside.write(
+            backup.write(
                 partition, [self._to_record(key, tags[key], row) for key, row in rows.items()]
             )
 
-        for partition, tags in held.tags.items():
+        for partition, tags in listing.tags.items():
             async for rows in self._read(partition, tags):
                 await restore.in_thread(partial(write, partition, rows, tags))
-        return aside
+        return backup
 
-    async def _clear_all(self, held: Listing) -> None:
+    async def _clear_all(self, listing: Listing) -> None:
         """Delete all listed rows from the plane, including uncommitted ones."""
-        for of_partition in (held.tags, held.half_born):
-            for partition, keys in of_partition.items():
+        for by_partition in (listing.tags, listing.half_born):
+            for partition, keys in by_partition.items():
                 await self._clear(partition, keys)
 
     async def _clear(self, partition: str, keys: Iterable[str]) -> None:
@@ -438,17 +459,17 @@ class DataPlanePart(Participant):
             await self.plane.clear(partition, batch)
 
 
-def _same(one: Listing, other: Listing) -> bool:
+def _same(first: Listing, second: Listing) -> bool:
     """Compare two listings, and fall back on their `repr` if `==` does not find them equal.
 
     A tag may hold NaN, which is not equal to itself, or an array, which has no truth value.
     """
     try:
-        if one == other:
+        if first == second:
             return True
     except (ValueError, RuntimeError):
         pass
-    return repr(one) == repr(other)
+    return repr(first) == repr(second)
 
 
 def snapshot_id(restore: Restore) -> str:
@@ -456,11 +477,11 @@ def snapshot_id(restore: Restore) -> str:
     return restore.snapshot.id if restore.snapshot else "(none)"
 
 
-def check_counts(snapshot: str, said: Mapping[str, Any], found: Mapping[str, Any]) -> None:
+def check_counts(snapshot: str, expected: Mapping[str, Any], found: Mapping[str, Any]) -> None:
     """Raise `SnapshotRejected` if the row counts in `found` differ from the manifest's."""
     for name in ("train_rows", "capture_rows"):
-        if name in said and said[name] != found.get(name):
-            why = f"{found.get(name)} {name} are there; the manifest says {said[name]}"
+        if name in expected and expected[name] != found.get(name):
+            why = f"found {found.get(name)} {name}, but the manifest lists {expected[name]}"
             raise SnapshotRejected(snapshot, DataPlanePart.name, why)
 
 
@@ -488,7 +509,7 @@ def _by_tag(records: Iterable[RowRecord]) -> dict[str, dict[str, PackedRow]]:
     by_tag: dict[str, dict[str, PackedRow]] = {}
     for record in records:
         if isinstance(record, TypedRecord) and record.pickled:
-            raise ValueError(f"row {record.key!r} holds objects that only TransferQueue keeps")
+            raise ValueError(f"row {record.key!r} holds objects that only TransferQueue can store")
         _, row = parse_content(record)
         by_tag.setdefault(record.tag, {})[record.key] = row
     return by_tag

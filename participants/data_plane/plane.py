@@ -31,17 +31,17 @@ class CaptureSink(Protocol):
     """Where a policy server puts its token-capture rows."""
 
     async def put(self, key: str, row: Row) -> None:
-        """Store a capture row. It must be readable by the time this returns."""
+        """Store one model call's token row. It must be readable by the time this returns."""
 
 
 class Barrier(Protocol):
     """Admits either many changes to the data plane or one cut. `AsyncBarrier` implements it."""
 
     def mutation(self, kind: str) -> AbstractAsyncContextManager[None]:
-        """Return a context for one change, which no cut may overlap. `kind` is its label."""
+        """Return a context for one change, during which no snapshot is taken. `kind` labels it."""
 
     def cut(self) -> AbstractAsyncContextManager[None]:
-        """Return a context in which no mutation runs. Cuts do not nest."""
+        """Return a context that blocks all changes while a snapshot is taken. It cannot nest."""
 
     @property
     def mutations(self) -> int:
@@ -91,9 +91,9 @@ def check_row(key: str, row: Row) -> None:
 def check_columns(key: str, row: Row, valid_types: Container[type]) -> None:
     """Validate a row like `check_row`, but accept values of `valid_types` without inspection."""
     if not isinstance(key, str) or not key:
-        raise ValueError(f"a row's key must be a text that is not empty, not {key!r}")
+        raise ValueError(f"a row's key must be a non-empty string, not {key!r}")
     if not row:
-        raise ValueError(f"row {key!r} has no column; put at least one")
+        raise ValueError(f"row {key!r} has no columns. Give it at least one")
     for column, value in row.items():
         if not isinstance(column, str) or not (type(value) in valid_types or is_value(value)):
             raise ValueError(

@@ -140,7 +140,7 @@ class RowBackup:
             return None
         partition, records = json.loads(line)
         return partition, [
-            _parse_record(it, self._chunks, "a row put aside", "(none)") for it in records
+            _parse_record(data, self._chunks, "a backed-up row", "(none)") for data in records
         ]
 
     def close(self) -> None:
@@ -152,7 +152,7 @@ class RowBackup:
 
 def encode_record(record: RowRecord) -> dict[str, Any]:
     """Return the record's line as a JSON value."""
-    data = {one.name: getattr(record, one.name) for one in fields(type(record))}
+    data = {attribute.name: getattr(record, attribute.name) for attribute in fields(type(record))}
     if packed := data.pop(_PACKED):
         data[_PACKED] = encoding.encode_columns(packed)
     return data
@@ -162,7 +162,7 @@ def parse_content(record: RowRecord) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the record's tag and packed row. Raise ValueError if either is malformed."""
     tag, row = loads(record.tag), loads(record.row)
     if not isinstance(tag, dict) or not isinstance(row, dict):
-        raise ValueError(f"row {record.key!r}: neither row nor tag may be anything but a mapping")
+        raise ValueError(f"row {record.key!r} and its tag must both be JSON objects")
     return tag, row | record.packed
 
 
@@ -187,10 +187,6 @@ def read_saved(kind: type[T], data: Any, what: str, snapshot: str) -> T:
         raise SnapshotRejected(snapshot, what, "; ".join(error.problems)) from None
 
 
-# --------------------------------------------------------------------------------------------------
-# Tracks which token chunks a snapshot needs for its rows.
-
-
 class ChunkReferences:
     """Counts the references of saved rows to chunks, so that a save need not visit all rows.
 
@@ -205,26 +201,26 @@ class ChunkReferences:
 
     def update(self, partition: str, rows: Mapping[str, Sequence[Chunk]]) -> None:
         """Record the chunks that these rows refer to, in place of their earlier ones."""
-        known = self._of_rows[partition]
+        references = self._of_rows[partition]
         for key, chunks in rows.items():
             for chunk in chunks:
                 self._acquire(chunk)
-            for chunk in known.get(key, ()):
+            for chunk in references.get(key, ()):
                 self._release(chunk)
-            known[key] = chunks
+            references[key] = chunks
 
     def retain(self, partition: str, present: Mapping[str, object]) -> set[str]:
         """Forget the rows that are not present. Return the present keys that are unknown here."""
-        known = self._of_rows[partition]
-        for key in list(filterfalse(present.__contains__, known)):
-            for chunk in known.pop(key):
+        references = self._of_rows[partition]
+        for key in list(filterfalse(present.__contains__, references)):
+            for chunk in references.pop(key):
                 self._release(chunk)
-        if len(known) == len(present):
+        if len(references) == len(present):
             return set()
-        return set(filterfalse(known.__contains__, present))
+        return set(filterfalse(references.__contains__, present))
 
     def _acquire(self, chunk: Chunk | None) -> None:
-        """Count a reference to a chunk. A new chunk also counts as one to its parent."""
+        """Add a reference to a block of token ids, and to its parent if the block is new."""
         while chunk is not None:
             self._counts[chunk.id] += 1
             if chunk.id in self.chunks:

@@ -175,11 +175,11 @@ def _key(parent: Chunk | None, start: int, first_token: bytes) -> tuple[str, int
     return parent.id if parent else "", start, first_token
 
 
-def shared_bytes(known: bytes | memoryview, data: bytes, offset: int = 0) -> int:
-    """Return the size in bytes of the tokens that `known` and `data[offset:]` both begin with."""
-    if data.startswith(known, offset):
-        return len(known)
-    view, low, high = memoryview(known), 0, len(known) // TOKEN_BYTES - 1
+def shared_bytes(stored: bytes | memoryview, data: bytes, offset: int = 0) -> int:
+    """Return the size in bytes of the tokens that `stored` and `data[offset:]` both begin with."""
+    if data.startswith(stored, offset):
+        return len(stored)
+    view, low, high = memoryview(stored), 0, len(stored) // TOKEN_BYTES - 1
     while low < high:  # Bisect, so that the bytes are compared in C.
         middle = (low + high + 1) // 2
         piece = view[low * TOKEN_BYTES : middle * TOKEN_BYTES]

@@ -125,10 +125,10 @@ async def _with_columns(partition: str, names: list[str]) -> dict[int, list[str]
     indexes, produced = await tq.get_client().async_get_production_status(names, partition)
     if indexes is None:
         return {}
-    some = produced.any(dim=1)
+    has_any = produced.any(dim=1)
     return {
-        index: sorted(name for name, there in zip(names, row, strict=True) if there)
-        for index, row in zip(indexes[some].tolist(), produced[some].tolist(), strict=True)
+        index: sorted(name for name, is_present in zip(names, row, strict=True) if is_present)
+        for index, row in zip(indexes[has_any].tolist(), produced[has_any].tolist(), strict=True)
     }
 
 

@@ -56,8 +56,10 @@ class RowCell(NamedTuple):
         for name, value in row.items():
             if type(value) is TokenSpans:
                 columns[name] = None
-                spans[name] = [(chunk_keys[it.chunk.id], it.start, it.stop) for it in value.spans]
-                chunk_ids |= {chunk_keys[it.chunk.id]: it.chunk.id for it in value.spans}
+                spans[name] = [
+                    (chunk_keys[span.chunk.id], span.start, span.stop) for span in value.spans
+                ]
+                chunk_ids |= {chunk_keys[span.chunk.id]: span.chunk.id for span in value.spans}
         return RowCell(key, unique_name(), columns, spans, chunk_ids)
 
     def row(self, chunks: Mapping[str, Chunk]) -> PackedRow | None:

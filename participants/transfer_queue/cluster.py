@@ -1,5 +1,7 @@
 """Starts TransferQueue with the settings that quiesce needs, or connects to a running one.
 
+`TransferQueueSink` lets a policy server in another process store its token-capture rows there.
+
 `tq.init` hangs silently if Ray has fewer free CPUs than TransferQueue has actors, so the CPUs are
 counted first.
 """
@@ -54,12 +56,14 @@ def start(
     if not ray.is_initialized():
         _init_ray(num_cpus=num_cpus or needed + 2)
     if _controller() is not None:
-        raise ValueError("a TransferQueue runs in this Ray already: connect() to it, or close it")
+        raise ValueError(
+            "A TransferQueue is already running in this Ray cluster. connect() to it, or stop it."
+        )
     free = float(ray.available_resources().get("CPU", 0.0))
     if free < needed:
         raise ValueError(
-            f"TransferQueue with {num_storage_units} storage units needs {needed} free CPUs, Ray "
-            f"has {free:g}: start Ray with num_cpus={needed + 2} or more, or use fewer units"
+            f"TransferQueue with {num_storage_units} storage units needs {needed} free CPUs, but "
+            f"Ray has {free:g}. Start Ray with num_cpus={needed + 2} or more, or use fewer units."
         )
     tq.init(_configuration(num_storage_units, sampler))
     return TransferQueuePlane(_topology(), timeout_s, pack_training_rows=pack_training_rows)
@@ -85,12 +89,13 @@ def connect(
     """
     if not ray.is_initialized():
         if address is None:
-            raise ValueError("this process has no Ray: give the address of TransferQueue's Ray")
+            raise ValueError(
+                "This process is not connected to Ray. Pass the address of the Ray cluster."
+            )
         _init_ray(address=address)
     if _controller() is None:
-        raise Unavailable(
-            f"no TransferQueue runs in the Ray at {address or 'hand'}: start it first"
-        )
+        cluster = f"the Ray cluster at {address}" if address else "this Ray cluster"
+        raise Unavailable(f"No TransferQueue is running in {cluster}. Start it first.")
     tq.init()
     return TransferQueuePlane(_topology(), timeout_s, pack_training_rows=pack_training_rows)
 
@@ -113,7 +118,8 @@ def _init_ray(**where: Any) -> None:
     try:
         ray.init(include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR, **where)
     except ConnectionError as error:
-        raise Unavailable(f"no Ray at {where.get('address', 'hand')}: {error}") from error
+        address = where.get("address", "its default address")
+        raise Unavailable(f"Could not connect to Ray at {address} ({error}).") from error
 
 
 def _configuration(num_storage_units: int, sampler: Any) -> Any:
@@ -162,10 +168,6 @@ def _class_name(sampler: Any) -> str:
     return sampler.__name__ if isinstance(sampler, type) else type(sampler).__name__
 
 
-# --------------------------------------------------------------------------------------------------
-# Lets a policy server in another process store its token-capture rows in TransferQueue.
-
-
 class TransferQueueSink:
     """A `CaptureSink` that connects to the trainer's Ray cluster when it gets its first row.
 
@@ -180,7 +182,7 @@ class TransferQueueSink:
         self._plane: TransferQueuePlane | None = None
 
     async def put(self, key: str, row: Row) -> None:
-        """Store a capture row. It is committed by the time this returns.
+        """Store one model call's token row. It is committed by the time this returns.
 
         Raises:
             Unavailable: No TransferQueue runs at the address.
@@ -189,7 +191,7 @@ class TransferQueueSink:
         await (await self.joined()).put(key, row)
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        """Store a packed capture row like `put`. Only its new tokens are sent."""
+        """Store a packed row like `put`, sending only the tokens that are not stored yet."""
         await (await self.joined()).put_capture(key, row, base)
 
     async def joined(self) -> TransferQueuePlane:

@@ -117,8 +117,8 @@ def _encode_mark(shape: Shape, names: tuple[str, ...]) -> str:
 @functools.lru_cache
 def _decode_mark(text: str) -> tuple[tuple[str, ...], Shape]:
     """Parse a commit mark into the tag's entry names and the row's column types."""
-    said = json.loads(text)
-    return tuple(said["tag"]), tuple(sorted(said["columns"].items()))
+    mark = json.loads(text)
+    return tuple(mark["tag"]), tuple(sorted(mark["columns"].items()))
 
 
 def pack(rows: Mapping[str, Row], kinds: dict[str, str]) -> list[RowGroup]:
@@ -131,12 +131,12 @@ def pack(rows: Mapping[str, Row], kinds: dict[str, str]) -> list[RowGroup]:
     Raises:
         ValueError: A column has a different dtype than in earlier rows.
     """
-    known = dict(kinds)
+    new_kinds = dict(kinds)
     cells = {
-        key: {name: _cell(key, name, value, known) for name, value in row.items()}
+        key: {name: _cell(key, name, value, new_kinds) for name, value in row.items()}
         for key, row in rows.items()
     }
-    kinds.update(known)
+    kinds.update(new_kinds)
     return grouped(cells)
 
 
@@ -145,12 +145,12 @@ def normalized(rows: Mapping[str, PackedRow], kinds: dict[str, str]) -> dict[str
 
     Like `pack`, it adds new columns to `kinds`, and raises ValueError for a different dtype.
     """
-    known = dict(kinds)
+    new_kinds = dict(kinds)
     result: dict[str, PackedRow] = {
-        key: {name: _normalized(key, name, row[name], known) for name in sorted(row)}
+        key: {name: _normalized(key, name, row[name], new_kinds) for name in sorted(row)}
         for key, row in rows.items()
     }
-    kinds.update(known)
+    kinds.update(new_kinds)
     return result
 
 
@@ -228,23 +228,23 @@ def to_record(key: str, tag: Tag, row: Stored | PackedRow, tree: PrefixTree) -> 
         if _is_json(dict(tag)):
             return RowRecord.of(key, tag, row)
         row = expanded(key, row)
-    said, kinds, odd = dict[str, Any](), dict[str, str](), dict[str, Any]()
+    values, kinds, objects = dict[str, Any](), dict[str, str](), dict[str, Any]()
     for name, cell in row.cells.items():
         if (kind := _saved_kind(cell)) is None:
             # Clone a tensor, or its whole batch would be pickled with it.
-            odd[name] = cell.clone() if isinstance(cell, torch.Tensor) else cell
+            objects[name] = cell.clone() if isinstance(cell, torch.Tensor) else cell
             continue
-        said[name] = _numbers(cell) if isinstance(cell, torch.Tensor) else cell
+        values[name] = _numbers(cell) if isinstance(cell, torch.Tensor) else cell
         if kind:
             kinds[name] = kind
-    odd_tag = {name: value for name, value in tag.items() if not _is_json({name: value})}
-    plain_tag = {name: value for name, value in tag.items() if name not in odd_tag}
-    tokens = pack_row({name: said[name] for name in _TOKEN_COLUMNS if name in said}, tree)
-    plain, packed = split_row(said | tokens)
+    object_tag = {name: value for name, value in tag.items() if not _is_json({name: value})}
+    plain_tag = {name: value for name, value in tag.items() if name not in object_tag}
+    tokens = pack_row({name: values[name] for name in _TOKEN_COLUMNS if name in values}, tree)
+    plain, packed = split_row(values | tokens)
     texts = key, json.dumps(plain_tag), json.dumps(plain)
     pickled = io.BytesIO()
-    if odd or odd_tag:
-        _Pickler(pickled).dump((odd_tag, odd))
+    if objects or object_tag:
+        _Pickler(pickled).dump((object_tag, objects))
     text = base64.b64encode(pickled.getvalue()).decode()
     return TypedRecord(*texts, kinds, sorted(row.others), text, packed=packed)
 
@@ -276,23 +276,23 @@ def from_record(record: RowRecord) -> tuple[dict[str, Any], Stored]:
     }
     if record.pickled:
         try:
-            odd_tag, odd = pickle.loads(base64.b64decode(record.pickled))
+            object_tag, objects = pickle.loads(base64.b64decode(record.pickled))
         except Exception as error:  # A class may be missing here, or raise anything while loading.
             raise ValueError(
-                f"row {record.key!r} holds objects that do not load: {error!r}"
+                f"row {record.key!r} holds objects that cannot be unpickled ({error!r})"
             ) from error
-        tag, cells = tag | odd_tag, cells | odd
+        tag, cells = tag | object_tag, cells | objects
     return tag, Stored(cells, frozenset(record.others))
 
 
 def types_of(shape: Shape) -> dict[str, str]:
     """Return the dtypes of the shape's tensor columns, in the form of `kinds` in `pack`."""
     types = {name: _type(kind) for name, kind in shape}
-    return {name: known for name, known in types.items() if known not in (OBJECT, NOTHING)}
+    return {name: dtype for name, dtype in types.items() if dtype not in (OBJECT, NOTHING)}
 
 
 def _saved_kind(cell: Any) -> str | None:
-    """Return the kind to save beside a cell's JSON value.
+    """Return the type label, such as "int32[4]", to save beside a cell's JSON value.
 
     It is "" if the value alone is enough, and None if the cell has no JSON form.
     """
@@ -341,11 +341,11 @@ def _cell(key: str, name: str, value: Any, kinds: dict[str, str]) -> Any:
         value = _tensor(key, name, value, kinds.get(name)) if value else EMPTY
     if value is EMPTY or value is None:  # These have no type to check.
         return value
-    known = _type(_kind(value))
-    if kinds.setdefault(name, known) != known:
+    dtype = _type(_kind(value))
+    if kinds.setdefault(name, dtype) != dtype:
         raise ValueError(
-            f"row {key!r}, column {name!r}: {known} where earlier rows have {kinds[name]}; "
-            "TransferQueue keeps one type per column, give it another name"
+            f"row {key!r}, column {name!r}: {dtype} where earlier rows have {kinds[name]}. "
+            "TransferQueue allows one type per column, so use another column name"
         )
     return value
 
@@ -406,19 +406,19 @@ def _dtype(tensor: torch.Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 
-def _tensor(key: str, name: str, value: Any, known: str | None) -> torch.Tensor:
-    """Convert numbers to a tensor, of float64 if any is a float or the `known` dtype is that."""
+def _tensor(key: str, name: str, value: Any, column_dtype: str | None) -> torch.Tensor:
+    """Convert numbers to a tensor, of float64 if any is a float or `column_dtype` is float64."""
     if type(value) is TokenSpans:
         value = value.toarray()
     if type(value) is array and value and value.typecode in _ARRAY_TYPES:
-        is_float = value.typecode == "d" or known == "float64"
+        is_float = value.typecode == "d" or column_dtype == "float64"
         numbers = torch.frombuffer(value, dtype=_ARRAY_TYPES[value.typecode])
         return numbers.to(torch.float64 if is_float else torch.int64, copy=True)
     try:
         tensor = torch.tensor(value)
     except (ValueError, TypeError, RuntimeError, OverflowError) as error:
         raise ValueError(f"row {key!r}, column {name!r}: {error}") from None
-    if tensor.is_floating_point() or known == "float64":
+    if tensor.is_floating_point() or column_dtype == "float64":
         return torch.tensor(value, dtype=torch.float64)  # the precision of a Python float
     return tensor
 

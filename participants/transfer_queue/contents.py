@@ -50,16 +50,16 @@ class QueueContents:
     inventory_sha256: str
 
 
-def contents_of(topology: Topology, held: Listing) -> QueueContents:
+def contents_of(topology: Topology, listing: Listing) -> QueueContents:
     """Build the document that records a TransferQueue's configuration and keys in a snapshot."""
-    keys = {partition: sorted(tags) for partition, tags in held.tags.items()}
-    half_born = {partition: list(names) for partition, names in held.half_born.items()}
-    return QueueContents(1, topology, keys, half_born, inventory_digest(held))
+    keys = {partition: sorted(tags) for partition, tags in listing.tags.items()}
+    half_born = {partition: list(names) for partition, names in listing.half_born.items()}
+    return QueueContents(1, topology, keys, half_born, inventory_digest(listing))
 
 
-def inventory_digest(held: Listing) -> str:
+def inventory_digest(listing: Listing) -> str:
     """Return a digest of all keys and tags. A non-JSON value in a tag is hashed by its `repr`."""
-    text = json.dumps([held.tags, held.half_born], sort_keys=True, default=repr)
+    text = json.dumps([listing.tags, listing.half_born], sort_keys=True, default=repr)
     return hashlib.sha256(text.encode()).hexdigest()
 
 
@@ -68,7 +68,7 @@ def read_contents(saved: SavedPart, snapshot: str) -> QueueContents:
     what = f"{DOCUMENT}.json"
     contents = read_saved(QueueContents, saved.document(DOCUMENT), what, snapshot)
     if contents.schema_version != 1:
-        why = f"schema version {contents.schema_version}, this reads 1"
+        why = f"it has schema version {contents.schema_version}, but this release reads only 1"
         raise SnapshotRejected(snapshot, what, why)
     return contents
 

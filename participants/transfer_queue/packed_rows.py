@@ -34,14 +34,17 @@ from quiesce.participants.transfer_queue.cells import (
     chunk_key,
 )
 
-# --------------------------------------------------------------------------------------------------
-# One process's index of the token chunks in TransferQueue.
-
-
 RECENT_BYTES = 32 * 2**20
 # The size charged for each row in addition to its new tokens. It also limits the number of recent
 # rows.
 ROW_BYTES = 4096
+
+LOCK = "lock "
+LOCK_EXPIRY_S = 900.0  # Longer than a sweep, and than the difference between hosts' clocks.
+
+MIN_SWEPT = 1024  # A sweep lists all keys, so wait until it could delete this many chunks.
+
+TaggedRows = Mapping[str, tuple[Tag, PackedRow]]
 
 
 @define(eq=False)
@@ -79,7 +82,9 @@ class ChunkPlan:
 
 
 class ChunkIndex:
-    """Maps chunks to their keys and back, as long as a recent row or any caller holds them.
+    """One process's index of the token chunks in TransferQueue.
+
+    It maps chunks to their keys and back, as long as a recent row or any caller holds them.
 
     Attributes:
         by_key: The chunks that need not be read again. A key's content never changes.
@@ -98,7 +103,7 @@ class ChunkIndex:
         return row_key in self._recent
 
     def plan(self, chunks: Iterable[Chunk]) -> ChunkPlan:
-        """Decide which of these chunks and their ancestors can be reused, and which to write."""
+        """Decide which token chunks and ancestors are already stored, and which to write."""
         plan = ChunkPlan()
         for last in chunks:
             chunk: Chunk | None = last
@@ -118,7 +123,7 @@ class ChunkIndex:
         return plan
 
     def add(self, chunk: Chunk, cell: ChunkCell) -> None:
-        """Record a chunk that was read or written. It is not shared until it has a witness."""
+        """Cache a stored token chunk. It is reused only once a committed row refers to it."""
         self.by_key[cell.key] = chunk
         self._copies[chunk] = copy = self._by_id.setdefault(chunk.id, _Copy())
         copy.key, copy.witness = cell.key, None
@@ -136,7 +141,7 @@ class ChunkIndex:
     def _set_witness(
         self, witness: WitnessRow, key: str, chunk: Chunk | None, visited: set[str]
     ) -> None:
-        """Record this row as the witness of a chunk and its ancestors."""
+        """Record that this row keeps a token chunk and its ancestors from being deleted."""
         while chunk is not None and key not in visited:
             visited.add(key)
             copy = self._by_id.get(chunk.id)
@@ -165,14 +170,6 @@ class ChunkIndex:
         return keys
 
 
-# --------------------------------------------------------------------------------------------------
-# Deletes the token chunks that no row refers to any more.
-
-
-LOCK = "lock "
-LOCK_EXPIRY_S = 900.0  # Longer than a sweep, and than the difference between hosts' clocks.
-
-
 async def sweep() -> int:
     """Delete the unreferenced chunks, and return how many chunks remain.
 
@@ -191,8 +188,8 @@ async def sweep() -> int:
             return len(keys)
         reachable = _reachable(keys, listed)
         garbage = [key for key in keys if cells.name_of(key) not in reachable and key not in locks]
-        for some in batches(garbage):
-            await tq.async_kv_clear(some, CHUNKS)
+        for batch in batches(garbage):
+            await tq.async_kv_clear(batch, CHUNKS)
         return len(keys) - len(garbage) - len(locks)
     finally:
         await tq.async_kv_clear([lock], CHUNKS)
@@ -207,7 +204,7 @@ def _reachable(chunk_keys: list[str], rows: Mapping[str, Mapping[str, Tag]]) -> 
     """Return the names of the chunks that some row refers to, and of their ancestors."""
     parents = {cells.name_of(key): cells.parent_name_of(key) for key in chunk_keys}
     wanted = [
-        name for tags in rows.values() for it in tags.values() for name in cells.references(it)
+        name for tags in rows.values() for tag in tags.values() for name in cells.references(tag)
     ]
     reachable = set[str]()
     while wanted:
@@ -215,15 +212,6 @@ def _reachable(chunk_keys: list[str], rows: Mapping[str, Mapping[str, Tag]]) -> 
             reachable.add(name)
             wanted.append(parents[name])
     return reachable
-
-
-# --------------------------------------------------------------------------------------------------
-# Stores, reads and clears packed rows. Everything here runs on the plane's own event loop.
-
-
-MIN_SWEPT = 1024  # A sweep lists all keys, so wait until it could delete this many chunks.
-
-TaggedRows = Mapping[str, tuple[Tag, PackedRow]]
 
 
 @frozen(eq=False)
@@ -277,7 +265,8 @@ class PackedRows:
         packed = [key for key, tag in found.tags.items() if cells.is_packed(tag)]
         lookup = found if len(packed) == len(found.tags) else None
         stored = [
-            RowCell(*it) for it in (await calls.read_cells(partition, packed, lookup)).values()
+            RowCell(*fields)
+            for fields in (await calls.read_cells(partition, packed, lookup)).values()
         ]
         chunks = await self._fetch_chunks({key for cell in stored for key in cell.chunk_ids})
         rows, seen = {}, list[tuple[WitnessRow, Mapping[str, Chunk]]]()
@@ -329,8 +318,8 @@ class PackedRows:
     def _next_batch(self) -> list[_Put]:
         """Take the oldest waiting puts of one partition, except those that were cancelled."""
         waiting = [put for put in self._waiting if not put.refused.done()]
-        alike = (put for put in waiting if put.partition == waiting[0].partition)
-        puts = list(islice(alike, BATCH_ROWS))
+        same_partition = (put for put in waiting if put.partition == waiting[0].partition)
+        puts = list(islice(same_partition, BATCH_ROWS))
         taken = set(puts)
         self._waiting = [put for put in waiting if put not in taken]
         return puts
@@ -355,7 +344,7 @@ class PackedRows:
     async def _commit(self, partition: str, rows: TaggedRows, found: Lookup) -> bool:
         """Write and tag the rows. Return False if a row they rely on was cleared or overwritten."""
         chunks = {key: chunks_of(row) for key, (_, row) in rows.items()}
-        plan = self._index.plan(chunk for some in chunks.values() for chunk in some)
+        plan = self._index.plan(chunk for row_chunks in chunks.values() for chunk in row_chunks)
         stored = [RowCell.of(key, row, plan.keys) for key, (_, row) in rows.items()]
         if plan.keys and not await self._pin_and_write_chunks(partition, found, stored, plan):
             return False
@@ -363,8 +352,8 @@ class PackedRows:
         tags = []
         for cell, before in zip(stored, found.tags.values(), strict=True):
             tag = rows[cell.key][0]
-            kept = {name: value for name, value in before.items() if name != PIN}
-            tags.append({**kept, **tag, MARK: cell.mark(tag)})
+            existing = {name: value for name, value in before.items() if name != PIN}
+            tags.append({**existing, **tag, MARK: cell.mark(tag)})
             self.released += len(cells.references(before))
         await calls.write_tags(partition, found, tags)
         for chunk, chunk_cell in plan.new:
@@ -372,10 +361,10 @@ class PackedRows:
         self._index.record_rows(
             [
                 (
-                    WitnessRow(partition, it.key, it.version),
-                    {plan.keys[c.id]: c for c in chunks[it.key]},
+                    WitnessRow(partition, row_cell.key, row_cell.version),
+                    {plan.keys[c.id]: c for c in chunks[row_cell.key]},
                 )
-                for it in stored
+                for row_cell in stored
             ]
         )
         return True
@@ -383,7 +372,11 @@ class PackedRows:
     async def _pin_and_write_chunks(
         self, partition: str, found: Lookup, stored: Sequence[RowCell], plan: ChunkPlan
     ) -> bool:
-        """Pin the chunks and write the new ones. Return whether all are safe from a sweep."""
+        """Protect the rows' token chunks from deletion, and write the new ones.
+
+        Returns:
+            False if a concurrent sweep may already have deleted one of them.
+        """
         pinned = {}
         for cell, before in zip(stored, found.tags.values(), strict=True):
             # A failed put may have left its cell behind, so keep its pin.
@@ -413,11 +406,13 @@ class PackedRows:
         wanted = set(keys)
         while wanted:
             requested |= wanted
-            chunks |= {key: it for key in wanted if (it := self._index.by_key.get(key)) is not None}
+            chunks |= {
+                key: cached for key in wanted if (cached := self._index.by_key.get(key)) is not None
+            }
             new = [
                 ChunkCell(*fields)
-                for some in batches(wanted - chunks.keys())
-                for fields in (await calls.read_cells(CHUNKS, some)).values()
+                for batch in batches(wanted - chunks.keys())
+                for fields in (await calls.read_cells(CHUNKS, batch)).values()
             ]
             fetched += new
             wanted = {key for cell in new for key in cell.ancestors} - requested

@@ -71,8 +71,8 @@ class _OnTransferQueue(DataPlanePart):
 
         Otherwise all participants would stay paused until the cut times out.
         """
-        if gone := await self.plane.gone():
-            raise Skip(SkipReason.DATA_PLANE, _describe_dead_processes(gone))
+        if dead := await self.plane.gone():
+            raise Skip(SkipReason.DATA_PLANE, _describe_dead_processes(dead))
 
     async def _read(
         self, partition: str, keys: Iterable[str]
@@ -107,9 +107,9 @@ class _OnTransferQueue(DataPlanePart):
         """Store restored rows as ordinary TransferQueue columns."""
         await self.plane.put_stored(partition, rows)
 
-    async def _clear_all(self, held: Listing) -> None:
+    async def _clear_all(self, listing: Listing) -> None:
         """Delete all listed rows, and then the token chunks that have become unused."""
-        await super()._clear_all(held)
+        await super()._clear_all(listing)
         await self.plane.sweep()
 
 
@@ -140,8 +140,8 @@ class TransferQueue(_OnTransferQueue):
         if unreadable := await self.plane.unreadable():
             raise Skip(
                 SkipReason.PARTICIPANT,
-                f"TransferQueue could not load its own checkpoint again, for the type of column "
-                f"{', '.join(unreadable)}: put it as another type, or save with TransferQueueRows",
+                f"TransferQueue cannot load a checkpoint with the type of column "
+                f"{', '.join(unreadable)}. Use another type, or save with TransferQueueRows.",
             )
 
     async def precopy(self, attempt: Attempt) -> None:  # noqa: ARG002
@@ -156,12 +156,12 @@ class TransferQueue(_OnTransferQueue):
         """Return the keys and tags of all partitions."""
         return await self.plane.listing()
 
-    async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
+    async def _write(self, attempt: Attempt, part: PartWriter, listing: Listing) -> None:
         """Save TransferQueue's own checkpoint into the part, with a document that describes it."""
         # The path is absolute because the actors have their own working directories.
         folder = part.path.absolute() / CHECKPOINT
         await self._fail_if_process_dies(attempt.in_thread(partial(_save, folder)))
-        part.document(DOCUMENT, write(contents_of(self.plane.topology, held)))
+        part.document(DOCUMENT, write(contents_of(self.plane.topology, listing)))
         await attempt.in_thread(part.adopt)
 
     # Check that the saved configuration matches this queue's, then load the checkpoint.
@@ -180,9 +180,11 @@ class TransferQueue(_OnTransferQueue):
         try:
             await restore.in_thread(partial(tq.load_checkpoint, saved.path.absolute() / CHECKPOINT))
         except Exception as error:
-            raise _restart_needed(f"loading failed part way: {error}") from error
+            raise _restart_needed(f"Loading the checkpoint failed partway ({error})") from error
         if inventory_digest(await self._list()) != contents.inventory_sha256:
-            raise _restart_needed(f"after loading, keys or tags differ from those of {saved.path}")
+            raise _restart_needed(
+                f"After loading, the keys or tags differ from those of {saved.path}"
+            )
         if not self.keep_cursors:
             await self.plane.serve_again()
         self._load_incomplete = False
@@ -196,7 +198,7 @@ class TransferQueue(_OnTransferQueue):
                 code is `fresh_start_needed`.
         """
         if self._load_incomplete:
-            raise _restart_needed("an earlier load did not come to its end")
+            raise _restart_needed("An earlier load of a checkpoint did not finish")
         await super().rollback(restore)
 
     async def _fail_if_process_dies(self, saving: Coroutine[Any, Any, None]) -> None:
@@ -204,8 +206,8 @@ class TransferQueue(_OnTransferQueue):
         task = asyncio.ensure_future(saving)
         try:
             while not (await asyncio.wait({task}, timeout=HEALTH_CHECK_S))[0]:
-                if gone := await self.plane.gone():
-                    raise OSError(_describe_dead_processes(gone))
+                if dead := await self.plane.gone():
+                    raise OSError(_describe_dead_processes(dead))
             await task
         finally:
             task.cancel()
@@ -214,12 +216,16 @@ class TransferQueue(_OnTransferQueue):
     def _check_topology(self, saved: Topology) -> None:
         """Raise `Refused` unless this TransferQueue can load a checkpoint of this topology."""
         if self._load_incomplete:
-            raise _restart_needed("an earlier load did not come to its end")
+            raise _restart_needed("An earlier load of a checkpoint did not finish")
         ours, theirs = asdict(self.plane.topology), asdict(saved)
         if differ := [
             f"{k} {theirs[k]!r} saved, {ours[k]!r} here" for k in ours if ours[k] != theirs[k]
         ]:
-            raise Refused("other_topology", f"TransferQueue cannot load it: {'; '.join(differ)}")
+            raise Refused(
+                "other_topology",
+                f"The snapshot is from a TransferQueue with other settings ({'; '.join(differ)}). "
+                "Start TransferQueue with the saved settings.",
+            )
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
@@ -255,60 +261,67 @@ class TransferQueueRows(_OnTransferQueue):
         """Whether to write rows before the pause. Always true, since checksums reveal changes."""
         return True
 
-    async def _write(self, attempt: Attempt, part: PartWriter, held: Listing) -> None:
+    async def _write(self, attempt: Attempt, part: PartWriter, listing: Listing) -> None:
         """Write the changed rows into the snapshot, comparing freshly computed checksums."""
         self._checksums.clear()  # A precopy may rely on old checksums, but the cut must not.
-        await super()._write(attempt, part, held)
+        await super()._write(attempt, part, listing)
 
     async def _write_changes(
-        self, attempt: Attempt, part: PartWriter, held: Listing, read: RowReader
+        self, attempt: Attempt, part: PartWriter, listing: Listing, read: RowReader
     ) -> int:
         """Write the rows whose version or checksum has changed, and return how many there were."""
         for partition in PARTITIONS:
-            await self._take_checksums(attempt, partition, held)
-        read = partial(self._read_checked, attempt, held, read)
-        return await super()._write_changes(attempt, part, self._with_checksums(held), read)
+            await self._take_checksums(attempt, partition, listing)
+        read = partial(self._read_checked, attempt, listing, read)
+        return await super()._write_changes(attempt, part, self._with_checksums(listing), read)
 
-    async def _take_checksums(self, attempt: Attempt, partition: str, held: Listing) -> None:
+    async def _take_checksums(self, attempt: Attempt, partition: str, listing: Listing) -> None:
         """Compute the missing checksums of rows that can change without their tags changing."""
-        tags, packed = held.tags.get(partition, {}), (held.versions or {}).get(partition, {})
+        tags, packed = listing.tags.get(partition, {}), (listing.versions or {}).get(partition, {})
         changeable = await self.plane.keys_with_plain_columns(partition) if packed else ()
         keys = [key for key in tags if key not in packed or key in changeable]
-        known, salts = self._checksums[partition], self._salts[partition]
+        cached, salts = self._checksums[partition], self._salts[partition]
         # A row that cannot be read now gets a checksum that matches nothing.
-        checksums = {key: known.get(key) or secrets.token_bytes() for key in keys}
-        async for rows in self._read_remaining(partition, [it for it in keys if it not in known]):
+        checksums = {key: cached.get(key) or secrets.token_bytes() for key in keys}
+        async for rows in self._read_remaining(
+            partition, [name for name in keys if name not in cached]
+        ):
             checksums |= await attempt.in_thread(partial(_checksums, tags, rows))
         self._checksums[partition] = checksums
         self._salts[partition] = {key: salts[key] for key in salts.keys() & checksums.keys()}
 
     async def _read_checked(
-        self, attempt: Attempt, held: Listing, read: RowReader, partition: str, keys: Iterable[str]
+        self,
+        attempt: Attempt,
+        listing: Listing,
+        read: RowReader,
+        partition: str,
+        keys: Iterable[str],
     ) -> AsyncIterator[Mapping[str, Any]]:
         """Yield rows from `read`, and invalidate the version of any that differs from its checksum.
 
         A row may change after its checksum was taken, and change back before the cut.
         """
-        known = self._checksums[partition]
+        checksums = self._checksums[partition]
         async for rows in read(partition, keys):
-            plain = {key: row for key, row in rows.items() if key in known}
-            now = await attempt.in_thread(partial(_checksums, held.tags[partition], plain))
+            plain = {key: row for key, row in rows.items() if key in checksums}
+            now = await attempt.in_thread(partial(_checksums, listing.tags[partition], plain))
             for key in plain:
-                if now.get(key) != known[key]:
+                if now.get(key) != checksums[key]:
                     self._salts[partition][key] = object()
-                    del known[key]
+                    del checksums[key]
             yield rows
 
     async def _read_remaining(
         self, partition: str, keys: Iterable[str]
     ) -> AsyncIterator[Mapping[str, Any]]:
         """Yield these rows in batches, skipping those that are deleted meanwhile."""
-        for some in batches(keys):
+        for batch in batches(keys):
             with contextlib.suppress(KeyError):  # The next round, or the cut, reads the rest.
-                async for rows in self.plane.export_rows(partition, some, missing_ok=True):
+                async for rows in self.plane.export_rows(partition, batch, missing_ok=True):
                     yield rows
 
-    def _with_checksums(self, held: Listing) -> Listing:
+    def _with_checksums(self, listing: Listing) -> Listing:
         """Return the listing with checksums as the versions of rows that have plain columns."""
         versions = {}
         for name in PARTITIONS:
@@ -317,8 +330,8 @@ class TransferQueueRows(_OnTransferQueue):
                 key: (checksum, salts.setdefault(key, object()))
                 for key, checksum in checksums.items()
             }
-            versions[name] = {**(held.versions or {}).get(name, {}), **own}
-        return evolve(held, versions=versions)
+            versions[name] = {**(listing.versions or {}).get(name, {}), **own}
+        return evolve(listing, versions=versions)
 
     async def _load(self, restore: Restore) -> dict[str, dict[str, Location]] | None:
         """Verify the saved files, load their rows, and return where each record is stored."""
@@ -338,25 +351,28 @@ class TransferQueueRows(_OnTransferQueue):
         self._checksums[partition] |= await restore.in_thread(partial(_checksums, tags, stored))
 
     def _note_restored(
-        self, restore: Restore, locations: Mapping[str, Mapping[str, Location]], held: Listing
+        self, restore: Restore, locations: Mapping[str, Mapping[str, Location]], listing: Listing
     ) -> None:
         """Remember the restored rows and their checksums, so the next save can reuse them."""
-        super()._note_restored(restore, locations, self._with_checksums(held))
+        super()._note_restored(restore, locations, self._with_checksums(listing))
 
     async def _list(self) -> Listing:
         """List all keys and tags. Raise `Refused` if a partition that is not saved has rows."""
-        held = await self.plane.listing()
-        filled = [*held.tags.items(), *held.half_born.items()]
+        listing = await self.plane.listing()
+        filled = [*listing.tags.items(), *listing.half_born.items()]
         if others := sorted({name for name, keys in filled if keys} - {TRAIN, CAPTURE}):
-            why = f"{', '.join(others)}: save them with TransferQueue(plane) instead"
+            why = (
+                f"TransferQueueRows cannot save the partitions {', '.join(others)}. "
+                "Use TransferQueue(plane) instead."
+            )
             raise Refused("other_partitions", why)
-        return held
+        return listing
 
 
 def _checksums(tags: Mapping[str, Tag], rows: Mapping[str, Stored | PackedRow]) -> dict[str, bytes]:
     """Return a checksum of each row and its tag, skipping packed rows."""
     return {
-        key: columns.digest(tags[key], it) for key, it in rows.items() if isinstance(it, Stored)
+        key: columns.digest(tags[key], row) for key, row in rows.items() if isinstance(row, Stored)
     }
 
 
@@ -383,15 +399,17 @@ def _read_to_the_end(saved: SavedPart) -> None:
             pass
 
 
-def _describe_dead_processes(gone: Sequence[str]) -> str:
+def _describe_dead_processes(dead: Sequence[str]) -> str:
     """Return the error message for TransferQueue processes that have died."""
-    return f"{', '.join(gone)} of TransferQueue is gone, with its rows; {RESTART_ADVICE}"
+    return f"TransferQueue lost {', '.join(dead)}, and its rows. To recover, {RESTART_ADVICE}."
 
 
 def _save(folder: Path) -> None:
     """Write TransferQueue's checkpoint into the folder, or raise OSError."""
     if not folder.parent.is_dir():  # TransferQueue would create it again.
-        raise FileNotFoundError(f"{folder.parent} is gone: this save comes after its attempt ended")
+        raise FileNotFoundError(
+            f"Cannot write into {folder.parent}. The save has ended, and removed it."
+        )
     try:
         tq.save_checkpoint(folder)
     except RuntimeError as error:  # It raises this for both a full disk and a dead storage unit.
@@ -402,5 +420,5 @@ def _restart_needed(why: str) -> Refused:
     """Return the error that tells the user to restart TransferQueue and restore again."""
     return Refused(
         "fresh_start_needed",
-        f"{why}; the snapshot is untouched: {RESTART_ADVICE}",
+        f"{why}. The snapshot is intact. To recover, {RESTART_ADVICE}.",
     )

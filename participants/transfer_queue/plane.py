@@ -138,8 +138,8 @@ class TransferQueuePlane:
 
     # Delete these rows, and the unused token chunks once enough have piled up.
     async def clear(self, partition: str, keys: Iterable[str]) -> None:
-        for some in batches(keys):
-            await self._call("clear rows", self._packed.clear(partition, some))
+        for batch in batches(keys):
+            await self._call("clear rows", self._packed.clear(partition, batch))
         if self._packed.is_sweep_due:
             await self.sweep()
 
@@ -156,7 +156,7 @@ class TransferQueuePlane:
     # -- packed rows ---------------------------------------------------------------------------
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        """Store a capture row like `put`, but in quiesce's packed form."""
+        """Store one model call's token row like `put`, but in quiesce's packed form."""
         await self._put_checked(CAPTURE, {key: row}, {}, base.key if base else None)
 
     async def put_packed(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
@@ -200,14 +200,14 @@ class TransferQueuePlane:
             missing_ok: Whether to skip the rows that are not found, instead of raising KeyError.
         """
         plain = None
-        for some in batches(dict.fromkeys(keys)):
-            found, packed = await self._call("get rows", self._packed.read(partition, some))
+        for batch in batches(dict.fromkeys(keys)):
+            found, packed = await self._call("get rows", self._packed.read(partition, batch))
             if plain is None:
                 plain = await self._call("find columns", calls.plain_columns(partition))
             indexes, rows = found.indexes, dict[str, Stored | PackedRow](packed)
             groups: dict[tuple[Shape, tuple[str, ...]], list[str]] = {}
             for key, shape in _shapes(
-                partition, some, found, packed, missing_ok=missing_ok
+                partition, batch, found, packed, missing_ok=missing_ok
             ).items():
                 names = tuple(plain.get(indexes[key], ()))
                 if key not in packed or names:
@@ -236,11 +236,11 @@ class TransferQueuePlane:
     async def put_stored(self, partition: str, rows: Mapping[str, tuple[Tag, Stored]]) -> None:
         """Store the rows that `stored` returned, each with its tag."""
         kinds = self._kinds.setdefault(partition, {})
-        alike: dict[frozenset[str], dict[str, Mapping[str, Any]]] = {}
+        by_foreign_columns: dict[frozenset[str], dict[str, Mapping[str, Any]]] = {}
         for key, (_, row) in rows.items():
-            alike.setdefault(row.others, {})[key] = row.cells
-        for others, some in alike.items():
-            for group in columns.grouped(some):
+            by_foreign_columns.setdefault(row.others, {})[key] = row.cells
+        for others, batch in by_foreign_columns.items():
+            for group in columns.grouped(batch):
                 ours = tuple(column for column in group.shape if column[0] not in others)
                 kinds |= columns.types_of(ours)
                 tags = [rows[key][0] for key in group.keys]
@@ -277,11 +277,13 @@ class TransferQueuePlane:
         servers += [
             (f"storage unit {name}", info, "put_get_socket") for name, info in units.items()
         ]
-        asked = [_accepts_connection(info.ip, info.ports[port]) for _, info, port in servers]
+        probes = [_accepts_connection(info.ip, info.ports[port]) for _, info, port in servers]
         return [
             f"{name} at {info.ip}:{info.ports[port]}"
-            for (name, info, port), there in zip(servers, await asyncio.gather(*asked), strict=True)
-            if not there
+            for (name, info, port), is_alive in zip(
+                servers, await asyncio.gather(*probes), strict=True
+            )
+            if not is_alive
         ]
 
     async def _stored(
@@ -317,10 +319,12 @@ class TransferQueuePlane:
 
     async def _put_packed(self, partition: str, rows: TaggedRows, base_key: str | None) -> None:
         """Store rows packed, except those whose keys already have plain columns."""
-        for some in batches(rows):
-            put = self._packed.put(partition, {key: rows[key] for key in some}, base_key)
+        for batch in batches(rows):
+            put = self._packed.put(partition, {key: rows[key] for key in batch}, base_key)
             if refused := await self._call("put rows", put):
-                await self._put_plain(partition, {key: rows[key] for key in some if key in refused})
+                await self._put_plain(
+                    partition, {key: rows[key] for key in batch if key in refused}
+                )
 
     async def _put_plain(self, partition: str, rows: TaggedRows) -> None:
         """Store rows as ordinary TransferQueue columns, each with its tag."""
@@ -341,16 +345,18 @@ class TransferQueuePlane:
     async def _rows(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
         """Read rows by key, whether packed or in columns. Raise KeyError if one is missing."""
         wanted, rows = list(dict.fromkeys(keys)), dict[str, PackedRow]()
-        for some in batches(wanted):
-            found, packed = await self._call("get rows", self._packed.read(partition, some))
+        for batch in batches(wanted):
+            found, packed = await self._call("get rows", self._packed.read(partition, batch))
             plain = {}
             if packed:
                 plain = await self._call("find columns", calls.plain_columns(partition, found))
             indexes, groups = found.indexes, dict[Shape | None, list[str]]()
-            for key, shape in _shapes(partition, some, found, packed).items():
+            for key, shape in _shapes(partition, batch, found, packed).items():
                 if key not in packed:
                     groups.setdefault(shape, []).append(key)
-                elif overwritten := [it for it in plain.get(indexes[key], ()) if it in packed[key]]:
+                elif overwritten := [
+                    column for column in plain.get(indexes[key], ()) if column in packed[key]
+                ]:
                     groups.setdefault(tuple((name, OBJECT) for name in overwritten), []).append(key)
             rows |= packed
             for shape, group in groups.items():
@@ -391,12 +397,14 @@ class TransferQueuePlane:
             async with asyncio.timeout(self._timeout_s):
                 return await asyncio.wrap_future(future)
         except TimeoutError:
-            gone = ", ".join(await self.gone())
+            dead = ", ".join(await self.gone())
             why = (
-                f"{gone} is gone; {RESTART_ADVICE}" if gone else "it is overloaded, or stands still"
+                f"It lost {dead}. To recover, {RESTART_ADVICE}"
+                if dead
+                else "It is overloaded or hung"
             )
             raise TimeoutError(
-                f"TransferQueue did not {what} within {self._timeout_s:g} s: {why}"
+                f"TransferQueue did not {what} within {self._timeout_s:g} s. {why}."
             ) from None
         except (RuntimeError, zmq.ZMQError) as error:
             raise OSError(f"TransferQueue failed to {what}: {error}") from error
@@ -415,7 +423,7 @@ async def _list_stored_tags(partition: str | None) -> dict[str, dict[str, Tag]]:
 def _classify_tags(
     listed: Mapping[str, Tag], unreadable: Container[str]
 ) -> tuple[dict[str, Tag], tuple[str, ...], dict[str, Hashable]]:
-    """Return the callers' tags, the half-born keys, and the versions of the packed rows."""
+    """Return the callers' tags, the uncommitted keys, and the versions of the packed rows."""
     tags, half_born, versions = dict[str, Tag](), [], dict[str, Hashable]()
     for key, stored in listed.items():
         if unreadable and cells.is_packed(stored) and cells.version_of(stored) in unreadable:

@@ -71,7 +71,9 @@ class ResultCollector(JobController):
             pumping = tasks.create_task(pump.run())
             pumping.add_done_callback(lambda _: self.bell.notify())
             while not pumping.done():
-                if groups := [one for one in self.replay.buffered if one not in self._withheld]:
+                if groups := [
+                    group for group in self.replay.buffered if group not in self._withheld
+                ]:
                     await self._write_finished(groups)
                 else:
                     await self.bell.next_event().wait()
@@ -143,9 +145,9 @@ class ResultCollector(JobController):
         if reply.is_outage and self._has_worked:
             return  # the setup has worked before, so wait for the outage to end
         self._false_starts += 1
-        answer = _last_model_response(reply)
-        message = _cannot_start_message(problem, answer)
-        if self._false_starts >= MAX_FALSE_STARTS or (answer and answer.status == 401):
+        response = _last_model_response(reply)
+        message = _cannot_start_message(problem, response)
+        if self._false_starts >= MAX_FALSE_STARTS or (response and response.status == 401):
             raise JobError(message)
         if not reply.is_outage and (entry := self.ledger.get(reply.rollout_id)):
             self._withheld[entry.group] = message
@@ -202,17 +204,17 @@ def _last_model_response(reply: RunReply) -> Reply | None:
     return next((e.outcome for e in entries if e.call and isinstance(e.outcome, Reply)), None)
 
 
-def _cannot_start_message(problem: str, answer: Reply | None) -> str:
+def _cannot_start_message(problem: str, response: Reply | None) -> str:
     """Return the error message for a run in which no rollout can start."""
-    if answer is None:
+    if response is None:
         return f"No rollout can start, because {problem}."
-    body = f"{answer.body.decode(errors='replace'):.300}"
-    if error_code_of(answer) == UNREACHABLE:  # the status is the policy server's own
+    body = f"{response.body.decode(errors='replace'):.300}"
+    if error_code_of(response) == UNREACHABLE:  # the status is the policy server's own
         return (
             "No rollout can start, because the model server cannot be reached. Check that it is "
             f"running at the URL of --model. The error was: {body}"
         )
-    return f"No rollout can start, because the model server answered {answer.status}: {body}"
+    return f"No rollout can start, because the model server answered {response.status}: {body}"
 
 
 @training_rows.takes_packed_rows

@@ -14,11 +14,11 @@ class LineFile:
         self.path, self._descriptor, self._size = path, -1, 0
 
     def lines(self) -> Iterator[bytes]:
-        """Yield each complete line, and then cut off whatever follows the last one."""
+        """Yield each complete line, and then truncate the file after the last one."""
         size = 0
         with open(self.path, "rb") as file:
             for line in file:
-                # After a power cut, a file can be longer than what reached the disk.
+                # After a power failure, a file can be longer than what reached the disk.
                 if not line.endswith(b"\n") or b"\0" in line:
                     break
                 size += len(line)

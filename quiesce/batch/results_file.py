@@ -14,11 +14,12 @@ import msgspec
 from quiesce.batch.line_file import LineFile
 from quiesce.jobs.errors import JobError
 
-# --------------------------------------------------------------------------------------------------
-# The result of a rollout, and the statistics of a run, in constant memory.
-
-
 SUMMARY_FILE = "summary.json"
+
+RESULTS_FILE = "results.jsonl"
+MAX_TASKS = 1 << 32
+# Hugging Face `datasets` takes the type of each column from the first 10 MB of a file.
+MAX_UNSCORED_START_BYTES = 8 << 20
 
 
 class RolloutResult(msgspec.Struct, kw_only=True):
@@ -46,7 +47,7 @@ class RolloutResult(msgspec.Struct, kw_only=True):
 
 
 class BatchSummary:
-    """Sums up the results of a run, task by task.
+    """Sums up the results of a run, task by task, in constant memory.
 
     Args:
         samples: The number of rollouts of each task.
@@ -137,8 +138,8 @@ class BatchSummary:
             passes = ", ".join(f"pass@{k} {share:.3f}" for k, share in self.pass_at_k.items())
             yield f"passed       {passes} (reward >= {self._pass_reward:g})"
         tokens = f"{self.prompt_tokens:,} prompt, {self.generated_tokens:,} generated"
-        known = self.prompt_tokens or self.generated_tokens or not self.turns
-        yield f"tokens       {tokens if known else 'not reported'}, in {self.turns:,} turns"
+        has_counts = self.prompt_tokens or self.generated_tokens or not self.turns
+        yield f"tokens       {tokens if has_counts else 'not reported'}, in {self.turns:,} turns"
         turns, start_overs = int(costs["turns_redone"]), int(costs["start_overs"])
         if turns or start_overs:
             yield f"redone       at least {turns:,} turns; {start_overs:,} rollouts started over"
@@ -146,16 +147,6 @@ class BatchSummary:
             yield "redone       none recorded"
         if self.first_failure is not None:
             yield f"first error  {self.first_failure.id}: {self.first_failure.error:.300}"
-
-
-# --------------------------------------------------------------------------------------------------
-# `results.jsonl`: one line for each rollout. It alone decides which tasks are finished.
-
-
-RESULTS_FILE = "results.jsonl"
-MAX_TASKS = 1 << 32
-# Hugging Face `datasets` takes the type of each column from the first 10 MB of a file.
-MAX_UNSCORED_START_BYTES = 8 << 20
 
 
 class IndexSet(Collection[int]):
@@ -189,7 +180,9 @@ class IndexSet(Collection[int]):
 
 
 class ResultsFile:
-    """Appends the results of each task together, and only once.
+    """`results.jsonl`, which has one line per rollout, and alone decides which tasks are finished.
+
+    The results of each task are appended together, and only once.
 
     Raises:
         JobError: The file has lines that a run did not write.
@@ -216,7 +209,7 @@ class ResultsFile:
     def add(self, results: Sequence[RolloutResult]) -> None:
         """Append the results of one task, unless it has them already."""
         if results[0].task_index not in self.finished:
-            data = b"".join(msgspec.json.encode(one) + b"\n" for one in results)
+            data = b"".join(msgspec.json.encode(result) + b"\n" for result in results)
             self._file.append(data)
             self._count(data, results)
 

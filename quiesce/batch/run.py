@@ -1,4 +1,7 @@
-"""One invocation of `quiesce run`, from checking its folder to writing its summary."""
+"""One invocation of `quiesce run`, from checking its folder to writing its summary.
+
+Meanwhile it counts the tasks of the file in the background, and shows its progress.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +33,12 @@ from quiesce.storage.folder.store import FolderStore
 
 log = logger("quiesce.run")
 
-# --------------------------------------------------------------------------------------------------
-# Counts the tasks of a file in the background, and shows how far a run has come.
-
 
 DIGEST_FILE = "tasks.digest"
 REFRESH_S, LOG_EVERY_S = 0.2, 30.0
+
+SCAN_FIRST_S = 2.0  # a small file is checked completely before anything starts
+LONG_READ_BYTES = 20 * 10**6  # reading this many bytes of results delays a restart by seconds
 
 
 class TaskScan:
@@ -65,16 +68,16 @@ class TaskScan:
         self._allowed.set()
 
     def report(self) -> None:
-        """Say how the file has changed since the last start, and remember it for the next."""
+        """Log how the task file has changed since the last start, and store its digest."""
         if self._note:
             log.warning("%s", self._note)
         self._path.write_text(json.dumps([self.total, self._digest]))
 
     def _read(self) -> None:
         """Count and hash all tasks, and note whether the file changed since the last start."""
-        known, known_digest = 0, ""
+        last_count, last_digest = 0, ""
         with contextlib.suppress(OSError, ValueError, TypeError):
-            known, known_digest = json.loads(self._path.read_text())
+            last_count, last_digest = json.loads(self._path.read_text())
         digest, count, same = hashlib.sha256(), 0, False
         for count, task in enumerate(self._tasks, 1):
             if not self._allowed.is_set():  # much cheaper than wait()
@@ -82,18 +85,18 @@ class TaskScan:
             if self._stopped.is_set():
                 return
             digest.update(line_of(task))
-            same = same or (count == known and digest.hexdigest() == known_digest)
+            same = same or (count == last_count and digest.hexdigest() == last_digest)
         self.total, self._digest = count, digest.hexdigest()
-        if known and not same:
+        if last_count and not same:
             self._note = (
-                f"{self._tasks.path} has changed in tasks that had not started. It had {known:,} "
-                f"tasks and now has {count:,}, which are played as they are now."
+                f"{self._tasks.path} has changed in tasks that had not started. It had "
+                f"{last_count:,} tasks and now has {count:,}, which are played as they are now."
             )
-        elif known and count > known:
-            self._note = f"{count - known:,} tasks were appended to {self._tasks.path}."
+        elif last_count and count > last_count:
+            self._note = f"{count - last_count:,} tasks were appended to {self._tasks.path}."
 
 
-async def show_progress(summary: BatchSummary, scan: TaskScan) -> None:
+async def _show_progress(summary: BatchSummary, scan: TaskScan) -> None:
     """Show a bar on a terminal, and otherwise a line now and then, until cancelled."""
     with _open_progress_bar(summary.tasks, scan.total) as bar:
         logged_s = time.monotonic()
@@ -126,14 +129,6 @@ def _update_progress_bar(bar: tqdm, summary: BatchSummary, scan: TaskScan) -> No
     reward = [] if summary.mean_reward is None else [f"reward {summary.mean_reward:.3g}"]
     failed = [f"{summary.failed} failed"] if summary.failed else []
     bar.set_postfix_str(", ".join(reward + failed))
-
-
-# --------------------------------------------------------------------------------------------------
-# One invocation of `quiesce run`, from checking its folder to writing its summary.
-
-
-SCAN_FIRST_S = 2.0  # a small file is checked completely before anything starts
-LONG_READ_BYTES = 20 * 10**6  # reading this many bytes of results delays a restart by seconds
 
 
 class BatchRun:
@@ -225,7 +220,7 @@ class BatchRun:
 
         async with saving(engine, default_notices()), asyncio.TaskGroup() as group:
             scanned = group.create_task(finish_scan())
-            progress = group.create_task(show_progress(self.summary, scan))
+            progress = group.create_task(_show_progress(self.summary, scan))
             await collector.collect(results, self._concurrency)
             await scanned
             progress.cancel()

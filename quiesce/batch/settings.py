@@ -63,7 +63,6 @@ class BatchSettings:
 
     def api_key(self) -> str | None:
         """Return the API key. Raises ValueError if the --api-key-env variable is empty."""
-        """Return the API key from the environment. Raises ValueError if --api-key-env is unset."""
         key = os.environ.get(self.api_key_env or DEFAULT_KEY, "").strip()
         if self.api_key_env and not key:
             # The name is not repeated, because people paste the key itself here.
@@ -86,7 +85,7 @@ class BatchSettings:
         try:
             record = msgspec.json.decode((folder / FILE).read_bytes(), type=dict[str, Any])
             if record.pop("format", None) != FORMAT:
-                raise ValueError("it is of another release")
+                raise ValueError("another release wrote it")
             return msgspec.convert(record, cls)
         except (FileNotFoundError, NotADirectoryError):
             return None

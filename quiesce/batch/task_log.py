@@ -50,7 +50,7 @@ class TaskLog:
 
         Args:
             finished: The indexes of the tasks that have results.
-            at_least: The number of tasks known to have started, even if a power cut has shortened
+            at_least: The number of tasks known to have started, even if a power loss has shortened
                 the log.
 
         Raises:
@@ -113,7 +113,7 @@ class TaskLog:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if type(drawn := state.get("task_file_drawn")) is not int:
-            raise ValueError(f"the number of drawn tasks is {drawn!r}")
+            raise ValueError(f"the saved number of drawn tasks must be an integer, not {drawn!r}")
         self.drawn = drawn
 
     def _start_next(self) -> int:

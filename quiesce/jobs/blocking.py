@@ -37,10 +37,12 @@ class BlockingJob:
     def __init__(
         self, *folder: Any, notices: Sequence[Notice] | None = None, **options: Any
     ) -> None:
-        given = default_notices() if notices is None else notices
-        self._signals = [notice for notice in given if isinstance(notice, Signal)]
+        all_notices = default_notices() if notices is None else notices
+        self._signals = [notice for notice in all_notices if isinstance(notice, Signal)]
         # This thread catches the signals, and the job's thread only polls for them.
-        polled = [_Polled(one) if isinstance(one, Signal) else one for one in given]
+        polled = [
+            _Polled(source) if isinstance(source, Signal) else source for source in all_notices
+        ]
         self._job = Job(*folder, notices=polled, **options)
         self._stack = contextlib.ExitStack()
         self._task = Future[asyncio.Task[Any]]()  # holds the job open, in the job's thread
@@ -79,11 +81,11 @@ class BlockingJob:
         generations: Generations = "finish",
         timeout_s: Duration | None = None,
     ) -> Iterator[ActivePause]:
-        """Hold all rollouts while you load new weights. See `Job.new_weights`."""
+        """Pause all rollouts while you load new weights. See `Job.new_weights`."""
         step = self.step if step is None else step
         pause = self._job.new_weights(step=step, generations=generations, timeout_s=timeout_s)
-        with self._entered(pause) as held, inside_pause(held.fence):
-            yield held
+        with self._entered(pause) as active, inside_pause(active.fence):
+            yield active
 
     def checkpoint(
         self, save: Callable[[], object] = lambda: None, *, step: int | None = None

@@ -40,7 +40,10 @@ class JobController(RlController):
         if found is not None and self.checkpoint_step is not None:
             found = evolve(found, anchor_step=self.checkpoint_step)
         if state is not None and state.get("loader"):
-            saved, ours = (_kind_of(one) for one in (state["loader"][0], self.loader.state_dict()))
+            saved, ours = (
+                _kind_of(loader_state)
+                for loader_state in (state["loader"][0], self.loader.state_dict())
+            )
             if saved != ours:
                 raise OtherDataSet(f"it was saved by {saved}, and cannot be continued by {ours}")
         return await super().load(state, found)

@@ -232,7 +232,7 @@ class Job:
         generations: Generations = "finish",
         timeout_s: Duration | None = None,
     ) -> AsyncIterator[ActivePause]:
-        """Hold all rollouts while you load the weights of `job.step` into the model servers.
+        """Pause all rollouts while you load the weights of `job.step` into the model servers.
 
         Tokens that are sampled afterwards are labelled with that step. Do this once after a restore
         too, because the model servers may have other weights than the checkpoint.
@@ -248,18 +248,18 @@ class Job:
         """
         running, version = self._check_running(), self._trained_step(step)
         pause = running.engine.paused("weights", generations=generations, timeout_s=timeout_s)
-        async with pause as held:
+        async with pause as active:
             self._is_updating = True
             try:
-                yield held
+                yield active
             except BaseException:
                 # Rollouts continue when the block ends, perhaps on weights that are half loaded.
                 with contextlib.suppress(Refused, TimeoutError):
-                    await held.forget_policy_version()
+                    await active.forget_policy_version()
                 raise
             finally:
                 self._is_updating = False
-            await held.set_policy_version(version)
+            await active.set_policy_version(version)
             self._version = version
             if isinstance(running.source, Stream):
                 running.source.set_version(version)
@@ -367,8 +367,8 @@ class Job:
     async def _run(self) -> AsyncIterator[None]:
         """Start the servers, restore, and save periodically while the block runs."""
         async with self._runtime as runtime, contextlib.AsyncExitStack() as stack:
-            kept = runtime.root / FOLDER if self._keep_rollouts else None
-            source = self._source(kept)
+            archive = runtime.root / FOLDER if self._keep_rollouts else None
+            source = self._source(archive)
             engine = await runtime.open(
                 source.rl,
                 participants=self._participants,
@@ -380,7 +380,7 @@ class Job:
             if isinstance(source, Stream):
                 stack.push_async_callback(source.stop)
             runner = Runner(
-                runtime.gym, runtime.plane, incarnation=source.rl.incarnation, keep_rollouts=kept
+                runtime.gym, runtime.plane, incarnation=source.rl.incarnation, keep_rollouts=archive
             )
             side_rollouts = SideRollouts(runner, self._concurrency, source.rl.rollbacks)
             stack.push_async_callback(side_rollouts.stop)
@@ -393,11 +393,11 @@ class Job:
                 finally:
                     self._running = None
 
-    def _source(self, kept: Path | None) -> Steps | Stream:
-        """Build the rollout source for `play` or `stream`. `kept` is the archive folder."""
+    def _source(self, archive: Path | None) -> Steps | Stream:
+        """Build the rollout source for `play` or `stream`. `archive` is the archive folder."""
         parts = self._runtime.plane, self._runtime.barrier, self._runtime.gym
         options: dict[str, Any] = {
-            "group_size": self._group_size, "keep_rollouts": kept, **self._limits,
+            "group_size": self._group_size, "keep_rollouts": archive, **self._limits,
         }  # fmt: skip
         if self._loader is None:
             return Steps(*parts, concurrency=self._concurrency, **options)
@@ -426,7 +426,9 @@ class Job:
             self._step = self._version = restored.anchor.step
         saved_steps = await self._store.anchor_steps() if isinstance(self._store, BaseStore) else []
         self._checkpoints.clear()
-        self._checkpoints.extend([*(one for one in saved_steps if one < self._step), self._step])
+        self._checkpoints.extend(
+            [*(saved for saved in saved_steps if saved < self._step), self._step]
+        )
         await source.start(self._step)
 
     @contextlib.asynccontextmanager
@@ -442,10 +444,10 @@ class Job:
                 await running.source.saved(step)
                 self._checkpoints.append(step)
 
-    def _trained_step(self, given: int | None) -> int:
+    def _trained_step(self, requested: int | None) -> int:
         """Return the step of the trainer's weights, which is `job.step` unless it plays ahead."""
-        if given is not None:
-            step = _at_least(self._checkpoints[-1], "step", given)
+        if requested is not None:
+            step = _at_least(self._checkpoints[-1], "step", requested)
             if step > self._step:
                 raise ValueError(f"Step {step} has not been played. The last one is {self._step}.")
             self._may_overlap |= self._is_playing or step < self._step
@@ -474,11 +476,13 @@ class Job:
         return self._running
 
 
-def _at_least(least: int, name: str, given: object) -> int:
+def _at_least(least: int, name: str, argument: object) -> int:
     """Return the argument `name` as an int. Raises ValueError unless it is one >= `least`."""
-    value = to_builtins(given)
+    value = to_builtins(argument)
     if type(value) is not int or value < least:
-        raise ValueError(f"{name} must be a whole number of at least {least}, not {given!r:.80}.")
+        raise ValueError(
+            f"{name} must be a whole number of at least {least}, not {argument!r:.80}."
+        )
     return value
 
 

@@ -34,11 +34,11 @@ DEFAULTS = {
 LAST_SAVE_S = 20.0
 
 
-def config_of(given: EngineConfig | Mapping[str, Any] | None) -> EngineConfig:
+def config_of(config: EngineConfig | Mapping[str, Any] | None) -> EngineConfig:
     """Return a `Config` unchanged, or build one from a mapping and a job's defaults."""
-    if isinstance(given, EngineConfig):
-        return given
-    return EngineConfig.from_mapping({**DEFAULTS, **(given or {})})
+    if isinstance(config, EngineConfig):
+        return config
+    return EngineConfig.from_mapping({**DEFAULTS, **(config or {})})
 
 
 class Runtime:

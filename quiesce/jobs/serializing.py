@@ -185,7 +185,9 @@ def _guarded_script() -> str | None:
         statements = ast.parse(Path(path).read_bytes()).body if path else []
     except (OSError, SyntaxError, ValueError):
         return None
-    conditions = (ast.unparse(one.test) for one in statements if isinstance(one, ast.If))
+    conditions = (
+        ast.unparse(statement.test) for statement in statements if isinstance(statement, ast.If)
+    )
     return path if f"__name__ == '{MAIN}'" in conditions else None
 
 

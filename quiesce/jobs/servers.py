@@ -1,6 +1,7 @@
 """Which servers a job needs, and how each is built in the process that serves it.
 
 Nothing here knows where servers run. A launcher chooses that, and describes it as a `Network`.
+Policy servers reach the model through `HostedApi`, which handles API keys and rate limits.
 """
 
 from __future__ import annotations
@@ -37,15 +38,16 @@ from quiesce.participants.rollouts.reply import headers_of
 
 log = logger("quiesce.job")
 
-# --------------------------------------------------------------------------------------------------
-# The connection from a job's policy servers to the model: API keys and rate limits.
-
 
 NO_KEY = "unused"  # what programs in sandboxes send, because clients refuse to start without a key
 MAX_WAIT_S = 300.0  # per call; after that the agent gets the error, and ends as an outage
 MAX_BACKOFF_S = 30.0
 MIN_KEY_CHARS = 8  # shorter keys are placeholders, and may be words of the error itself
 _OVERLOADED = (503, 529)
+
+TRAINER = "trainer"  # the name under which servers reach the trainer
+# A trainer that blocks its event loop should delay model calls, and not fail them.
+SINK_TIMEOUT_S = 3600.0
 
 
 class HostedApi(httpx.AsyncBaseTransport):
@@ -70,12 +72,12 @@ class HostedApi(httpx.AsyncBaseTransport):
             if response.status_code < 400:
                 return response
             response = await _without_key(response, request)
-            asked_s = retry_after_s(response.headers)
+            requested_s = retry_after_s(response.headers)
             if response.status_code != 429 and not (
-                response.status_code in _OVERLOADED and asked_s is not None
+                response.status_code in _OVERLOADED and requested_s is not None
             ):
                 return response
-            wait_s = backoff_s if asked_s is None else asked_s
+            wait_s = backoff_s if requested_s is None else requested_s
             self._not_before_s = max(self._not_before_s, time.monotonic() + wait_s)
             self._warn(response.status_code, wait_s)
             if self._not_before_s > deadline_s:
@@ -126,8 +128,8 @@ def _bounded(wait_s: float) -> float:
 
 def _key_of(request: httpx.Request) -> str:
     """Return the API key in a request's headers, or "" if it has none."""
-    given: str = request.headers.get("x-api-key") or request.headers.get("authorization", "")
-    return given.removeprefix("Bearer").strip()
+    header: str = request.headers.get("x-api-key") or request.headers.get("authorization", "")
+    return header.removeprefix("Bearer").strip()
 
 
 async def _without_key(response: httpx.Response, request: httpx.Request) -> httpx.Response:
@@ -143,15 +145,6 @@ async def _without_key(response: httpx.Response, request: httpx.Request) -> http
         content = content.replace(key.encode(), b"***")
     headers = encoded(headers_of(response.headers.raw))
     return httpx.Response(response.status_code, headers=headers, content=content)
-
-
-# --------------------------------------------------------------------------------------------------
-# Which servers a job needs, and how each is built in the process that serves it.
-
-
-TRAINER = "trainer"  # the name under which servers reach the trainer
-# A trainer that blocks its event loop should delay model calls, and not fail them.
-SINK_TIMEOUT_S = 3600.0
 
 
 class Network(Protocol):
@@ -251,8 +244,8 @@ def server_specs(
 
 def _model_urls(model: str | Sequence[str]) -> list[str]:
     """Return the URLs without `/v1`, which agents add to some of their calls and not to others."""
-    given: Sequence[Any] = model if isinstance(model, list | tuple) and model else [model]
-    urls = [base_url(url, "model") for url in given]
+    models: Sequence[Any] = model if isinstance(model, list | tuple) and model else [model]
+    urls = [base_url(url, "model") for url in models]
     if any(url.path.rstrip("/").endswith("/completions") for url in urls):
         raise ValueError("model is the server's base URL. Remove what follows /v1 from it.")
     return [str(url).rstrip("/").removesuffix("/v1") for url in urls]

@@ -85,7 +85,7 @@ class SideRollouts:
 
     async def _gather(self, work: Iterable[Awaitable[Rollout]]) -> list[Rollout]:
         """As `asyncio.gather`, but the first error cancels the rest."""
-        tasks: list[asyncio.Future[Rollout]] = [asyncio.ensure_future(one) for one in work]
+        tasks: list[asyncio.Future[Rollout]] = [asyncio.ensure_future(rollout) for rollout in work]
         self._playing.update(tasks)
         try:
             return await asyncio.gather(*tasks)

@@ -213,7 +213,9 @@ class Stream:
     async def _give_up(self, step: int) -> NoReturn:
         """Put back the tasks still playing, and raise JobError because rollouts keep failing."""
         # Redraw unfinished groups, or their errors would still count after the agent is fixed.
-        playing = [one for one in self.rl.waiting_groups() if one not in self.rl.replay.buffered]
+        playing = [
+            group for group in self.rl.waiting_groups() if group not in self.rl.replay.buffered
+        ]
         await self._redraw(playing, "the others keep failing")
         raise JobError(
             f"Step {step} cannot be filled, because its rollouts keep failing. The log has the "

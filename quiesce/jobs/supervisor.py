@@ -205,11 +205,11 @@ def main() -> None:
     _prctl(PR_SET_CHILD_SUBREAPER, 1)
     with socket.socket(fileno=int(sys.argv[1])) as channel:
         channel.set_inheritable(False)
-        size, orders = int.from_bytes(channel.recv(8, socket.MSG_WAITALL)), b""
-        while len(orders) < size and (piece := channel.recv(size - len(orders))):
-            orders += piece
-        if size and len(orders) == size:
-            sys.path[:], sys.argv[:], specs, context = pickle.loads(orders)
+        size, message = int.from_bytes(channel.recv(8, socket.MSG_WAITALL)), b""
+        while len(message) < size and (piece := channel.recv(size - len(message))):
+            message += piece
+        if size and len(message) == size:
+            sys.path[:], sys.argv[:], specs, context = pickle.loads(message)
             gc.freeze()  # the servers then share the pages of what is imported
             ServerSupervisor(channel, specs, context).run(trainer_pid)
 

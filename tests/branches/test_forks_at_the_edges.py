@@ -282,5 +282,5 @@ async def test_a_save_does_not_wait_for_a_long_fork_and_loses_nothing(root, afte
 
 async def test_step_rollouts_take_no_forks():
     steps = StepRollouts(None, None, None, group_size=2)
-    with pytest.raises(Refused, match="use a Runner"):
+    with pytest.raises(Refused, match=r"not_forkable.*Runner"):
         await steps.rl.fork(PARENT)

@@ -60,7 +60,7 @@ NAMED: dict[str, tuple[tuple[str, ...], Callable[[list[Any]], object], str]] = {
     "a ledger ahead of the checkpoint": (
         ("controller/totals",),
         _with(trained_step=5),
-        "trained step 5, .* checkpoint is of step 0",
+        "step 5 .* checkpoint .* step 0",
     ),
     "a newer schema": ((MANIFEST,), _with(schema_version=2), "schema version 2; this program"),
     "an older schema": ((MANIFEST,), _with(schema_version=0), "schema version 0; this program"),

@@ -359,7 +359,7 @@ def test_a_save_that_begins_too_late_does_not_bring_its_folder_back(
             return await real(function)
 
         monkeypatch.setattr(operation, "in_thread", late)
-        with pytest.raises(FileNotFoundError, match="comes after its attempt ended"):
+        with pytest.raises(FileNotFoundError, match="save has ended"):
             await part.cut(seen)
         assert not (store.root / draft.name).exists()
         await store.close()
@@ -513,7 +513,7 @@ def test_after_a_load_that_failed_only_a_fresh_start_will_do(
             raise RuntimeError("unit 1: pickle data was truncated")
 
         monkeypatch.setattr(tq, "load_checkpoint", torn)
-        with pytest.raises(Refused, match="fresh_start_needed: loading failed part way: unit 1"):
+        with pytest.raises(Refused, match=r"fresh_start_needed: .*unit 1"):
             await part.restore(restore)
         monkeypatch.undo()
         for again in (part.restore, part.rollback):
@@ -626,13 +626,13 @@ def test_a_storage_unit_that_died_is_named(running: Cluster) -> None:
 
 
 def test_too_few_cpus_and_a_second_start_say_what_to_do(running: Cluster) -> None:
-    with pytest.raises(ValueError, match="runs in this Ray already"):
+    with pytest.raises(ValueError, match=r"connect\(\)"):
         cluster.start(2)
     running.close()
     try:
-        with pytest.raises(Unavailable, match="no TransferQueue runs in the Ray at hand"):
+        with pytest.raises(Unavailable, match="No TransferQueue"):
             cluster.connect()
-        with pytest.raises(ValueError, match=r"needs 21 free CPUs, Ray has .*num_cpus=23"):
+        with pytest.raises(ValueError, match=r"21 free CPUs.*num_cpus=23"):
             cluster.start(20)
     finally:
         running.plane = cluster.start(2, timeout_s=20)

@@ -261,7 +261,7 @@ def test_a_dead_storage_unit_is_named_before_anybody_is_held(
         assert f"storage unit {info.id} at {info.ip}" in outcome.detail
         assert "quiesce.transfer_queue.stop(plane)" in outcome.detail
         if kind is TransferQueue:  # it dies when the save is under way
-            with pytest.raises(OSError, match=f"storage unit {info.id}.* is gone"):
+            with pytest.raises(OSError, match=f"storage unit {info.id}"):
                 await part.cut(seen)
         await engine.close()
 

@@ -53,7 +53,7 @@ ROWS = (
     Safeguard("participants/rollouts/journal.py", "turns and not turns[-1].shared", "turns",
               "B6: no policy server is asked for a shared turn",
               f"{FORKS}a_fork_can_be_given_its_next_action_and_has_no_tokens_for_it"),
-    Safeguard("participants/controller/restoring.py", ", *books.forks.shared_rows(after, capture)",
+    Safeguard("participants/controller/restoring.py", ", *saved.forks.shared_rows(after, capture)",
               ",", "B7: a restore keeps the rows of forks that were not sent yet",
               f"{FORKS}forks_survive_a_crash_at_any_point[queued-0.0]"),
 )

@@ -19,7 +19,7 @@ ROWS = (
     Safeguard(f"{SERVERS}/runs/outages.py", "outcome.kind == Outage.__name__ and ", "",
               "W50: an agent cannot write itself an outage",
               f"{OF_ENDS}::test_what_the_agent_writes_makes_no_outage"),
-    Safeguard("participants/controller/recovery_steps.py", "counted = met >= rl.max_outages", "counted = True",
+    Safeguard("participants/controller/recovery_steps.py", "counted = outages >= rl.max_outages", "counted = True",
               "W51: an outage uses up no start-overs",
               f"{OF_OUTAGES}::test_an_outage_of_twenty_minutes_costs_no_group"),
     Safeguard(f"{CONTROLLER}/results.py", "{MASKED: reply.end} if reply.is_outage else ", "",

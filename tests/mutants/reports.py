@@ -18,8 +18,8 @@ FROM_ZERO = f"{ANCHORS}a_trainer_that_counts_from_zero_is_warned_and_keeps_its_s
 ROWS = (
     Safeguard("participants/controller/training_queue.py", "if step <= self._anchor.step", "if False",
               "R12: a step that claimed after the checkpoint keeps its rows", FROM_ZERO),
-    Safeguard("participants/controller/training_queue.py", "replay.claims.keys() - self._claimed_before",
-              "replay.claims", "R12: a step that the checkpoint contains is not trained twice",
+    Safeguard("participants/controller/training_queue.py", "queue.claims.keys() - self._claimed_before",
+              "queue.claims", "R12: a step that the checkpoint contains is not trained twice",
               f"{ANCHORS}a_checkpoint_that_was_not_committed_yet_contains_its_step"),
     Safeguard("participants/controller/training_queue.py", "if step < committed:", "if False:",
               "R12: a snapshot that no restore takes is warned about",

@@ -19,8 +19,8 @@ ROWS = (
               "T1: no tool call is applied to what a dropped session left in its app",
               "tests/unit/participants/gym/servers/resource/test_request_identity.py"
               "::test_a_rewound_session_never_has_the_name_of_one_that_was_dropped"),
-    Safeguard(f"{CONTROLLER}/trajectory.py", "key=lambda one: len(one.prompt_ids)",
-              "key=lambda one: -len(one.prompt_ids)",
+    Safeguard(f"{CONTROLLER}/trajectory.py", "key=lambda generation: len(generation.prompt_ids)",
+              "key=lambda generation: -len(generation.prompt_ids)",
               "T2: there are as few sequences as possible",
               f"{OF_SEQUENCES}::test_there_are_as_few_sequences_as_possible"),
     Safeguard(f"{CONTROLLER}/trajectory.py",

@@ -34,7 +34,7 @@ ROWS = (
     Safeguard(LEDGER, "(ledger is None and line.last_committed_model_call_id is None)", "False",
               "R10: a rollout that has asked no policy server yet is not lost",
               "tests/unit/participants/gym/servers/policy/test_server.py::test_only_the_turns_that_the_index_names_are_saved"),
-    Safeguard(RESTORING, 'if part is not None and part["server"] in alike:', "if False:",
+    Safeguard(RESTORING, "if part is not None and part[\"server\"] in replicas:", "if False:",
               "R10: a rollout goes on with the agent server that staged it",
               GOES_ON),
     Safeguard(TOPOLOGY, 'if capabilities.isolation == "shared" and', "if False and",

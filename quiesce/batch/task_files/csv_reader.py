@@ -1,4 +1,8 @@
-"""Read tasks from CSV and TSV."""
+"""Read tasks from CSV and TSV.
+
+The header and the delimiter follow from the header line and the lines above it, so appended rows
+cannot change them.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +18,6 @@ from attrs import frozen
 from quiesce.batch.task_files.column_types import check_columns_exist
 from quiesce.batch.task_files.task import ReadError, Task, excerpt
 from quiesce.batch.task_files.text import checked_lines
-
-# --------------------------------------------------------------------------------------------------
-# Find the header and the delimiter of a CSV or TSV file.
-#
-# Both follow from the header and the lines above it, so appended rows cannot change them.
-
 
 DELIMITERS = "\t,;"
 # Decoded text never contains this surrogate, so with it as the delimiter a line is one cell.
@@ -49,6 +47,12 @@ _QUOTED_ROW = re.compile(r'"[\w"]+([,;\t][\w"]+)+"[,;\s]*')
 _SINGLE_NAME = re.compile(r"[^\W\d][\w.-]{0,39}")
 _NUMBER = re.compile(r"[-+]?\d[\d.,:/-]*")
 _SENTENCE = re.compile(r"^# |[?!。？]$|\s\S+[.:]$|(\S+\s+){6}")  # noqa: RUF001
+
+# This also bounds the memory that an unclosed quote can take.
+MAX_CELL_LENGTH = 1 << 26
+_TOTAL_LABELS = frozenset({"Total", "TOTAL", "Total:", "Totals", "Grand Total", "Sum", "SUM"})
+_UNIT_OR_RULE = re.compile(r"\s*(:?-*:?|[(\[][^\d\s\"',()\[\]]{1,8}[)\]])\s*")
+_NUMBER_OR_EMPTY = re.compile(r"[-+\d.,%\s]*")
 
 
 @frozen
@@ -81,7 +85,7 @@ class Header:
     is_guessed: bool
 
 
-def read_header(lines: Iterator[str], options: TableOptions) -> tuple[Header, Iterator[str]]:
+def _read_header(lines: Iterator[str], options: TableOptions) -> tuple[Header, Iterator[str]]:
     """Return the header and the lines below it."""
     delimiter = options.delimiter
     title: tuple[int, str] | None = None
@@ -116,12 +120,12 @@ def read_header(lines: Iterator[str], options: TableOptions) -> tuple[Header, It
     raise ReadError("The file has no tasks. Check that it was saved completely.")
 
 
-def has_common_name(cells: Iterable[str]) -> bool:
+def _has_common_name(cells: Iterable[str]) -> bool:
     """Return whether any cell is a typical column name, such as "id" or "prompt"."""
     return any(cell.strip().lower() in _COMMON_NAMES for cell in cells)
 
 
-def looks_like_names(cells: Iterable[str]) -> bool:
+def _looks_like_names(cells: Iterable[str]) -> bool:
     """Return whether there are several cells and each could be the name of a column."""
     names = [cell.strip() for cell in cells if cell.strip()]
     return len(names) > 1 and not any(
@@ -133,14 +137,14 @@ def _is_header(names: list[str], *, below_title: bool) -> bool:
     """Guess whether these cells are column names. The test is stricter below a title line."""
     if below_title:
         # Lines are only dropped on good evidence, because they might be tasks.
-        return looks_like_names(names) and has_common_name(names)
+        return _looks_like_names(names) and _has_common_name(names)
     filled = [name for name in names if name]
     if len(filled) == 1:
         return bool(_SINGLE_NAME.fullmatch(filled[0]))
     is_terse = all(len(name.split()) <= 3 for name in filled)
-    if is_terse and has_common_name(names):
+    if is_terse and _has_common_name(names):
         return not any(map(_NUMBER.fullmatch, filled))
-    return looks_like_names(names) and (is_terse or has_common_name(names))
+    return _looks_like_names(names) and (is_terse or _has_common_name(names))
 
 
 def _parse_header(
@@ -189,7 +193,9 @@ def _choose_delimiter(unquoted: str, number: int, named_tsv: bool) -> str:
     if named_tsv and "\t" in found:
         return "\t"
     if len(found) > 1:
-        flags = " or ".join(f"--delimiter {'tab' if one == chr(9) else repr(one)}" for one in found)
+        flags = " or ".join(
+            f"--delimiter {'tab' if char == chr(9) else repr(char)}" for char in found
+        )
         raise ReadError(f"The line has more than one possible separator. Pass {flags}.", number)
     return found[0] if found else NO_DELIMITER
 
@@ -243,22 +249,11 @@ def _make_unclear_header_error(number: int, line: str) -> ReadError:
     )
 
 
-# --------------------------------------------------------------------------------------------------
-# Read tasks from CSV and TSV.
-
-
-# This also bounds the memory that an unclosed quote can take.
-MAX_CELL_LENGTH = 1 << 26
-_TOTAL_LABELS = frozenset({"Total", "TOTAL", "Total:", "Totals", "Grand Total", "Sum", "SUM"})
-_UNIT_OR_RULE = re.compile(r"\s*(:?-*:?|[(\[][^\d\s\"',()\[\]]{1,8}[)\]])\s*")
-_NUMBER_OR_EMPTY = re.compile(r"[-+\d.,%\s]*")
-
-
 def read_csv(text: TextIO, options: TableOptions, typed: Collection[str]) -> Iterator[Task]:
     """Yield one task for each row that is not blank. All its values are text."""
     # The csv module has only one limit for the whole process, so it is never lowered.
     csv.field_size_limit(max(csv.field_size_limit(), MAX_CELL_LENGTH))
-    header, lines = read_header(checked_lines(text), options)
+    header, lines = _read_header(checked_lines(text), options)
     table = _Table(header)
     names = header.names[: table.width]
     if "" not in names:
@@ -291,7 +286,7 @@ class _Table:
         self._header = header
         self._named = [(index, name) for index, name in enumerate(header.names) if name]
         self._unnamed = [index for index, name in enumerate(header.names) if not name]
-        self._may_be_title = header.is_guessed and not has_common_name(header.names)
+        self._may_be_title = header.is_guessed and not _has_common_name(header.names)
         self._first_row_width: int | None = None
         self.width = self._named[-1][0] + 1
 
@@ -333,10 +328,10 @@ class _Table:
         if self._header.dialect["delimiter"] == NO_DELIMITER:
             cells = re.split(f"[{DELIMITERS}]", row[0])
             # Prose has a space after each comma, and a header usually has none.
-            is_header = looks_like_names(cells) and not cells[1].startswith(" ")
+            is_header = _looks_like_names(cells) and not cells[1].startswith(" ")
         else:
             cells, is_header = row, False
-        if is_header or (has_common_name(cells) and (len(cells) == 1 or looks_like_names(cells))):
+        if is_header or (_has_common_name(cells) and (len(cells) == 1 or _looks_like_names(cells))):
             raise ReadError(
                 f"The column names could be on this line or on line {self._header.line}. "
                 f"Pass --header-line {line} or --header-line {self._header.line}.",
@@ -391,7 +386,7 @@ class _Table:
         """Return a hint about --header-line if the header may be misdetected, or else ""."""
         if line > self._header.line + MAX_TITLE_LINES or not self._header.is_guessed:
             return ""
-        if looks_like_names(row):
+        if _looks_like_names(row):
             return f" If this line has the column names, pass --header-line {line}."
         return f" If line {self._header.line} is not the header, pass --header-line NUMBER."
 

@@ -1,4 +1,4 @@
-"""Read tasks from JSONL, JSON arrays, and objects that wrap an array."""
+"""Read tasks from JSONL, JSON arrays, and objects that wrap an array, one value at a time."""
 
 from __future__ import annotations
 
@@ -17,10 +17,6 @@ from attrs import define
 from quiesce.batch.task_files.task import ReadError, Task, excerpt
 from quiesce.batch.task_files.text import check_decoded
 
-# --------------------------------------------------------------------------------------------------
-# Parse JSON one value at a time, with line numbers.
-
-
 _BLOCK_SIZE = 1 << 16
 # A number, literal or escape that ends this close to the end of the buffer may be incomplete.
 _LOOKAHEAD = 32
@@ -28,6 +24,31 @@ _LOOKAHEAD = 32
 _NOT_SPACE = re.compile(r"[^ \t\r\n\ufeff]")
 _SURROGATE_ESCAPE = re.compile(r"\\u[dD][89a-fA-F]")
 _CONSTANTS = {"NaN": None, "Infinity": "Infinity", "-Infinity": "-Infinity"}
+
+# Longer lines go to the scanner, because one line may hold the whole file.
+_MAX_LINE_LENGTH = 1 << 20
+# After this many elements, a list is taken for the tasks without waiting for the keys after it.
+_LONG_LIST = 1000
+_LIST_KEYS = frozenset(
+    [
+        "data",
+        "tasks",
+        "rows",
+        "items",
+        "records",
+        "examples",
+        "instances",
+        "samples",
+        "questions",
+        "problems",
+        "prompts",
+    ]
+)
+_METADATA_KEYS = frozenset(
+    ["version", "meta", "metadata", "schema", "$schema", "info", "count", "total", "license"]
+)
+# These hold lists of objects, but belong to one task.
+_CHAT_KEYS = frozenset(["messages", "conversations", "prompt", "input", "tools"])
 
 
 def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -58,7 +79,7 @@ def _check_surrogates(value: Any) -> None:
         msgspec.json.encode(value)
     except UnicodeEncodeError:
         raise ValueError(
-            "A \\u escape holds half of a character, such as a cut emoji. Remove it."
+            "A \\u escape holds half of a character, such as a truncated emoji. Remove it."
         ) from None
 
 
@@ -148,7 +169,7 @@ class Scanner:
                 raise self._syntax_error(f"Expecting ',' or '{closing}'", self._position)
 
     def _near_end(self, position: int) -> bool:
-        """Return whether a token at `position` may be cut off by the end of the buffer."""
+        """Return whether a token at `position` may be truncated by the end of the buffer."""
         return position + _LOOKAHEAD > len(self._buffer)
 
     def _read_more(self) -> bool:
@@ -197,36 +218,6 @@ class Scanner:
             advice += f" The value starts on line {start}."
         near = excerpt(before + rest[:30], 60)
         return ReadError(f"Invalid JSON near {near} ({cause}). {advice}", line)
-
-
-# --------------------------------------------------------------------------------------------------
-# Read tasks from JSONL, JSON arrays, and objects that wrap an array.
-
-
-# Longer lines go to the scanner, because one line may hold the whole file.
-_MAX_LINE_LENGTH = 1 << 20
-# After this many elements, a list is taken for the tasks without waiting for the keys after it.
-_LONG_LIST = 1000
-_LIST_KEYS = frozenset(
-    [
-        "data",
-        "tasks",
-        "rows",
-        "items",
-        "records",
-        "examples",
-        "instances",
-        "samples",
-        "questions",
-        "problems",
-        "prompts",
-    ]
-)
-_METADATA_KEYS = frozenset(
-    ["version", "meta", "metadata", "schema", "$schema", "info", "count", "total", "license"]
-)
-# These hold lists of objects, but belong to one task.
-_CHAT_KEYS = frozenset(["messages", "conversations", "prompt", "input", "tools"])
 
 
 def read_json(

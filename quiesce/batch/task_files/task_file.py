@@ -1,4 +1,4 @@
-"""A task file: its options, and the choice of a reader."""
+"""A task file: its options, their command-line flags, and the choice of a reader."""
 
 from __future__ import annotations
 
@@ -42,6 +42,8 @@ _TABLE_START = re.compile(
     | [^\t]+ \t+ \S
     """
 )
+
+_CHARACTERS = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";", "pipe": "|", "point": "."}
 
 
 @frozen
@@ -129,8 +131,8 @@ class TaskFile:
             return "Give --columns a list of names that are not empty and differ from each other."
         for name, type_name in self.column_types.items():
             if type_name not in COLUMN_TYPES:
-                known = ", ".join(COLUMN_TYPES)
-                return f"Unknown --column-type {type_name!r} for {name!r}. Use one of {known}."
+                choices = ", ".join(COLUMN_TYPES)
+                return f"Unknown --column-type {type_name!r} for {name!r}. Use one of {choices}."
         try:
             "".encode("utf-8" if self.encoding is None else self.encoding)
         except LookupError:
@@ -206,13 +208,6 @@ def _first_line(text: TextIO) -> tuple[int, str]:
             return number, stripped
         number += line.endswith(("\r", "\n"))
     raise ReadError(_NO_TASKS)
-
-
-# --------------------------------------------------------------------------------------------------
-# The command-line flags that describe a task file.
-
-
-_CHARACTERS = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";", "pipe": "|", "point": "."}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -131,7 +131,7 @@ async def test_an_anchor_that_failed_leaves_the_step_claimed() -> None:
     assert await job.rl.claim(1, 5) == ("p0",), "the same groups again"
     await job.rl.commit(1, nothing)
     assert job.rl.conservation()["trained"] == 1
-    with pytest.raises(InvariantError, match="step 1 has claimed nothing"):
+    with pytest.raises(InvariantError, match=r"step 1.*claimed nothing"):
         await job.rl.commit(1, nothing)
 
 
@@ -436,7 +436,7 @@ async def test_a_checkpoint_behind_the_ledger_is_refused_and_changes_nothing() -
     await buffered(job)
     await job.rl.claim(1, 1)
     await job.rl.commit(1, nothing)
-    with pytest.raises(ValueError, match=r"trained step 1.*checkpoint is of step 0"):
+    with pytest.raises(ValueError, match=r"step 1 .*checkpoint.* step 0"):
         await restore(job.save(anchor_step=0))
 
 
@@ -526,12 +526,12 @@ async def test_books_that_do_not_balance_are_refused() -> None:
     saved = job.save()
     del saved.records["ledger"][:2]
     fresh = world()
-    with pytest.raises(ValueError, match="2 prompts were drawn, the ledger has 1"):
+    with pytest.raises(ValueError, match=r"2 prompts.*ledger has 1"):
         await fresh.rl.load(saved.records, None)
     assert (fresh.rl.loader.drawn, fresh.rl.ledger.entries()) == (0, ())
     saved = job.save()
     saved.records["replay"][0]["buffered"] = ["p0"]
-    with pytest.raises(ValueError, match=r"replay index \(buffered, claimed\) \(1, 0\)"):
+    with pytest.raises(ValueError, match=r"1 buffered and 0 claimed"):
         await fresh.rl.load(saved.records, None)
 
 

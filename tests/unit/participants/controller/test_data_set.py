@@ -57,7 +57,7 @@ def next_after_one(before: ListLoader, after: ListLoader) -> int | None:
 
 @pytest.mark.parametrize("kind", OTHER)
 def test_another_data_set_of_the_same_length_is_refused(kind):
-    with pytest.raises(ValueError, match=r"another data set: .*'question'.*if_other="):
+    with pytest.raises(ValueError, match=r"another data set .*'question'.*if_other="):
         next_after_one(ListLoader(ROWS), ListLoader(OTHER[kind]))
 
 

@@ -183,13 +183,13 @@ def test_facts_as_the_gym_participant_gives_them() -> None:
         merge.restore_facts(reports, merge.SavedFacts())
     gym = GymPart.read(merge.restore_facts(reports, merge.SavedFacts(OUT)))
     line = {"attempt_index": 1, "server": "agent-0", "capture_key": "p0_g0", "last_call": None}
-    assert gym.of("p0_g0") == line
-    assert gym.of("p0_g1") == {
+    assert gym.saved_run("p0_g0") == line
+    assert gym.saved_run("p0_g1") == {
         "attempt_index": 0,
         "server": "agent-0",
         "result_digest": "digest",
     }
-    assert gym.of("p0_g2") is None
+    assert gym.saved_run("p0_g2") is None
     assert dict(gym.restarts) == OUT
     assert gym.rollouts() == {f"p0_g{number}" for number in range(5)}
     assert GymPart.read({}) == GymPart()

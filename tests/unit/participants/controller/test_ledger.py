@@ -28,7 +28,7 @@ def sealed(ledger: RolloutLedger, *names: str) -> RolloutLedger:
 
 def test_a_change_outside_of_its_mutation_is_a_bug() -> None:
     ledger, slot = reserved("p0"), MutationPermit("dispatch")
-    with pytest.raises(InvariantError, match="mutation 'dispatch', not in one of"):
+    with pytest.raises(InvariantError, match="not 'dispatch'"):
         ledger.claim(slot, "p0")
     slot.close()
     with pytest.raises(InvariantError, match="ended"):
@@ -55,7 +55,7 @@ def test_siblings_that_contradict_are_a_bug() -> None:
     ledger.claim(MutationPermit("claim"), "p0")
     half = [rollout for rollout in ledger.entries() if rollout.generation == 0]
     extra = sealed(reserved("p0"), "p0_g1").entries()[1]
-    with pytest.raises(InvariantError, match="siblings of p0 contradict"):
+    with pytest.raises(InvariantError, match=r"p0 .*conflicting"):
         RolloutLedger([*half, extra]).count_by_state()
 
 
@@ -74,7 +74,7 @@ def test_a_state_follows_only_its_own_predecessor(change: str) -> None:
 def test_steps_are_trained_in_order() -> None:
     ledger = sealed(reserved("p0"), "p0_g0", "p0_g1")
     ledger.claim(MutationPermit("claim"), "p0")
-    with pytest.raises(InvariantError, match="step 2 is not the next"):
+    with pytest.raises(InvariantError, match=r"step 2.* is 1"):
         ledger.train(MutationPermit("optimizer_commit"), ["p0"], 2, {})
 
 

@@ -107,7 +107,7 @@ async def test_a_pump_of_your_own_cannot_finish_an_outage_or_mask_a_result() -> 
     good: RunReply = job.gym.reply(request)
     with pytest.raises(ValueError, match="p0_g0 has no reward: the sandbox failed"):
         await job.rl.finish(request, evolve(good, error=str(Outage("sandbox"))))
-    with pytest.raises(ValueError, match="p0_g0 met no outage"):
+    with pytest.raises(ValueError, match=r"p0_g0.*outage"):
         await job.rl.mask(request, good)
 
 

@@ -256,7 +256,7 @@ async def test_a_wrong_token_ends_a_job_in_which_nothing_was_ever_answered() -> 
     job.gym.auto, job.gym.failures = True, [Refused("unauthorized")] * 1000
     with pytest.raises(ExceptionGroup) as ended:
         await rollout_pump(job).run()
-    assert ended.group_contains(Refused, match="give both the same run_token")
+    assert ended.group_contains(Refused, match="run_token")
     assert job.rl.ledger.count_by_state()["dropped"] == 0
 
 

@@ -129,7 +129,7 @@ async def test_rollouts_of_prompts_that_do_not_come_again_are_dropped(
     await steps.saved(1)
     assert await new.plane.keys(TRAIN) == {}
     assert new.rl.conservation()["dropped"] == 2
-    assert "step 1: the trainer brings other prompts than before" in caplog.text
+    assert "Step 1 has other prompts" in caplog.text
 
 
 async def test_a_second_batch_of_a_step_is_refused() -> None:
@@ -137,7 +137,7 @@ async def test_a_second_batch_of_a_step_is_refused() -> None:
 
     _, steps = opened()
     first = await steps.play(1, tasks(1))
-    with pytest.raises(ValueError, match="step 1 has its rollouts"):
+    with pytest.raises(ValueError, match=r"Step 1 .*Runner"):
         await steps.play(1, tasks(2))
     assert await steps.play(1, tasks(1)) == first
 

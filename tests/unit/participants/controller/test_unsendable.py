@@ -52,7 +52,7 @@ async def test_a_prompt_without_json_is_named_once_and_the_others_go_on(caplog):
 async def test_a_data_set_of_which_nothing_can_be_sent_is_raised(epochs):
     with pytest.raises(ExceptionGroup) as raised:
         await rollout_pump(with_values(b"", b"", epochs=epochs)).run()
-    assert raised.group_contains(ValueError, match="repair the data set.*task.value")
+    assert raised.group_contains(ValueError, match="data set.*task.value")
 
 
 async def test_bad_prompts_among_good_ones_end_nothing_however_many():

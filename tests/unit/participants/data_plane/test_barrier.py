@@ -103,7 +103,7 @@ async def test_back_to_back_cuts_do_not_starve_a_mutation(barrier: AsyncBarrier)
 
 async def test_cuts_do_not_nest(barrier: AsyncBarrier) -> None:
     async with barrier.cut():
-        with pytest.raises(InvariantError, match="cuts do not nest"):
+        with pytest.raises(InvariantError, match="another cut"):
             async with barrier.cut():
                 pytest.fail("entered")
         with pytest.raises(InvariantError, match="'put' inside a cut"):
@@ -113,7 +113,7 @@ async def test_cuts_do_not_nest(barrier: AsyncBarrier) -> None:
     await settle()
     cut = Cutter(barrier)
     await settle()
-    with pytest.raises(InvariantError, match="another cut waits or runs"):
+    with pytest.raises(InvariantError, match="another cut"):
         async with barrier.cut():
             pytest.fail("entered")
     waiting.finish.set()

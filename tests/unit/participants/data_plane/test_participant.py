@@ -100,7 +100,7 @@ async def test_a_training_row_that_the_ledger_names_must_be_there(
     await fill(plane)
     part = DataPlanePart(plane)
     seen, _, _ = await attempt(store, part, {"controller": {"_train": ["p0_g0", "p0_g7"]}})
-    with pytest.raises(Refused, match="row_missing: the ledger names row 'p0_g7'"):
+    with pytest.raises(Refused, match=r"row_missing: .*'p0_g7'"):
         await part.cut(seen)
 
 
@@ -195,7 +195,7 @@ async def test_rows_of_a_trainer_that_died_make_way(
     restore, _ = await newest(store, other)
     await other.restore(restore)
     assert await everything(other.plane) == await everything(plane)
-    assert "2 rows of before are put aside" in caplog.text
+    assert "holds 2 rows" in caplog.text
     if rolled_back:
         await other.rollback(restore)
         assert await everything(other.plane) == lived
@@ -240,7 +240,7 @@ async def test_a_start_from_nothing_says_what_the_plane_holds(
     await fill(plane)
     engine = Engine(Config(), MemoryStore(), [DataPlanePart(plane)])
     await engine.restore(if_none="start")
-    assert "the data plane holds 4 rows already" in caplog.text
+    assert "holds 4 rows" in caplog.text
     assert "clear them" in caplog.text
     assert len(await plane.keys(TRAIN)) == 2
     await engine.close()
@@ -338,7 +338,7 @@ async def test_a_kept_row_that_is_not_there_is_named_before_anything_is_cleared(
     join = {"keep_train": [], "keep_capture": []}
     operation.facts["controller"] = join | {kept: ["lost"]}
     before = await everything(plane)
-    with pytest.raises(Refused, match=rf"the restored ledger names row 'lost'.*'{partition}'"):
+    with pytest.raises(Refused, match=rf"row_missing: .*'lost'.*'{partition}'"):
         await part.reconcile(restore)
     assert await everything(plane) == before
 
