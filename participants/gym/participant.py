@@ -1,4 +1,9 @@
-"""The Gym participant, which turns the engine's hooks into calls to coordinators."""
+"""The Gym participant, which turns the engine's hooks into calls to coordinators.
+
+It also reads Gym's part of a snapshot without any server, for `quiesce show` and `quiesce verify`.
+Each server's files are read by the same code that stages them at a restore, so whatever a server
+would refuse is refused here too. The files of third-party servers are skipped.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +67,13 @@ SHORT_ROUND_S = 0.2  # a precopy round that is this short is not repeated
 CLOSED = frozenset({hold.CLOSING, hold.HELD, hold.COMMITTED})
 QUIET = frozenset({hold.HELD, hold.COMMITTED})
 FENCED = frozenset({hold.FENCING, hold.FENCED, hold.STAGED})
+
+# For each kind of server: the file that marks a part as ours, and the function that checks it.
+_PART_READERS: Mapping[str, tuple[str, Callable[[Read], tuple[Any, wire.Report]]]] = {
+    "agent": ("journals", checked_agent),
+    "policy": ("ledger", ledger.read_and_check),
+    "resource": ("sessions", sessions.read_and_check),
+}
 
 
 class Gym(Participant):
@@ -232,7 +244,9 @@ class Gym(Participant):
         problems = {problem for result in results for problem in result}
         for problem in sorted(problems - self._cache_problems):
             log.warning(
-                "After a weight update, replies may use what the old weights cached: %s", problem
+                "After a weight update, the model server may still use the prefix cache of the "
+                "old weights: %s",
+                problem,
             )
         self._cache_problems = problems
 
@@ -341,7 +355,10 @@ class Gym(Participant):
         """Raise `SnapshotRejected` if a saved file belongs to none of the reporting services."""
         services = placement.services(reports)
         if lost := [file.path for file in files if placement.service_at(file.path) not in services]:
-            why = "no server of this Gym owns it: start the snapshot's services under their names"
+            why = (
+                "it belongs to no listed server. Start the snapshot's services under their saved "
+                "names"
+            )
             raise SnapshotRejected(snapshot, merge.join_names(lost), why, way_out="")
 
     # Adopt a restore that another process staged. Refuse if it used other servers.
@@ -444,7 +461,8 @@ class Gym(Participant):
         found = {name: others for result in results for name, others in result.items()}
         if unknown := {*names} - found.keys():
             raise ValueError(
-                f"there is no Gym server {merge.join_names(unknown)}: use the listed name"
+                f"There is no Gym server {merge.join_names(unknown)}. Use a name from the "
+                "coordinator's list."
             )
         if alone := [name for name, others in found.items() if not others]:
             raise ValueError(
@@ -468,7 +486,7 @@ class Gym(Participant):
     # -- both ----------------------------------------------------------------------------------
 
     async def renew(self, attempt: Attempt | Restore) -> None:
-        """Extend the lease on every held server, and check that its hold is intact.
+        """Extend the time for which the servers stay paused, and check that they still are.
 
         Raises:
             Refused: A server is in an unexpected phase, is held for another attempt, or has changed
@@ -651,7 +669,7 @@ def _refusing_foreign_files() -> Iterator[None]:
     try:
         yield
     except ValueError as error:
-        detail = f"a server names files that cannot be its own: {error}"
+        detail = f"A server reported files outside its own part of the snapshot: {error}"
         raise Refused(wire.BAD_ANSWER, detail) from error
 
 
@@ -661,7 +679,7 @@ def _freezes(attempt: Attempt) -> bool:
 
 
 def _control(attempt: Attempt | Restore) -> dict[str, Any]:
-    """Return the fence, label and timeout that every control message of this attempt carries.
+    """Return the fields that every control message of this save, pause or restore carries.
 
     The timeout ends a little before the step's deadline, so that a response which names the late
     server or rollout still arrives in time.
@@ -674,19 +692,7 @@ def _control(attempt: Attempt | Restore) -> dict[str, Any]:
     }
 
 
-# --------------------------------------------------------------------------------------------------
-# Reads Gym's part of a snapshot without any server, for `quiesce show` and `quiesce verify`.
-#
-# Each part is read by the same code that stages it at a restore, so whatever a server would refuse
-# is refused here too. The parts of third-party servers are skipped.
-
-
-# For each kind of server: the file that marks a part as ours, and the function that checks it.
-_PART_READERS: Mapping[str, tuple[str, Callable[[Read], tuple[Any, wire.Report]]]] = {
-    "agent": ("journals", checked_agent),
-    "policy": ("ledger", ledger.read_and_check),
-    "resource": ("sessions", sessions.read_and_check),
-}
+# -- reading a snapshot without servers ------------------------------------------------------------
 
 
 def _summarize_part(saved: SavedPart) -> Mapping[str, Any]:

@@ -151,7 +151,7 @@ async def test_a_server_refuses_a_fork_that_nobody_has_announced(root):
 @pytest.mark.parametrize(
     ("arguments", "error", "why"),
     [
-        ({"parent": "p9_g9"}, Refused, "no agent server has p9_g9"),
+        ({"parent": "p9_g9"}, Refused, "agent server has p9_g9"),
         ({"turn": 3}, ValueError, "has 2 finished turns"),
         ({"turn": -1}, ValueError, "has 2 finished turns"),
         ({"n": 0}, ValueError, "n >= 1"),

@@ -50,12 +50,12 @@ NAMED: dict[str, tuple[tuple[str, ...], Callable[[list[Any]], object], str]] = {
     "a model call that a continuation names": (
         ("gym/policy/policy/ledger", "gym/policy/policy/rows"),
         _anothers,
-        "p1_g0 stands after call-1, which no policy server has",
+        "p1_g0 was saved after call-1, which no policy server has",
     ),
     "a session at another revision": (
         ("gym/resource/tools/sessions",),
         _with(revision=7),
-        "needs revision 1 of 'tools', which saved 7",
+        "needs revision 1 of its session in 'tools', but the saved revision is 7",
     ),
     "a ledger ahead of the checkpoint": (
         ("controller/totals",),

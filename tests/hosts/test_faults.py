@@ -108,10 +108,10 @@ class TestHosts:
     def test_a_partition_heals_after_its_rollouts_have_moved(self, job_of, server, others):
         (job := job_of()).begin()
         job.network.partition(server, *others)
-        job.until_logged(f"{server} does not answer and is given up")
+        job.until_logged(f"{server} does not answer, so it is declared lost")
         job.play_turn()
         job.network.heal()
-        job.until_logged(f"{server} is back")
+        job.until_logged(f"{server} responds again")
         job.save()
         finish(job)
 

@@ -155,7 +155,7 @@ def test_it_is_said_which_server_was_started_anew(
 
     caplog.set_level("INFO", "quiesce")
     run(main(), seed=1)
-    assert f"{server} was started anew" in caplog.text
+    assert f"{server} has restarted" in caplog.text
     assert "p0_g0 is resubmitted to agent.0" in caplog.text
 
 

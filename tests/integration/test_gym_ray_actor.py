@@ -160,7 +160,7 @@ def test_a_dead_actor_is_unavailable_and_a_fresh_one_releases(ray: Any, gym: Ser
         participant, attempt = Gym([handle]), attempt_of(Operation(left_s=30.0))
         await participant.prepare(attempt)
         ray.kill(handle)
-        with pytest.raises(Unavailable, match="start it again"):
+        with pytest.raises(Unavailable, match="Ray actor"):
             await participant.drain(attempt)
         with pytest.raises(NotReleased):
             await participant.resume(attempt)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 GATE = "participants/gym/servers/hold/gate.py"
-HOLD = "participants/gym/servers/hold/state.py"
 HOLD_RULES = "fsm/tables/hold.py"
 AGENT = "participants/gym/servers/runs/server.py"
 ROLLOUTS = "participants/gym/servers/agent/server.py"
@@ -45,16 +44,16 @@ OF_DELTAS = "tests/unit/participants/gym/protocol/test_deltas.py"
 
 # fmt: off
 ROWS = (
-    Safeguard("participants/gym/servers/hold/gate.py", "fence < current", "False",
+    Safeguard(GATE, "fence < current", "False",
               "H1: a message of an older fence changes nothing",
               f"{OF_GATE}::test_an_older_incarnation_is_stale_whatever_its_sequence"),
-    Safeguard("participants/gym/servers/hold/gate.py", "if self.part.live_runs() and not take_over:", "if False:",
+    Safeguard(GATE, "if self.part.live_runs() and not take_over:", "if False:",
               "H1: another root's job does not close runs that live here",
               f"{OF_GATE}::test_another_root_needs_an_empty_server_or_take_over"),
-    Safeguard("participants/gym/servers/hold/gate.py", "self._reopen(hold.NEWER)", "pass",
+    Safeguard(GATE, "self._reopen(hold.NEWER)", "pass",
               "H1: a newer fence ends the older hold first",
               f"{OF_GATE}::test_a_newer_fence_ends_the_older_hold_from_any_state"),
-    Safeguard("participants/gym/servers/hold/gate.py", "elif self._ended_by:", "elif False:",
+    Safeguard(GATE, "elif self._ended_by:", "elif False:",
               "H1: nothing is done under a hold that has ended",
               f"{OF_GATE}::test_late_repeats_change_nothing"),
     Safeguard(HOLD_RULES, "(ended_by == RESUME) == (event == RESUME)", "True",
@@ -63,7 +62,7 @@ ROWS = (
     Safeguard(GATE, "recorded.arguments != arguments", "False",
               "H2: one operation with two meanings is a conflict",
               f"{OF_GATE}::test_same_arguments_give_the_running_answer_others_conflict"),
-    Safeguard(GATE, "self._reopen(hold.NEWER)\n        self.fence, self._ended_by, self._ended_restore = fence, \"\", False\n        self.moved = False\n        self._responses.clear()", "pass",
+    Safeguard(GATE, "self._responses.clear()", "pass",
               "H2: a recorded answer is one of the present fence",
               f"{OF_GATE}::test_a_newer_fence_ends_the_older_hold_from_any_state"),
     Safeguard(GATE, "if failed and recorded", "if False and recorded",
@@ -75,10 +74,10 @@ ROWS = (
     Safeguard(GATE, "self._check(name, message)  # a newer", "pass  # a newer",
               "H1: a queued operation is not performed once a newer fence is here",
               f"{OF_OVERTAKEN}::test_an_operation_that_a_newer_fence_overtakes_is_not_begun"),
-    Safeguard("participants/gym/servers/hold/gate.py", "self._expire_if_due()\n        fence, current", "fence, current",
+    Safeguard(GATE, "self._expire_if_due()\n        fence, current", "fence, current",
               "H3: after a stall the end of the lease comes before the message",
               f"{OF_GATE}::test_after_a_stall_a_late_commit_comes_before_the_timer"),
-    Safeguard("participants/gym/servers/hold/gate.py", "self._hold_ended.set()", "pass",
+    Safeguard(GATE, "self._hold_ended.set()", "pass",
               "H4: a release stops a writer that still runs",
               f"{OF_GATE}::test_a_release_stops_and_awaits_a_writer"),
     Safeguard(GATE, "await asyncio.wait([writing])", "pass",
@@ -94,16 +93,16 @@ ROWS = (
     Safeguard(GATE, "self._check_still_held(message)\n        return ()", "pass\n        return ()",
               "H1: a drain ends when its hold ends",
               f"{OF_GATE}::test_a_drain_ends_when_its_hold_ends"),
-    Safeguard("participants/gym/servers/hold/gate.py", "self.part.drop()", "pass",
+    Safeguard(GATE, "self.part.drop()", "pass",
               "H1: what was staged is dropped with its hold",
               f"{OF_GATE}::test_a_newer_fence_ends_the_older_hold_from_any_state"),
     Safeguard(HOLD_RULES, "MessageRule(RESUME, frozenset({STAGED}))", "MessageRule(RESUME, where(RESUME))",
               "R1: a server that lost what it staged does not claim to have activated it",
               f"{OF_OVERTAKEN}::test_nothing_staged_is_not_activated"),
-    Safeguard(GATE, "if starts_over else math.inf", "if starts_over else self._give_up_at",
+    Safeguard(GATE, "if starts_over else math.inf", "if starts_over else self._straggler_deadline_s",
               "H8: giving up is a choice of one attempt",
               f"{OF_OVERTAKEN}::test_giving_up_is_a_choice_of_one_attempt"),
-    Safeguard("participants/gym/servers/hold/gate.py", "self.moved or (included and self.drained)", "False",
+    Safeguard(GATE, "self.moved or (included and self.drained)", "False",
               "H9: what moves under a quiet hold is said",
               f"{OF_GATE}::test_what_moves_under_a_quiet_hold_is_reported"),
 
@@ -259,7 +258,7 @@ ROWS = (
     Safeguard(RESOURCE, "session.check_state(expected, identity.chain)", "pass",
               "W4: a call that depends on another state is refused",
               f"{OF_RESOURCE}::test_a_caller_of_another_state_is_refused"),
-    Safeguard(RESOURCE, "session.uncertain or not", "False",
+    Safeguard(RESOURCE, "session.uncertain or not succeeded", "False",
               "H5: a session after a torn mutation is in no snapshot",
               f"{OF_RESOURCE}::test_a_mutation_that_raised_is_never_exported"),
     Safeguard(RESOURCE, "return await asyncio.shield(task)", "return await task",
@@ -271,7 +270,7 @@ ROWS = (
     Safeguard(RESOURCE, "if self._shared:\n            await", "if False:\n            await",
               "H7: where state is shared, callers without a rollout wait",
               f"{OF_RESOURCE}::test_callers_without_a_rollout_wait_only_where_state_is_shared"),
-    Safeguard(RESOURCE, "self._part.global_changes += bool(\n            self._calls_without_rollout\n        )", "pass",
+    Safeguard(RESOURCE, "self._part.global_changes += bool(self._calls_without_rollout)", "pass",
               "H4: what a call without a rollout may have changed is saved again",
               f"{OF_RESOURCE}::test_a_session_that_a_stranger_may_have_changed_is_saved_again"),
     Safeguard(RESOURCE, "if self._shared:\n            return  #",

@@ -9,7 +9,7 @@ OF_SESSIONS = f"tests/unit/{NEMO}/test_sessions.py"
 
 # fmt: off
 ROWS = (
-    Safeguard(f"{NEMO}/sessions.py", "if strays := self.inventory.unowned_changes():", "if unowned_changes := ():",
+    Safeguard(f"{NEMO}/sessions.py", "if unowned := self.inventory.unowned_changes():", "if unowned := ():",
               "W40: no rollout continues without state that may be its own",
               f"{OF_SESSIONS}::test_state_of_no_session_is_refused_by_name"),
     Safeguard(f"{NEMO}/sessions.py", "scope[_REPORT] = report", "pass",

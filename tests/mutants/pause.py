@@ -51,7 +51,7 @@ ROWS = (
     Safeguard("participants/gym/servers/policy/updates.py", "await self._enqueue(partial(self._adjust, freeze))", "pass",
               "U6: the model server goes on when the lease ends",
               f"{OF_WEIGHTS}::test_the_model_server_goes_on_when_the_trainer_falls_silent"),
-    Safeguard("participants/gym/servers/policy/updates.py", "await wait_before_timeout(\n                message, self._freeze.resuming, self._timeout_error(\"continued\")\n            )",
+    Safeguard("participants/gym/servers/policy/updates.py", "await wait_before_timeout(\n                message, self._freeze.resuming, self._timeout_error(\"resumed\")\n            )",
               "pass",
               "U6: a release is confirmed only when the model server goes on",
               f"{OF_WEIGHTS}::test_a_model_server_that_does_not_go_on_is_named_and_asked_until_it_does"),

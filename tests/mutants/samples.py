@@ -44,7 +44,7 @@ ROWS = (
     Safeguard(f"{POLICY}/server.py", "model_reply.check_finished()", "pass",
               "W53: an aborted generation is no turn",
               f"{OF_FAILURES}::test_a_generation_that_was_cut_short_is_repeated_unseen"),
-    Safeguard(f"{POLICY}/server.py", ".format.hides_aborts\n                and ", "False and ",
+    Safeguard(f"{POLICY}/server.py", "model_reply.format.hides_aborts", "False",
               "W53: nor is one that looks finished",
               f"{OF_UPDATES}::test_a_generation_that_an_update_aborts_is_generated_again"),
     Safeguard(f"{POLICY}/server.py", "ledger.abandon(number)", "pass",

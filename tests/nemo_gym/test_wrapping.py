@@ -98,7 +98,7 @@ def test_a_tool_call_that_is_sent_twice_counts_once() -> None:
 
 
 def test_more_workers_are_refused_when_the_server_starts() -> None:
-    with pytest.raises(ValueError, match="num_workers is 2"):
+    with pytest.raises(ValueError, match="num_workers=2"):
         served(checkpointed_nemo_server(StatefulCounterResourcesServer), num_workers=2)
 
 

@@ -108,7 +108,7 @@ async def test_a_snapshot_that_cannot_be_read_costs_no_rollout(root, server, red
     job.replace(server)
     await job.finish()
     assert job.redone == redone
-    assert "rollouts go on without the snapshot" in caplog.text
+    assert "could not load the snapshot" in caplog.text
 
 
 @simulated
@@ -420,8 +420,8 @@ async def test_a_server_that_has_handed_over_takes_part_again_once_it_is_started
 @pytest.mark.parametrize(
     ("servers", "said"),
     [
-        (("tools/0", "tools/1"), "no other replica can take the rollouts of tools/0, tools/1"),
-        (("tools/7",), "there is no Gym server tools/7"),
+        (("tools/0", "tools/1"), "rollouts of tools/0, tools/1"),
+        (("tools/7",), "no Gym server tools/7"),
         ((["tools/0"],), "names of its servers"),
     ],
 )

@@ -71,7 +71,7 @@ async def test_a_save_gives_way_to_an_agent_that_is_replaced_after_precopy(root)
     job = Job(root)
     await job.begin()
     outcome = await replaced_in_a_save(job, "agent", "prepare")
-    assert "agent was started anew just now" in str(outcome)
+    assert "agent has just restarted" in str(outcome)
     await goes_on_after_a_crash(job, await job.save())
 
 

@@ -89,7 +89,7 @@ async def test_a_cache_that_cannot_be_reset_is_reported_once(root, missing, poli
     await job.until_turn(0)
     for version in (1, 2):
         await job.update(version)
-    assert len(warnings(caplog, "kept its prefix cache")) == warned
+    assert len(warnings(caplog, "did not reset its prefix cache")) == warned
     await job.row()
 
 

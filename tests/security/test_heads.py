@@ -294,7 +294,7 @@ def test_who_is_refused_cannot_send_for_ever(parser: str, tried: Any) -> None:
 def test_a_uvicorn_that_parses_otherwise_is_refused_at_the_start() -> None:
     """Or the limits would be gone, and nobody would notice."""
     base = header_limits.PROTOCOL.__mro__[1]
-    with pytest.raises(ImportError, match=r"install an older uvicorn than .* have no on_body"):
+    with pytest.raises(ImportError, match=r"older uvicorn .* on_body"):
         type("Heads", (base, asyncio.Protocol), {"on_body": None})
 
 

@@ -210,7 +210,7 @@ def test_a_refused_certificate_is_heard_of_in_several_ways(kind, advised):
     """By which of them is a matter of a millisecond."""
     error = kind("Connection reset by peer")
     tls.explain(error, "https", has_responded=False)
-    assert ("it may ask for a certificate" in str(error)) is advised
+    assert ("client certificate" in str(error)) is advised
 
 
 def test_wrong_files_are_refused_at_the_start(tmp_path, ca, environment):
@@ -220,8 +220,8 @@ def test_wrong_files_are_refused_at_the_start(tmp_path, ca, environment):
     paths = [tmp_path / name for name in ("none", *wrong)]
     for name, content in wrong.items():
         (tmp_path / name).write_bytes(content)
-    cases = [(str(path), ca, f"{tls.CERT}={path}: .*: name a PEM file") for path in paths]
-    cases += [(None, str(path), f"{tls.CA}={path}: .*: name a PEM file") for path in paths[:2]]
+    cases = [(str(path), ca, f"{tls.CERT}={path}: .* a PEM file") for path in paths]
+    cases += [(None, str(path), f"{tls.CA}={path}: .* a PEM file") for path in paths[:2]]
     for cert, authorities, said in cases:
         environment(cert, authorities)
         with pytest.raises(ValueError, match=said):

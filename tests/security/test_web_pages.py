@@ -288,7 +288,7 @@ def test_more_pages_and_names_can_be_named(served, kind):
     [
         ({"origin": "http://localhost:3000"}, "a page of 'http://localhost:3000' .* in `names`"),
         ({"sec-fetch-site": "cross-site"}, "type its address into the browser"),
-        ({"host": "tools.example"}, "'tools.example' is no name of this machine: .* in `names`"),
+        ({"host": "tools.example"}, "'tools.example' .* in `names`"),
     ],
 )
 def test_who_is_refused_hears_what_to_do(served, headers, told):

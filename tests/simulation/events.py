@@ -142,7 +142,7 @@ async def hand_over(job: Job, event: Event) -> None:
     try:
         await job.trainer.engine.hand_over(name, seconds=event.for_s)
     except ValueError as error:
-        if "no other replica" not in str(error):
+        if "No other replica" not in str(error):
             raise
         return
     job.story.counts["hand-overs"] += 1

@@ -44,8 +44,20 @@ from quiesce.participants.gym.protocol.recovery import Outlook, Recall
 
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# Tracks which servers were sent a hold, so that the release reaches all of them.
+M = TypeVar("M", bound=wire.Control)
+P = TypeVar("P", bound=wire.Precopy)
+Reports = dict[str, wire.Report]  # by server name
+LeftS = Callable[[], float]
+
+LOST_AFTER_S = 60.0
+RECHECK_S = 2.0  # the timeout for a server that failed its last health check
+RELEASE_POLL_S = 0.5
+POLL_S = 1.0  # one long poll of a drain
+POLL_UP_S, UP_PAUSE_S = 5.0, 0.2  # the timeout and the delay for polling a server that starts
+POLL_PAUSE_S = 0.02  # between polls, to avoid a busy loop if a server responds at once
+# These codes mean that the hold has ended or never began, so a release has succeeded (H1, H3).
+ALREADY_RELEASED = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
+OFFER_TIMEOUT_S = 60.0
 
 
 class _HeldServers:
@@ -78,26 +90,6 @@ class _HeldServers:
     def to_release(self, fence: Fence, all_servers: Iterable[str]) -> frozenset[str]:
         """Return the servers to release, or all if the fence is unknown, as after a restart."""
         return frozenset(self._sent.get(fence, all_servers))
-
-
-# --------------------------------------------------------------------------------------------------
-# The coordinator, through which the trainer makes all HTTP requests to Gym servers.
-
-
-M = TypeVar("M", bound=wire.Control)
-P = TypeVar("P", bound=wire.Precopy)
-Reports = dict[str, wire.Report]  # by server name
-LeftS = Callable[[], float]
-
-LOST_AFTER_S = 60.0
-RECHECK_S = 2.0  # the timeout for a server that failed its last health check
-RELEASE_POLL_S = 0.5
-POLL_S = 1.0  # one long poll of a drain
-POLL_UP_S, UP_PAUSE_S = 5.0, 0.2  # the timeout and the delay for polling a server that starts
-POLL_PAUSE_S = 0.02  # between polls, to avoid a busy loop if a server responds at once
-# These codes mean that the hold has ended or never began, so a release has succeeded (H1, H3).
-ALREADY_RELEASED = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
-OFFER_TIMEOUT_S = 60.0
 
 
 class GymCoordinator:
@@ -178,7 +170,7 @@ class GymCoordinator:
             }
         )
         self._capabilities = found = {name: by_name[name] for name in servers}
-        modes = {placement.service_of(name): said.mode for name, said in found.items()}
+        modes = {placement.service_of(name): server.mode for name, server in found.items()}
         if stateless := sorted(name for name, mode in modes.items() if mode == "stateless"):
             self._client.context[wire.STATELESS] = ",".join(stateless)
         if problems := topology.problems(self._client.servers, found):
@@ -205,7 +197,7 @@ class GymCoordinator:
     # -- save ----------------------------------------------------------------------------------
 
     async def precopy(self, message: wire.Precopy) -> Reports:
-        """Have the servers write and report what has changed, before they are held (H11)."""
+        """Have the servers write what has changed before a save pauses them (H11)."""
         reports = await self._collect(lambda _: "precopy", message)
         self._settled = message.fence, frozenset(self._liveness.without_state)
         await self._failover.catch_up()
@@ -248,7 +240,7 @@ class GymCoordinator:
         return await self._drain(message, "not_parked")
 
     async def renew(self, message: wire.Renew, *, past_losses: bool = False) -> Reports:
-        """Extend the lease on every server that confirmed its hold.
+        """Extend the time for which each paused server may stay paused.
 
         Args:
             message: The request for all servers.
@@ -272,7 +264,7 @@ class GymCoordinator:
         return await self.capture_checkpoint(message)
 
     async def capture_checkpoint(self, message: wire.Commit) -> Reports:
-        """Commit, but let servers that support it write their files after they respond (H23)."""
+        """Have each server save its state, writing its files after it responds if it can (H23)."""
         reports = await self._collect(
             lambda name: "capture" if name in self._captures else "commit", message
         )
@@ -306,7 +298,7 @@ class GymCoordinator:
         return await self._release("resume", message, over)
 
     async def last_waits(self) -> list[Mapping[str, int]]:
-        """Return each server's counts of how long the last hold has made its calls wait (H22)."""
+        """Return each server's counts of how long the last pause made its calls wait (H22)."""
         return list(self._waits.values())
 
     async def abort_checkpoint(self, message: wire.Release) -> tuple[Timing, ...]:
@@ -334,7 +326,7 @@ class GymCoordinator:
         }
 
     async def fence(self, message: wire.FenceOff) -> Reports:
-        """Hold all servers for a restore, and wait until they are quiet.
+        """Pause all servers for a restore, and wait until their calls in flight have ended.
 
         Raises:
             Refused: Work that cannot be skipped did not end in time. The code is `busy` (H8).
@@ -370,7 +362,7 @@ class GymCoordinator:
         return tuple(self._client.servers)
 
     async def discard_continuations(self, message: wire.Discard) -> Reports:
-        """Drop what is staged for these rollouts, on every server."""
+        """Have every server drop the state that a restore has loaded for these rollouts."""
         return await self._call_in_order(message, partial(self._client.operate, "discard"))
 
     async def rollback(self, message: wire.Release) -> tuple[Timing, ...]:
@@ -440,7 +432,7 @@ class GymCoordinator:
         return both["agent"] | policies | both["resource"]
 
     def _with_index(self, policy: str, message: P) -> P:
-        """Add the continuations that this policy server does not have yet to the message."""
+        """Add to the message the rollouts' positions that this policy server does not have yet."""
         changed, delta = self._senders[policy].changes_since(self._senders[policy].now)
         return evolve(message, continuations=tuple(changed["continuations"].values()), delta=delta)
 
@@ -488,7 +480,7 @@ class GymCoordinator:
     async def _poll_until_quiet(
         self, server: GymServer, message: wire.Drain, left_s: LeftS
     ) -> wire.Report:
-        """Poll until the server is quiet or the deadline has passed."""
+        """Poll until the server has no calls in flight, or the deadline has passed."""
         while True:
             poll = evolve(message, timeout_s=min(POLL_S, left_s()))
             report = await self._client.operate("drain", server, poll)
@@ -655,7 +647,7 @@ class GymCoordinator:
             Refused: There is none. The code is `unknown_server`.
         """
         if not (agents := self._client.of("agent")):
-            raise Refused("unknown_server", "there is no agent server: list one")
+            raise Refused("unknown_server", "The list of servers has no agent server. Add one.")
         return tuple(agent.name for agent in agents)
 
     async def run_rollout(self, server_name: str, request: wire.RunRequest) -> wire.RunReply:
@@ -663,7 +655,10 @@ class GymCoordinator:
         server = self._client.servers.get(server_name)
         if server is None or server.kind != "agent":
             agents = ", ".join(agent.name for agent in self._client.of("agent"))
-            raise Refused("unknown_server", f"no agent server {server_name!r} (known: {agents})")
+            raise Refused(
+                "unknown_server",
+                f"There is no agent server {server_name!r}. The agent servers are: {agents}.",
+            )
         if request.past is not None:
             await self.offer(request, OFFER_TIMEOUT_S)
             request = evolve(request, past={"journal": request.past.get("journal")})
@@ -756,7 +751,7 @@ class GymCoordinator:
         return found
 
     async def stay(self, names: Sequence[str]) -> None:
-        """Let these servers replace others again, after `stand_ins`."""
+        """Undo `stand_ins`, so that these servers may take other replicas' rollouts again."""
         self._liveness.departing.difference_update(names)
 
     async def leave(self, names: Sequence[str]) -> None:
@@ -774,8 +769,8 @@ class GymCoordinator:
         copies = await self._copies(self._liveness.of("agent"), rollout_id, timeout_s)
         found = [copy for copy in copies.values() if copy.journal or copy.reply]
         if not found:
-            why = "it has not begun, or it is over; keep_rollouts keeps the finished ones"
-            raise Refused(branching.UNKNOWN_ROLLOUT, f"no agent server has {rollout_id}: {why}")
+            why = "It has not begun, or it is over. Use keep_rollouts to keep finished rollouts."
+            raise Refused(branching.UNKNOWN_ROLLOUT, f"No agent server has {rollout_id}. {why}")
         # A server may still have an older run of a rollout that moved, so take the latest.
         return max(found, key=lambda copy: (copy.reply or copy).attempt_index)
 

@@ -31,14 +31,18 @@ from quiesce.storage.format.jsontext import loads
 
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# Records how long each server took for the control requests of one attempt, for its trace.
-
-
 SHOWN = 8  # only the slowest servers of each operation are reported, since there may be a thousand
 BETWEEN_STEPS = frozenset({"renew", "status"})
 NO_ANSWER = "no answer yet"
 SILENT_S = 2.0  # longer than a healthy server takes to respond to one poll
+
+# Control requests are idempotent (H2), so they are retried after a connection error, until the
+# deadline.
+RETRY_PAUSES_S = (0.05, 0.2, 0.8)
+NEVER_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
+REPLY_SLACK_S = 7.0  # extra time for a drain's response; a health check fails sooner (L15)
+
+# -- timings of control requests, for the trace ----------------------------------------------------
 
 
 @frozen
@@ -131,15 +135,7 @@ class Timings:
         )
 
 
-# --------------------------------------------------------------------------------------------------
-# The trainer's typed HTTP client for Gym servers (specs/wire.md).
-
-
-# Control requests are idempotent (H2), so they are retried after a connection error, until the
-# deadline.
-RETRY_PAUSES_S = (0.05, 0.2, 0.8)
-NEVER_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
-REPLY_SLACK_S = 7.0  # extra time for a drain's response; a health check fails sooner (L15)
+# -- the client ------------------------------------------------------------------------------------
 
 
 @frozen
@@ -275,8 +271,13 @@ class GymClient:
         reply = _read(wire.RunReply, response, server, "/run")
         self.unanswered.pop(request.rollout_id, None)
         if reply.rollout_id != request.rollout_id:
-            what = f"{server} answered /run for {request.rollout_id} with {reply.rollout_id[:80]!r}"
-            raise Refused(wire.BAD_ANSWER, f"{what}: does a proxy in between keep answers?")
+            what = (
+                f"{server} answered /run for {request.rollout_id} with the result of "
+                f"{reply.rollout_id[:80]!r}"
+            )
+            raise Refused(
+                wire.BAD_ANSWER, f"{what}. Check whether a proxy in between caches responses."
+            )
         return reply
 
     # -- sending -------------------------------------------------------------------------------
@@ -305,7 +306,7 @@ class GymClient:
                 if pause_s is None:
                     raise _unreachable_error(server, route, error) from error
                 await asyncio.sleep(pause_s)
-        raise AssertionError("the last try either returns or raises")
+        raise AssertionError("The last try must return or raise.")
 
 
 def _encoded(message: Any) -> bytes:
@@ -387,7 +388,9 @@ def _read(kind: type[T], response: httpx.Response, server: GymServer, route: str
     try:
         return strict.read(kind, body, f"answer of {server} to {route}")
     except strict.BadInput as bad:
-        raise Refused(wire.BAD_ANSWER, f"{bad}: is it of another version of quiesce?") from None
+        raise Refused(
+            wire.BAD_ANSWER, f"{bad}. Check that the server runs the same version of quiesce."
+        ) from None
 
 
 def _refusal(status: int, body: Any, server: GymServer, route: str) -> Refused:

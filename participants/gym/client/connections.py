@@ -1,4 +1,8 @@
-"""An HTTP connection pool for thousands of concurrent calls."""
+"""An HTTP/1.1 connection pool for thousands of concurrent calls, and a minimal client for it.
+
+Connections work directly on asyncio. They have the timeouts and errors of httpx's own transport,
+whose pool, locks and layers for other event loops more than double the CPU time of a request.
+"""
 
 from __future__ import annotations
 
@@ -32,13 +36,6 @@ from quiesce.fsm.ports.secrets import redacted
 from quiesce.participants.gym.client import tls
 from quiesce.participants.rollouts.reply import UNCOMPRESSED
 
-# --------------------------------------------------------------------------------------------------
-# One HTTP/1.1 connection, directly on asyncio.
-#
-# It has the timeouts and errors of httpx's own transport, whose pool, locks and layers for other
-# event loops more than double the CPU time of a request.
-
-
 NEXT_ADDRESS_S = 0.25  # the delay before a host's next address is tried in parallel
 RETRY_PAUSE_S = 0.5  # before the second retry of connecting; it doubles for each further one
 MAX_HEAD_BYTES = 100 * 1024
@@ -54,6 +51,20 @@ KEEP_ALIVE = (
     (IPPROTO_TCP, TCP_KEEPCNT, 11),
     (IPPROTO_TCP, TCP_USER_TIMEOUT, 60_000),  # ms; no probes are sent while data is unacknowledged
 )
+
+NEW_CONNECTION = "quiesce.new_connection"  # a request extension that rules out idle connections
+TIMEOUT = httpx.Timeout(None, connect=5.0)
+# Limits on the idle connections to one server. A later request closes those that have expired.
+MAX_IDLE, MAX_IDLE_S = 256, 5.0
+
+_Origin = tuple[str, str, int | None]
+# Idle connections, each with the time at which it became idle. The newest is last.
+_Idle = deque[tuple[float, httpx.AsyncBaseTransport]]
+
+# Each server has only a few URLs, and parsing one takes a tenth of a request.
+_parse_url = functools.cache(httpx.URL)
+
+# -- one connection --------------------------------------------------------------------------------
 
 
 class Http1Connection(httpx.AsyncBaseTransport):
@@ -281,18 +292,7 @@ def _reason(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 
-# --------------------------------------------------------------------------------------------------
-# An HTTP connection pool for thousands of concurrent calls.
-
-
-NEW_CONNECTION = "quiesce.new_connection"  # a request extension that rules out idle connections
-TIMEOUT = httpx.Timeout(None, connect=5.0)
-# Limits on the idle connections to one server. A later request closes those that have expired.
-MAX_IDLE, MAX_IDLE_S = 256, 5.0
-
-_Origin = tuple[str, str, int | None]
-# Idle connections, each with the time at which it became idle. The newest is last.
-_Idle = deque[tuple[float, httpx.AsyncBaseTransport]]
+# -- the pool and a client -------------------------------------------------------------------------
 
 
 class ConnectionPool(httpx.AsyncBaseTransport):
@@ -453,7 +453,3 @@ def no_cookies() -> CookieJar:
 
 def _origin(url: httpx.URL) -> _Origin:
     return url.scheme, url.host, url.port
-
-
-# Each server has only a few URLs, and parsing one takes a tenth of a request.
-_parse_url = functools.cache(httpx.URL)

@@ -31,7 +31,7 @@ READ_TIMEOUT_S = 300.0
 
 @frozen
 class _SentRecall:
-    """The last recall that one process of a server has received."""
+    """The last notice of lost servers and their files that a server's process has received."""
 
     instance: str | None
     lost: tuple[str, ...]
@@ -39,7 +39,7 @@ class _SentRecall:
 
 
 class Failover:
-    """Watches the servers' health, and sends each one the recall that it has not received yet."""
+    """Watches the servers' health, and tells each which are lost and which files to load."""
 
     def __init__(self, client: GymClient, liveness: Liveness, health: HealthChecker) -> None:
         self._client, self._liveness, self._health = client, liveness, health
@@ -48,9 +48,8 @@ class Failover:
         self._sent_recalls: dict[str, _SentRecall] = {}
         self.writers: dict[str, str] = {}  # the process that wrote each part of the last commit
         self._recall_tasks: dict[str, asyncio.Task[None]] = {}
-        self._recall_lock = (
-            asyncio.Lock()
-        )  # held while sending recalls, but not while waiting for a probe
+        # This is held while sending recalls, but not while waiting for a probe.
+        self._recall_lock = asyncio.Lock()
         self._recovering, self._begun, self._done = asyncio.Lock(), 0, 0
         self._watching: asyncio.Task[None] | None = None
         self._checking_links: asyncio.Task[None] | None = None
@@ -147,7 +146,7 @@ class Failover:
                         liveness.mark_unreachable(agent)
                         raise
                 return
-        raise Refused(wire.GIVEN_UP, f"{agent} is given up")
+        raise Refused(wire.GIVEN_UP, f"The agent server {agent} was declared lost.")
 
     def watch(self) -> None:
         """Start background health checks, which continue as long as there is a reason for them."""
@@ -217,7 +216,7 @@ class Failover:
         """Clear a lost server that responds again, and let it take new rollouts."""
         if await self._clear_server(server):
             self._liveness.lost.discard(server.name)
-            log.warning("%s is back, and takes new rollouts", server.name)
+            log.warning("%s responds again, and takes new rollouts.", server.name)
 
     async def _clear_server(self, server: GymServer) -> bool:
         """Have a server drop its state, which has moved, and return whether it did (L7)."""
@@ -250,7 +249,11 @@ class Failover:
         except Unavailable:
             return  # the next health check finds out why
         except Refused as refusal:
-            log.warning("rollouts go on without the snapshot: %s", refusal)
+            log.warning(
+                "A server could not load the snapshot for a recovery, so recovered rollouts may "
+                "repeat earlier turns: %s",
+                refusal,
+            )
         self._sent_recalls[name] = _SentRecall(instance, lost, files)
 
     def _parts(self, server: GymServer, owners: Sequence[str]) -> tuple[FileEntry, ...]:

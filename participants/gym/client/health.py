@@ -1,4 +1,7 @@
-"""Tracks which Gym servers respond, and finds the server or link that blocks a hold."""
+"""Tracks which Gym servers respond, have restarted or are declared lost (L2).
+
+Health checks also find the server or the link that keeps a save from making progress (L15).
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,8 @@ from quiesce.participants.gym.protocol.merge import join_names
 
 log = logger("quiesce.gym")
 
-# --------------------------------------------------------------------------------------------------
-# Tracks which Gym servers respond, which have restarted, and which are declared lost (L2).
+CHECK_TIMEOUT_S, MAX_CHECK_TIMEOUT_S = 5.0, 320.0
+FALSE_ALARMS = 3
 
 
 class Liveness:
@@ -49,9 +52,8 @@ class Liveness:
         self.replicas = {name for names in self.services.values() if names[1:] for name in names}
         self.lost, self.without_state, self.ever_lost = set[str](), set[str](), set[str]()
         self.losses, self.loss_count = False, 0
-        self.connections = (
-            CallCanceller()
-        )  # /run requests, which are sent again if the server restarts
+        # The /run requests, which are sent again if the server restarts.
+        self.connections = CallCanceller()
         self.broken: dict[tuple[str, str], float] = {}  # when each (caller, callee) link broke
         self.departing = set[str]()  # being handed over, so they cannot replace others
         self.capabilities: dict[str, wire.Capabilities] = {}
@@ -72,7 +74,7 @@ class Liveness:
         }
 
     def members(self, fence: Fence | None) -> dict[str, GymServer]:
-        """Return the servers in this fence's save, pause or restore, fixed at its start (L8)."""
+        """Return the servers that were not lost when this save, pause or restore began (L8)."""
         if fence is None:
             return self.present()
         if fence != self._members[0]:
@@ -167,7 +169,9 @@ class Liveness:
         """Declare the server lost if another replica can take its rollouts."""
         if name in self.lost or not (others := self.replacements(name)):
             return False
-        log.warning("%s %s and is given up: its rollouts go to %s", name, why, ", ".join(others))
+        log.warning(
+            "%s %s, so it is declared lost. Its rollouts move to %s.", name, why, ", ".join(others)
+        )
         self._declare_lost(name)
         return True
 
@@ -217,7 +221,7 @@ class Liveness:
         self.errors.pop(name, None)
         self._responded_at_s[name] = now_s()
         if instance and self.instances.setdefault(name, instance) != instance:
-            log.info("%s was started anew", name)
+            log.info("%s has restarted.", name)
             self.instances[name] = instance
             self.leaving.discard(name)
             self.restarted.add(name)
@@ -226,14 +230,6 @@ class Liveness:
 
     async def aclose(self) -> None:
         await cancel_all(self._probes)
-
-
-# --------------------------------------------------------------------------------------------------
-# Finds the server or the link that keeps a hold from making progress (L15).
-
-
-CHECK_TIMEOUT_S, MAX_CHECK_TIMEOUT_S = 5.0, 320.0
-FALSE_ALARMS = 3
 
 
 class HealthChecker:
@@ -283,7 +279,7 @@ class HealthChecker:
     def _check_not_lost(self, members: Collection[str]) -> None:
         """Raise `Unresponsive` if one of these servers has been declared lost."""
         if lost := self._liveness.lost.intersection(members):
-            raise Unresponsive(f"{join_names(lost)} was declared lost meanwhile")
+            raise Unresponsive(f"{join_names(lost)} was declared lost during this save or pause")
 
     async def _check_servers(self, members: Collection[str], timeout_s: float | None) -> None:
         """Ping these servers, and raise `Unresponsive` if one does not respond in time."""

@@ -41,4 +41,6 @@ async def _call_remote(method: Any, *args: Any, **options: Any) -> Any:
     except exceptions.RayTaskError as failure:
         raise failure.cause from failure
     except exceptions.RayError as failure:
-        raise Unavailable(f"the coordinator is away ({failure}): start it again") from failure
+        raise Unavailable(
+            f"The coordinator's Ray actor is unreachable ({failure}). Start it again."
+        ) from failure

@@ -76,10 +76,10 @@ def explain(error: httpx.TransportError, scheme: str, *, has_responded: bool) ->
     elif isinstance(error, _CLOSED) and not (
         has_responded or isinstance(error, httpx.ConnectError)
     ):
-        why = "it has died, or it speaks https. In that case, write https:// in its URL"
+        why = "It has died, or it uses TLS. In that case, write https:// in its URL"
         if scheme == "https":
-            why = f"it may ask for a certificate, and not have believed ours: see {CERT}"
-        error.args = (f"the server closed the connection without an answer: {why}",)
+            why = f"It may require a client certificate, and not trust ours. Check {CERT}"
+        error.args = (f"the server closed the connection without a response. {why}",)
 
 
 def is_tls_error(error: httpx.RequestError) -> bool:
@@ -113,7 +113,9 @@ class _ReloadingContext:
             except ValueError as error:
                 if self._context is None:
                     raise
-                log.warning("%s; until then the one that was there before is used", error)
+                log.warning(
+                    "%s. The previous certificates stay in use until the file is valid.", error
+                )
         return self._context
 
 
@@ -153,6 +155,6 @@ def _build_context(is_server: bool, cert: str | None, ca: str | None) -> ssl.SSL
             if path is not None:
                 load(path)
         except OSError as error:
-            why = f"{error.strerror}: name a PEM file with {what} (UTF-8, with LF or CRLF)"
+            why = f"{error.strerror}. Name a PEM file with {what} (UTF-8, with LF or CRLF)"
             raise ValueError(f"{name}={path}: {why}") from None
     return context

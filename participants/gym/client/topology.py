@@ -36,7 +36,7 @@ def _server_problems(server: GymServer, capabilities: wire.Capabilities) -> Iter
     if (kind, name) != (server.kind, server.name):
         yield f"says that it is {kind} server {name!r}: correct the list of servers"
     if workers != 1:
-        yield f"has {workers} workers, and state in each of them: start it with one"
+        yield f"has {workers} workers, but a snapshot would see only one: start it with one worker"
 
 
 def _replica_mismatches(found: Mapping[str, wire.Capabilities]) -> Iterable[str]:
@@ -46,8 +46,8 @@ def _replica_mismatches(found: Mapping[str, wire.Capabilities]) -> Iterable[str]
         for name, own in zip(replicas, facts, strict=True):
             if own != facts[0]:
                 yield (
-                    f"{name} ({own}) is not like {replicas[0]} ({facts[0]}): start replicas alike, "
-                    "or give it a name of its own"
+                    f"{name} ({own}) differs from {replicas[0]} ({facts[0]}): start all replicas "
+                    "with the same options, or make it a service of its own"
                 )
 
 
@@ -67,18 +67,21 @@ def _unknown_replicas(
         try:
             calls = placement.services(capabilities.calls)
         except ValueError as error:
-            yield f"{agent} calls servers that nobody can tell apart: {error}"
+            yield f"{agent} calls servers whose names conflict: {error}"
             continue
         for service in sorted(calls.keys() & listed.keys()):
             theirs, ours = calls[service], listed[service]
             # A service with a single server on both sides may have different names for it.
             if theirs != ours and len(theirs + ours) > 2:
                 yield (
-                    f"{agent} calls {', '.join(theirs)}, and listed are {', '.join(ours)}: start "
-                    "it with all that are listed, under the same names"
+                    f"{agent} calls {', '.join(theirs)}, but the trainer lists {', '.join(ours)}: "
+                    "start it with all the listed servers, under the same names"
                 )
         if several and calls and not calls.keys() & policies:
-            yield f"{agent} calls no policy server by its listed name: give it the listed ones"
+            yield (
+                f"{agent} calls none of the policy servers that the trainer lists: start it with "
+                "those, under the same names"
+            )
 
 
 def restore_requirements(found: Mapping[str, wire.Capabilities]) -> dict[str, dict[str, Any]]:

@@ -20,18 +20,20 @@ from quiesce.participants.gym.protocol import wire
 
 V = TypeVar("V")
 
-# --------------------------------------------------------------------------------------------------
-# A dict by rollout id that tells its readers which entries have changed.
-#
-# It lets a pause skip unchanged rollouts. With thousands of parked rollouts, comparing each with
-# its saved state takes longer than saving the few that changed (specs/adr/0022).
-
-
 Changes = dict[str, None]  # an ordered set of the names whose entries have changed
+
+Lists = dict[str, dict[str, Any]]  # by name of the list, then by rollout
+MAPPINGS, TUPLES = ("revisions", "rows"), ("continuations", "finished")
+
+# -- tracking changes ------------------------------------------------------------------------------
 
 
 class TrackedDict(Generic[V]):
-    """A dict that records changes. Read `entries` directly, but change it only through methods."""
+    """A dict that records changes. Read `entries` directly, but change it only through methods.
+
+    It lets a pause skip unchanged rollouts. With thousands of parked rollouts, comparing each with
+    its saved state takes longer than saving the few that changed (specs/adr/0022).
+    """
 
     def __init__(self) -> None:
         self.entries: dict[str, V] = {}
@@ -79,12 +81,7 @@ class TrackedDict(Generic[V]):
 TrackedDicts = Mapping[str, TrackedDict[Any]]  # by the name of the list, such as "rows"
 
 
-# --------------------------------------------------------------------------------------------------
-# Delta encoding, which sends only the changes to long lists (W20).
-
-
-Lists = dict[str, dict[str, Any]]  # by name of the list, then by rollout
-MAPPINGS, TUPLES = ("revisions", "rows"), ("continuations", "finished")
+# -- sending only changes --------------------------------------------------------------------------
 
 
 class DeltaSender:
@@ -128,7 +125,11 @@ class DeltaReceiver:
         """
         if delta.since and delta.since != self.now:
             self.forget()
-            raise Refused(wire.UNKNOWN_DELTA, "it is relative to what was not heard: say all of it")
+            raise Refused(
+                wire.UNKNOWN_DELTA,
+                "The message has only the changes since a version that this process lacks. Send "
+                "the complete lists.",
+            )
         for name, new in received.items():
             if not delta.since:
                 self.lists[name].replace_all(new)

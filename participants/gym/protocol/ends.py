@@ -1,4 +1,4 @@
-"""The ways in which a rollout can end (W50).
+"""The ways in which a rollout can end, and which model errors count as outages (W50).
 
 An outage is encoded as a prefix of `RunReply.error`, not as a key of its own. So a trainer that
 does not know about outages can still parse the reply, and sees that it has no result.
@@ -25,35 +25,6 @@ OUTAGES: Mapping[Cause, str] = {
 }
 HEADER = "x-quiesce-outage"  # in a tool's reply; its value is a `Cause`
 
-
-class Outage(QuiesceError):
-    """Raise this in a loop, a step or a reward if the infrastructure failed, and not the agent.
-
-    Args:
-        cause: What failed: "sandbox", "tool_server" or "model_server".
-        detail: What happened, for the trainer's log.
-    """
-
-    def __init__(self, cause: Cause, detail: str = "") -> None:
-        check_choice("cause", cause, Cause)
-        super().__init__(f"{OUTAGES[cause]}: {detail or 'no reason was given'}")
-        self.cause, self.detail = cause, detail
-
-
-def end_of(error: str | None) -> End:
-    """Classify a run's end by its `RunReply.error`."""
-    if error is None:
-        return "result"
-    for cause, words in OUTAGES.items():
-        if error.startswith(f"{words}: "):
-            return cause
-    return "agent_error"
-
-
-# --------------------------------------------------------------------------------------------------
-# Distinguishes errors that a request caused from failures of the model server (W50).
-
-
 # The delay after each attempt of a call. They add up to about a minute, which is how long a server
 # takes to restart.
 RETRY_PAUSES_S = (0.05, 0.1, 0.2, 0.5, *[1.0] * 55, None)
@@ -77,6 +48,30 @@ _REQUEST_KIND = re.compile(
     r'|"(type|code|error_type)": ?"(invalid_(request|prompt)|bad.?request|validation)',
     re.IGNORECASE,
 )
+
+
+class Outage(QuiesceError):
+    """Raise this in a loop, a step or a reward if the infrastructure failed, and not the agent.
+
+    Args:
+        cause: What failed: "sandbox", "tool_server" or "model_server".
+        detail: What happened, for the trainer's log.
+    """
+
+    def __init__(self, cause: Cause, detail: str = "") -> None:
+        check_choice("cause", cause, Cause)
+        super().__init__(f"{OUTAGES[cause]}: {detail or 'no reason was given'}")
+        self.cause, self.detail = cause, detail
+
+
+def end_of(error: str | None) -> End:
+    """Classify a run's end by its `RunReply.error`."""
+    if error is None:
+        return "result"
+    for cause, words in OUTAGES.items():
+        if error.startswith(f"{words}: "):
+            return cause
+    return "agent_error"
 
 
 def caused_by_request(status: int, error: str) -> bool:

@@ -60,7 +60,7 @@ def join_names(names: Iterable[str]) -> str:
 
 
 def continuations(reports: Reports) -> tuple[wire.Continuation, ...]:
-    """Return all agents' continuations, except those of rollouts that two agents claim."""
+    """Return the saved position of each unfinished rollout, unless two agents claim it."""
     lines: Iterator[wire.Continuation] = chain.from_iterable(
         report.continuations for report in reports.values()
     )
@@ -135,7 +135,10 @@ def revision_mismatches(reports: Reports, out: Mapping[str, str]) -> dict[str, s
     """Describe the rollouts whose sessions are not at the revision that they need."""
     saved = _revisions(reports)
     return {
-        line.rollout_id: f"needs revision {revision} of {service!r}, which saved {found}"
+        line.rollout_id: (
+            f"needs revision {revision} of its session in {service!r}, but the saved revision is "
+            f"{found}"
+        )
         for line in continuations(reports)
         for service, revision in line.resource_state_revisions.items()
         if (found := saved.get(service, {}).get(line.rollout_id)) != revision
@@ -149,7 +152,7 @@ def lost_calls(reports: Reports, out: Mapping[str, str]) -> dict[str, str]:
     known = rows({name: report for name, report in reports.items() if not report.continuations}, {})
     none = ("",)
     return {
-        line.rollout_id: f"stands after {last}, which no policy server has"
+        line.rollout_id: f"was saved after {last}, which no policy server has"
         for line in continuations(reports)
         if (last := line.last_committed_model_call_id)
         # Try the last key first. It nearly always matches, and this runs thousands of times in the
@@ -311,7 +314,7 @@ def finished(reports: Reports, out: Mapping[str, str]) -> dict[str, dict[str, An
 
 
 def rows(reports: Reports, out: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
-    """Return the keys of each rollout's token-capture rows, in order and without duplicates."""
+    """Return, by rollout, the keys of the rows with its model calls' tokens, in call order."""
     named: dict[str, tuple[str, ...]] = {}
     for report in reports.values():
         reported = report.rows
@@ -326,13 +329,13 @@ def rows(reports: Reports, out: Mapping[str, str]) -> dict[str, tuple[str, ...]]
 
 
 def hold_problems(reports: Reports, fence: Fence, phases: frozenset[str]) -> list[str]:
-    """Describe the servers that have another fence or phase, or whose state has changed (S4)."""
+    """Describe the servers that are no longer paused for this save, or have changed (S4)."""
     problems = []
     for name, report in reports.items():
         if report.fence != fence:
-            problems.append(f"{name} is held for another attempt ({report.fence})")
+            problems.append(f"{name} is paused for another save or restore ({report.fence})")
         elif report.phase not in phases:
-            problems.append(f"{name} is {report.phase}, not {' or '.join(sorted(phases))}")
+            problems.append(f"{name} is in phase {report.phase}, not {' or '.join(sorted(phases))}")
         elif report.moved:
-            problems.append(f"something moved on {name} since its commit")
+            problems.append(f"the state of {name} has changed since it was saved")
     return problems

@@ -34,7 +34,10 @@ def services(servers: Iterable[str]) -> dict[str, tuple[str, ...]]:
         found.setdefault(service_of(server), []).append(server)
     for service, replicas in found.items():
         if service in replicas and len(replicas) > 1:
-            raise ValueError(f"{service!r} is next to {replicas[1]!r}: call it '{service}/...' too")
+            raise ValueError(
+                f"The servers {service!r} and {replicas[1]!r} are replicas of one service. Rename "
+                f"{service!r} to '{service}/...' too."
+            )
     return {service: tuple(replicas) for service, replicas in found.items()}
 
 

@@ -67,7 +67,7 @@ def serve(
     try:
         listener = listening(host, port)
     except OSError as error:
-        print_notice(f"cannot listen on {host}:{port}: {error.strerror}; choose another")
+        print_notice(f"cannot listen on {host}:{port}: {error.strerror}. Choose another address.")
         raise SystemExit(PORT_IN_USE) from None
     configure_tokenless_access(app, host)
     # On many machines the host's own name resolves to 127.0.1.1, so allow that name too.

@@ -2,7 +2,7 @@
 
 A journal holds every response that its loop has received. As a single line, all of it would be
 rewritten after each turn. So a line that has become long is closed, and the next line holds only
-the increment since then, which this module calls a part.
+the increment since then. Its number is stored under the key `part`.
 """
 
 from __future__ import annotations
@@ -222,10 +222,10 @@ def join_increments(
     found: dict[str, dict[int, tuple[S, H]]] = {}
     for name, number, metadata, part in lines:
         if found.setdefault(name, {}).setdefault(number, (metadata, part))[1] is not part:
-            raise ValueError(f"{name} is there twice")
+            raise ValueError(f"A saved line of {name} appears twice")
     for name, numbered in found.items():
         if max(numbered) != len(numbered) - 1:
-            raise ValueError(f"{name}: a part of it is missing")
+            raise ValueError(f"A saved line of {name} is missing")
         parts = tuple(numbered[number][1] for number in range(len(numbered)))
         before, complete = None, parts[0]
         for part in parts[1:]:

@@ -245,7 +245,7 @@ class ServerGate:
     # -- messages that do not change the hold --------------------------------------------------
 
     async def precopy(self, message: wire.Precopy) -> wire.Report:
-        """Write and report what has changed, without a hold or a check of the fence (H11)."""
+        """Write and report what has changed, while the server keeps running (H11)."""
         self._expire_if_due()
         if self.closed:
             raise self._wrong_phase("precopy")
@@ -328,14 +328,16 @@ class ServerGate:
         return await self._once("commit", message, partial(self._commit, self._writer.commit))
 
     async def capture(self, message: wire.Commit) -> wire.Report:
-        """Commit, but respond as soon as the part is in memory, without its files (H23)."""
+        """Save the server's state, but respond before it is written to disk (H23)."""
         _check_folder(message)
         return await self._once("commit", message, partial(self._commit, self._capture))
 
     async def sync(self, message: wire.Control) -> wire.Report:
         """Wait until the captured part is written and fsynced, and respond with its files."""
         if (syncing := self._syncing.get(message.fence)) is None:
-            raise Refused(wire.INVALID_PHASE, f"{message.label} has no part on this server")
+            raise Refused(
+                wire.INVALID_PHASE, f"This server has captured no state for {message.label}."
+            )
         return self._report(wire.Report("", files=await asyncio.shield(syncing)))
 
     async def stage(self, message: wire.Stage) -> wire.Report:
@@ -362,7 +364,7 @@ class ServerGate:
     async def _once(
         self, name: str, message: M, work: Work[M], *, take_over: bool = False
     ) -> wire.Report:
-        """Run an operation once per fence, and give a retry the same response (H2)."""
+        """Run an operation once per save or restore, and give a retry the same response (H2)."""
         self._admit(name, message, take_over=take_over)
         event = hold.MESSAGES[name].event
         # A retry may have another timeout, so that is not compared.
@@ -397,7 +399,7 @@ class ServerGate:
             raise self._wrong_phase(name)
 
     def _admit(self, name: str, message: wire.Control, *, take_over: bool = False) -> None:
-        """Refuse a stale fence, or adopt a newer one and end the older hold (H1)."""
+        """Refuse a message of an older save or restore. A newer one ends the current hold (H1)."""
         self._expire_if_due()
         fence, current = message.fence, self.fence
         if current is not None and fence.root != current.root:
@@ -412,16 +414,26 @@ class ServerGate:
         elif current is None or fence > current:
             self._adopt(fence)
         elif fence < current:
-            raise Refused(wire.STALE_FENCE, f"{message.label}: a newer fence is known: {current}")
+            raise Refused(
+                wire.STALE_FENCE,
+                f"{message.label} was superseded by a newer save, pause or restore ({current}).",
+            )
         elif self._ended_by:
             event = hold.MESSAGES[name].event
             if code := hold.refusal_after(self._ended_by, event, restoring=self._ended_restore):
-                raise Refused(code, f"{message.label}: this hold has ended ({self._ended_by})")
+                raise Refused(
+                    code, f"This server is no longer paused for {message.label} ({self._ended_by})."
+                )
 
     def _adopt(self, fence: Fence) -> None:
         """Switch to a newer fence, ending the older hold and dropping its recorded responses."""
         if self.closed:
-            log.warning("hold of %s ended by the newer %s", self.fence, fence)
+            log.warning(
+                "The pause for %s has ended, because the newer save, pause or restore %s "
+                "replaces it.",
+                self.fence,
+                fence,
+            )
             self._reopen(hold.NEWER)
         self.fence, self._ended_by, self._ended_restore = fence, "", False
         self.moved = False
@@ -429,8 +441,12 @@ class ServerGate:
 
     def _wrong_phase(self, name: str) -> Refused:
         """Return the error for a message that the current phase does not allow."""
-        why = ": was it started anew since the others stopped?" if self.phase == hold.OPEN else ""
-        return Refused(wire.INVALID_PHASE, f"{name} is not possible while {self.phase}{why}")
+        why = (
+            "It may have restarted since the others were paused." if self.phase == hold.OPEN else ""
+        )
+        return Refused(
+            wire.INVALID_PHASE, f"Cannot {name} while the server's phase is {self.phase}.{why}"
+        )
 
     # -- closing and opening -------------------------------------------------------------------
 
@@ -468,12 +484,15 @@ class ServerGate:
         asyncio.get_running_loop().call_at(self._lease_end_s, self._expire_if_due)
 
     def _expire_if_due(self) -> None:
-        """End the hold if its lease has expired.
+        """Resume the server if the trainer has not extended the pause in time.
 
         Every message calls this too, because after a stall messages are handled before timers.
         """
         if self.closed and now_s() >= self._lease_end_s:
-            log.warning("hold of %s ended: its lease was not renewed", self.fence)
+            log.warning(
+                "The pause for %s has ended, because the trainer did not renew its lease in time.",
+                self.fence,
+            )
             self._reopen(hold.LAPSE)
 
     def _notify_waiters(self) -> None:
@@ -554,7 +573,7 @@ class ServerGate:
         return report
 
     def _check_still_held(self, message: wire.Control) -> None:
-        """Raise `Refused` if the message's hold has ended, as it may have during an await."""
+        """Raise `Refused` if the message's pause has ended, as it may have during an await."""
         self._check("renew", message)
 
     def _report(

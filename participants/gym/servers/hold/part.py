@@ -1,4 +1,9 @@
-"""A Gym server's part of a snapshot: packed JSONL files below the server's own root (F2, F5)."""
+"""A Gym server's part of a snapshot: packed JSONL files below the server's own root (F2, F5).
+
+`Part` is what a server implements to be saved, and `read_part` reads its files at a restore.
+`ExportCache` caches what is saved of each rollout, so that a pause refreshes only those that
+changed.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +32,13 @@ from quiesce.storage.parts.part import SavedFolder
 
 T = TypeVar("T")
 
-OTHER_ROOT = "is this server's snapshot root the trainer's, and is its volume mounted?"
+OTHER_ROOT = (
+    "check that this server has the trainer's snapshot root, and that its volume is mounted"
+)
 _FIELDS = partial(asdict, recurse=False)
 Read = Callable[[str], Iterator[Any]]  # yields the records of a file, given its name without .jsonl
+
+IsIdle = Callable[[str], bool]  # returns whether a rollout is idle at this instant
 
 
 @frozen
@@ -47,9 +56,6 @@ class KeyedRecords:
     def read(self) -> list[Any]:
         """Return every record as it would be read back from disk."""
         return [json.loads(line) for _, line in map(self.line, self.versions.entries)]
-
-
-IsIdle = Callable[[str], bool]  # returns whether a rollout is idle at this instant
 
 
 @frozen
@@ -118,7 +124,7 @@ class Part(Protocol[T]):
         """Do most of the work of `ahead` in small pieces, yielding so that other tasks can run."""
 
     def ahead(self, message: wire.Precopy) -> PartExport:
-        """Return the state for a precopy, in which busy rollouts may be missing (H11)."""
+        """Return the state to write before the pause. Busy rollouts may be missing (H11)."""
 
     def check(self, read: Read) -> tuple[dict[str, T], wire.Report]:
         """Read and validate a saved part, and return it in the form that `stage` takes.
@@ -291,10 +297,6 @@ def _record_filter(stage: wire.Stage, name: str) -> Callable[[Any], bool] | None
         return not stage.among or placement.home(rollout_id, stage.among) == name
 
     return ours
-
-
-# --------------------------------------------------------------------------------------------------
-# Caches what a part saves for each rollout, so that a pause refreshes only those that changed.
 
 
 class ExportCache(ABC):

@@ -73,7 +73,10 @@ class RecoveryCache(Generic[T]):
         """Raise Refused if the message comes from a trainer that has been superseded."""
         fence = self._gate.fence
         if fence is not None and message.incarnation < fence.incarnation:
-            raise Refused(wire.STALE_FENCE, f"recall: a newer fence is known: {fence}")
+            raise Refused(
+                wire.STALE_FENCE,
+                f"The recall comes from a trainer that a newer one ({fence}) has replaced.",
+            )
 
     async def _read(self, message: Recall) -> None:
         """Read this server's rollouts from the snapshot that the message names, and cache them."""

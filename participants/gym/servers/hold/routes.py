@@ -182,7 +182,10 @@ def _check_control(message: wire.Control) -> None:
         )
     fence = message.fence
     if not 0 < len(fence.root) <= 128 or fence.incarnation < 0 or fence.sequence < 0:
-        raise Refused(wire.BAD_REQUEST, "fence: a root and two numbers >= 0 are needed")
+        raise Refused(
+            wire.BAD_REQUEST,
+            "fence must have a root of 1 to 128 characters, and an incarnation and a sequence >= 0",
+        )
     for name in ("timeout_s", "lease_s"):
         seconds = getattr(message, name, 1.0)
         if not (math.isfinite(seconds) and 0.0 <= seconds <= MAX_SECONDS):

@@ -277,7 +277,9 @@ class Writer:
                     lines.add(key, *serialized)
                     slicer.long = len(serialized[1]) > LONG_BYTES
             elif not compact:
-                raise Refused(wire.BUSY, f"{key} moves, and {log.name}.jsonl needs it")
+                raise Refused(
+                    wire.BUSY, f"Cannot write {log.name}.jsonl, because {key} is still changing."
+                )
             if lines.size_bytes >= BATCH_BYTES:
                 lines, is_complete = await new.add(log, lines), False
         if is_complete and lines.size_bytes <= self._small_bytes:
@@ -432,7 +434,7 @@ class _Serializer:
         else:
             if len(data) <= MAX_LINE_BYTES:
                 return version, data
-            why = f"its record has {len(data)} bytes, and {MAX_LINE_BYTES} are the limit"
+            why = f"its record has {len(data)} bytes, and the limit is {MAX_LINE_BYTES}"
             self.failed[rollout_of(key)] = why
         return None
 
@@ -472,4 +474,4 @@ def _line(record: Any, name: str) -> bytes:
 def _raise_if_stopped(stop: threading.Event) -> None:
     """Raise Refused if `stop` is set, which means that the write has to end."""
     if stop.is_set():
-        raise Refused(wire.STALE_FENCE, "the hold ended while the part was written")
+        raise Refused(wire.STALE_FENCE, "The pause ended before this server had written its files.")

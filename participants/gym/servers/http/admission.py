@@ -24,15 +24,20 @@ from quiesce.participants.gym.servers.http.asgi import (
     is_loopback,
 )
 
-# --------------------------------------------------------------------------------------------------
-# Authenticates requests to the control routes and to POST /run (SECURITY.md).
-
-
 OTHER_TOKEN = (
-    "this route needs its bearer token: start the caller and this server with the same one"
+    "The bearer token is missing or wrong. Start the caller and this server with the same token."
 )
 # Only browsers send these. No web page may call these routes, not even the server's own.
 _BROWSER_HEADERS = ("origin", "sec-fetch-site")
+
+_PASSED = "quiesce.same_origin"  # marks the scope of a request that has passed the check
+_ADVICE = "give quiesce.gym.serve its host in `names`"
+_OWN = (b"same-origin", b"none")  # "none" is a typed address or a bookmark
+# An attacker cannot register a name below these domains and point it at 127.0.0.1.
+_RESERVED_DOMAINS = ("localhost", "local", "internal", "svc")
+_DEFAULT_PORT = {"http": ":80", "https": ":443"}
+
+# -- bearer tokens ---------------------------------------------------------------------------------
 
 
 class Admission:
@@ -85,23 +90,15 @@ def _single_header(header: bytes, request: Request) -> bytes | None:
     return values[0] if len(values) == 1 else None
 
 
-# --------------------------------------------------------------------------------------------------
-# Restricts which web pages may use a server: its own, and those of the hosts in `names` (W27).
-#
-# A browser lets any page send requests to this host and its network, but names their origin in
-# headers. Other clients do not send these headers, and are let through.
-
-
-_PASSED = "quiesce.same_origin"  # marks the scope of a request that has passed the check
-_ADVICE = "give quiesce.gym.serve its host in `names`"
-_OWN = (b"same-origin", b"none")  # "none" is a typed address or a bookmark
-# An attacker cannot register a name below these domains and point it at 127.0.0.1.
-_RESERVED_DOMAINS = ("localhost", "local", "internal", "svc")
-_DEFAULT_PORT = {"http": ":80", "https": ":443"}
+# -- web pages -------------------------------------------------------------------------------------
 
 
 class SameOrigin:
     """ASGI middleware that refuses cross-origin requests without reading their bodies.
+
+    Only the server's own pages and those of the hosts in `names` are allowed (W27). A browser lets
+    any page send requests to this host and its network, but names their origin in headers. Other
+    clients do not send these headers, and are let through.
 
     Each server wraps itself in one without `names`, because any ASGI server may run it. `serve`
     adds another that has the names, so only the outermost one checks.
@@ -144,7 +141,10 @@ class SameOrigin:
     def _check_name(self, host: str) -> None:
         """Raise Refused(foreign) unless the host is one of the configured names."""
         if not self._is_listed(host):
-            why = f"{host[:200]!r} is no name of this machine: call it localhost, or {_ADVICE}"
+            why = (
+                f"{host[:200]!r} is not a known name of this machine. Call it localhost, or "
+                f"{_ADVICE}"
+            )
             raise Refused(wire.FOREIGN, why)
 
     def _check_origin(self, origin: str, host: str, site: bytes | None, scheme: Any) -> None:

@@ -1,4 +1,8 @@
-"""Reads requests and writes responses for all servers. Bad input never becomes a 500."""
+"""Reads requests and writes responses for all servers. Bad input never becomes a 500.
+
+It also identifies the run that makes a call, and checks the paths of forwarded requests, however a
+later server or proxy may interpret them.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +54,9 @@ STATUS = {
 }
 _ROLLOUT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 
+MAX_DECODED = 4  # rounds of percent-decoding; no chain of proxies does more
+_PASSED_OVER = re.compile(r"(?s)[\0- ]|[;?#].*")
+
 
 def json_response(value: Any, status: int = 200) -> Response:
     """Return a JSON response in ASCII, since models emit lone surrogates, which UTF-8 lacks."""
@@ -76,7 +83,7 @@ async def handle_errors(work: Awaitable[Response]) -> Response:
     except Refused as refusal:
         return error_response(refusal)
     except OSError as failure:
-        log.error("input or output failed: %s", failure)
+        log.error("A request failed with an I/O error: %s", failure)
         return error_response(Refused(wire.IO_ERROR, str(failure)))
 
 
@@ -96,7 +103,7 @@ async def read_body(request: Request, limit_bytes: int) -> bytes:
                 limit.reschedule(end_s + size_bytes / limits.BODY_BYTES_PER_S)
     except TimeoutError:
         raise Refused(wire.BAD_REQUEST, "the body did not arrive in time") from None
-    raise Refused(wire.BAD_REQUEST, "the caller went away")
+    raise Refused(wire.BAD_REQUEST, "the caller disconnected before it had sent the body")
 
 
 async def read_message(
@@ -249,8 +256,7 @@ async def not_found(request: Request) -> Response:
     raise Refused(wire.NO_ROUTE, f"there is no {request.method} {request.scope['path'][:200]} here")
 
 
-# --------------------------------------------------------------------------------------------------
-# Identifies the run behind a model or resource call, from its agent server's headers.
+# -- the run behind a model or resource call -------------------------------------------------------
 
 
 @frozen
@@ -320,12 +326,7 @@ def number_in(headers: Mapping[str, str], name: str) -> int | None:
     return number
 
 
-# --------------------------------------------------------------------------------------------------
-# Checks the paths of forwarded requests, however a later server or proxy may interpret them.
-
-
-MAX_DECODED = 4  # rounds of percent-decoding; no chain of proxies does more
-_PASSED_OVER = re.compile(r"(?s)[\0- ]|[;?#].*")
+# -- paths of forwarded requests -------------------------------------------------------------------
 
 
 def join_url(base: httpx.URL, route: bytes) -> httpx.URL:

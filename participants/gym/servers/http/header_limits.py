@@ -42,12 +42,13 @@ def _refusal(status: int, code: str, detail: str) -> Response:
 _TOO_LARGE = _refusal(
     431,
     wire.TOO_LARGE,
-    f"the head of a request may have {limits.HEAD_BYTES} bytes and {limits.HEADERS} headers",
+    f"the request line and headers may have at most {limits.HEAD_BYTES} bytes and "
+    f"{limits.HEADERS} headers",
 )
 _TOO_SLOW = _refusal(
     408,
     wire.BAD_REQUEST,
-    f"the head of the request was not whole after {limits.HEAD_TIMEOUT_S:g} s",
+    f"the request line and headers did not arrive within {limits.HEAD_TIMEOUT_S:g} s",
 )
 
 
@@ -67,8 +68,8 @@ class _Limited(asyncio.Protocol):
         """Raise ImportError if this release of uvicorn lacks a method that is overridden."""
         for name in vars(cls):
             if not (name.startswith("__") or hasattr(super(), name)):
-                why = f"its HTTP protocols have no {name}, so that no limit would hold"
-                raise ImportError(f"install an older uvicorn than {uvicorn.__version__}: {why}")
+                why = f"Its HTTP protocols have no {name}, so request limits cannot be enforced."
+                raise ImportError(f"Install an older uvicorn than {uvicorn.__version__}. {why}")
 
     def __init__(self, *args: Any, **named: Any) -> None:
         # the part of the request that is arriving

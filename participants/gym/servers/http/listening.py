@@ -94,7 +94,10 @@ def _listening_at(path: Path) -> socket.socket:
     """Listen on a Unix socket. Its folder must be private, because that is what controls access."""
     folder = path.parent.stat()
     if folder.st_uid != os.geteuid() or folder.st_mode & 0o077:
-        raise PermissionError(errno.EPERM, f"{path.parent} must be yours alone: chmod 700 it")
+        raise PermissionError(
+            errno.EPERM,
+            f"{path.parent} must belong to you and be closed to other users: chmod 700 it",
+        )
     with contextlib.suppress(FileNotFoundError):
         if stat.S_ISSOCK(path.lstat().st_mode):  # left behind by an earlier process
             path.unlink()

@@ -14,12 +14,18 @@ from itertools import chain
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.rollouts.reply import Reply
 
-# --------------------------------------------------------------------------------------------------
-# Finds long arrays of token ids in JSON text without reading all of it.
-
-
 PROBE_EVERY_BYTES = 2048  # A shorter array may be missed.
 _IDS = re.compile(rb"[\d,\s]{32}")
+
+OVERHEAD_BYTES = 1024  # counted for each reply, in addition to its body
+BLOCK_BYTES = 4096
+PAGE_BYTES = 1 << 16
+_REFERENCE_BYTES = 8
+
+# These are plain tuples of plain values, which the garbage collector stops tracking.
+_Text = tuple[bytearray, int, int]  # a page, and a range in it
+_Body = tuple[tuple[_Text, ...], tuple[tuple[bytes, ...], ...]]  # texts, and arrays between them
+_Entry = tuple[str, int, tuple[tuple[str, str], ...], _Body]
 
 
 def id_array_spans(text: bytes) -> Iterator[tuple[int, int]]:
@@ -36,21 +42,6 @@ def id_array_spans(text: bytes) -> Iterator[tuple[int, int]]:
             if start >= 0:
                 yield start, end
         probe = max(probe, end) + PROBE_EVERY_BYTES
-
-
-# --------------------------------------------------------------------------------------------------
-# Caches recent replies, for a recovered run that repeats the calls of a lost one (L4).
-
-
-OVERHEAD_BYTES = 1024  # counted for each reply, in addition to its body
-BLOCK_BYTES = 4096
-PAGE_BYTES = 1 << 16
-_REFERENCE_BYTES = 8
-
-# These are plain tuples of plain values, which the garbage collector stops tracking.
-_Text = tuple[bytearray, int, int]  # a page, and a range in it
-_Body = tuple[tuple[_Text, ...], tuple[tuple[bytes, ...], ...]]  # texts, and arrays between them
-_Entry = tuple[str, int, tuple[tuple[str, str], ...], _Body]
 
 
 class ReplyCache:

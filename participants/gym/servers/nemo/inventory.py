@@ -1,4 +1,9 @@
-"""Finds which of a server's state belongs to a session, and which belongs to none (W40)."""
+"""Finds which of a server's state belongs to a session, and which belongs to none (W40).
+
+It also lists how the sessions of NeMo Gym's own resources servers are saved. A server's name
+selects only the method. Users edit these servers, so the state itself is found by inspection. An
+unlisted server is "restart_only", unless `checkpointed_nemo_server` is told otherwise.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +19,6 @@ from quiesce.fsm.ports.logs import logger
 
 log = logger("quiesce.gym.nemo")
 
-# --------------------------------------------------------------------------------------------------
-# Walks the places where a server can hold state: attributes, globals, closures and its app.
-
-
 # The walk is repeated for each save, so these limits keep it out of data sets.
 MAX_DEPTH, MAX_ITEMS = 4, 64
 MAX_IMPORT_HOPS = 2
@@ -25,6 +26,48 @@ _FRAMEWORKS = {*sys.stdlib_module_names, "fastapi", "nemo_gym", "pydantic", "qui
 _CONSTANTS = {str, bytes, bool, type(None)}
 
 Named = Iterator[tuple[str, Any]]
+
+# Alternatively, a tuple names the dictionaries that are keyed by session id. `()` means stateless.
+Sessions = Literal["dictionaries", "replay", "restart_only"]
+DICTIONARIES: Sessions = "dictionaries"
+RESTART_ONLY: Sessions = "restart_only"
+
+# `make survey-nemo-gym` tests these lists with each supported release.
+STATELESS = """
+    aalcr abstention aegis_v4_safety agentif arc_agi arena_judge asr_with_pc bbq
+    bunsenbench_chemistry_mcq calendar circle_click circle_count citation_if deepsearchqa
+    equivalence_llm_judge equivalence_rule example_multi_step example_single_tool_call
+    example_tool_call_multireward false_statement_judge format_verification frontierscience_judge
+    gdp_pdf generative_reward_model google_search gpqa_diamond graphwalks gui_coordinate hotpotqa_qa
+    imo_gradingbench imo_proofbench_judge inverse_if jailbreak_detection labbench2_vlm lc_niah
+    longmemeval math_advanced_calculations math_formal_lean math_proof_judgement
+    math_with_autograder math_with_judge mcqa mrcr multichallenge nvarc omniscience
+    over_refusal_detection physics_judge polymath proof_genselect proof_judge proof_verification
+    ragtruth rdkit_chemistry reasoning_gym ruler scicodepile simpleqa
+    single_step_tool_use_with_argument_comparison spartqa string_match structeval structured_outputs
+    swe_pivot swerl_llm_judge terminal_multi_harness terminus_judge text_to_sql ugphysics_judge
+    widesearch wmt_translation xlam_fc
+"""
+KEEP_DICTIONARIES = """
+    blackjack browsecomp_advanced_harness conversational_tool_use_simulation example_mcp_weather
+    example_multi_turn_gymnasium example_session_state_mgmt indirect_prompt_injection tavily_search
+    workplace_assistant
+"""
+REPLAYED = """
+    grl_sokoban grl_tetris math_with_code
+"""
+
+KNOWN: dict[str, Sessions | tuple[str, ...]] = {
+    **dict.fromkeys(STATELESS.split(), ()),
+    **dict.fromkeys(REPLAYED.split(), "replay"),
+    **dict.fromkeys(KEEP_DICTIONARIES.split(), DICTIONARIES),
+}
+# Attributes of the two search servers that change, but that no rollout depends on.
+DISPENSABLE = ("_num_requests", "_page_cache")
+
+Keyed = MutableMapping[str, Any] | MutableSet[str]
+
+# -- walking a server's attributes, globals, closures and app --------------------------------------
 
 
 class _StateNode(NamedTuple):
@@ -95,16 +138,16 @@ def items(collection: dict[Any, Any] | list[Any] | tuple[Any, ...]) -> list[tupl
     return list(collection.items() if isinstance(collection, dict) else enumerate(collection))
 
 
-def attributes(thing: Any) -> Named:
+def attributes(holder: Any) -> Named:
     """Yield stored attributes, including slots and pydantic's private ones. No property runs."""
     found: dict[str, Any] = {}
     for name in ("__dict__", "__pydantic_private__", "__pydantic_extra__"):
         with contextlib.suppress(AttributeError, TypeError):
-            found.update(object.__getattribute__(thing, name))
-    for base in type(thing).__mro__:
+            found.update(object.__getattribute__(holder, name))
+    for base in type(holder).__mro__:
         for name in vars(base).get("__slots__", ()):
             with contextlib.suppress(AttributeError):
-                found[name] = object.__getattribute__(thing, name)
+                found[name] = object.__getattribute__(holder, name)
     return ((name, value) for name, value in found.items() if not str(name).startswith("__"))
 
 
@@ -181,51 +224,7 @@ def _is_framework(module: str) -> bool:
     return str(module).partition(".")[0] in _FRAMEWORKS
 
 
-# --------------------------------------------------------------------------------------------------
-# How the sessions of NeMo Gym's own resources servers are saved, by server name.
-#
-# A name selects only the method. Users edit these servers, so the state itself is found by
-# inspection. An unlisted server is "restart_only", unless `checkpointed_nemo_server` is told
-# otherwise.
-
-
-# Alternatively, a tuple names the dictionaries that are keyed by session id. `()` means stateless.
-Sessions = Literal["dictionaries", "replay", "restart_only"]
-DICTIONARIES: Sessions = "dictionaries"
-RESTART_ONLY: Sessions = "restart_only"
-
-# `make survey-nemo-gym` tests these lists with each supported release.
-STATELESS = """
-    aalcr abstention aegis_v4_safety agentif arc_agi arena_judge asr_with_pc bbq
-    bunsenbench_chemistry_mcq calendar circle_click circle_count citation_if deepsearchqa
-    equivalence_llm_judge equivalence_rule example_multi_step example_single_tool_call
-    example_tool_call_multireward false_statement_judge format_verification frontierscience_judge
-    gdp_pdf generative_reward_model google_search gpqa_diamond graphwalks gui_coordinate hotpotqa_qa
-    imo_gradingbench imo_proofbench_judge inverse_if jailbreak_detection labbench2_vlm lc_niah
-    longmemeval math_advanced_calculations math_formal_lean math_proof_judgement
-    math_with_autograder math_with_judge mcqa mrcr multichallenge nvarc omniscience
-    over_refusal_detection physics_judge polymath proof_genselect proof_judge proof_verification
-    ragtruth rdkit_chemistry reasoning_gym ruler scicodepile simpleqa
-    single_step_tool_use_with_argument_comparison spartqa string_match structeval structured_outputs
-    swe_pivot swerl_llm_judge terminal_multi_harness terminus_judge text_to_sql ugphysics_judge
-    widesearch wmt_translation xlam_fc
-"""
-KEEP_DICTIONARIES = """
-    blackjack browsecomp_advanced_harness conversational_tool_use_simulation example_mcp_weather
-    example_multi_turn_gymnasium example_session_state_mgmt indirect_prompt_injection tavily_search
-    workplace_assistant
-"""
-REPLAYED = """
-    grl_sokoban grl_tetris math_with_code
-"""
-
-KNOWN: dict[str, Sessions | tuple[str, ...]] = {
-    **dict.fromkeys(STATELESS.split(), ()),
-    **dict.fromkeys(REPLAYED.split(), "replay"),
-    **dict.fromkeys(KEEP_DICTIONARIES.split(), DICTIONARIES),
-}
-# Attributes of the two search servers that change, but that no rollout depends on.
-DISPENSABLE = ("_num_requests", "_page_cache")
+# -- the default way to save sessions --------------------------------------------------------------
 
 
 def sessions_of(stock: type[Any]) -> Sessions | tuple[str, ...]:
@@ -239,11 +238,7 @@ def sessions_of(stock: type[Any]) -> Sessions | tuple[str, ...]:
     return DICTIONARIES if known == () and reads_sessions(stock) else known
 
 
-# --------------------------------------------------------------------------------------------------
-# Finds which of a server's state belongs to a session, and which belongs to none (W40).
-
-
-Keyed = MutableMapping[str, Any] | MutableSet[str]
+# -- changes to a server's state -------------------------------------------------------------------
 
 
 class StateInventory:
@@ -331,7 +326,7 @@ class StateInventory:
             self._at_start = sizes
 
     def _classify(self, name: str, value: Any, growth: float) -> None:
-        """Classify a value whose size changed as a counter, a stray or session state."""
+        """Classify a value whose size changed as a counter, unowned state or session state."""
         if not abs(growth) > 0:  # NaN counts as unchanged
             return
         if any(name.startswith((f"{outer}[", f"{outer}.")) for outer in self._unowned):

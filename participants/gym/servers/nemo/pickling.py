@@ -1,4 +1,7 @@
-"""Pickles a session's values to text and back, without copying the server that they refer to."""
+"""Pickles a session's values to text and back, without copying the server that they refer to.
+
+It also loads pickles of earlier releases, which refer to quiesce's classes by their old modules.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,6 @@ from types import MethodType
 from typing import Any
 
 from quiesce.participants.gym.servers.nemo.inventory import attributes, items
-
-# --------------------------------------------------------------------------------------------------
-# Loads pickles of earlier releases, which refer to quiesce's classes by their old modules.
-
 
 # These were top-level packages. The rest of each module name is unchanged, or listed in `MOVED`.
 TOPS = ("fsm", "participants", "storage")
@@ -51,6 +50,8 @@ MOVED = {
     "storage.store": "storage.folder.store",
 }
 
+MAX_STEPS = 16  # maximum depth of the path in an error message
+
 
 class Unpickler(pickle.Unpickler):
     """An unpickler that finds moved classes in their current modules."""
@@ -60,13 +61,6 @@ class Unpickler(pickle.Unpickler):
             with contextlib.suppress(ImportError, AttributeError):  # or it is the user's own module
                 return super().find_class(f"quiesce.{MOVED.get(module, module)}", name)
         return super().find_class(module, name)
-
-
-# --------------------------------------------------------------------------------------------------
-# Pickles a session's values to text and back, without copying the server that they refer to.
-
-
-MAX_STEPS = 16  # maximum depth of the path in an error message
 
 
 def pickled(values: dict[str, Any], server: Any) -> str:

@@ -172,8 +172,8 @@ class Dictionaries:
 
     def _refuse_unowned_changes(self) -> None:
         """Raise ValueError if collections changed outside sessions. Warn if numbers did."""
-        if strays := self.inventory.unowned_changes():
-            names = "`, `".join(strays)
+        if unowned := self.inventory.unowned_changes():
+            names = "`, `".join(unowned)
             raise ValueError(
                 f"Cannot tell which session owns what changed in `{names}`. Keep it in a "
                 "dictionary by session id. Or give `checkpointed_nemo_server` the names of all "

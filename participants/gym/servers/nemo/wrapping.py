@@ -48,11 +48,13 @@ log = logger("quiesce.gym.nemo")
 S = TypeVar("S")  # a SimpleServer of nemo_gym
 P = ParamSpec("P")
 
-# --------------------------------------------------------------------------------------------------
-# Reads the addresses of NeMo Gym's servers from its configuration.
-
-
 MODELS = "responses_api_models"
+
+ROOT, CAPTURE = "QUIESCE_ROOT", "QUIESCE_CAPTURE"
+
+PARKING_LOOP = "quiesce.participants.replay.event_loop:RunAwareLoop"
+
+# -- addresses in NeMo Gym's configuration ---------------------------------------------------------
 
 
 def _addresses(server: Any) -> dict[str, str]:
@@ -91,18 +93,14 @@ def _servers(server: Any) -> Iterator[tuple[str, str, Mapping[str, Any]]]:
                     yield str(name), str(kind), settings
 
 
-# --------------------------------------------------------------------------------------------------
-# Reads the settings that all servers of a job share from environment variables.
-#
-# Command lines show up in process lists, and NeMo Gym's own configuration is readable by anyone.
-
-
-ROOT, CAPTURE = "QUIESCE_ROOT", "QUIESCE_CAPTURE"
+# -- settings --------------------------------------------------------------------------------------
 
 
 @frozen
 class NemoSettings:
-    """The settings of a checkpointed NeMo Gym server.
+    """The settings that all wrapped NeMo Gym servers of a job share, from environment variables.
+
+    Command lines show up in process lists, and NeMo Gym's own configuration is readable by anyone.
 
     Attributes:
         root: The snapshot root, as this server sees it.
@@ -122,8 +120,8 @@ class NemoSettings:
         variables = environment()
         if missing := [name for name in (ROOT, TOKEN) if not variables.get(name)]:
             raise ValueError(
-                f"a checkpointed server needs {' and '.join(missing)} in its environment: the "
-                "folder of snapshots, and the token that the trainer's GymCoordinator has"
+                f"This server needs {' and '.join(missing)} in its environment. {ROOT} is the "
+                f"folder of snapshots, and {TOKEN} is the token of the trainer's GymCoordinator."
             )
         run_token, capture = (variables.get(name) or None for name in (RUN_TOKEN, CAPTURE))
         for name in (TOKEN, RUN_TOKEN):
@@ -133,11 +131,7 @@ class NemoSettings:
         return cls(Path(variables[ROOT]), variables[TOKEN], run_token, capture)
 
 
-# --------------------------------------------------------------------------------------------------
-# Subclasses a stock NeMo Gym server class, to wrap its unmodified app in a quiesce server.
-
-
-PARKING_LOOP = "quiesce.participants.replay.event_loop:RunAwareLoop"
+# -- wrapping --------------------------------------------------------------------------------------
 
 
 def _needs_a_class(function: Callable[P, S]) -> Callable[P, S]:
@@ -244,8 +238,8 @@ def _checked(sessions: Iterable[str]) -> str | tuple[str, ...]:
         return tuple(sessions)
     if sessions not in (*get_args(Sessions), "stateless"):  # ResourceServer's name for ()
         raise ValueError(
-            f"sessions={sessions!r} is none of {', '.join(get_args(Sessions))}: for an attribute "
-            f"of that name, write sessions=({sessions!r},)"
+            f"sessions={sessions!r} is not one of {', '.join(get_args(Sessions))}. For an "
+            f"attribute of that name, write sessions=({sessions!r},)"
         )
     return sessions
 
@@ -296,8 +290,8 @@ def _wrapper_app(
     """Return the app of the quiesce server that fits this kind of stock server."""
     if workers := (server.config.num_workers or 1) - 1:
         raise ValueError(
-            f"{server.config.name}: num_workers is {workers + 1}, and a snapshot would see one of "
-            "them: leave it out, and run more servers instead"
+            f"{server.config.name} has num_workers={workers + 1}, but a snapshot would see only "
+            "one worker. Leave it out, and run more servers instead."
         )
     settings = NemoSettings.read()
     # Compare module names, because importing all three classes would add a second to startup.
@@ -314,7 +308,9 @@ def _wrapper_app(
             f"{server.config.name} is an environment server, which takes no part in snapshots: "
             "leave it unwrapped, wrap its agent, and give the trainer the agent's address"
         )
-    raise TypeError(f"{type(server).__name__} is no agent, model or resources server of NeMo Gym")
+    raise TypeError(
+        f"{type(server).__name__} is not an agent, model or resources server of NeMo Gym"
+    )
 
 
 def _agent(server: Any, app: App, settings: NemoSettings, *, records: bool) -> App:
@@ -344,8 +340,9 @@ def _model(server: Any, app: App, settings: NemoSettings, sink: CaptureSink | No
     if sink is None:
         if settings.capture is None:
             raise ValueError(
-                f"{server.config.name}: where do token-capture rows go? Set {CAPTURE} to the URL "
-                "of the trainer's quiesce.gym.receiving, or give `checkpointed_nemo_server` a sink"
+                f"{server.config.name} has nowhere to send captured tokens. Set {CAPTURE} to the "
+                "URL of the trainer's quiesce.gym.receiving, or give `checkpointed_nemo_server` "
+                "a sink."
             )
         sink = HttpSink(settings.capture, settings.token)
     # Add no capture fields. The stock server's configuration decides whether it returns token ids,

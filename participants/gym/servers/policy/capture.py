@@ -1,6 +1,6 @@
 """Builds and stores the token-capture row of each model call.
 
-The `formats` package finds the tokens in a reply. This module turns them into columns that every
+The `model_apis` package finds the tokens in a reply. This module turns them into columns that every
 data plane accepts: numbers, strings, and lists of integers or finite floats.
 """
 
@@ -38,8 +38,15 @@ from quiesce.participants.rollouts.reply import whole_number
 
 log = logger("quiesce.gym.policy")
 
-# --------------------------------------------------------------------------------------------------
-# Decides which version of the weights each generated token is labelled with (U8).
+# Counters since the server's start, reported by `status` and `commit`.
+ROWS, WITHOUT_TOKENS = "rows", "rows_without_tokens"
+WITHOUT_VERSION = "rows_without_version"
+ROW_PAUSES_S = (0.05, 0.5, None)  # the pause after each attempt to write a row
+TIMEOUT_TRIES = 20  # Each of those tries is repeated this often while the sink times out.
+NO_IDS, NO_LOGPROBS, NO_PROMPT = "token_ids", "logprobs", "prompt_token_ids"
+POLICY_VERSION = "x-policy-version"  # reply header in which a model server names its weights
+
+# -- the version of the weights for each token (U8) ------------------------------------------------
 
 
 @frozen
@@ -97,17 +104,7 @@ def _spans(output: Output, call: CallVersions) -> Iterator[tuple[int, int]]:
             yield (ends.get(index, UNKNOWN_VERSION) if is_ours else UNKNOWN_VERSION), length
 
 
-# --------------------------------------------------------------------------------------------------
-# Builds and stores the token-capture row of each model call.
-
-
-# Counters since the server's start, reported by `status` and `commit`.
-ROWS, WITHOUT_TOKENS = "rows", "rows_without_tokens"
-WITHOUT_VERSION = "rows_without_version"
-ROW_PAUSES_S = (0.05, 0.5, None)  # the pause after each attempt to write a row
-TIMEOUT_TRIES = 20  # Each of those tries is repeated this often while the sink times out.
-NO_IDS, NO_LOGPROBS, NO_PROMPT = "token_ids", "logprobs", "prompt_token_ids"
-POLICY_VERSION = "x-policy-version"  # reply header in which a model server names its weights
+# -- rows ------------------------------------------------------------------------------------------
 
 
 class Capture:
@@ -155,13 +152,15 @@ class Capture:
         self.counts[WITHOUT_TOKENS] += 1
         hint = gaps.HINT if _has_gaps(reply) else reply.format.hint
         missing = row["missing"].replace(" ", ", no ")
-        problem = f"{path}: the reply has no {missing}: {hint}"
+        problem = f"The reply to {path} has no {missing}: {hint}"
         if self.required:
             raise Refused(wire.TOKENS_MISSING, problem)
         if self._wanted and (reply.format.name, hint) not in self._warned:
             self._warned.add((reply.format.name, hint))
             log.warning(
-                "%s: %s. Such rows are marked. Repeats are not logged.", self._name, problem
+                "%s: %s. The rows of such calls name what is missing. This is logged only once.",
+                self._name,
+                problem,
             )
 
     async def put(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:

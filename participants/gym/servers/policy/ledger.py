@@ -34,12 +34,11 @@ from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.rollouts.deltas import GrowingList
 from quiesce.participants.rollouts.reply import Reply, call_id, call_number
 
-# --------------------------------------------------------------------------------------------------
-# What a policy server remembers of a rollout's prompts, so that it handles only new tokens.
+_Version = tuple[int, int, wire.Continuation]
 
 
 class _PromptCache:
-    """The parser of one rollout's calls, and the token ids of its latest capture row."""
+    """One rollout's prompt parser and latest token ids, so that only new tokens are handled."""
 
     def __init__(self) -> None:
         self.parser = PromptParser()
@@ -64,10 +63,6 @@ class _PromptCache:
             size += shared_bytes(self._generated.tobytes(), prompt, size)
         length = size // TOKEN_BYTES
         return SharedPrefix(key, length) if length else None
-
-
-# --------------------------------------------------------------------------------------------------
-# The ledger, in which a policy server records each rollout's model calls (specs/wire.md).
 
 
 @define(eq=False)
@@ -186,7 +181,6 @@ class _SavedRows:
 
 
 _Numbered = tuple[int, LedgerCall]
-_Version = tuple[int, int, wire.Continuation]
 
 
 class LedgerPart(ExportCache):
@@ -310,7 +304,7 @@ def read_and_check(read: Read) -> tuple[dict[str, CallLedger], wire.Report]:
     ledgers, rows = dict(_ledgers(read("ledger"))), dict(_rows(read("rows")))
     index = {name: saved.complete.items for name, saved in rows.items()}
     if index != {name: ledger.rows() for name, ledger in ledgers.items()}:
-        raise ValueError("rows.jsonl is not what the ledger says")
+        raise ValueError("rows.jsonl and ledger.jsonl list different model calls")
     for name, ledger in ledgers.items():
         ledger.lines["rows"] = rows[name]
     return ledgers, _report(index)

@@ -17,10 +17,6 @@ from quiesce.participants.rollouts.model_apis import api_of
 from quiesce.participants.rollouts.model_apis.api import ModelApi
 from quiesce.participants.rollouts.model_apis.fields import TEXTS, first_ids, text_length
 
-# --------------------------------------------------------------------------------------------------
-# Extracts what a trainer's forward pass needs besides token ids: images and `keep_fields`.
-
-
 # The types of content parts that a chat template replaces with placeholder tokens.
 _PART_TYPES = frozenset(
     {
@@ -32,6 +28,11 @@ _SGLANG_FIELDS = ("image_data", "video_data", "audio_data")
 # The keys under which a message or a tool result nests more parts. Tool arguments are not searched.
 NESTED = ("content", "output")
 _SOURCES = ("request", "reply")
+
+# A message with one of these may be an image, or have text elsewhere than in its content.
+_STRUCTURED = frozenset({"type", *TEXTS, *NESTED}) - {"content"}
+
+# -- what a forward pass needs besides token ids: images and `keep_fields` -------------------------
 
 
 def images_in(request: Mapping[str, Any], prompt_field: str) -> list[Any]:
@@ -104,12 +105,7 @@ def _value_at(value: Any, keys: Sequence[str]) -> Any:
     return value
 
 
-# --------------------------------------------------------------------------------------------------
-# Parses an agent loop's model request once, and extracts all that its call needs.
-
-
-# A message with one of these may be an image, or have text elsewhere than in its content.
-_STRUCTURED = frozenset({"type", *TEXTS, *NESTED}) - {"content"}
+# -- the request -----------------------------------------------------------------------------------
 
 
 @frozen

@@ -165,7 +165,7 @@ class ModelServer:
             raise self._not_reset("it is a router", LIST_WORKERS)
         if not paths:
             advice = "name the route in pause_routes, or pass reset_cache=False"
-            raise self._not_reset("it is neither vLLM nor SGLang, as far as it says", advice)
+            raise self._not_reset("it does not identify itself as vLLM or SGLang", advice)
         for index, path in enumerate(paths):
             try:
                 response = await self._call("POST", path)
@@ -179,7 +179,9 @@ class ModelServer:
 
     def _not_reset(self, cause: str, advice: str) -> Refused:
         """Return the error for a failed cache reset, with its cause and a remedy."""
-        return Refused(CACHE_NOT_RESET, f"{self.name} kept its prefix cache ({cause}): {advice}")
+        return Refused(
+            CACHE_NOT_RESET, f"{self.name} did not reset its prefix cache ({cause}): {advice}"
+        )
 
     async def _is_router(self) -> bool:
         """Return whether it lists several workers, as the routers of vLLM and SGLang do."""

@@ -47,7 +47,7 @@ def best_effort(work: Callable[[], T]) -> T | None:
     try:
         return work()
     except Exception:
-        log.debug("a reply is not what its format expects", exc_info=True)
+        log.debug("Could not capture tokens from a reply in an unexpected format.", exc_info=True)
         return None
 
 

@@ -131,7 +131,7 @@ async def read(
     if model_reply.unfinished and not {"content-length", "transfer-encoding"} & set(
         response.headers
     ):
-        raise httpx.RemoteProtocolError("the stream ended half-way")
+        raise httpx.RemoteProtocolError("the stream ended before the generation did")
     return model_reply
 
 

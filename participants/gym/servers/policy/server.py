@@ -219,7 +219,8 @@ class PolicyServer(Part[CallLedger]):
         ledger.run = caller.run
         if call.task is None:
             raise Refused(
-                wire.CONFLICT, f"{call_id(number)} was answered before; its reply is gone"
+                wire.CONFLICT,
+                f"{call_id(number)} was already answered, and its reply is no longer cached.",
             )
         with self._recovery_cache.serving_call():
             await call.stream.opened()
@@ -257,7 +258,7 @@ class PolicyServer(Part[CallLedger]):
     def _add_previous_turn(
         self, caller: CallingRun, ledger: CallLedger, after: int | None, row: str
     ) -> None:
-        """Add the previous turn to the ledger if another process has captured it (L10)."""
+        """Record the caller's previous model call, if another policy server has served it (L10)."""
         if after is not None and after not in ledger.calls:
             own = rf"{re.escape(caller.rollout_id)}(-a[0-9]+)?/{call_id(after)}"
             if re.fullmatch(own, row):
@@ -273,7 +274,10 @@ class PolicyServer(Part[CallLedger]):
             older.close()
         if after is not None:
             if after not in ledger.calls:
-                detail = f"{caller.rollout_id}: this server does not know {call_id(after)}"
+                detail = (
+                    f"This policy server has no record of {call_id(after)} of "
+                    f"{caller.rollout_id}. It may have restarted."
+                )
                 raise Refused(wire.LINEAGE_LOST, detail)
             ledger.forget_replies(after)
         call = LedgerCall(digest, f"{caller.capture_key}/{call_id(number)}")
@@ -284,7 +288,10 @@ class PolicyServer(Part[CallLedger]):
 
     def _parked_error(self) -> Refused:
         """Return the error that tells a caller to send its call again after the pause."""
-        return Refused(wire.PARKED, f"policy server {self.name!r} is {self.gate.phase}")
+        return Refused(
+            wire.PARKED,
+            f"The policy server {self.name!r} is paused ({self.gate.phase}). Send the call again.",
+        )
 
     async def _run_call(
         self,
@@ -342,7 +349,7 @@ class PolicyServer(Part[CallLedger]):
         request: Request,
         body: bytes,
     ) -> Reply:
-        """Generate and capture a reply. If it is a turn, a header names its row (W35)."""
+        """Get the model's reply, and store its tokens in a row that a header names (W35)."""
         gate, version = self.gate.seen_by(caller.during_pause), self._updates.current()
         after, after_row = call_in(request.headers, wire.AFTER), request.headers.get(wire.ROW, "")
         is_turn = generates(request.scope)
@@ -432,7 +439,10 @@ class PolicyServer(Part[CallLedger]):
                 async with asyncio.timeout(message.timeout_s / 2):
                     await self._upstream.until_outside_calls_end()
             except TimeoutError:
-                log.warning("%s: the update begins while tools still use the model.", self.name)
+                log.warning(
+                    "%s: the weight update begins although tools are still calling the model.",
+                    self.name,
+                )
         await self._updates.before_update()
         return self.gate.status()
 
@@ -444,7 +454,11 @@ class PolicyServer(Part[CallLedger]):
         """Set the policy version, even if the hold has ended, as the weights did change (U8)."""
         current, fence = self.gate.fence or message.fence, message.fence
         if current.root != fence.root or current > fence:
-            raise Refused(wire.STALE_FENCE, f"{message.label}: another fence is known: {current}")
+            raise Refused(
+                wire.STALE_FENCE,
+                f"{message.label} was superseded by another job, or by a newer save, pause or "
+                f"restore ({current}).",
+            )
         self.policy_version = message.policy_version
         return self.gate.status()
 
@@ -468,7 +482,7 @@ class PolicyServer(Part[CallLedger]):
         return recovery.Links((recovery.DATA_PLANE,) if is_stuck else ())
 
     def _on_recall(self, message: recovery.Recall) -> None:
-        """Drop all ledgers if a `recall` message says to forget everything (L7)."""
+        """Drop all recorded calls if the trainer says that this server was declared lost (L7)."""
         for rollout_id in list(self._ledgers.entries) if message.forget else ():
             self._forget(rollout_id)
 

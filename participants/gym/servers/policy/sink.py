@@ -1,7 +1,8 @@
 """Sends token-capture rows over HTTP to a data plane in the trainer's memory.
 
 A policy server sends rows through `HttpSink`, and the trainer serves `receiver(plane)`.
-TransferQueue needs neither, because its sink joins the cluster itself.
+TransferQueue needs neither, because its sink joins the cluster itself. The binary form of a row is
+a line of JSON, and then the bytes of its arrays.
 """
 
 from __future__ import annotations
@@ -54,13 +55,14 @@ from quiesce.participants.gym.servers.http.asgi import (
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.rollouts.json_values import json_of, mapping
 
-# --------------------------------------------------------------------------------------------------
-# The binary form of a capture row: a line of JSON, and then the bytes of its arrays.
-
-
 # A receiver with another byte order rejects this type, and is then sent JSON instead.
 CONTENT_TYPE = f"application/x-quiesce-row-{sys.byteorder}-endian"
 _TYPECODES = ("i", "q", "d")
+
+PATH = "/capture"
+COMPLETES_PROMPTS = "completes_prompts"  # in a response: whether the plane can read base rows
+
+# -- the binary form of a row ----------------------------------------------------------------------
 
 
 @frozen
@@ -150,12 +152,7 @@ def _token_bytes(ids: Any) -> bytes:
     return (ids if isinstance(ids, TokenSpans) else array(TOKEN_TYPE, ids)).tobytes()
 
 
-# --------------------------------------------------------------------------------------------------
-# Sends token-capture rows over HTTP to a data plane in the trainer's memory.
-
-
-PATH = "/capture"
-COMPLETES_PROMPTS = "completes_prompts"  # in a response: whether the plane can read base rows
+# -- sending and receiving -------------------------------------------------------------------------
 
 
 @frozen
@@ -234,7 +231,9 @@ class HttpSink:
         except (TimeoutError, httpx.TimeoutException) as error:
             raise TimeoutError(f"capture row {key}: the trainer did not answer") from error
         except httpx.TransportError as error:
-            raise ConnectionError(f"capture row {key}: no trainer there: {error}") from error
+            raise ConnectionError(
+                f"Could not reach the trainer to store capture row {key}: {error}"
+            ) from error
 
     async def close(self) -> None:
         """Close the connections to the trainer."""

@@ -34,15 +34,14 @@ from quiesce.storage.disk import durable
 
 log = logger("quiesce.gym.policy")
 
-# --------------------------------------------------------------------------------------------------
-# Keeps a policy server's version labels correct across weight updates (U8 to U11).
-
 
 PLACEHOLDER = "{version}"
 
+RETRY_PAUSE_S = 1.0
+
 
 class Updates:
-    """Tracks which version of the weights one policy server's model servers have.
+    """Tracks which version of the weights one policy server's model servers have (U8 to U11).
 
     Attributes:
         version: The version that the model servers have, or UNKNOWN_VERSION.
@@ -141,13 +140,6 @@ class Updates:
         return frozenset(str(model.get("id")) for model in await self._servers[0].models())
 
 
-# --------------------------------------------------------------------------------------------------
-# Pauses model servers in mid-generation, for as long as their policy server is held (U6).
-
-
-RETRY_PAUSE_S = 1.0
-
-
 @define
 class _Freeze:
     """The freeze of one pause, with the tasks that begin and end it.
@@ -163,7 +155,7 @@ class _Freeze:
 
 
 class Freezer:
-    """Pauses and resumes the model servers of one policy server, one operation at a time.
+    """Pauses and resumes the model servers of one policy server, one operation at a time (U6).
 
     While they are paused, a marker file exists in the root. If this process dies, its successor can
     then tell this pause from one that the trainer made itself.
@@ -246,18 +238,18 @@ class Freezer:
         report = await self._gate.resume(message)
         if self._freeze is not None and self._freeze.fence == message.fence:
             await wait_before_timeout(
-                message, self._freeze.resuming, self._timeout_error("continued")
+                message, self._freeze.resuming, self._timeout_error("resumed")
             )
         return report
 
     def _timeout_error(self, done: str) -> Refused:
-        """Return the error for model servers that have not "paused" or "continued" in time."""
+        """Return the error for model servers that have not "paused" or "resumed" in time."""
         return Refused(wire.UNREACHABLE, f"{self._names} has not {done} yet")
 
     # -- the model servers ---------------------------------------------------------------------
 
     def _is_held(self, fence: Fence) -> bool:
-        """Return whether the hold with this fence is still in force, and has drained."""
+        """Return whether this pause is still in force, and its calls in flight have ended."""
         return self._gate.drained and self._gate.fence == fence
 
     def _enqueue(self, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:

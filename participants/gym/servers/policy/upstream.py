@@ -1,6 +1,8 @@
 """Forwards requests to the model server behind a policy server.
 
-Requests of agent loops get capture fields added, and their replies have the extra data stripped.
+Requests of agent loops get capture fields added, which make the model server return token ids and
+logprobs, and their replies have the extra data stripped. If the server rejects such a field, fewer
+are sent (W12). A level is an index into an API's sets of capture fields. Level 0 adds the most.
 """
 
 from __future__ import annotations
@@ -56,12 +58,6 @@ from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, headers_of
 log = logger("quiesce.gym.policy")
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# Detects that a model server rejects capture fields, and remembers which it accepts (W12).
-#
-# A level is an index into a format's `asks`. Level 0 adds the most fields.
-
-
 IN_A_ROW = 3  # consecutive calls that need fewer fields before that becomes the default
 RECHECK_CALLS = 100  # every 100th call tries all fields again, since servers get replaced
 _NOT_UNDERSTOOD, _VAGUE = (400, 422, 501), (404, 500)
@@ -70,6 +66,24 @@ _OF_A_FIELD = re.compile(
     r"|(unknown|unsupported|unrecognized|unexpected|extra)[\w ]{0,20}(field|param|arg|input)",
     re.IGNORECASE,
 )
+
+TRIES = 3  # attempts for a request whose connection is lost
+IDLE_S = 0.25  # longer than the gaps between a tool's consecutive model calls
+MAX_KINDS = 1024  # size of the caches of request kinds and URLs
+_NO_TIMEOUT = httpx.Timeout(None).as_dict()
+_LOST = (httpx.ReadError, httpx.WriteError, httpx.RemoteProtocolError)
+_OURS = frozenset(
+    {
+        wire.ROLLOUT, wire.RUN, wire.LINEAGE, wire.CALL, wire.AFTER, correction.HEADER,
+        wire.DURING_PAUSE, weights.HEADER,
+        "x-quiesce-within",  # other releases send it
+        "host", "content-length", "keep-alive", *UNCOMPRESSED,
+        # The body is forwarded in one piece.
+        "connection", "expect", "te", "trailer", "transfer-encoding", "upgrade",
+    }
+)  # fmt: skip
+
+# -- rejected capture fields -----------------------------------------------------------------------
 
 
 def _rejects_fields(model_reply: ModelReply, sent: ModelRequest) -> bool:
@@ -129,25 +143,7 @@ class _AcceptedLevel:
         return falls
 
 
-# --------------------------------------------------------------------------------------------------
-# Forwards requests to the model server behind a policy server.
-
-
-TRIES = 3  # attempts for a request whose connection is lost
-IDLE_S = 0.25  # longer than the gaps between a tool's consecutive model calls
-MAX_KINDS = 1024  # size of the caches of request kinds and URLs
-_NO_TIMEOUT = httpx.Timeout(None).as_dict()
-_LOST = (httpx.ReadError, httpx.WriteError, httpx.RemoteProtocolError)
-_OURS = frozenset(
-    {
-        wire.ROLLOUT, wire.RUN, wire.LINEAGE, wire.CALL, wire.AFTER, correction.HEADER,
-        wire.DURING_PAUSE, weights.HEADER,
-        "x-quiesce-within",  # other releases send it
-        "host", "content-length", "keep-alive", *UNCOMPRESSED,
-        # The body is forwarded in one piece.
-        "connection", "expect", "te", "trailer", "transfer-encoding", "upgrade",
-    }
-)  # fmt: skip
+# -- forwarding ------------------------------------------------------------------------------------
 
 
 class Upstream:
@@ -294,8 +290,8 @@ class Upstream:
                 break
         if model_reply.succeeded and accepted.record_success(level, refused=refused):
             log.warning(
-                "%s refuses %s in some requests for %s: those with the same model and options are "
-                "sent without from now on",
+                "%s rejects the fields %s in some requests for %s. Requests with the same model "
+                "and options are now sent without them.",
                 self.name, ", ".join(sorted(levels[0].keys() - levels[level].keys())), api.name,
             )  # fmt: skip
         return model_reply
@@ -394,4 +390,4 @@ async def _content_of(response: httpx.Response) -> bytes:
 def _unreachable(error: httpx.RequestError) -> Refused:
     """Return the refusal that reports this failed request to the model server."""
     cause = f"{type(error).__name__}: {error}"
-    return Refused(wire.UNREACHABLE, f"no whole answer from the model server: {cause}")
+    return Refused(wire.UNREACHABLE, f"Got no complete response from the model server ({cause}).")

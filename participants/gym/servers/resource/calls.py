@@ -20,8 +20,7 @@ from quiesce.participants.rollouts.reply import Reply, body_digest
 
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# Runs each rollout's calls to a resource server one at a time, even across a restore.
+# -- running calls one at a time, even across a restore --------------------------------------------
 
 
 class RunEnded(Exception):
@@ -74,8 +73,7 @@ class CallTracker:
             call.cancel()
 
 
-# --------------------------------------------------------------------------------------------------
-# Helpers for a rollout's request to a resource server, and for the response to it.
+# -- requests and responses ------------------------------------------------------------------------
 
 
 @frozen

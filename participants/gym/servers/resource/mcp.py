@@ -16,7 +16,7 @@ log = logger("quiesce.gym.resource")
 SESSION_ID = b"mcp-session-id"
 _HANDSHAKE = frozenset({"initialize", "notifications/initialized"})
 _BODY_HEADERS = frozenset({b"accept", b"content-length", b"content-type"})
-_REJECTION = {"code": -32601, "message": "in a rollout nobody answers a tool while it works"}
+_REJECTION = {"code": -32601, "message": "A rollout's client cannot answer requests from a tool."}
 
 
 def is_handshake(body: bytes) -> bool:
@@ -70,7 +70,7 @@ async def _listen(app: App, scope: Any, opened: asyncio.Event, done: asyncio.Eve
     try:
         await app(listens, receive, _RefusingSend(app, scope, send))
     except Exception:  # an app without such a stream sends no requests there
-        log.debug("no stream beside the answers", exc_info=True)
+        log.debug("The app has no separate MCP stream.", exc_info=True)
     finally:
         opened.set()
 

@@ -122,9 +122,12 @@ class ResourceServer(Part[ResourceSession]):
         check_choice("mode", self.mode, Mode)
         check_choice("isolation", isolation, wire.Isolation)
         if (self.mode == "export") != (codec is not None):
-            raise ValueError(f"{name}: mode 'export' goes with a codec, and only with one")
+            raise ValueError(f"{name}: mode 'export' needs a codec, and other modes take none")
         if (self.mode, isolation) == ("replay", "shared"):
-            raise ValueError(f"{name}: shared state is not made again session by session")
+            raise ValueError(
+                f"{name}: mode 'replay' rebuilds each session on its own, so it cannot save "
+                "shared state. Use a codec."
+            )
         self._forkable = forkable
         self.name, self.isolation, self._states = name, isolation, CodecAdapter(codec, isolation)
         self._sessions = TrackedDict[ResourceSession]()
@@ -199,7 +202,7 @@ class ResourceServer(Part[ResourceSession]):
             self.gate.wake_drain()
 
     def _admits_calls(self, gate: GateView) -> bool:
-        """Return whether calls may pass. In a hold they may until its first drain (H7)."""
+        """Return whether a call may begin. In a pause it may until the agents have stopped (H7)."""
         return not (gate.drained or (gate.closed and self._frozen))
 
     # -- a rollout's call ----------------------------------------------------------------------
@@ -293,13 +296,21 @@ class ResourceServer(Part[ResourceSession]):
     def _rewind(
         self, rollout_id: str, session: ResourceSession, limit: int, *, branch: bool
     ) -> Response:
-        """Rewind a session, and respond with its resulting revision and chain (L5, B3).
+        """Set a session back to revision `limit` or earlier, and say where it is now (L5, B3).
 
         Except for a branch, nothing is rewound until the trainer's `recall` has named the snapshot.
         """
         if self.mode == "restart_only" or self.isolation == "shared":
-            raise Refused(wire.RESTART_ONLY, f"{self.name} cannot put one session back")
-        response = error_response(Refused(wire.REVISION_MISMATCH, "ask again what came since"))
+            raise Refused(
+                wire.RESTART_ONLY,
+                f"{self.name} cannot rewind a single session, because its sessions are shared or "
+                "not saved.",
+            )
+        response = error_response(
+            Refused(
+                wire.REVISION_MISMATCH, "Send the calls after the session's current revision again."
+            )
+        )
         if self._recovery_cache.has_received_recall or branch:
             saved_session = self._recovery_cache.by_rollout.get(rollout_id)
             # Reuse the seed, because responses contain random draws and must come out the same.
@@ -334,7 +345,7 @@ class ResourceServer(Part[ResourceSession]):
             self._states.drop(rollout_id)
             self._reply_cache.drop(rollout_id)
             log.warning("%s starts over: %s", rollout_id, problem)
-            log.debug("%s: the answer is %r", rollout_id, problem.body[:2000])
+            log.debug("%s: the new response is %r", rollout_id, problem.body[:2000])
             raise Refused(wire.REVISION_MISMATCH, f"{rollout_id}: {problem}") from None
 
     async def _mutate(
@@ -455,7 +466,7 @@ class ResourceServer(Part[ResourceSession]):
             except ValueError as problem:
                 raise Refused(wire.BAD_REQUEST, f"session: {problem}") from None
             if self.mode == "export" and offered[message.rollout_id].log.needs_replay:
-                why = "its clients know it by the id that its handshake gave them"
+                why = "its clients identify it by the id from its MCP handshake"
                 raise Refused(branching.NOT_FORKABLE, f"{self.name} cannot fork a session: {why}")
             # A session read by a `recall` is the fork's own, and newer than the parent's.
             cached = self._recovery_cache.by_rollout.get(message.rollout_id)
@@ -464,7 +475,7 @@ class ResourceServer(Part[ResourceSession]):
         return self.gate.status()
 
     def _on_recall(self, message: recovery.Recall) -> None:
-        """Drop all sessions if a `recall` message says to forget everything (L7)."""
+        """Drop all sessions if the trainer says that this server was declared lost (L7)."""
         if message.forget:
             self._staged = {}
             self.activate(self._oldest_incarnation)
@@ -520,10 +531,13 @@ class ResourceServer(Part[ResourceSession]):
         if self._shared:
             torn = [name for name, session in self._sessions.entries.items() if session.uncertain]
             if torn:
-                raise Refused(wire.UNCERTAIN, f"shared state after: {', '.join(torn[:100])}")
-        self._part.global_changes += bool(
-            self._calls_without_rollout
-        )  # such a call may have changed any session
+                raise Refused(
+                    wire.UNCERTAIN,
+                    "Cannot save the shared state, because calls of these rollouts failed "
+                    f"midway: {', '.join(torn[:100])}",
+                )
+        # A call without a rollout may have changed any session.
+        self._part.global_changes += bool(self._calls_without_rollout)
         self._part.refresh_changed()
         return self._part.export()
 

@@ -1,4 +1,4 @@
-"""A resource server's record of each rollout's session, and its form in a snapshot."""
+"""A resource server's record of each rollout's session: saving, importing and rewinding it."""
 
 from __future__ import annotations
 
@@ -48,6 +48,9 @@ MAX_ANSWERS = 1024  # recorded responses per session
 _REWINDS = itertools.count(1)
 
 Mode = Literal["export", "replay", "stateless", "restart_only"]
+
+CHAIN_LETTERS = 16
+_VOLATILE_HEADERS = frozenset({"date", "content-length", recovery.CHAIN})
 
 
 class SessionCodec(Protocol):
@@ -127,7 +130,10 @@ class ResourceSession:
     def check_state(self, revision: int | None, chain: str = "") -> None:
         """Raise Refused if the caller expects a different state. None and "" match any state."""
         if revision not in (None, self.revision) or chain not in ("", self.chain):
-            detail = f"the session is at {self.revision}, the caller expects {revision}"
+            detail = (
+                f"The session is at revision {self.revision}, but the caller expects {revision}, "
+                "or a different history."
+            )
             raise Refused(wire.REVISION_MISMATCH, detail)
 
     def reset(self, run: wire.RunId, lineage: int) -> None:
@@ -348,8 +354,7 @@ def _decode_response(saved: _SavedAnswer) -> RecordedResponse:
     return RecordedResponse(saved.digest, saved.revision, Reply(saved.status, saved.headers, body))
 
 
-# --------------------------------------------------------------------------------------------------
-# Drops and imports an environment's sessions through its codec.
+# -- dropping and importing sessions ---------------------------------------------------------------
 
 
 @frozen
@@ -397,12 +402,7 @@ class CodecAdapter:
         return True
 
 
-# --------------------------------------------------------------------------------------------------
-# Rewinds a session to a point from which its agent can send the later calls again (L5).
-
-
-CHAIN_LETTERS = 16
-_VOLATILE_HEADERS = frozenset({"date", "content-length", recovery.CHAIN})
+# -- rewinding, so that the agent can send the later calls again (L5) ------------------------------
 
 
 def chained(before: str, request_digest: str, reply: Reply) -> Reply:

@@ -64,7 +64,7 @@ def test_where_each_rollout_stands() -> None:
     ("name", "change", "words"),
     [
         (SESSIONS, lambda record: {"revision": str(record["revision"])}, "expected int, got '1'"),
-        ("policy/policy/rows", lambda _: {"rows": []}, "is not what the ledger says"),
+        ("policy/policy/rows", lambda _: {"rows": []}, "rows.jsonl and ledger.jsonl"),
         ("agent/agent.0/continuations", lambda _: {"attempt_index": 4}, "what its journal says"),
     ],
 )
@@ -101,14 +101,14 @@ def test_rows_of_an_earlier_run_belong_to_the_same_history() -> None:
     whole = reports(later, "p7_g2/call-1", "p7_g2/call-2", "p7_g2-a1/call-3")
     assert merge.lost_calls(whole, {}) == {}
     lost = reports(later, "p7_g2/call-1", "p7_g2/call-2")
-    said = {"p7_g2": "stands after call-3, which no policy server has"}
+    said = {"p7_g2": "was saved after call-3, which no policy server has"}
     assert merge.lost_calls(lost, {}) == said
     assert merge.lost_calls(lost, {"p7_g2": "uncertain"}) == {}
 
 
 def test_a_session_is_found_on_whichever_replica_has_it() -> None:
     assert merge.revision_mismatches(reports(P7, b=3), {}) == {}
-    said = {"p7_g2": "needs revision 3 of 'tools', which saved 4"}
+    said = {"p7_g2": "needs revision 3 of its session in 'tools', but the saved revision is 4"}
     assert merge.revision_mismatches(reports(P7, b=4), {}) == said
 
 

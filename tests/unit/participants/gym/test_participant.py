@@ -136,7 +136,7 @@ async def test_a_hold_that_moved_after_its_commit_is_lost() -> None:
     gym = with_state(five_servers())
     participant, attempt, _ = await saved_until_commit(gym, Draft())
     gym["tools"].gate.touch()
-    with pytest.raises(Refused, match="moved on tools") as caught:
+    with pytest.raises(Refused, match="tools has changed") as caught:
         await participant.renew(attempt)
     assert caught.value.code == "hold_lost"
 
@@ -154,7 +154,7 @@ async def test_a_server_that_started_afresh_has_lost_its_hold() -> None:
     gym = five_servers()
     participant, attempt, _ = await saved_until_commit(gym, Draft())
     gym["a1"].restart()
-    with pytest.raises(Refused, match=r"a1.*was it started anew"):
+    with pytest.raises(Refused, match=r"a1.*restarted"):
         await participant.renew(attempt)
 
 
@@ -162,8 +162,8 @@ async def test_a_server_that_started_afresh_has_lost_its_hold() -> None:
     ("report", "words"),
     [
         (wire.Report(hold.COMMITTED, Fence("root", 3, 8)), "a1 is held for another attempt"),
-        (wire.Report(hold.OPEN, FENCE), "a1 is open, not committed"),
-        (wire.Report(hold.COMMITTED, FENCE, moved=True), "something moved on a1"),
+        (wire.Report(hold.OPEN, FENCE), "a1 is in phase open, not committed"),
+        (wire.Report(hold.COMMITTED, FENCE, moved=True), "a1 has changed"),
     ],
 )
 def test_a_hold_that_does_not_stand_is_named(report: wire.Report, words: str) -> None:

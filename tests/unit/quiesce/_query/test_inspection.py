@@ -134,7 +134,7 @@ def test_show_says_what_a_restore_would_refuse(
     """Parts that are whole and do not belong together are still shown."""
     rewrite(snapshot, "gym/resource/tools/sessions.jsonl", list.clear)
     assert cli(["show", str(snapshot)]) == 0
-    why = "gym: p1_g0 needs revision 1 of 'tools', which saved None"
+    why = "gym: p1_g0 needs revision 1 of its session in 'tools', but the saved revision is None"
     assert f"a restore refuses it: {why}" in capsys.readouterr().out
     assert cli(["show", str(snapshot), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["refused"].startswith(why)

@@ -68,7 +68,7 @@ async def test_capabilities_of_every_server() -> None:
     ("said", "words"),
     [
         ({"schema_version": 2}, "speaks version 2 of the protocol"),
-        ({"num_workers": 4}, "has 4 workers, and state in each of them: start it with one"),
+        ({"num_workers": 4}, "has 4 workers"),
         ({"name": "a1"}, "says that it is agent server 'a1': correct the list"),
         ({"kind": "policy"}, "says that it is policy server 'a0'"),
     ],
@@ -87,7 +87,7 @@ async def test_a_server_that_cannot_be_saved_is_named_with_the_way_out(
 async def test_an_agent_server_with_two_servers_of_one_name_is_named() -> None:
     gym = five_servers()
     gym["a0"].capabilities = {"calls": ("tools", "tools/1")}
-    with pytest.raises(Refused, match="a0 calls servers that nobody can tell apart: 'tools' is"):
+    with pytest.raises(Refused, match=r"a0 calls .* 'tools' and 'tools/"):
         await actor_of(gym).discover_checkpoint_capabilities(5.0)
 
 
@@ -466,7 +466,7 @@ async def test_a_rollout_runs_on_the_agent_named() -> None:
     assert reply.rollout_id == "p7_g2"
     assert gym.log == [("a1", "run")]
     for wrong in ("p0", "a9"):
-        with pytest.raises(Refused, match=r"known: a0, a1"):
+        with pytest.raises(Refused, match=r"a0, a1"):
             await actor.run_rollout(wrong, request)
 
 

@@ -93,7 +93,7 @@ async def test_every_form_of_an_answer_is_heard_whole(answer: bytes, hang_up: bo
         for number in (1, 2):
             assert (await http.post("/", content=b"{}")).text == "ok"
             assert len(server.writers) == (number if hang_up else 1)
-            await until(lambda: line.over == hang_up)
+            await until(lambda: line.is_spent == hang_up)
 
 
 @pytest.mark.parametrize(

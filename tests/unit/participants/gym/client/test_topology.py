@@ -184,7 +184,7 @@ def test_whoever_takes_a_restore_over_lists_the_same_servers(tmp_path: Path) -> 
         some = {name: server for name, server in driver.servers.items() if name != "agent/1"}
         kinds = {name: server.kind for name, server in some.items()}
         controller = Cluster(tmp_path, kinds, lives_on=some)
-        with pytest.raises(RestoreFailed, match=r"tell both the same \(agent/1\)"):
+        with pytest.raises(RestoreFailed, match=r"differ in agent/1"):
             await restored(controller, token=token)
         await driver.engine.let_go()
 

@@ -74,7 +74,7 @@ CHANGES = st.lists(
     st.one_of(
         st.tuples(st.just("put"), st.sampled_from("abc"), st.integers(0, 2)),
         st.tuples(st.just("drop"), st.sampled_from("abc")),
-        st.tuples(st.just("become"), LISTS),
+        st.tuples(st.just("replace_all"), LISTS),
         st.tuples(st.just("read")),
     )
 )

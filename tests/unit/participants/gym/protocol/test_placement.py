@@ -57,7 +57,7 @@ def test_what_a_server_reads() -> None:
 @pytest.mark.parametrize(
     ("servers", "why"),
     [
-        ([("resource", "tools"), ("resource", "tools/1")], "call it 'tools/...' too"),
+        ([("resource", "tools"), ("resource", "tools/1")], "'tools/...'"),
         ([("resource", "x/0"), ("policy", "x/1")], "'x' has servers of several kinds"),
         ([("resource", "tools/0/1")], "a replica is called <service>/<replica>"),
         ([("resource", "tools/")], "cannot be a folder"),
@@ -92,7 +92,7 @@ def test_replicas_are_alike() -> None:
     assert problems(policy, tools, said("resource", "tools/1")) == []
     (problem,) = problems(policy, tools, said("resource", "tools/1", isolation="shared"))
     assert problem.startswith("tools/1 ({")
-    assert "is not like tools/0" in problem
+    assert "differs from tools/0" in problem
 
 
 @pytest.mark.parametrize(
@@ -102,10 +102,10 @@ def test_replicas_are_alike() -> None:
         (("policy/0", "policy/1", "judge/0", "judge/1"), ""),  # not ours: nothing of it is saved
         (
             ("policy/0", "policy/2"),
-            "agent calls policy/0, policy/2, and listed are policy/0, policy/1",
+            "agent calls policy/0, policy/2, but the trainer lists policy/0, policy/1",
         ),
-        (("policy", "tools"), "agent calls policy, and listed are policy/0, policy/1"),
-        (("model",), "agent calls no policy server by its listed name"),
+        (("policy", "tools"), "agent calls policy, but the trainer lists policy/0, policy/1"),
+        (("model",), "agent calls none of the policy servers"),
     ],
 )
 def test_an_agent_server_knows_the_replicas_that_are_listed(

@@ -76,15 +76,15 @@ async def test_a_server_that_sees_another_root_says_so(tmp_path):
     """Not that the snapshot is bad: the trainer has seen that it is whole."""
     rig = Rig(tmp_path)
     by = await rig.to(hold.HELD)
-    with pytest.raises(FileNotFoundError, match="is its volume mounted"):
+    with pytest.raises(FileNotFoundError, match="snapshot root"):
         await rig.gate.commit(commit(by))
     by = await rig.to(hold.FENCED, fence(2))
-    with pytest.raises(FileNotFoundError, match="is its volume mounted"):
+    with pytest.raises(FileNotFoundError, match="snapshot root"):
         await rig.gate.stage(stage(by, "snapshot_000001-000001", ()))
 
 
 async def test_a_server_that_was_started_during_a_save_says_so(tmp_path):
-    with pytest.raises(Refused, match="while open: was it started anew"):
+    with pytest.raises(Refused, match="phase is open"):
         await Rig(tmp_path).gate.drain(drain(fence(1)))
 
 

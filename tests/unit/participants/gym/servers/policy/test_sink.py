@@ -103,7 +103,7 @@ def test_a_trainer_that_is_away_is_an_os_error(failure: Exception, raised: type[
     def away(_: httpx.Request) -> httpx.Response:
         raise failure
 
-    with pytest.raises(raised, match="capture row k: "):
+    with pytest.raises(raised, match="capture row k"):
         through(httpx.MockTransport(away), lambda sink: sink.put("k", {"x": 1}))
 
 

@@ -272,5 +272,5 @@ async def test_one_session_that_its_codec_refuses_costs_one_rollout(
 
 
 def test_shared_state_is_not_made_again_session_by_session(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="session by session"):
+    with pytest.raises(ValueError, match=r"'replay' .* shared"):
         Served(tmp_path, Dice(), isolation="shared")

@@ -297,7 +297,7 @@ def test_a_stateless_server_has_no_revisions(tmp_path):
 
 @pytest.mark.parametrize("wrong", [{"mode": "stateless"}, {"codec": None, "mode": "export"}])
 def test_mode_and_codec_go_together(tmp_path, wrong):
-    with pytest.raises(ValueError, match="goes with a codec"):
+    with pytest.raises(ValueError, match=r"'export' .* codec"):
         World(tmp_path, **wrong)
 
 
