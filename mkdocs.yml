@@ -54,7 +54,7 @@ plugins:
             docstring_style: google
             docstring_section_style: list
             extensions: [docs/hooks/griffe_extension.py]
-            filters: ["!^_"]
+            filters: ["!^_", "!^test_"]
             inherited_members: true
             members_order: source
             merge_init_into_class: true

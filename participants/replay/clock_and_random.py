@@ -37,7 +37,10 @@ class ClockAndRandom:
     ) -> None:
         self._at_us, self._wall_us = beginning.at_us, beginning.wall_us
         self._now, self._saved = now, reads
-        self._looks, self._since = 0, 0  # clock reads in total, and since the clock was last set
+        self._read_count, self._since = (
+            0,
+            0,
+        )  # clock reads in total, and since the clock was last set
         self._ticks: list[tuple[int, int, int]] = []
         self._name, self._seed = name, ""
         self.seed(beginning.seed)
@@ -51,9 +54,9 @@ class ClockAndRandom:
 
     def reads(self) -> Reads:
         """Return the clock reads to save, which are the saved ones until a replay reaches them."""
-        if self._looks < self._saved.looks:
+        if self._read_count < self._saved.looks:
             return self._saved
-        return Reads(self._looks, tuple(self._ticks))
+        return Reads(self._read_count, tuple(self._ticks))
 
     @property
     def at_us(self) -> int:
@@ -71,28 +74,28 @@ class ClockAndRandom:
 
     def read_monotonic_us(self) -> int:
         """Read the monotonic clock, as for `time.monotonic` and `time.perf_counter`."""
-        self._look()
+        self._count_read()
         return self._at_us + self._since
 
     def read_wall_us(self) -> int:
         """Read the wall clock, as for `time.time` and `datetime.now`."""
-        self._look()
+        self._count_read()
         return self._wall_us + self._since
 
-    def _look(self) -> None:
+    def _count_read(self) -> None:
         """Count a read and advance the clock, replaying or recording a tick if one is due."""
-        self._looks += 1
+        self._read_count += 1
         self._since += 1
-        if self._looks <= self._saved.looks:
+        if self._read_count <= self._saved.looks:
             done = len(self._ticks)
-            if done < len(self._saved.ticks) and self._saved.ticks[done][0] == self._looks:
+            if done < len(self._saved.ticks) and self._saved.ticks[done][0] == self._read_count:
                 self._tick(*self._saved.ticks[done])
         elif (now := self._now())[0] - self.at_us >= TICK_US:
-            self._tick(self._looks, *now)
+            self._tick(self._read_count, *now)
 
-    def _tick(self, look: int, at_us: int, wall_us: int) -> None:
-        """Jump the clocks to these times, and record the jump under read number `look`."""
-        self._ticks.append((look, at_us, wall_us))
+    def _tick(self, read_number: int, at_us: int, wall_us: int) -> None:
+        """Jump the clocks to these times, and record the jump under read number `read_number`."""
+        self._ticks.append((read_number, at_us, wall_us))
         self.set(at_us, wall_us)
 
     # -- randomness ----------------------------------------------------------------------------

@@ -59,7 +59,7 @@ class GcScheduler:
     def __init__(self) -> None:
         self._live = weakref.WeakSet[asyncio.Task[Any]]()
         self._ticks = self._ended = 0
-        self._kept = MemoryUse(0, 0)  # the smallest size seen since the last collection
+        self._smallest = MemoryUse(0, 0)  # the smallest size seen since the last collection
 
     def add(self, run: asyncio.Task[Any]) -> None:
         """Count this task as a live run until it is done."""
@@ -81,7 +81,7 @@ class GcScheduler:
         if self._ticks % CHECK_EVERY == 0 and self._may_collect() and self._is_due():
             gc.collect()
             _trim()
-            self._kept, self._ended = memory_use(), 0
+            self._smallest, self._ended = memory_use(), 0
 
     def _may_collect(self) -> bool:
         """Return whether GC is enabled, many runs are live, and nothing else defers it."""
@@ -95,11 +95,11 @@ class GcScheduler:
     def _is_due(self) -> bool:
         """Return whether enough runs have ended, or memory has grown enough, to collect."""
         live, now = len(self._live), memory_use()
-        self._kept = kept = MemoryUse(*map(min, self._kept, now))
+        self._smallest = smallest = MemoryUse(*map(min, self._smallest, now))
         return (
             self._ended >= TURNOVER * live
-            or now.blocks > GROWTH * kept.blocks + RUN_BLOCKS * live
-            or now.resident_bytes > GROWTH * kept.resident_bytes + RUN_BYTES * live
+            or now.blocks > GROWTH * smallest.blocks + RUN_BLOCKS * live
+            or now.resident_bytes > GROWTH * smallest.resident_bytes + RUN_BYTES * live
         )
 
 

@@ -71,12 +71,12 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         """Create the pausable clock of a run that starts with these clock values."""
         return RunClock(self, begin)
 
-    def choose_event(self, arrived: Sequence[PendingEvent], _: Scheduler) -> PendingEvent | None:
+    def choose_event(self, pending: Sequence[PendingEvent], _: Scheduler) -> PendingEvent | None:
         """Choose the event to deliver next from a non-empty list. An override may return None.
 
         None means that nothing is delivered yet.
         """
-        return arrived[0]
+        return pending[0]
 
     def is_this_thread(self) -> bool:
         """Return whether the caller is on the thread that runs this event loop."""
@@ -213,12 +213,12 @@ async def let_others_run() -> None:
 
 async def yielding_chunks(pieces: Iterable[bytes]) -> AsyncIterator[bytes]:
     """Yield the pieces of a buffered reply, letting other runs proceed at intervals."""
-    given = 0
+    yielded_bytes = 0
     for piece in pieces:
         yield piece
-        given += len(piece)
-        if given >= YIELD_EVERY_BYTES:
-            given = 0
+        yielded_bytes += len(piece)
+        if yielded_bytes >= YIELD_EVERY_BYTES:
+            yielded_bytes = 0
             await let_others_run()
 
 

@@ -22,9 +22,9 @@ class TimerScheduler(Protocol):
         """Return the run's own monotonic time, in seconds."""
 
     def enqueue(
-        self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
+        self, kind: str, number: int, deliver: Callable[[], None], is_obsolete: Callable[[], bool]
     ) -> None:
-        """Queue an event. `hand_over` delivers it, and `void` says if it is no longer needed."""
+        """Queue an event. `deliver` delivers it, unless `is_obsolete` returns True by then."""
 
 
 class Timer(asyncio.TimerHandle):

@@ -3,8 +3,6 @@
 This makes the agent loop a function of its events and their order. The journal records that order,
 and a replay delivers the same events again. A run is idle when the event loop has run every ready
 callback and none of them has scheduled another callback of this run (specs/adr/0015).
-
-In the names below, to "hand over" an event is to deliver it, and to "hear" it is to receive it.
 """
 
 from __future__ import annotations
@@ -39,16 +37,17 @@ from quiesce.participants.rollouts.journal import (
 from quiesce.participants.rollouts.reply import Reply
 
 log = logger("quiesce.gym.agent")
-
-# --------------------------------------------------------------------------------------------------
-# The state machine of one run (specs/run.md), and the detection of when the run is idle.
-#
-# A run is idle, or "at rest", when the event loop has run every ready callback and none of them has
-# scheduled another callback of this run (specs/adr/0015).
-
-
 MAX_BUSY_ROUNDS = 10_000  # event loop iterations without going idle that count as busy-waiting
 _OVER = RUN.terminal
+# How long a replay waits for a recorded wake-up from outside the run, which may never recur.
+WAKE_UP_WAIT_S = 60.0
+MAIN = "main"
+Outcome = Reply | Failure | BaseException
+
+
+# -- the state of one run (specs/run.md) -----------------------------------------------------------
+
+
 # Every callback of thousands of runs fires an event, so a transition is a single dict lookup.
 _NEXT = {(row.source, row.event): row.target for row in RUN.rows()}
 
@@ -120,7 +119,7 @@ class RunState:
         if self._scheduled != self._scheduled_at_check and self.unrepeatable is None:
             self._busy_rounds += 1
             if self._busy_rounds >= MAX_BUSY_ROUNDS:
-                self.mark_unreplayable("is never idle: it waits by spinning")
+                self.mark_unreplayable("busy-waits, so it is never idle")
             self.schedule_idle_check()
             return
         self._busy_rounds = 0
@@ -145,15 +144,7 @@ class RunState:
             log.warning("An agent loop %s. %s", what, f"{effect} {advice}".rstrip())
 
 
-# --------------------------------------------------------------------------------------------------
-# Delivers outside events to a run one at a time, and only when the run is idle.
-
-
-# How long a replay waits for a recorded wake-up from outside the run, which may never recur.
-WAKE_UP_WAIT_S = 60.0
-MAIN = "main"
-
-Outcome = Reply | Failure | BaseException
+# -- delivering events -----------------------------------------------------------------------------
 
 
 @define(eq=False)
@@ -250,15 +241,15 @@ class Scheduler(RunState):
     def new_clock_and_random(self, name: str) -> ClockAndRandom:
         """Create and register the clock and randomness of the main thread or of a named job."""
         reads = self.journal.reads.get(name, Reads())
-        made = ClockAndRandom(self.journal.beginning, name, self.clock.now, reads)
-        made.seed(self.journal.seed)
-        self._clocks_and_random[name] = made
-        return made
+        sources = ClockAndRandom(self.journal.beginning, name, self.clock.now, reads)
+        sources.seed(self.journal.seed)
+        self._clocks_and_random[name] = sources
+        return sources
 
     def save_reads(self) -> None:
         """Write the clock reads to the journal. Call this before the journal is copied."""
-        for name, seen in list(self._clocks_and_random.items()):
-            self.journal.reads[name] = seen.reads()
+        for name, sources in list(self._clocks_and_random.items()):
+            self.journal.reads[name] = sources.reads()
 
     @property
     def is_idle(self) -> bool:
@@ -290,35 +281,40 @@ class Scheduler(RunState):
         if self._gate.drained:
             self._wait_for_release()
             return
-        self._pending = [arrival for arrival in self._pending if not arrival.is_obsolete()]
-        arrival = self.loop.choose_event(self._pending, self) if self._pending else None
-        if arrival is not None:
-            self._pending.remove(arrival)
-            kind, number = arrival.key
+        self._pending = [
+            pending_event for pending_event in self._pending if not pending_event.is_obsolete()
+        ]
+        pending_event = self.loop.choose_event(self._pending, self) if self._pending else None
+        if pending_event is not None:
+            self._pending.remove(pending_event)
+            kind, number = pending_event.key
             timer = self.clock.timers.get(number) if kind == TIMER else None
             event = Event(
                 kind, number, self.journal.issued, *self.clock.stamp(timer, self._main.at_us)
             )
             self.journal.hear(event)
-            self._deliver(arrival, event)
+            self._deliver(pending_event, event)
 
     def _deliver_saved(self, event: Event) -> None:
         """Deliver a saved event, wait if it may still arrive, or else report a mismatch."""
-        stands_there = event.issued == self.journal.issued
-        arrival = self._take(event.key) if stands_there else None
-        if arrival is not None:
+        at_same_call = event.issued == self.journal.issued
+        pending_event = self._take(event.key) if at_same_call else None
+        if pending_event is not None:
             self.journal.hear_again()
             self.clock.set_to(event)
-            self._deliver(arrival, event)
-        elif (stands_there and self._may_still_arrive(event)) or self._deliver_unsaved_job():
+            self._deliver(pending_event, event)
+        elif (at_same_call and self._may_still_arrive(event)) or self._deliver_unsaved_job():
             return
         elif self.skip_missing_jobs():
             self.mark_active()
-        elif stands_there:
-            self._on_mismatch(f"nothing waits for {event.kind} {event.number}, which came next")
+        elif at_same_call:
+            self._on_mismatch(
+                f"the loop does not wait for {event.kind} {event.number}, the next recorded event"
+            )
         else:
             self._on_mismatch(
-                f"it waits after {self.journal.issued} calls; the saved run had made {event.issued}"
+                f"the loop waits after {self.journal.issued} calls, but the saved run had made "
+                f"{event.issued}"
             )
 
     def skip_missing_jobs(self) -> bool:
@@ -343,10 +339,10 @@ class Scheduler(RunState):
         such a job is still working.
         """
         new = self.jobs.new()
-        for arrival in self._pending:
-            if arrival.key in [(JOB_EVENT, job.number) for job in new]:
-                self._pending.remove(arrival)
-                self._deliver(arrival, None)
+        for pending_event in self._pending:
+            if pending_event.key in [(JOB_EVENT, job.number) for job in new]:
+                self._pending.remove(pending_event)
+                self._deliver(pending_event, None)
                 return True
         return any(job.working for job in new)
 
@@ -356,10 +352,10 @@ class Scheduler(RunState):
         if kind == TIMER:
             timer = self.clock.timers.get(number)
             return None if timer is None else PendingEvent(key, timer.fire, timer.cancelled)
-        for arrival in self._pending:
-            if arrival.key == key:
-                self._pending.remove(arrival)
-                return arrival
+        for pending_event in self._pending:
+            if pending_event.key == key:
+                self._pending.remove(pending_event)
+                return pending_event
         return None
 
     def _may_still_arrive(self, event: Event) -> bool:
@@ -377,21 +373,21 @@ class Scheduler(RunState):
         """Report a replay mismatch if this saved wake-up is still awaited at its timeout."""
         if self.journal.next_event() is event and not self.over:
             self._on_mismatch(
-                f"nobody woke its task {event.number} within {WAKE_UP_WAIT_S:g} s, "
-                "which is what happened next the last time"
+                f"task {event.number} was woken at this point of the saved run, but was not woken "
+                f"within {WAKE_UP_WAIT_S:g} s in the replay"
             )
 
-    def _deliver(self, arrival: PendingEvent, event: Event | None) -> None:
+    def _deliver(self, pending_event: PendingEvent, event: Event | None) -> None:
         """Deliver a pending event to the run, setting its clock to the time in `event`."""
         if event is not None:
             self._main.set(event.at_us, event.wall_us)
-        for line in list(self._clocks_and_random.values()) if self.journal.forks else ():
-            line.seed(self.journal.seed)
+        for sources in list(self._clocks_and_random.values()) if self.journal.forks else ():
+            sources.seed(self.journal.seed)
         self.fire(STIR)
         self._on_active()
         before = CURRENT.set(self)  # callbacks scheduled by the delivery belong to the run
         try:
-            arrival.deliver()
+            pending_event.deliver()
         finally:
             CURRENT.reset(before)
             self.schedule_idle_check()
@@ -399,12 +395,16 @@ class Scheduler(RunState):
     def _finish_replay(self) -> None:
         """End the replay and go live, or report a mismatch if the run is not in the saved state."""
         if self.journal.left:
-            self._on_mismatch(f"it stands still, with {self.journal.left} calls not made again")
+            self._on_mismatch(
+                f"the loop is idle, but has not repeated {self.journal.left} recorded calls"
+            )
             return
         for number, reply in list(self._replies.items()):
             entry = self.journal.entry(number)
             if entry.abandoned and not reply.done():
-                self._on_mismatch(f"it waits for call {number}, which it had given up")
+                self._on_mismatch(
+                    f"the loop waits for call {number}, which the saved run had abandoned"
+                )
                 return
         self.fire(CATCH_UP)
         for timer in self.clock.timers.values():  # timeouts keep their remaining time (H6)
@@ -431,8 +431,8 @@ class Scheduler(RunState):
         """
         self.fire(event)
         self.clock.start()
-        for arrival in self._pending:
-            arrival.deliver()
+        for pending_event in self._pending:
+            pending_event.deliver()
         self._pending = []
 
     def release(self) -> None:
@@ -446,23 +446,23 @@ class Scheduler(RunState):
         self.jobs = ThreadJobs(weakref.proxy(self))  # for tasks that the loop left behind
 
     def enqueue(
-        self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
+        self, kind: str, number: int, deliver: Callable[[], None], is_obsolete: Callable[[], bool]
     ) -> None:
         """Queue an event for `deliver` to deliver, or deliver it now if the run is over."""
         if self.over:
-            hand_over()
+            deliver()
         else:
-            self._pending.append(PendingEvent((kind, number), hand_over, void))
+            self._pending.append(PendingEvent((kind, number), deliver, is_obsolete))
             self.mark_active()
 
     # -- replies -------------------------------------------------------------------------------
 
-    def wait_for(self, number: int, told: Outcome | None) -> asyncio.Future[Any]:
-        """Return a future for the outcome of call `number`. `told` is its saved outcome, if any."""
+    def wait_for(self, number: int, saved_outcome: Outcome | None) -> asyncio.Future[Any]:
+        """Return a future for the outcome of call `number`. A replay passes its saved outcome."""
         reply: asyncio.Future[Any] = self.loop.create_future()
         self._replies[number] = reply
-        if told is not None:
-            self.enqueue_outcome(number, told)
+        if saved_outcome is not None:
+            self.enqueue_outcome(number, saved_outcome)
         return reply
 
     def enqueue_outcome(self, number: int, outcome: Outcome) -> None:
@@ -471,7 +471,7 @@ class Scheduler(RunState):
         if reply is None:
             return
 
-        def hand_over() -> None:
+        def deliver() -> None:
             """Resolve the call's future with its outcome, unless it is already done."""
             self._replies.pop(number, None)
             if reply.done():
@@ -481,7 +481,7 @@ class Scheduler(RunState):
             else:
                 reply.set_result(outcome)
 
-        self.enqueue(REPLY, number, hand_over, reply.done)
+        self.enqueue(REPLY, number, deliver, reply.done)
 
     # -- scheduling the run's callbacks --------------------------------------------------------
 
@@ -496,7 +496,7 @@ class Scheduler(RunState):
         """
         own = self.over or CURRENT.get() is self
         if not own and _is_cancelled(callback):  # a cancellation at shutdown must not wait
-            self.mark_unreplayable("is cancelled by somebody else")
+            self.mark_unreplayable("is cancelled by code outside its run")
             own = True
         self._scheduled += own
         if own:
@@ -509,9 +509,7 @@ class Scheduler(RunState):
         number = 0 if task is self._root else getattr(task, "number", None)
         if number is None:
             number = -1
-            self.mark_unreplayable(
-                f"is called back by something that it does not wait for: {callback!r}"
-            )
+            self.mark_unreplayable(f"receives a callback from outside its run: {callback!r}")
         self.enqueue(WAKE_UP, number, lambda: run_now(handle), handle.cancelled)
 
 

@@ -71,11 +71,13 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
         digest = _digest(args, kwargs)
         if run.loop.is_this_thread():
             return _result(run.transport.step_now(name, digest, lambda: _call_outcome(bound)))
-        aside = run.transport.step(name, digest, lambda: asyncio.to_thread(_call_outcome, bound))
-        return _result(asyncio.run_coroutine_threadsafe(aside, run.loop).result())
+        in_thread = run.transport.step(
+            name, digest, lambda: asyncio.to_thread(_call_outcome, bound)
+        )
+        return _result(asyncio.run_coroutine_threadsafe(in_thread, run.loop).result())
 
-    made: Any = asynchronous if inspect.iscoroutinefunction(work) else blocking
-    return made  # type: ignore[no-any-return]  # it has the signature of `work`
+    wrapper: Any = asynchronous if inspect.iscoroutinefunction(work) else blocking
+    return wrapper  # type: ignore[no-any-return]  # it has the signature of `work`
 
 
 def _current_scheduler() -> Any:

@@ -22,7 +22,7 @@ from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import JOB, THIS_THREAD
 from quiesce.participants.rollouts.journal import JOB_EVENT, Journal
 
-JOB_OF, BEGAN = "job ", " > "  # a job's name is like "job parent 1 > child 2"
+JOB_PREFIX, CHILD_SEPARATOR = "job ", " > "  # a job's name is like "job parent 1 > child 2"
 
 
 @define(eq=False)
@@ -33,7 +33,7 @@ class ThreadJob:
         name: The function's name and a counter, which are the same in a replay.
         number: A hash of the name.
         calls: How many of its calls are in flight.
-        begun: The jobs that it started.
+        children: The jobs that it started.
     """
 
     name: str
@@ -41,12 +41,12 @@ class ThreadJob:
     clock_and_random: ClockAndRandom
     done: bool = False
     calls: int = 0
-    begun: list[ThreadJob] = field(factory=list)
+    children: list[ThreadJob] = field(factory=list)
 
     @property
     def working(self) -> bool:
         """Whether the job is unfinished, and waits neither for a call nor for a job it started."""
-        return not (self.done or self.calls or any(not job.done for job in self.begun))
+        return not (self.done or self.calls or any(not job.done for job in self.children))
 
 
 class JobScheduler(Protocol):
@@ -65,9 +65,9 @@ class JobScheduler(Protocol):
         """Create the replayable clock and random generators of the named job."""
 
     def enqueue(
-        self, kind: str, number: int, hand_over: Callable[[], None], void: Callable[[], bool]
+        self, kind: str, number: int, deliver: Callable[[], None], is_obsolete: Callable[[], bool]
     ) -> None:
-        """Queue an event. `hand_over` delivers it, and `void` says if it is no longer needed."""
+        """Queue an event. `deliver` delivers it, unless `is_obsolete` returns True by then."""
 
 
 class ThreadJobs:
@@ -77,9 +77,9 @@ class ThreadJobs:
         self._run, self._loop = run, run.loop
         # Maps the number of each job of the saved run to the name of the job that started it.
         self._saved = {
-            _number_of(name): name.rpartition(BEGAN)[0]
+            _job_number(name): name.rpartition(CHILD_SEPARATOR)[0]
             for name in run.journal.reads
-            if name.startswith(JOB_OF)
+            if name.startswith(JOB_PREFIX)
         }
         self._jobs: dict[int, ThreadJob] = {}
         self._open: dict[int, ThreadJob] = {}  # jobs that are not yet known to be done
@@ -106,7 +106,7 @@ class ThreadJobs:
         job = self._jobs.get(number)
         if job is None:
             parent = self._saved.get(number, "")
-            return bool(parent) and self.may_still_send(_number_of(parent))
+            return bool(parent) and self.may_still_send(_job_number(parent))
         return not job.done
 
     def is_missing(self, number: int) -> bool:
@@ -121,11 +121,13 @@ class ThreadJobs:
 
     def start(self, submit: Callable[[Any], Any], work: Callable[[], Any]) -> Any:
         """Implement `run_in_executor` for the run, and return the future of the result."""
-        job = self._new(_name_of(work))
+        job = self._new(_function_name(work))
         outer = self._loop.new_future(job.number)
-        in_its_name = functools.partial(copy_context().run, _do, job, work)
-        inner = Context().run(submit, in_its_name)
-        inner.add_done_callback(lambda _: self._ended(job, inner, outer), context=Context())
+        in_run_context = functools.partial(copy_context().run, _run_as_job, job, work)
+        inner = Context().run(submit, in_run_context)
+        inner.add_done_callback(
+            lambda _: self._enqueue_result(job, inner, outer), context=Context()
+        )
         outer.add_done_callback(lambda _: outer.cancelled() and inner.cancel())
         return outer
 
@@ -134,12 +136,12 @@ class ThreadJobs:
         parent = self.current()
         if parent is None and not self._loop.is_this_thread():
             return work  # the origin of this thread is unknown
-        job = self._new(_name_of(work), parent)
+        job = self._new(_function_name(work), parent)
 
         def adopted(*args: Any, **kwargs: Any) -> Any:
             """Run the work as this job, then mark it done and notify the run's scheduler."""
             try:
-                return _do(job, work, *args, **kwargs)
+                return _run_as_job(job, work, *args, **kwargs)
             finally:
                 job.done = True
                 with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -149,20 +151,20 @@ class ThreadJobs:
 
     def _new(self, function: str, parent: ThreadJob | None = None) -> ThreadJob:
         """Create and register a job for this function, under a name that a replay reproduces."""
-        where = f"{parent.name}{BEGAN}{function}" if parent else f"{JOB_OF}{function}"
+        where = f"{parent.name}{CHILD_SEPARATOR}{function}" if parent else f"{JOB_PREFIX}{function}"
         self._names[where] += 1
         name = f"{where} {self._names[where]}"
-        number = _number_of(name)
+        number = _job_number(name)
         job = ThreadJob(name, number, self._run.new_clock_and_random(name))
         self._jobs[number] = self._open[number] = job
         if parent is not None:
-            parent.begun.append(job)
+            parent.children.append(job)
         return job
 
-    def _ended(self, job: ThreadJob, inner: Any, outer: Any) -> None:
+    def _enqueue_result(self, job: ThreadJob, inner: Any, outer: Any) -> None:
         """Queue an event that copies the result of the executor's future `inner` to `outer`."""
 
-        def hand_over() -> None:
+        def deliver() -> None:
             """Mark the job done, and copy its result, error or cancellation to `outer`."""
             job.done = True
             if outer.done():
@@ -178,7 +180,7 @@ class ThreadJobs:
         if job.done:
             self._run.mark_active()
         else:
-            self._run.enqueue(JOB_EVENT, job.number, hand_over, outer.done)
+            self._run.enqueue(JOB_EVENT, job.number, deliver, outer.done)
 
     def call_soon_threadsafe(
         self, callback: Any, args: tuple[Any, ...], send: Callable[..., Any]
@@ -187,25 +189,25 @@ class ThreadJobs:
         job, context = self.current(), copy_context()
         context.run(JOB.set, job)
         handle = asyncio.Handle(callback, args, self._loop, context)
-        send(self._sent, job, handle, context=Context())
+        send(self._enqueue_callback, job, handle, context=Context())
         return handle
 
-    def _sent(self, job: ThreadJob | None, handle: asyncio.Handle) -> None:
+    def _enqueue_callback(self, job: ThreadJob | None, handle: asyncio.Handle) -> None:
         """Queue a thread's callback as an event. An unknown thread makes the run unsaveable."""
         if job is None:
             self._run.mark_unreplayable(
-                "is called by a thread of which nobody knows who started it"
+                "receives a callback from a thread that its run did not start"
             )
         number = 0 if job is None else job.number
         self._run.enqueue(JOB_EVENT, number, lambda: run_now(handle), handle.cancelled)
 
 
-def _number_of(name: str) -> int:
+def _job_number(name: str) -> int:
     """Return a job's number, which is a stable hash of its name."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:6])
 
 
-def _do(job: ThreadJob, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def _run_as_job(job: ThreadJob, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Call `work` with `job` set as this thread's current job."""
     before, THIS_THREAD.job = THIS_THREAD.job, job
     try:
@@ -214,7 +216,7 @@ def _do(job: ThreadJob, work: Callable[..., Any], *args: Any, **kwargs: Any) -> 
         THIS_THREAD.job = before
 
 
-def _name_of(work: Any) -> str:
+def _function_name(work: Any) -> str:
     """Return the function's name, unwrapping partials and the `Context.run` of `to_thread`."""
     while isinstance(work, functools.partial):
         in_context = isinstance(getattr(work.func, "__self__", None), Context)

@@ -58,8 +58,8 @@ def shell_wrapper(shell: str) -> str:
     )
 
 
-def as_list(given: str | Iterable[str]) -> list[str]:
-    return [given] if isinstance(given, str) else list(given)
+def as_list(value: str | Iterable[str]) -> list[str]:
+    return [value] if isinstance(value, str) else list(value)
 
 
 def inside_path(argument: str, path: object) -> str:
@@ -119,7 +119,7 @@ class _Program:
         )  # fmt: skip
         self._in_setup, self._setup_is_unknown, self._changes_are_setup = True, False, new
         # A saved state that is written only after the setup has run again.
-        self.unwritten: tuple[State, Contents] | None = None
+        self.pending_state: tuple[State, Contents] | None = None
 
     async def wait(self) -> Exit:
         """Wait until the program exits. Raise SandboxError if the sandbox is stopped first."""
@@ -132,14 +132,14 @@ class _Program:
         """Run another command in the workspace, first writing any pending restored files."""
         # A restore does not repeat this command, so its changes must not count as setup.
         self._changes_are_setup = False
-        if self.unwritten:
-            await self.put(*self.unwritten)
+        if self.pending_state:
+            await self.put(*self.pending_state)
         return await self._run(command, self._env, {}, "")
 
     async def save(self, contents: Contents) -> State:
         """Return the state of the files and processes, or raise IncompleteState."""
-        if self.unwritten:
-            await self.put(*self.unwritten)
+        if self.pending_state:
+            await self.put(*self.pending_state)
         if self._in_setup:  # the first save comes with the first model call
             self._in_setup, self._setup_is_unknown = False, True
             running = await self._processes.end_setup()
@@ -147,7 +147,9 @@ class _Program:
                 await self._workspace.end_setup(contents, running)
             self._setup_is_unknown = False
         if self._setup_is_unknown:
-            raise IncompleteState("its first save failed, so what its setup did is not known")
+            raise IncompleteState(
+                "the sandbox's first save failed, so the changes made by its setup are unknown"
+            )
         # Check processes first, or one that ends during the copy could have half its files saved.
         expected = await self._processes.check()
         state = await self._workspace.save(contents)
@@ -164,7 +166,7 @@ class _Program:
         if state.value.get("task_only"):
             await self._workspace.put_task(state, contents, await self._processes.running())
             return
-        self._in_setup, self.unwritten = False, None
+        self._in_setup, self.pending_state = False, None
         running = await self._processes.restore(state.value.get("processes"))
         await self._workspace.put(state, contents, running)
         await self._processes.note_restored_files()
@@ -210,7 +212,7 @@ class ToolSandbox(ABC):
     async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
         if not self._swept:
             self._swept = True
-            await self._sweep()
+            await self._remove_abandoned()
         claim = self._scratch.claim(launch.name)
         opening = asyncio.create_task(self._open(launch, claim.path))
         self._started[launch.name] = started = _Started(claim, opening)
@@ -221,7 +223,7 @@ class ToolSandbox(ABC):
         await workspace.begin(state, contents)
         started.program = _Program(opened, launch, workspace, self._stateless, new=state is None)
         if state is not None and workspace.writes_late:
-            started.program.unwritten = state, contents
+            started.program.pending_state = state, contents
         return started.program
 
     async def save(self, name: str, contents: Contents) -> State:
@@ -258,7 +260,7 @@ class ToolSandbox(ABC):
         """Return the program in the named sandbox, or raise SandboxError if none runs."""
         started = self._started.get(name)
         if started is None or started.program is None:
-            raise SandboxError(f"the sandbox {name} does not run")
+            raise SandboxError(f"the sandbox {name} is not running")
         return started.program
 
     async def _remove(self, claim: LockedFolder) -> None:
@@ -269,12 +271,16 @@ class ToolSandbox(ABC):
         finally:
             claim.release()
 
-    async def _sweep(self) -> None:
+    async def _remove_abandoned(self) -> None:
         """Remove the sandboxes that dead servers left behind (P12)."""
         for claim in self._scratch.abandoned():
             try:
                 await self._remove(claim)
             except Exception as error:  # noqa: BLE001  a provider may raise anything
-                log.warning("cannot remove %s, which a dead server left: %r", claim.path, error)
+                log.warning(
+                    "Could not remove the sandbox %s, left by a server that died: %r",
+                    claim.path,
+                    error,
+                )
             else:
-                log.info("removed the sandbox %s, which a dead server left", claim.path.name)
+                log.info("Removed the sandbox %s, left by a server that died.", claim.path.name)

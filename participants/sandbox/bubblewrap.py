@@ -69,8 +69,8 @@ def find() -> str:
 @functools.cache
 def _version(path: str) -> tuple[int, ...]:
     """Run `bwrap --version`, and return (major, minor)."""
-    said = subprocess.run([path, "--version"], capture_output=True, text=True, check=False).stdout
-    return tuple(map(int, re.findall(r"\d+", said)[:2]))
+    output = subprocess.run([path, "--version"], capture_output=True, text=True, check=False).stdout
+    return tuple(map(int, re.findall(r"\d+", output)[:2]))
 
 
 def prepare(

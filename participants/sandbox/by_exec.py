@@ -30,7 +30,7 @@ from quiesce.participants.sandbox.port import Launch, SandboxError, parse_respon
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, TrackedFolder
 
-NOTE = "container"  # the host file that records the container's id, for cleanup
+ID_FILE = "container"  # the host file that records the container's id, for cleanup
 
 
 class Provider(Protocol):
@@ -126,17 +126,17 @@ class ExecSandbox(ToolSandbox):
         except Exception as error:
             raise SandboxError(f"the provider cannot create a container: {error}") from error
         await to_daemon(_write_container_id, folder, container)
-        ours = INSTALL_DIR if self._records else TEMPORARY
-        script, request = await to_daemon(self._installation, ours)
-        said = await self._exec(container, [self._python, "-IS", "-c", script], request)
-        layout = self._layout(parse_response(said, _Installed)[0], ours)
-        tool = [f"{ours}/{INTERPRETER}", "-IS", f"{ours}/tool.py"]
+        install_dir = INSTALL_DIR if self._records else TEMPORARY
+        script, request = await to_daemon(self._installation, install_dir)
+        output = await self._exec(container, [self._python, "-IS", "-c", script], request)
+        layout = self._layout(parse_response(output, _Installed)[0], install_dir)
+        tool = [f"{install_dir}/{INTERPRETER}", "-IS", f"{install_dir}/tool.py"]
         send = partial(self._exec, container, tool)
         return SandboxConnection(send, layout, records_commands=self._records)
 
-    def _layout(self, found: _Installed, ours: str) -> Layout:
-        """Decide which folders to save, watch or ignore. `ours` has quiesce's scripts."""
-        ignored = [ours, *self._ignored]
+    def _layout(self, found: _Installed, install_dir: str) -> Layout:
+        """Decide which folders to save, watch or ignore. `install_dir` has quiesce's scripts."""
+        ignored = [install_dir, *self._ignored]
 
         def considered(mounts: list[str]) -> list[str]:
             """Return the mount points that are not below an ignored path."""
@@ -151,13 +151,13 @@ class ExecSandbox(ToolSandbox):
         ):
             tops.setdefault(top.path, top)
         read_only = considered(found.read_only)
-        return Layout([*tops.values()], found.home, f"{ours}/baseline", read_only, ignored)
+        return Layout([*tops.values()], found.home, f"{install_dir}/baseline", read_only, ignored)
 
-    def _installation(self, ours: str) -> tuple[str, bytes]:
+    def _installation(self, install_dir: str) -> tuple[str, bytes]:
         """Return the source of install.py and the JSON request for its stdin."""
         own = ["/", "/bin", "/tmp", tempfile.gettempdir(), os.path.expanduser("~")]
         request = {
-            "folder": ours,
+            "folder": install_dir,
             "interpreter": INTERPRETER,
             "saved": self._folders,
             "server": install.identities([*own, *os.get_exec_path(), *self._folders]),
@@ -181,10 +181,10 @@ class ExecSandbox(ToolSandbox):
 
 def _write_container_id(folder: Path, container: str) -> None:
     """Record the container's id atomically in the sandbox's host folder."""
-    (folder / f"{NOTE}.new").write_text(container, encoding="utf-8")
-    (folder / f"{NOTE}.new").replace(folder / NOTE)
+    (folder / f"{ID_FILE}.new").write_text(container, encoding="utf-8")
+    (folder / f"{ID_FILE}.new").replace(folder / ID_FILE)
 
 
 def _read_container_id(folder: Path) -> str:
     """Return the container id recorded in the sandbox's host folder, or ""."""
-    return (folder / NOTE).read_text(encoding="utf-8") if (folder / NOTE).exists() else ""
+    return (folder / ID_FILE).read_text(encoding="utf-8") if (folder / ID_FILE).exists() else ""

@@ -65,11 +65,11 @@ class NemoGymProvider:
         handle, at = self._handles[container], f"{TEMPORARY}/{secrets.token_hex(8)}"
         await self._upload(handle, stdin, f"{at}.new")
         start, poll = START.format(at=at, command=shlex.join(command)), POLL.format(at=at)
-        said, pause_s = await self._shell(handle, start + poll, detaches=True), 0.05
-        while said.strip() == "runs":
+        output, pause_s = await self._shell(handle, start + poll, detaches=True), 0.05
+        while output.strip() == "runs":
             await asyncio.sleep(pause_s := min(1.5 * pause_s, POLL_S))
-            said = await self._poll(handle, poll)
-        code, _, errors = said.partition("\n")
+            output = await self._poll(handle, poll)
+        code, _, errors = output.partition("\n")
         stdout = await self._download(handle, f"{at}.out") if code == "0" else None
         await self._shell(handle, f"rm -f {at}.*")
         if stdout is None:
@@ -79,19 +79,24 @@ class NemoGymProvider:
     async def remove(self, container: str) -> None:
         handle = self._handles.pop(container, None)
         if handle is None and container.startswith("["):
-            handle = await self._of_a_dead_server(*json.loads(container))
+            handle = await self._reconnect_orphan(*json.loads(container))
         if handle is not None:
             await self._provider.close(handle)
 
-    async def _of_a_dead_server(self, sandbox_id: str, descriptor: Any) -> Any:
+    async def _reconnect_orphan(self, sandbox_id: str, descriptor: Any) -> Any:
         """Connect to a sandbox that a dead server left, or log a warning and return None."""
-        why = "this provider cannot connect to one"
+        why = "the provider does not support reconnecting"
         if descriptor is not None:
             try:
                 return await self._provider.connect(descriptor)
             except Exception as error:  # noqa: BLE001  no error type means "already gone"
                 why = repr(error)
-        log.warning("a dead server's sandbox %s may still run: %s", sandbox_id, why)
+        log.warning(
+            "Could not remove the sandbox %s, left by a server that died (%s). Remove it by hand "
+            "if it is still running.",
+            sandbox_id,
+            why,
+        )
         return None
 
     async def _poll(self, handle: Any, script: str) -> str:
@@ -134,5 +139,5 @@ def _write(file: Path, data: bytes) -> None:
 def _read(file: Path) -> bytes:
     """Return a downloaded file's bytes. Raise SandboxError unless it is a regular file."""
     if file.is_symlink() or not file.is_file():  # `docker cp` copies a link as a link (P11)
-        raise SandboxError("the file with its output was replaced")
+        raise SandboxError("the command's output file in the sandbox is no longer a regular file")
     return file.read_bytes()

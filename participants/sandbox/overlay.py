@@ -1,4 +1,4 @@
-"""Sandboxes that run on this host, using bubblewrap."""
+"""Sandboxes that run on this host with bubblewrap, and their host checks, images and relays."""
 
 from __future__ import annotations
 
@@ -33,11 +33,15 @@ from quiesce.participants.sandbox.port import Launch, SandboxError
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout
 
-# --------------------------------------------------------------------------------------------------
-# Checks that this host can run an `OverlaySandbox`, and names the cause if it cannot (P25).
-
-
 PROC = Path("/proc")
+# Per port and sandbox. Further connections wait, and use no descriptor on the host.
+MAX_CONNECTIONS = 256
+PIECE_BYTES = 1 << 16
+Folder = Path | str
+RESPONSE_BYTES = 1 << 29  # limit on the tool's response, enough to list about two million files
+
+
+# -- checking the host (P25) -----------------------------------------------------------------------
 
 
 def check(bwrap: str, scratch: Path, *, overlay: bool) -> None:
@@ -80,17 +84,17 @@ def _check_scratch(folder: Path) -> None:
 @functools.cache  # only a success is cached
 def _check_namespaces(bwrap: str) -> None:
     """Raise SandboxError if bubblewrap cannot start a sandbox on this host."""
-    _try_out(bwrap)
+    _run_trial(bwrap)
 
 
 def _check_overlay(bwrap: str, folder: Path) -> None:
     """Raise SandboxError if bubblewrap cannot mount an overlay from this folder."""
     with tempfile.TemporaryDirectory(dir=folder) as trial:
         lower, upper, work = (tempfile.mkdtemp(dir=trial) for _ in range(3))
-        _try_out(bwrap, ("/trial", "--overlay-src", lower, "--overlay", upper, work))
+        _run_trial(bwrap, ("/trial", "--overlay-src", lower, "--overlay", upper, work))
 
 
-def _try_out(bwrap: str, *mounts: bubblewrap.Mount) -> None:
+def _run_trial(bwrap: str, *mounts: bubblewrap.Mount) -> None:
     """Run `true` in a sandbox with these extra mounts, and raise SandboxError if it fails."""
     command = [*bubblewrap.command_line(bwrap, [*bubblewrap.system_mounts(), *mounts]), "true"]
     done = subprocess.run(command, env=bubblewrap.ENV, capture_output=True, check=False)
@@ -148,9 +152,7 @@ def _read(name: str) -> str:
     return ""
 
 
-# --------------------------------------------------------------------------------------------------
-# Copies an image for one sandbox.
-#
+# -- copying an image ------------------------------------------------------------------------------
 # Only a copy behaves like an ordinary file system. An unprivileged overlay cannot rename the
 # image's folders, and breaks its hard links on write (P25).
 
@@ -194,13 +196,7 @@ class ImageCopier:
         return done.stdout
 
 
-# --------------------------------------------------------------------------------------------------
-# Relays connections from a sandbox's network to the same port on the host's loopback.
-
-
-# Per port and sandbox. Further connections wait, and use no descriptor on the host.
-MAX_CONNECTIONS = 256
-PIECE_BYTES = 1 << 16
+# -- relaying connections to the host's loopback ---------------------------------------------------
 
 
 async def relay(listener: socket.socket, accepted: Callable[[], None] = lambda: None) -> None:
@@ -216,7 +212,7 @@ async def relay(listener: socket.socket, accepted: Callable[[], None] = lambda: 
                 await asyncio.sleep(0.1)
                 continue
             accepted()
-            task = connections.create_task(_carry(inner, listener.getsockname()))
+            task = connections.create_task(_relay_connection(inner, listener.getsockname()))
             task.add_done_callback(lambda _, inner=inner: inner.close())  # type: ignore[misc]
             task.add_done_callback(lambda _: room.release())
 
@@ -234,7 +230,7 @@ async def _accepted(listener: socket.socket) -> socket.socket:
     return inner
 
 
-async def _carry(inner: socket.socket, address: tuple[str, int]) -> None:
+async def _relay_connection(inner: socket.socket, address: tuple[str, int]) -> None:
     """Connect to `address`, and copy bytes both ways between it and `inner` until both end."""
     with contextlib.suppress(OSError), socket.socket() as outer:
         outer.setblocking(False)
@@ -255,12 +251,7 @@ async def _pump(source: socket.socket, sink: socket.socket) -> None:
         sink.shutdown(socket.SHUT_WR)
 
 
-# --------------------------------------------------------------------------------------------------
-# Sandboxes that run on this host, using bubblewrap.
-
-
-Folder = Path | str
-ANSWER_BYTES = 1 << 29  # limit on the tool's response, enough to list about two million files
+# -- the sandbox -----------------------------------------------------------------------------------
 
 
 class OverlaySandbox(ToolSandbox):
@@ -319,9 +310,12 @@ class OverlaySandbox(ToolSandbox):
 
     async def _open(self, launch: Launch, folder: Path) -> SandboxConnection:
         """Start a bubblewrap sandbox in `folder`, and relay its allowed ports to the host."""
-        door = urlsplit(launch.door)
-        if door.hostname != "127.0.0.1" or door.port is None:
-            raise SandboxError("OverlaySandbox reaches the door on 127.0.0.1: leave out door_host")
+        gateway = urlsplit(launch.door)
+        if gateway.hostname != "127.0.0.1" or gateway.port is None:
+            raise SandboxError(
+                "OverlaySandbox can reach the server's gateway only on 127.0.0.1. Leave out "
+                "door_host"
+            )
         image = self._image
         image = self._layer("image", image(launch.task)) if callable(image) else image
         layers = {self._place: image, **self._layers} | {self._place: image}
@@ -329,7 +323,7 @@ class OverlaySandbox(ToolSandbox):
             bubblewrap.prepare, self._bwrap, folder, layers, self._read_only, self._copy
         )
         self._running[folder] = stack = contextlib.AsyncExitStack()
-        ports = list({door.port, *self._ports})
+        ports = list({gateway.port, *self._ports})
         host, baseline, listeners = await self._spawn(stack, command, ports, folder)
         relayed = Counter[str]()
         for listener in listeners:
@@ -348,7 +342,7 @@ class OverlaySandbox(ToolSandbox):
             The connection to that process, which exits when the connection closes; the path of the
             baseline file, whose descriptor no program can reach; and a listener for each port.
         """
-        errors, kept = folder / "errors", folder / "baseline"
+        errors, baseline_path = folder / "errors", folder / "baseline"
         host, inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
         stack.enter_context(host)
         tool = (
@@ -358,7 +352,7 @@ class OverlaySandbox(ToolSandbox):
             inside.fileno(),
             *ports,
         )
-        with inside, open(errors, "wb") as stderr, open(kept, "wb") as file:  # noqa: ASYNC230  new
+        with inside, open(errors, "wb") as stderr, open(baseline_path, "wb") as file:  # noqa: ASYNC230  new
             baseline = f"/proc/self/fd/{file.fileno()}"
             process = await asyncio.create_subprocess_exec(
                 *command, *map(str, tool), env=bubblewrap.ENV,
@@ -386,7 +380,7 @@ class OverlaySandbox(ToolSandbox):
 
 async def _send(host: socket.socket, request: bytes) -> bytes:
     """Send a request over a new socket pair, and return the tool's response."""
-    loop, answer = asyncio.get_running_loop(), bytearray()
+    loop, response = asyncio.get_running_loop(), bytearray()
     ours, theirs = socket.socketpair()
     try:
         with ours:
@@ -395,26 +389,26 @@ async def _send(host: socket.socket, request: bytes) -> bytes:
             ours.setblocking(False)
             await loop.sock_sendall(ours, request)
             ours.shutdown(socket.SHUT_WR)
-            while len(answer) < ANSWER_BYTES and (piece := await loop.sock_recv(ours, 1 << 20)):
-                answer += piece
+            while len(response) < RESPONSE_BYTES and (piece := await loop.sock_recv(ours, 1 << 20)):
+                response += piece
     except OSError as error:
         raise SandboxError(f"the sandbox has died: {error.strerror}") from None
-    if not answer:
+    if not response:
         raise SandboxError("the sandbox has died, or its processes were killed")
-    return bytes(answer)
+    return bytes(response)
 
 
-def _existing(argument: str, given: Folder) -> Path:
+def _existing(argument: str, value: Folder) -> Path:
     """Return the absolute path, or raise a ValueError naming `argument` if it does not exist."""
-    path = Path(os.path.abspath(os.path.expanduser(given)))
-    if not str(given) or not path.exists():
-        raise ValueError(f"{argument}: {str(given)!r} does not exist (looked for {path})")
+    path = Path(os.path.abspath(os.path.expanduser(value)))
+    if not str(value) or not path.exists():
+        raise ValueError(f"{argument}: {str(value)!r} does not exist (looked for {path})")
     return path
 
 
-def _layer(argument: str, given: Folder, *, copied: bool) -> Path:
+def _layer(argument: str, value: Folder, *, copied: bool) -> Path:
     """Return an image folder's real path, or raise a ValueError naming `argument` if unusable."""
-    path = _existing(argument, given).resolve()
+    path = _existing(argument, value).resolve()
     if not path.is_dir():
         raise ValueError(f"{argument}: {path} must be a folder; unpack it first")
     if not copied and (path.stat().st_uid, path.stat().st_gid) != (os.geteuid(), os.getegid()):

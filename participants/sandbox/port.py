@@ -1,4 +1,4 @@
-"""The interface between a program server and a sandbox (specs/programs.md)."""
+"""The interfaces of a sandbox and of the tool inside it (specs/programs.md)."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.contents import Contents
 
 T = TypeVar("T")
+Send = Callable[[bytes], Awaitable[bytes]]  # sends a request to the tool and returns its response
 
 
 class SandboxError(Exception):
@@ -152,11 +153,7 @@ class Sandbox(Protocol):
         """Delete external states that no snapshot needs. A state may be passed more than once."""
 
 
-# --------------------------------------------------------------------------------------------------
-# Sends requests to the tool inside a sandbox, and validates its responses (P11).
-
-
-Send = Callable[[bytes], Awaitable[bytes]]  # sends a request to the tool and returns its response
+# -- requests to the tool inside a sandbox (P11) ---------------------------------------------------
 
 
 class _ErrorResponse(msgspec.Struct):
@@ -171,16 +168,18 @@ async def call_tool(
     Raises:
         SandboxError: The operation failed, or the response is malformed.
     """
-    answer = await send(json.dumps(request).encode() + b"\n" + data)
-    return await to_daemon(parse_response, answer, kind)
+    response = await send(json.dumps(request).encode() + b"\n" + data)
+    return await to_daemon(parse_response, response, kind)
 
 
-def parse_response(answer: bytes, kind: type[T]) -> tuple[T, bytes]:
+def parse_response(response: bytes, kind: type[T]) -> tuple[T, bytes]:
     """Split a response into its JSON line, decoded as `kind`, and the bytes after it."""
-    line, _, data = answer.partition(b"\n")
+    line, _, data = response.partition(b"\n")
     try:
         if line.startswith(b'{"error"'):
             raise SandboxError(msgspec.json.decode(line, type=_ErrorResponse).error[:1000])
         return msgspec.json.decode(line, type=kind), data
     except (ValueError, RecursionError):
-        raise SandboxError(f"the sandbox broke off its answer: {answer[:200]!r}") from None
+        raise SandboxError(
+            f"the sandbox sent an incomplete or malformed response: {response[:200]!r}"
+        ) from None

@@ -81,14 +81,14 @@ class Process(Struct, frozen=True):
         return self.pid, self.started
 
     @property
-    def is_ours(self) -> bool:
+    def is_quiesce_script(self) -> bool:
         """Whether it runs one of quiesce's own scripts."""
         return TOOL in self.command[:40]
 
     @property
     def calls_the_model(self) -> bool:
         """Whether it is connected to the model gateway, and is not one of quiesce's scripts."""
-        return GATEWAY in self.sockets and not self.is_ours
+        return GATEWAY in self.sockets and not self.is_quiesce_script
 
     @property
     def addresses(self) -> list[str]:
@@ -96,7 +96,7 @@ class Process(Struct, frozen=True):
         return [role for role in self.sockets if role not in (GATEWAY, OTHER)]
 
     @property
-    def shown(self) -> str:
+    def label(self) -> str:
         """Its command line, shortened and quoted for a message."""
         return repr((self.command or self.name)[:80])
 
@@ -182,20 +182,24 @@ class _ClassifiedProcesses:
         stateless: Sequence[str],
     ) -> None:
         self.table, self._runner, self._stateless = table, runner, stateless
-        self._by_pid = {one.pid: one for one in table.processes}
-        ours = [one for one in table.processes if one.is_ours and not self._is_starting(one)]
-        tools = [one for one in ours if not self.is_started_here(one)]
-        skipped = {one.pid for one in ours} | {
-            up.pid for one in tools for up in self._ancestors(one)
+        self._by_pid = {proc.pid: proc for proc in table.processes}
+        ours = [
+            proc
+            for proc in table.processes
+            if proc.is_quiesce_script and not self._is_starting(proc)
+        ]
+        tools = [proc for proc in ours if not self.is_started_here(proc)]
+        skipped = {proc.pid for proc in ours} | {
+            up.pid for proc in tools for up in self._ancestors(proc)
         }
-        rest = [one for one in table.processes if one.pid not in skipped]
+        rest = [proc for proc in table.processes if proc.pid not in skipped]
         self.program = self._program(rest, earlier)
         self.others = {
-            one.key: one
-            for one in rest
-            if one.key not in self.program
-            and (self.is_started_here(one) or one.name not in INITS)
-            and not self._starts_on_demand(one)
+            proc.key: proc
+            for proc in rest
+            if proc.key not in self.program
+            and (self.is_started_here(proc) or proc.name not in INITS)
+            and not self._starts_on_demand(proc)
         }
 
     def _ancestors(self, process: Process) -> Iterator[Process]:
@@ -211,31 +215,31 @@ class _ClassifiedProcesses:
         Such a wrapper has no child yet. A wrapper that only forwards output has none either, but it
         has closed its stdin.
         """
-        has_child = any(one.parent == ours.pid for one in self.table.processes)
+        has_child = any(proc.parent == ours.pid for proc in self.table.processes)
         return self.is_started_here(ours) and not has_child and bool(ours.streams[0])
 
     def _program(
         self, rest: Sequence[Process], earlier: _ClassifiedProcesses | None
     ) -> dict[tuple[int, int], Process]:
         """Return the agent's own processes: the main one, model callers, and pipe readers."""
-        started = [one for one in self.table.processes if self.is_started_here(one)]
-        main = min(started, key=lambda one: (one.started, one.pid), default=None)
-        mine = [one for one in rest if self.is_started_here(one) and not one.marked]
-        attached = [one for one in mine if main in [one, *self._ancestors(one)]]
-        callers = [one for one in (attached if earlier else mine) if one.calls_the_model]
-        found = [one for one in mine if earlier and one.key in earlier.program]
+        started = [proc for proc in self.table.processes if self.is_started_here(proc)]
+        main = min(started, key=lambda proc: (proc.started, proc.pid), default=None)
+        mine = [proc for proc in rest if self.is_started_here(proc) and not proc.marked]
+        attached = [proc for proc in mine if main in [proc, *self._ancestors(proc)]]
+        callers = [proc for proc in (attached if earlier else mine) if proc.calls_the_model]
+        found = [proc for proc in mine if earlier and proc.key in earlier.program]
         if not callers and not found:  # a non-dumpable caller's sockets cannot be seen
-            callers = [one for one in attached if one.io is None]
-        found += [one for one in mine if one is main]
-        found += [up for one in callers for up in (one, *self._ancestors(one)) if up in mine]
+            callers = [proc for proc in attached if proc.io is None]
+        found += [proc for proc in mine if proc is main]
+        found += [up for proc in callers for up in (proc, *self._ancestors(proc)) if up in mine]
         for writer in found:  # such as `agent | tee log`
             pipes = [stream for stream in writer.streams[1:] if stream.startswith("pipe:")]
-            found += [one for one in mine if one.streams[0] in pipes and one not in found]
-        return {one.key: one for one in found}
+            found += [proc for proc in mine if proc.streams[0] in pipes and proc not in found]
+        return {proc.key: proc for proc in found}
 
     def is_started_here(self, process: Process) -> bool:
         """Return whether the process descends from the one that started the program."""
-        return any(one is self._runner for one in self._ancestors(process))
+        return any(proc is self._runner for proc in self._ancestors(process))
 
     def _is_helper(self, process: Process) -> bool:
         """Return whether the program started the process itself, outside any recorded command."""
@@ -244,21 +248,21 @@ class _ClassifiedProcesses:
     def _lineage(self, process: Process) -> list[Process]:
         """Return the process and its ancestors below the program's own processes."""
         lineage = [process]
-        for one in self._ancestors(process):
-            if one.key in self.program or one is self._runner or one.pid == 1:
+        for proc in self._ancestors(process):
+            if proc.key in self.program or proc is self._runner or proc.pid == 1:
                 break
-            lineage.append(one)
+            lineage.append(proc)
         return lineage
 
     def _starts_on_demand(self, process: Process) -> bool:
         """Return whether it belongs to a language server, which the program starts as needed."""
-        words = [word for one in self._lineage(process) for word in one.command.split()[:2]]
+        words = [word for proc in self._lineage(process) for word in proc.command.split()[:2]]
         names = [posixpath.basename(word) for word in words]
         return self._is_helper(process) and _matches(names, LANGUAGE_SERVERS)
 
     def is_stateless(self, process: Process) -> bool:
         """Return whether it or a process that started it matches `stateless_processes`."""
-        texts = [text for one in self._lineage(process) for text in (one.name, one.command)]
+        texts = [text for proc in self._lineage(process) for text in (proc.name, proc.command)]
         return _matches(texts, self._stateless)
 
     def may_be_new(self, process: Process) -> bool:
@@ -280,7 +284,7 @@ class _ClassifiedProcesses:
     @property
     def env(self) -> set[str]:
         """The variables that the program did not inherit from quiesce, as "name=digest"."""
-        return {f"{k}={digest}" for one in self.program.values() for k, digest in one.env.items()}
+        return {f"{k}={digest}" for proc in self.program.values() for k, digest in proc.env.items()}
 
 
 class ProcessWatch:
@@ -305,19 +309,21 @@ class ProcessWatch:
     ) -> None:
         self._send, self._stateless = send, stateless
         self._relayed, self._has_ended = relayed, has_ended
-        self._runner, self._door, self._env = runner_name(launch), launch.door, dict(env)
+        self._runner, self._gateway_url, self._env = runner_name(launch), launch.door, dict(env)
         self._setup: _ClassifiedProcesses | None = None
         self._refused, self._patience_s = "", RESTORE_S
 
     async def end_setup(self) -> ProcessSummary:
         """Wait for the running processes to become idle, and record them as the setup's."""
-        self._setup = await self._settled(SETTLE_S, lambda _: "")
+        self._setup = await self._wait_until_settled(SETTLE_S, lambda _: "")
         return _summarize(self._setup)
 
     async def check(self) -> Any:
         """Return what a restore must find, as JSON, or raise IncompleteState."""
         deadline = asyncio.get_running_loop().time() + GRACE_S
-        while (now := await self._census()) is not None and (lost := self._lost(now)):
+        while (now := await self._fetch_processes()) is not None and (
+            lost := self._describe_loss(now)
+        ):
             if lost == self._refused or asyncio.get_running_loop().time() >= deadline:
                 self._refused = lost
                 raise IncompleteState(lost)
@@ -338,12 +344,16 @@ class ProcessWatch:
         self._setup = None
         if expected is None:
             return await self._restore_unknown()
-        now = await self._settled(RESTORE_S, lambda census: _difference(census, expected))
+        now = await self._wait_until_settled(
+            RESTORE_S, lambda processes: _difference(processes, expected)
+        )
         if now is not None:
             if other := set(expected.env) - now.env:
                 name = min(other).partition("=")[0]
                 raise SandboxError(f"the setup gave the variable {name} another value this time")
-            busy = [f"{one.shown} is still busy" for one in now.others.values() if one.state == "R"]
+            busy = [
+                f"{proc.label} is still busy" for proc in now.others.values() if proc.state == "R"
+            ]
             if problem := _difference(now, expected) or "".join(busy[:1]):
                 raise SandboxError(f"its processes differ from the saved run: {problem}")
         self._setup = now
@@ -356,9 +366,9 @@ class ProcessWatch:
         """
         running = await self.end_setup()
         if (now := self._setup) is not None:
-            for one in filter(now.is_started_here, now.others.values()):
-                if now.is_service(one) and not now.is_stateless(one):
-                    raise SandboxError(f"the snapshot does not say what state {one.shown} had")
+            for proc in filter(now.is_started_here, now.others.values()):
+                if now.is_service(proc) and not now.is_stateless(proc):
+                    raise SandboxError(f"the snapshot does not say what state {proc.label} had")
         return running
 
     @property
@@ -368,26 +378,26 @@ class ProcessWatch:
 
     async def running(self) -> ProcessSummary:
         """Fetch the process table, and return the open files and background process facts."""
-        return _summarize(await self._census())
+        return _summarize(await self._fetch_processes())
 
     async def note_restored_files(self) -> None:
         """Record the setup's processes again, so that restoring their open files is no change."""
-        if self._setup is not None and any(one.files for one in self._setup.others.values()):
+        if self._setup is not None and any(proc.files for proc in self._setup.others.values()):
             await self.end_setup()
 
-    async def _census(self) -> _ClassifiedProcesses | None:
+    async def _fetch_processes(self) -> _ClassifiedProcesses | None:
         """Fetch and classify the process table. Return None if the program has ended."""
         deadline = asyncio.get_running_loop().time() + self._patience_s
         while not self._has_ended():
             table, _ = await call_tool(
                 self._send, _Table, operation="processes", runner=self._runner, env=self._env,
-                door=self._door, door_port=urlsplit(self._door).port,
+                door=self._gateway_url, door_port=urlsplit(self._gateway_url).port,
             )  # fmt: skip
             if table.accepted is not None:
                 table.accepted -= self._relayed()
-            for one in table.processes:
-                if one.name == self._runner:
-                    return _ClassifiedProcesses(table, one, self._setup, self._stateless)
+            for proc in table.processes:
+                if proc.name == self._runner:
+                    return _ClassifiedProcesses(table, proc, self._setup, self._stateless)
             if asyncio.get_running_loop().time() >= deadline:
                 self._patience_s = 0.0
                 raise IncompleteState(
@@ -397,12 +407,12 @@ class ProcessWatch:
             await asyncio.sleep(POLL_S)
         return None
 
-    async def _settled(
+    async def _wait_until_settled(
         self, limit_s: float, problem: Callable[[_ClassifiedProcesses], str]
     ) -> _ClassifiedProcesses | None:
         """Poll until `problem` returns "" and the setup's processes are idle, or time is up."""
         deadline, before = asyncio.get_running_loop().time() + limit_s, None
-        while (now := await self._census()) is not None:
+        while (now := await self._fetch_processes()) is not None:
             idle = not now.others or (before is not None and _is_idle(before, now))
             if (idle and not problem(now)) or asyncio.get_running_loop().time() >= deadline:
                 break
@@ -410,20 +420,20 @@ class ProcessWatch:
             await asyncio.sleep(POLL_S)
         return now
 
-    def _lost(self, now: _ClassifiedProcesses) -> str:
+    def _describe_loss(self, now: _ClassifiedProcesses) -> str:
         """Describe what a restore would lose, or return "" if it would lose nothing."""
         setup = self._setup or now
         before = setup.others if self._setup else {}
-        for key, one in before.items():
-            if key not in now.others and key not in now.program and setup.is_service(one):
-                return f"a restore would bring back {one.shown}, which has ended since the setup"
+        for key, proc in before.items():
+            if key not in now.others and key not in now.program and setup.is_service(proc):
+                return f"a restore would bring back {proc.label}, which has ended since the setup"
         connected = now.table.accepted is None or now.table.accepted != setup.table.accepted
-        for key, one in now.others.items():
-            if key not in before and not now.may_be_new(one):
-                return f"a restore would lose the running process {one.shown}"
-            used = key in before and _may_have_changed(before[key], one, connected=connected)
-            if used and not now.is_stateless(one):
-                return f"a restore would reset {one.shown}, which was used since the setup"
+        for key, proc in now.others.items():
+            if key not in before and not now.may_be_new(proc):
+                return f"a restore would lose the running process {proc.label}"
+            used = key in before and _may_have_changed(before[key], proc, connected=connected)
+            if used and not now.is_stateless(proc):
+                return f"a restore would reset {proc.label}, which was used since the setup"
         if other := set(now.table.ipc) ^ set(setup.table.ipc):
             return f"a restore would lose the change to the System V object {min(other)}"
         return ""
@@ -432,10 +442,10 @@ class ProcessWatch:
         """Return the processes and variables that a restore must find, or None if unknown."""
         if now is None or (setup := self._setup) is None:
             return None
-        alive = [one for key, one in setup.others.items() if key in now.others]
+        alive = [proc for key, proc in setup.others.items() if key in now.others]
         return _Expected(
-            services=sorted(_identity(one) for one in alive if setup.is_service(one)),
-            helpers=sorted(one.name for one in alive if not setup.is_service(one)),
+            services=sorted(_identity(proc) for proc in alive if setup.is_service(proc)),
+            helpers=sorted(proc.name for proc in alive if not setup.is_service(proc)),
             env=sorted(setup.env),
         )
 
@@ -454,33 +464,35 @@ def _identity(process: Process) -> str:
 def _difference(now: _ClassifiedProcesses, expected: _Expected) -> str:
     """Describe a missing or unexpected process, or return "" if there is none."""
     services, helpers, extra = Counter(expected.services), Counter(expected.helpers), []
-    for one in now.others.values():
-        if services[_identity(one)]:
-            services[_identity(one)] -= 1
-        elif helpers[one.name]:
-            helpers[one.name] -= 1
-        elif not now.may_be_new(one):
-            extra.append(one)
+    for proc in now.others.values():
+        if services[_identity(proc)]:
+            services[_identity(proc)] -= 1
+        elif helpers[proc.name]:
+            helpers[proc.name] -= 1
+        elif not now.may_be_new(proc):
+            extra.append(proc)
     if missing := +services:
         name = min(missing).rpartition(" ")[0]
         return f"{name!r} does not run, or has other arguments or another address"
-    return f"{extra[0].shown} runs, and did not run then" if extra else ""
+    return f"{extra[0].label} is running, but was not in the saved run" if extra else ""
 
 
 def _is_idle(before: _ClassifiedProcesses, now: _ClassifiedProcesses) -> bool:
     """Return whether the background processes did nothing between the two process tables."""
     if before.table.accepted != now.table.accepted and _any_listens(now):
         return False
-    started = [key for key, one in now.others.items() if now.is_started_here(one)]
+    started = [key for key, proc in now.others.items() if now.is_started_here(proc)]
     return all(key in before.others for key in started) and not any(
-        one.state == "R" or one.is_ours or _has_done_io(before.others.get(key, one), one)
-        for key, one in now.others.items()
+        proc.state == "R"
+        or proc.is_quiesce_script
+        or _has_done_io(before.others.get(key, proc), proc)
+        for key, proc in now.others.items()
     )
 
 
-def _any_listens(census: _ClassifiedProcesses) -> bool:
+def _any_listens(processes: _ClassifiedProcesses) -> bool:
     """Return whether a background process has a listening port or a named Unix socket."""
-    return any(one.addresses for one in census.others.values())
+    return any(proc.addresses for proc in processes.others.values())
 
 
 def _may_have_changed(before: Process, now: Process, *, connected: bool) -> bool:
@@ -523,18 +535,18 @@ def _has_done_io(before: Process, now: Process) -> bool:
     return False
 
 
-def _summarize(census: _ClassifiedProcesses | None) -> ProcessSummary:
+def _summarize(processes: _ClassifiedProcesses | None) -> ProcessSummary:
     """Summarize which files are open, and whether the setup left processes or variables."""
-    if census is None:
+    if processes is None:
         return IDLE
     open_files = {}
-    for one in census.table.processes:
-        for file in one.files:
-            if file.path not in open_files or one.key in census.program:
+    for proc in processes.table.processes:
+        for file in proc.files:
+            if file.path not in open_files or proc.key in processes.program:
                 write_only = file.flags & os.O_ACCMODE == os.O_WRONLY
                 overwrites = write_only and not file.flags & os.O_APPEND
                 open_files[file.path] = OpenFile(
-                    one.key not in census.others, write_only, overwrites
+                    proc.key not in processes.others, write_only, overwrites
                 )
-    has_services = any(map(census.is_started_here, census.others.values()))
-    return ProcessSummary(open_files, has_services, has_services or bool(census.env))
+    has_services = any(map(processes.is_started_here, processes.others.values()))
+    return ProcessSummary(open_files, has_services, has_services or bool(processes.env))

@@ -20,12 +20,11 @@ from quiesce.participants.sandbox.inside.files import VARYING, raw
 from quiesce.participants.sandbox.port import SandboxError
 from quiesce.participants.sandbox.processes import ProcessSummary
 
-# --------------------------------------------------------------------------------------------------
-# Represents a sandbox's differences from its image as a tree, and compares trees. No I/O.
-
-
 Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Name = Annotated[str, Meta(max_length=4096)]  # a path
+
+
+# -- trees of differences from the image -----------------------------------------------------------
 
 
 class Node(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -66,33 +65,33 @@ def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
     remade = {p for p, node in wanted.items() if node.was == "replaced" != now.get(p, GONE).was}
     if remade:
         now = {path: node for path, node in now.items() if remade.isdisjoint(ancestors(path))}
-    made = {
+    to_write = {
         path: node if node.was != "replaced" or path in remade else structs.replace(node, was="dir")
         for path, node in wanted.items()
         if now.get(path) != node
     }
     for path, node in wanted.items():
-        if node.kind == "hard_link" and node.target in made:
-            made[path] = node
+        if node.kind == "hard_link" and node.target in to_write:
+            to_write[path] = node
     for path, node in now.items():
-        then = wanted.get(path)
+        saved_node = wanted.get(path)
         if any(wanted.get(folder, _FOLDER).kind != "dir" for folder in ancestors(path)):
             continue  # it is removed with that folder
-        if then is None and not node.was:
-            made[path] = GONE
-        elif _overwrote_needed_image(node, then):
+        if saved_node is None and not node.was:
+            to_write[path] = GONE
+        elif _overwrote_needed_image(node, saved_node):
             raise SandboxError(
                 f"{display_path(path)} was changed, and the saved run had not changed it"
             )
-    return made
+    return to_write
 
 
-def mtime_only_changes(now: Tree, made: Tree) -> set[str]:
-    """Return the files in `made` that need only another modification time."""
-    remade = {path for path, node in made.items() if node.was == "replaced"}
+def mtime_only_changes(now: Tree, to_write: Tree) -> set[str]:
+    """Return the files in `to_write` that need only another modification time."""
+    remade = {path for path, node in to_write.items() if node.was == "replaced"}
     return {
         path
-        for path, node in made.items()
+        for path, node in to_write.items()
         if node.kind == "file"
         and structs.replace(now.get(path, GONE), mtime_ns=node.mtime_ns) == node
         and remade.isdisjoint(ancestors(path))
@@ -114,8 +113,7 @@ def ancestors(path: str) -> Iterator[str]:
         yield path
 
 
-# --------------------------------------------------------------------------------------------------
-# Decides which files a restored program keeps when the saved files are written (P9, P22).
+# -- which files to keep ---------------------------------------------------------------------------
 
 
 def fingerprint(node: Node) -> str:
@@ -137,7 +135,7 @@ class RestorePlan:
         setup: Fingerprints of the files that the saved run's setup changed, if known.
         removed: Paths that the saved run once had and then deleted.
         door: The gateway URL of this start.
-        is_exact: Returns whether a path is in a task folder, where no files may be added.
+        is_task_path: Returns whether a path is in a task folder, where no files may be added.
     """
 
     setup: Mapping[str, str] | None
@@ -146,7 +144,7 @@ class RestorePlan:
     home: str | None
     door: str
     contents: Contents
-    is_exact: Callable[[str], bool]
+    is_task_path: Callable[[str], bool]
 
     def kept(self, now: Tree, saved: Tree) -> set[str]:
         """Return the paths to leave as they are.
@@ -157,11 +155,15 @@ class RestorePlan:
         """
         kept = set[str]()
         for path, node in now.items():
-            then = saved.get(path)
-            if then is None and self._keeps_new(path, node):
+            saved_node = saved.get(path)
+            if saved_node is None and self._keeps_new(path, node):
                 kept.add(path)
                 kept.update(folder for folder in ancestors(path) if self._is_added(folder, saved))
-            elif then is not None and then != node and self._keeps_changed(path, node, then):
+            elif (
+                saved_node is not None
+                and saved_node != node
+                and self._keeps_changed(path, node, saved_node)
+            ):
                 kept.add(path)
         return kept
 
@@ -169,7 +171,9 @@ class RestorePlan:
         """Return `setup` for the next restore, with new fingerprints for the setup's kept files."""
         if self.setup is None:
             return None
-        renewed = [path for path in kept if path in saved and self._is_of_setup(path, saved[path])]
+        renewed = [
+            path for path in kept if path in saved and self._was_written_by_setup(path, saved[path])
+        ]
         return {**self.setup, **{path: fingerprint(now[path]) for path in renewed}}
 
     def _is_added(self, path: str, saved: Tree) -> bool:
@@ -186,17 +190,19 @@ class RestorePlan:
             return True
         if self._was_removed(path):
             return False
-        return not self.is_exact(path) or node.kind == "socket" or self._names_the_door(node)
+        return (
+            not self.is_task_path(path) or node.kind == "socket" or self._contains_gateway_url(node)
+        )
 
-    def _keeps_changed(self, path: str, node: Node, then: Node) -> bool:
-        """Return whether to keep the current `node` instead of its saved version, `then`."""
+    def _keeps_changed(self, path: str, node: Node, saved_node: Node) -> bool:
+        """Return whether to keep the current `node` instead of its saved version, `saved_node`."""
         opened, private = self.running.open_files.get(path), is_private(path, self.home)
         if opened is not None and opened.by_program and (private or opened.overwrites):
             return True
-        if fingerprint(node) == fingerprint(then):
+        if fingerprint(node) == fingerprint(saved_node):
             return False
-        of_setup = self._is_of_setup(path, then)
-        if (self.setup is None or path in self.setup) and self._names_the_door(node):
+        of_setup = self._was_written_by_setup(path, saved_node)
+        if (self.setup is None or path in self.setup) and self._contains_gateway_url(node):
             if self.setup is None or of_setup:
                 return True
             raise SandboxError(
@@ -206,18 +212,18 @@ class RestorePlan:
         if not of_setup or not is_read or not set(raw(path).split(b"/")).isdisjoint(VARYING):
             return opened is not None and opened.overwrites
         is_log = opened is not None and opened.write_only
-        if private or (is_log and self._without_numbers(node) == self._without_numbers(then)):
+        if private or (is_log and self._without_numbers(node) == self._without_numbers(saved_node)):
             return True
         raise SandboxError(
             f"the setup wrote {display_path(path)} differently this time, "
             "and its processes may rely on it"
         )
 
-    def _is_of_setup(self, path: str, node: Node) -> bool:
+    def _was_written_by_setup(self, path: str, node: Node) -> bool:
         """Return whether the node has the content that the saved run's setup wrote."""
         return (self.setup or {}).get(path) == fingerprint(node)
 
-    def _names_the_door(self, node: Node) -> bool:
+    def _contains_gateway_url(self, node: Node) -> bool:
         """Return whether the file contains the gateway URL of this start."""
         return any(self.door.encode() in self.contents.get(digest) for _, digest in node.chunks)
 

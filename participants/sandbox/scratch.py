@@ -54,25 +54,28 @@ class Scratch:
 
     def claim(self, name: str) -> LockedFolder:
         """Create a private subfolder with this name, and return the lock on it."""
-        with self._alone():
+        with self._locked():
             (self.path / name).mkdir(0o700)
             return LockedFolder(self.path / name)
 
     def abandoned(self) -> Iterator[LockedFolder]:
         """Lock and yield each folder whose process is gone. The caller removes or releases it."""
-        with self._alone():
+        with self._locked():
             names = os.listdir(self.path)
         for name in names:
             with contextlib.suppress(BlockingIOError, FileNotFoundError, NotADirectoryError):
                 yield LockedFolder(self.path / name)
 
     @contextlib.contextmanager
-    def _alone(self) -> Iterator[None]:
+    def _locked(self) -> Iterator[None]:
         """Lock the scratch folder, so that no cleanup sees a new folder before it is claimed."""
         self.path.mkdir(0o700, parents=True, exist_ok=True)
         with durable.closing(os.open(self.path, durable.DIRECTORY)) as fd:
             status = os.fstat(fd)
             if status.st_uid != os.geteuid() or status.st_mode & 0o077:
-                raise SandboxError(f"{self.path} must be yours alone: give another `scratch`")
+                raise SandboxError(
+                    f"{self.path} must be owned by you, with no access for other users. Choose "
+                    "another `scratch` folder"
+                )
             fcntl.flock(fd, fcntl.LOCK_EX)
             yield

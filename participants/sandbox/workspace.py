@@ -174,11 +174,16 @@ class Workspace:
 
     Args:
         max_bytes: The limit on the total size of changed files.
-        door: The gateway URL of this start.
+        gateway_url: The gateway URL of this start.
     """
 
-    def __init__(self, send: Send, layout: Layout, max_bytes: int, door: str) -> None:
-        self._send, self._layout, self._max_bytes, self._door = send, layout, max_bytes, door
+    def __init__(self, send: Send, layout: Layout, max_bytes: int, gateway_url: str) -> None:
+        self._send, self._layout, self._max_bytes, self._gateway_url = (
+            send,
+            layout,
+            max_bytes,
+            gateway_url,
+        )
         self._home = _latin(layout.home) if layout.home != layout.tops[0].path else None
         self._roles = {f"{_latin(t.path).rstrip('/')}/": t.role for t in layout.tops}
         tops = [
@@ -222,7 +227,7 @@ class Workspace:
         self._origin, self._removed = saved.origin or self._origin, set(saved.removed)
         if not self._origin.from_image:
             await self._write(saved.tree, contents)
-            await self._look(contents, saved.tree)
+            await self._scan(contents, saved.tree)
             self._side_effects = {p: n for p, n in self._tree().items() if p not in saved.tree}
 
     @property
@@ -232,7 +237,7 @@ class Workspace:
 
     async def end_setup(self, contents: Contents, running: ProcessSummary) -> None:
         """Record the changes that the program made before its first model call (P22)."""
-        await self._look_until_still(contents)
+        await self._scan_until_stable(contents)
         tree = self._tree()
         setup = await to_daemon(lambda: {path: fingerprint(node) for path, node in tree.items()})
         cleared = [path for path, node in tree.items() if node.was == "dir" != node.kind]
@@ -245,7 +250,7 @@ class Workspace:
 
     async def save(self, contents: Contents) -> State:
         """Return the files' state. Raise IncompleteState if a watched folder has changed (P23)."""
-        await self._look_until_still(contents)
+        await self._scan_until_stable(contents)
         if changed := self._watched.items() ^ self._watched_after_setup.items():
             raise IncompleteState(
                 f"a restore would lose the change to {display_path(min(changed)[0])}, "
@@ -255,7 +260,7 @@ class Workspace:
 
     async def put(self, state: State, contents: Contents, running: ProcessSummary = IDLE) -> None:
         """Reset the files to `state`, except those that the new processes must keep (P9)."""
-        await self._look_until_still(contents)
+        await self._scan_until_stable(contents)
         saved = await to_daemon(self._read_state, state, contents)
         if saved.origin and (other := self._watched.keys() ^ saved.origin.watched):
             raise SandboxError(
@@ -264,11 +269,11 @@ class Workspace:
         plan = self._plan(saved, contents, running)
         now, wanted = self._tree(), {**self._side_effects, **saved.tree}
         kept = await to_daemon(plan.kept, now, wanted)
-        made = await to_daemon(lambda: changes(_without(now, kept), _without(wanted, kept)))
-        if made:
-            intact = await to_daemon(mtime_only_changes, now, made)
-            await self._write(made, contents, running.open_files, intact)
-            await self._look(contents, made)
+        to_write = await to_daemon(lambda: changes(_without(now, kept), _without(wanted, kept)))
+        if to_write:
+            intact = await to_daemon(mtime_only_changes, now, to_write)
+            await self._write(to_write, contents, running.open_files, intact)
+            await self._scan(contents, to_write)
         self._origin.setup = plan.setup_after(kept, now, wanted)
         self._origin.watched, self._watched_after_setup = sorted(self._watched), self._watched
 
@@ -276,7 +281,7 @@ class Workspace:
         """Build the plan that decides which current files survive a restore of `saved`."""
         return RestorePlan(
             setup=self._origin.setup, removed=saved.removed, running=running, home=self._home,
-            door=self._door, contents=contents, is_exact=self._is_exact,
+            door=self._gateway_url, contents=contents, is_task_path=self._is_task_path,
         )  # fmt: skip
 
     async def put_task(self, state: State, contents: Contents, running: ProcessSummary) -> None:
@@ -289,17 +294,17 @@ class Workspace:
         def to_make() -> Tree:
             """Return the nodes to write so that the task's files match the saved state."""
             saved = self._read_state(state, contents)
-            now = {path: node for path, node in self._tree().items() if self._is_exact(path)}
+            now = {path: node for path, node in self._tree().items() if self._is_task_path(path)}
             kept = self._plan(saved, contents, running).kept(now, saved.tree)
             wanted = {
                 path: _with_current_mtime(node, now.get(path)) for path, node in saved.tree.items()
             }
             return changes(_without(now, kept), _without(wanted, kept))
 
-        await self._look_until_still(contents)
-        if made := await to_daemon(to_make):
-            await self._write(made, contents, running.open_files)
-            await self._look(contents, made)
+        await self._scan_until_stable(contents)
+        if to_write := await to_daemon(to_make):
+            await self._write(to_write, contents, running.open_files)
+            await self._scan(contents, to_write)
 
     def split(self, contents: Contents) -> tuple[State, State] | None:
         """Split the last saved state into the program's folders and the task's folders.
@@ -307,7 +312,7 @@ class Workspace:
         Return None if a hard link joins the two.
         """
         halves = {
-            page.digest: self._halves.get(page.digest) or self._halved(page, contents)
+            page.digest: self._halves.get(page.digest) or self._split_page(page, contents)
             for page in self._pages.values()
         }
         self._halves = {digest: pair for digest, pair in halves.items() if pair is not None}
@@ -316,21 +321,26 @@ class Workspace:
         own, task = ([pair[at] for pair in self._halves.values() if pair[at].seen] for at in (0, 1))
         return self._state(own, contents), self._state(task, contents, task_only=True)
 
-    def _halved(self, page: _Page, contents: Contents) -> tuple[_Page, _Page] | None:
+    def _split_page(self, page: _Page, contents: Contents) -> tuple[_Page, _Page] | None:
         """Split a page into the program's and the task's files. None if a link joins them."""
         halves: tuple[dict[str, _ScanEntry], dict[str, _ScanEntry]] = {}, {}
         for path, seen in page.seen.items():
-            of_task = self._is_exact(path)
-            if seen.node.kind == "hard_link" and self._is_exact(seen.node.target) != of_task:
+            is_task_file = self._is_task_path(path)
+            if (
+                seen.node.kind == "hard_link"
+                and self._is_task_path(seen.node.target) != is_task_file
+            ):
                 return None
-            halves[of_task][path] = seen
+            halves[is_task_file][path] = seen
         return _store_page("", halves[0], contents), _store_page("", halves[1], contents)
 
     def _tree(self) -> Tree:
         """Return every path that differed from the image at the last scan, with its node."""
-        return {path: one.node for page in self._pages.values() for path, one in page.seen.items()}
+        return {
+            path: entry.node for page in self._pages.values() for path, entry in page.seen.items()
+        }
 
-    def _is_exact(self, path: str) -> bool:
+    def _is_task_path(self, path: str) -> bool:
         """Return whether the path is in a task folder. Of nested tops, the innermost decides."""
         top = max(filter(path.startswith, self._roles), key=len, default="")
         return self._roles.get(top) == "task"
@@ -374,25 +384,27 @@ class Workspace:
 
     # -- out of the sandbox --------------------------------------------------------------------
 
-    async def _look_until_still(self, contents: Contents) -> None:
+    async def _scan_until_stable(self, contents: Contents) -> None:
         """Scan repeatedly until no file changes while it is read.
 
         A waiting program may still rename or rewrite its own files, which makes their copies
         inconsistent. A file that grows during a later scan is treated as a log, of which any prefix
         is acceptable.
         """
-        for look in range(1, MAX_SCANS + 1):
+        for scan_number in range(1, MAX_SCANS + 1):
             try:
-                growth = await self._look(contents, {})
+                growth = await self._scan(contents, {})
             except SandboxError as error:
-                if look == MAX_SCANS or not str(error).endswith(os.strerror(errno.ENOENT)):
+                if scan_number == MAX_SCANS or not str(error).endswith(os.strerror(errno.ENOENT)):
                     raise
                 continue
-            if not (torn := [path for path, added in growth.items() if look == 1 or added <= 0]):
+            if not (
+                torn := [path for path, added in growth.items() if scan_number == 1 or added <= 0]
+            ):
                 return
         raise SandboxError(f"{display_path(min(torn))} changes whenever it is read")
 
-    async def _look(self, contents: Contents, written: Tree) -> dict[str, int]:
+    async def _scan(self, contents: Contents, written: Tree) -> dict[str, int]:
         """Scan the sandbox and read its changed files, updating all pages or none.
 
         Args:
@@ -412,8 +424,10 @@ class Workspace:
             **self._where,
         )
         changed = {number: seen for number, (_, seen) in scan.pages.items() if seen is not None}
-        kept = {n: page for n, page in self._pages.items() if n in scan.pages and n not in changed}
-        unread = await to_daemon(self._unread, changed, kept.values(), written)
+        unchanged = {
+            n: page for n, page in self._pages.items() if n in scan.pages and n not in changed
+        }
+        unread = await to_daemon(self._files_to_read, changed, unchanged.values(), written)
         chunks: dict[str, list[tuple[int, str]]] = {path: [] for path in unread}
         wanted = ((chunk, chunk[2]) for at, seen in unread.items() for chunk in _to_read(at, seen))
         afterwards = dict[str, tuple[int, int]]()
@@ -429,23 +443,28 @@ class Workspace:
             return {n: _store_page(scan.pages[n][0], seen, contents) for n, seen in changed.items()}
 
         new = await to_daemon(pages)
-        await to_daemon(self._note_removed, kept, new)
-        self._pages, self._watched = kept | new, scan.watched
+        await to_daemon(self._note_removed, unchanged, new)
+        self._pages, self._watched = unchanged | new, scan.watched
         for page in changed.values():
             self._cleared.update(_cleared_in((path, seen.node) for path, seen in page.items()))
         return await to_daemon(_growth, unread, afterwards)
 
-    def _note_removed(self, kept: Collection[str], new: Mapping[str, _Page]) -> None:
+    def _note_removed(self, unchanged: Collection[str], new: Mapping[str, _Page]) -> None:
         """Update the set of paths outside the task's folders that existed and are now gone."""
-        before = {path for n, page in self._pages.items() if n not in kept for path in page.seen}
+        before = {
+            path for n, page in self._pages.items() if n not in unchanged for path in page.seen
+        }
         after = {path for page in new.values() for path in page.seen}
-        self._removed = {*self._removed, *filterfalse(self._is_exact, before - after)} - after
+        self._removed = {*self._removed, *filterfalse(self._is_task_path, before - after)} - after
 
-    def _unread(
-        self, changed: Mapping[str, dict[str, _ScanEntry]], kept: Iterable[_Page], written: Tree
+    def _files_to_read(
+        self,
+        changed: Mapping[str, dict[str, _ScanEntry]],
+        unchanged: Iterable[_Page],
+        written: Tree,
     ) -> dict[str, _ScanEntry]:
         """Return the files that must be read, and fill in the known chunks of the others."""
-        unread, size_bytes = {}, sum(page.size_bytes for page in kept)
+        unread, size_bytes = {}, sum(page.size_bytes for page in unchanged)
         for number, page in changed.items():
             before = self._pages[number].seen if number in self._pages else {}
             for path, seen in page.items():
@@ -469,7 +488,7 @@ class Workspace:
 
     async def _write(
         self,
-        made: Tree,
+        to_write: Tree,
         contents: Contents,
         in_use: Collection[str] = (),
         intact: Collection[str] = (),
@@ -480,7 +499,7 @@ class Workspace:
             in_use: Open files, which must keep their inodes.
             intact: Files that already have the right contents.
         """
-        batches = _batches(_steps(made, contents, in_use, intact))
+        batches = _batches(_steps(to_write, contents, in_use, intact))
         while batch := await to_daemon(next, batches, None):
             steps, data = [step for step, _ in batch], b"".join(data for _, data in batch)
             await call_tool(self._send, dict, data, operation="write", steps=steps)
@@ -551,45 +570,49 @@ def _batches(sized: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
 
 
 def _store_chunks(
-    asked: list[Chunk],
+    requested: list[Chunk],
     lengths: list[int],
     data: bytes,
     contents: Contents,
     chunks: Mapping[str, list[tuple[int, str]]],
 ) -> None:
     """Validate a `read` response, store its bytes in `contents` and list them in `chunks`."""
-    too_long = any(length > chunk[2] for chunk, length in zip(asked, lengths, strict=False))
-    if too_long or len(lengths) != len(asked) or sum(lengths) != len(data):
-        raise SandboxError("the sandbox sent other bytes than it was asked for")
+    too_long = any(length > chunk[2] for chunk, length in zip(requested, lengths, strict=False))
+    if too_long or len(lengths) != len(requested) or sum(lengths) != len(data):
+        raise SandboxError("the sandbox sent file data whose length does not match the request")
     bounds = pairwise(accumulate(lengths, initial=0))
-    for (path, number, _), (begin, end) in zip(asked, bounds, strict=True):
+    for (path, number, _), (begin, end) in zip(requested, bounds, strict=True):
         if end > begin:
             chunks[path].append((number, contents.add(data[begin:end])))
 
 
 def _store_page(stamp: str, seen: dict[str, _ScanEntry], contents: Contents) -> _Page:
     """Store the metadata of a group of changed files in `contents`, and return its `_Page`."""
-    digest = contents.add(msgspec.json.encode({path: one.node for path, one in seen.items()}))
-    needed = {chunk for one in seen.values() for _, chunk in one.node.chunks}
+    digest = contents.add(msgspec.json.encode({path: entry.node for path, entry in seen.items()}))
+    needed = {chunk for entry in seen.values() for _, chunk in entry.node.chunks}
     size_bytes = sum(map(_size_bytes, seen.values()))
     return _Page(stamp, seen, digest, frozenset({digest, *needed}), size_bytes)
 
 
 def _steps(
-    made: Tree, contents: Contents, in_use: Collection[str], intact: Collection[str]
+    to_write: Tree, contents: Contents, in_use: Collection[str], intact: Collection[str]
 ) -> Iterator[tuple[tuple[Any, bytes], int]]:
     """Yield the steps of a `write` request, each with its bytes and their length.
 
     Parents come first, and hard links come after their targets. Modes are set last, children first,
     because they may forbid writing.
     """
-    made = {p: made[p] for p in sorted(made, key=lambda p: (made[p].kind == "hard_link", p))}
-    said = {p: msgspec.to_builtins(structs.replace(node, chunks=())) for p, node in made.items()}
-    for path, node in _without(made, intact).items():
+    to_write = {
+        p: to_write[p] for p in sorted(to_write, key=lambda p: (to_write[p].kind == "hard_link", p))
+    }
+    metadata = {
+        p: msgspec.to_builtins(structs.replace(node, chunks=())) for p, node in to_write.items()
+    }
+    for path, node in _without(to_write, intact).items():
         step = "empty" if node.kind == "file" and path in in_use else "make"
-        yield ((step, path, said[path]), b""), 0
+        yield ((step, path, metadata[path]), b""), 0
         for number, digest in node.chunks:
             data = contents.get(digest)
             yield (("fill", path, (number, len(data))), data), len(data)
-    for path in reversed(said):
-        yield (("close", path, said[path]), b""), 0
+    for path in reversed(metadata):
+        yield (("close", path, metadata[path]), b""), 0

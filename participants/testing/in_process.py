@@ -23,7 +23,7 @@ class InProcess(httpx.AsyncBaseTransport):
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         assert isinstance(request.stream, httpx.AsyncByteStream)
-        pieces, said = aiter(request.stream), asyncio.Queue[Any]()
+        pieces, messages = aiter(request.stream), asyncio.Queue[Any]()
         sent = asyncio.Event()
 
         async def receive() -> Any:
@@ -35,17 +35,19 @@ class InProcess(httpx.AsyncBaseTransport):
                 sent.set()
             return {"type": "http.request", "body": piece or b"", "more_body": piece is not None}
 
-        work = asyncio.create_task(self._app(build_scope(request), receive, said.put))
-        work.add_done_callback(lambda _: said.put_nowait(None))
+        work = asyncio.create_task(self._app(build_scope(request), receive, messages.put))
+        work.add_done_callback(lambda _: messages.put_nowait(None))
         limits = request.extensions.get("timeout", {})
         try:
             async with asyncio.timeout(limits.get("read")):
-                start = await said.get()
+                start = await messages.get()
         except TimeoutError:
-            raise httpx.ReadTimeout("no answer yet", request=request) from None
+            raise httpx.ReadTimeout("the app did not respond in time", request=request) from None
         if start is None:
-            raise work.exception() or httpx.RemoteProtocolError("no answer")
-        return httpx.Response(start["status"], headers=start["headers"], stream=_Body(said, work))
+            raise work.exception() or httpx.RemoteProtocolError("the app ended without a response")
+        return httpx.Response(
+            start["status"], headers=start["headers"], stream=_Body(messages, work)
+        )
 
 
 class ByHost(httpx.AsyncBaseTransport):
@@ -59,15 +61,17 @@ class ByHost(httpx.AsyncBaseTransport):
 
 
 class _Body(httpx.AsyncByteStream):
-    def __init__(self, said: asyncio.Queue[Any], work: asyncio.Task[None]) -> None:
-        self._said, self._work = said, work
+    def __init__(self, messages: asyncio.Queue[Any], work: asyncio.Task[None]) -> None:
+        self._messages, self._work = messages, work
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
-        while (message := await self._said.get()) is not None:
+        while (message := await self._messages.get()) is not None:
             yield message.get("body", b"")
             if not message.get("more_body", False):
                 return
-        raise self._work.exception() or httpx.RemoteProtocolError("the answer broke off")
+        raise self._work.exception() or httpx.RemoteProtocolError(
+            "the response ended before its body was complete"
+        )
 
 
 @contextlib.asynccontextmanager
@@ -82,7 +86,7 @@ async def started(app: Any) -> AsyncIterator[dict[str, Any]]:
     lifespan = config.lifespan_class(config)
     await lifespan.startup()
     if lifespan.should_exit:
-        raise RuntimeError("the app does not start")
+        raise RuntimeError("The app failed to start. See the log for the reason.")
     try:
         yield lifespan.state
     finally:

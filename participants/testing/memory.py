@@ -156,7 +156,7 @@ class MemoryParticipant(Participant):
             if self.phase == hold.OPEN:
                 self._machine.fire(hold.PREPARE)
             self._moved = False
-            self._rearm(attempt.lease_s)
+            self._restart_lease(attempt.lease_s)
 
     # Finish pausing, so that `work` is rejected from now on.
     async def drain(self, attempt: Attempt) -> None:
@@ -184,7 +184,7 @@ class MemoryParticipant(Participant):
             self._expect(attempt.fence, *(set(hold.HOLD.states) - {hold.OPEN}))
             if self._moved:
                 raise Refused("moved", f"{self.name} changed under the hold")
-            self._rearm(attempt.lease_s)
+            self._restart_lease(attempt.lease_s)
 
     # End the pause. After a restore, first replace the items with the restored ones.
     async def resume(self, attempt: Attempt | Restore) -> None:
@@ -192,7 +192,7 @@ class MemoryParticipant(Participant):
             self._close(attempt.fence)
             if isinstance(attempt, Restore):
                 self._activate(attempt)
-            self._let_go(hold.RESUME if self.phase != hold.FENCED else hold.ROLLBACK)
+            self._release(hold.RESUME if self.phase != hold.FENCED else hold.ROLLBACK)
 
     # -- restore -------------------------------------------------------------------------------
 
@@ -204,7 +204,7 @@ class MemoryParticipant(Participant):
                 self._machine.fire(hold.FENCE)
                 self._machine.fire(hold.QUIET)
             self._moved = False
-            self._rearm(restore.lease_s)
+            self._restart_lease(restore.lease_s)
 
     # Read the saved items into `staged`. They take effect in `resume`.
     async def restore(self, restore: Restore) -> Mapping[str, int]:
@@ -219,7 +219,7 @@ class MemoryParticipant(Participant):
     async def rollback(self, restore: Restore) -> None:
         async with _Call(self, "rollback"):
             self._close(restore.fence)
-            self._let_go(hold.ROLLBACK)
+            self._release(hold.ROLLBACK)
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
@@ -234,7 +234,7 @@ class MemoryParticipant(Participant):
         if self.active_fence is not None and fence != self.active_fence:
             if _order(fence) < _order(self.active_fence):
                 raise Refused("stale_fence", f"{self.name} is held by {self.active_fence}")
-            self._let_go(hold.NEWER)
+            self._release(hold.NEWER)
         self.active_fence = fence
 
     def _expect(self, fence: Fence, *phases: str) -> None:
@@ -252,7 +252,7 @@ class MemoryParticipant(Participant):
         if _order(fence) < _order(newest):
             raise Refused("stale_fence", f"{self.name} knows {newest}")
         if self.active_fence is not None and fence != self.active_fence:
-            self._let_go(hold.NEWER)
+            self._release(hold.NEWER)
         self.closed_fence = fence
 
     def _activate(self, restore: Restore) -> None:
@@ -263,22 +263,22 @@ class MemoryParticipant(Participant):
             raise Refused("not_staged", f"{self.name} has nothing of {restore.fence} to activate")
         self.items, self._activated_by = self.staged, restore.fence
 
-    def _let_go(self, event: str) -> None:
+    def _release(self, event: str) -> None:
         """End the hold and drop any staged state."""
         self._machine.fire(event if self.phase != hold.OPEN else hold.RESUME)
         self.staged, self.active_fence = None, None
         self._cancel_lease()
 
-    def _rearm(self, lease_s: float) -> None:
+    def _restart_lease(self, lease_s: float) -> None:
         """Restart the timer that ends the pause after `lease_s` seconds."""
         self._cancel_lease()
-        self._lease = asyncio.get_running_loop().call_later(lease_s, self._lapse)
+        self._lease = asyncio.get_running_loop().call_later(lease_s, self._expire)
 
-    def _lapse(self) -> None:
+    def _expire(self) -> None:
         """End the hold and drop any staged state, because the lease has expired (H3)."""
         if self.active_fence is not None:
             self.closed_fence = self.active_fence
-            self._let_go(hold.LAPSE)
+            self._release(hold.LAPSE)
 
     def _cancel_lease(self) -> None:
         if self._lease is not None:

@@ -30,28 +30,29 @@ from quiesce.participants.testing.loop_check.model import Model, ScriptedModel, 
 from quiesce.participants.testing.loop_check.report import EXACT, STARTED_OVER, WRONG, RestoreResult
 from quiesce.participants.testing.one_rollout import TIMED, TOKEN, Reports, SingleRolloutTrainer
 
-# --------------------------------------------------------------------------------------------------
-# Compares the model requests of a restored program with those of uninterrupted runs.
-
-
 # Durations and the ids of parallel calls are masked. They vary, but two runs can agree by chance.
 _INCIDENTAL = re.compile(r"\b\d+(\.\d+)? ?(ms|s|seconds)\b|(?<=_ms: )\d+|(?<=call_)\d+")
 Requests = Mapping[int, Request]  # by the number of the call
 Parts = list[list[str]]  # The lines of the tools and system prompt, then those of each message.
+LIST_FILES = r"find . \( -name .git -o -name __pycache__ \) -prune -o -type f -exec cksum {} +"
+BY_HANDOFF = "by handoff"
 
 
-def first_unexpected(restored: Requests, whole: Requests, second: Requests, saved: int) -> str:
+# -- comparing model requests ----------------------------------------------------------------------
+
+
+def first_unexpected(restored: Requests, baseline: Requests, second: Requests, saved: int) -> str:
     """Describe the first restored request that the uninterrupted run did not send, or return "".
 
     Args:
         restored: The requests after the restore.
-        whole: The requests of the run from which the snapshot was taken.
+        baseline: The requests of the run from which the snapshot was taken.
         second: The requests of another uninterrupted run. Lines that differ between the two runs
             are not compared, unless they are in the snapshot.
         saved: The number of the last request in the snapshot.
     """
-    expected = {number: _parts(request) for number, request in whole.items()}
-    others = {number: _parts(second.get(number, request)) for number, request in whole.items()}
+    expected = {number: _parts(request) for number, request in baseline.items()}
+    others = {number: _parts(second.get(number, request)) for number, request in baseline.items()}
     fixed = {line for at in expected if at <= saved for part in expected[at] for line in part}
     for number, request in restored.items():
         parts = _parts(request)
@@ -85,12 +86,7 @@ def _difference(parts: Parts, expected: Parts, other: Parts, fixed: Collection[s
     return ""
 
 
-# --------------------------------------------------------------------------------------------------
-# Saves a program at every model call of one run, then restores and finishes each snapshot.
-
-
-LIST_FILES = r"find . \( -name .git -o -name __pycache__ \) -prune -o -type f -exec cksum {} +"
-BY_HANDOFF = "by handoff"
+# -- the check -------------------------------------------------------------------------------------
 
 
 @frozen
@@ -178,20 +174,20 @@ class _Server(ProgramServer):
             await run.until_copied()
 
 
-class _Life(SingleRolloutTrainer):
+class _CheckedRun(SingleRolloutTrainer):
     """One run of the program on new servers, optionally with a save at each model call.
 
     Attributes:
-        asked: The model's requests, by call number.
+        requests: The model's requests, by call number.
         saves: The servers' reports of each save, by the number of the call that was in flight.
     """
 
     def __init__(self, check: _Check, *, saves: bool = False) -> None:
-        self.asked: dict[int, Request] = {}
+        self.requests: dict[int, Request] = {}
         self.saves: dict[int, Reports] = {}
         self.turns = 0
         self.script, self._saving = ScriptedModel(check.model), asyncio.Lock() if saves else None
-        model = InProcess(ScriptedModel(self._answer))
+        model = InProcess(ScriptedModel(self._respond))
         policy = PolicyServer(
             "policy", "http://model", MemoryDataPlane(), check.folder, TOKEN, inner=model
         )
@@ -201,12 +197,12 @@ class _Life(SingleRolloutTrainer):
         )  # fmt: skip
         super().__init__(check.folder, check.task, self.server, [policy])
 
-    async def _answer(self, request: dict[str, Any], number: int) -> Any:
+    async def _respond(self, request: dict[str, Any], number: int) -> Any:
         """Record a model request, take a snapshot if enabled, and return the scripted reply."""
         if not number:  # not a turn, but for example a model list or a token count
             return {"object": "list", "data": [], "input_tokens": 1}
         path = next((known.path for known in APIS if known.prompt in request), "")
-        self.asked[number] = Request.of(path, request)
+        self.requests[number] = Request.of(path, request)
         if self._saving is not None:
             async with self._saving:
                 await self.server.until_copied()
@@ -234,20 +230,20 @@ class _Check:
     options: dict[str, Any]
     model: Model
     folder: Path
-    _second: _Life | None = field(default=None, init=False)
+    _second: _CheckedRun | None = field(default=None, init=False)
 
     async def every_cut(self, limit_s: float) -> list[RestoreResult]:
         """Save at every model call of one run, then restore each snapshot and judge it."""
-        whole = _Life(self, saves=True)
-        reply = await whole.finish(limit_s, whole.run(0, expect="fresh"))
-        problem = whole.script.problem or reply.error
+        baseline = _CheckedRun(self, saves=True)
+        reply = await baseline.finish(limit_s, baseline.run(0, expect="fresh"))
+        problem = baseline.script.problem or reply.error
         assert problem is None, f"the program fails without any restore: {problem}"
         cuts = []
-        for sequence, (number, saved) in enumerate(whole.saves.items(), start=1):
-            again = _Life(self)
-            await again.restore(saved, Fence("root", 1, sequence))
+        for sequence, (number, saved) in enumerate(baseline.saves.items(), start=1):
+            resumed = _CheckedRun(self)
+            await resumed.restore(saved, Fence("root", 1, sequence))
             try:
-                restored = await again.finish(limit_s, again.finish_restored(saved))
+                restored = await resumed.finish(limit_s, resumed.finish_restored(saved))
             except Refused as refusal:
                 cuts.append(RestoreResult(number, STARTED_OVER, refusal.detail))
             except TimeoutError:
@@ -255,45 +251,49 @@ class _Check:
             else:
                 problem = (
                     restored.error
-                    or await self._other_calls(whole, again, restored, limit_s)
-                    or await self._other_files(whole, again, limit_s)
+                    or await self._compare_requests(baseline, resumed, restored, limit_s)
+                    or await self._compare_files(baseline, resumed, limit_s)
                     or difference(restored.result, reply.result, "result")
                 )
                 cuts.append(
-                    RestoreResult(number, WRONG, problem) if problem else _good(number, again)
+                    RestoreResult(number, WRONG, problem)
+                    if problem
+                    else _passing_result(number, resumed)
                 )
         return cuts
 
-    async def _second_run(self, limit_s: float) -> _Life:
+    async def _second_run(self, limit_s: float) -> _CheckedRun:
         """Return a second uninterrupted run, which shows what varies even without a restore."""
         if self._second is None:
-            self._second = _Life(self)
+            self._second = _CheckedRun(self)
             await self._second.finish(limit_s, self._second.run(0, expect="fresh"))
         return self._second
 
-    async def _other_calls(
-        self, whole: _Life, again: _Life, restored: wire.RunReply, limit_s: float
+    async def _compare_requests(
+        self, baseline: _CheckedRun, resumed: _CheckedRun, restored: wire.RunReply, limit_s: float
     ) -> str:
-        """Describe how the restored run's model requests differ from `whole`'s, or return ""."""
-        if restored.turns != whole.turns:
-            return f"it took {restored.turns} turns, not {whole.turns}"
+        """Describe how the restored run's model requests differ from `baseline`'s, or return ""."""
+        if restored.turns != baseline.turns:
+            return f"it took {restored.turns} turns, not {baseline.turns}"
         # The request in flight is saved too, unless the run fell back to an earlier save point.
-        saved = restored.replayed + (not again.server.counts["fell_back"])
-        if not first_unexpected(again.asked, whole.asked, whole.asked, saved):
+        saved = restored.replayed + (not resumed.server.counts["fell_back"])
+        if not first_unexpected(resumed.requests, baseline.requests, baseline.requests, saved):
             return ""
         second = await self._second_run(limit_s)
-        return first_unexpected(again.asked, whole.asked, second.asked, saved)
+        return first_unexpected(resumed.requests, baseline.requests, second.requests, saved)
 
-    async def _other_files(self, whole: _Life, again: _Life, limit_s: float) -> str:
+    async def _compare_files(
+        self, baseline: _CheckedRun, resumed: _CheckedRun, limit_s: float
+    ) -> str:
         """Name the final files that differ only because of the restore, or return ""."""
-        if differ := _differing(whole, again):
-            differ -= _differing(whole, await self._second_run(limit_s))
+        if differ := _differing(baseline, resumed):
+            differ -= _differing(baseline, await self._second_run(limit_s))
         return f"other files at the end: {', '.join(sorted(differ)[:5])}" if differ else ""
 
 
-def _good(number: int, life: _Life) -> RestoreResult:
+def _passing_result(number: int, run: _CheckedRun) -> RestoreResult:
     """Return the verdict for a restored run that showed no difference."""
-    counts = life.server.counts
+    counts = run.server.counts
     if counts["by_handoff"]:
         return RestoreResult(number, EXACT, BY_HANDOFF)
     if counts["by_replay"]:
@@ -301,6 +301,6 @@ def _good(number: int, life: _Life) -> RestoreResult:
     return RestoreResult(number, STARTED_OVER, "it had no save point yet; the log says why")
 
 
-def _differing(one: _Life, other: _Life) -> set[str]:
+def _differing(one: _CheckedRun, other: _CheckedRun) -> set[str]:
     """Return the workspace paths whose final checksums differ between the two runs."""
     return {path for path, _ in one.server.files.items() ^ other.server.files.items()}

@@ -81,8 +81,8 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         if self._turns > STANDSTILL_TURNS:
             self._turns = 0  # let the caller run its cleanup on this loop
             raise Livelock(
-                f"time stands still at {self._now_s:g} s after {STANDSTILL_TURNS} turns of the "
-                f"loop; ready are {list(ready)[:SHOWN]}"
+                f"simulated time is stuck at {self._now_s:g} s after {STANDSTILL_TURNS} loop "
+                f"iterations. These callbacks are ready: {list(ready)[:SHOWN]}"
             )
         super()._run_once()  # type: ignore[misc]
 

@@ -54,10 +54,10 @@ def main(arguments: list[str] | None = None) -> int:
     Raises:
         SystemExit: For --help, --version and arguments that cannot be parsed, as in argparse.
     """
-    given = parse(COMMANDS, sys.argv[1:] if arguments is None else arguments)
-    command: Command = given.command
+    args = parse(COMMANDS, sys.argv[1:] if arguments is None else arguments)
+    command: Command = args.command
     try:
-        return command.run(given)
+        return command.run(args)
     except Failed as error:
         print_problem(command.name, str(error))
         return error.code
@@ -65,7 +65,7 @@ def main(arguments: list[str] | None = None) -> int:
         print_problem(command.name, str(error))
         return REFUSED
     except BrokenPipeError:  # the reader closed the pipe, as in `| head -1`
-        _let_stdout_go()
+        _detach_broken_stdout()
         return OK
     except KeyboardInterrupt:
         print_problem(command.name, "interrupted")
@@ -78,11 +78,11 @@ def main(arguments: list[str] | None = None) -> int:
         return REFUSED
     except OSError as error:
         print_problem(command.name, explained(error))
-        _let_stdout_go()
+        _detach_broken_stdout()
         return REFUSED
 
 
-def _let_stdout_go() -> None:
+def _detach_broken_stdout() -> None:
     """Redirect stdout to /dev/null if it is broken, so that the flush at exit does not fail."""
     try:
         print(end="", flush=True)

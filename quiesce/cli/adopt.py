@@ -18,14 +18,14 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("folder", help="the name or path of the folder to rename, inside the root")
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run `quiesce adopt`, and return its exit code."""
-    root = root_of(given.root)
-    if not given.folder.strip():
+    root = root_of(args.root)
+    if not args.folder.strip():
         raise Failed("the folder's name is empty: is a variable unset?", USAGE)
-    folder = given.folder if (root / given.folder).exists() else long_id(given.folder)
-    adopted = rename_back(root, folder, given.key)
-    print_result(given, asdict(adopted), [str(adopted)])
+    folder = args.folder if (root / args.folder).exists() else long_id(args.folder)
+    adopted = rename_back(root, folder, args.key)
+    print_result(args, asdict(adopted), [str(adopted)])
     return OK
 
 

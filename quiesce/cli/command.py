@@ -26,15 +26,21 @@ from quiesce.fsm.ports.parsing import nearest
 from quiesce.fsm.ports.secrets import KEY, redacted
 from quiesce.storage.folder.key import KEY_FILE, load_key
 
-# --------------------------------------------------------------------------------------------------
-# What all subcommands share: the `Command` record, output functions and argument types.
-
-
 MAX_CHARS, MAX_LINES = (
     10_000,
     100_000,
 )  # limits on a line's length and on the lines per `print_lines`
 MIN_DURATION_S, MAX_DURATION_S = 1e-6, 100 * 365 * 86_400
+# A default that means "read the key from the environment". No real argument can contain NUL, and
+# argparse converts a string default only for the subcommand that runs.
+_ENVIRONMENT = "\0"
+HELP = ("help", "--help", "-help", "-h", "-?")
+VERSION = ("version", "--version", "-version", "-V", "-v")
+DASHES = "-\N{EN DASH}\N{EM DASH}"  # chat programs turn -- into a long dash
+TRAINER_VERBS = ("save", "restore", "resume")
+
+
+# -- output and argument types ---------------------------------------------------------------------
 
 
 @frozen
@@ -76,8 +82,8 @@ def warn_if_last_deleted(command: str, root: Path) -> bool:
     if missing is not None:
         print_problem(
             command,
-            f"{root}: {missing} was saved last, and somebody deleted it: restore() goes further "
-            f"back, unless you put a copy in its place",
+            f"{missing}, the last snapshot saved in {root}, was deleted. restore() uses an older "
+            "one unless you put a copy in its place",
         )
     return missing is not None
 
@@ -93,11 +99,11 @@ def print_lines(lines: Iterable[object], *, stderr: bool = False) -> None:
     if out is None:  # the stream is closed
         return
     encoding = out.encoding or "utf-8"
-    told = iter(lines)
-    for line in islice(told, MAX_LINES):
+    remaining = iter(lines)
+    for line in islice(remaining, MAX_LINES):
         text = plain(_shortened(str(line)))
         print(text.encode(encoding, "backslashreplace").decode(encoding), file=out)
-    if more := sum(1 for _ in told):
+    if more := sum(1 for _ in remaining):
         print(f"... and {more:,} more lines", file=out)
     print(end="", file=out, flush=True)  # what follows may take a while
 
@@ -106,8 +112,8 @@ def _shortened(line: str) -> str:
     """Shorten a long line by removing its middle, because its end carries information too."""
     if len(line) <= MAX_CHARS:
         return line
-    kept = MAX_CHARS // 2
-    return f"{line[:kept]}... [{len(line):,} letters] ...{line[-kept:]}"
+    half = MAX_CHARS // 2
+    return f"{line[:half]}... [{len(line):,} letters] ...{line[-half:]}"
 
 
 def print_json(facts: Any, indent: int | None = 2) -> None:
@@ -115,9 +121,9 @@ def print_json(facts: Any, indent: int | None = 2) -> None:
     print(json.dumps(facts, indent=indent, default=str), flush=True)
 
 
-def print_result(given: argparse.Namespace, facts: Any, lines: Iterable[str]) -> None:
+def print_result(args: argparse.Namespace, facts: Any, lines: Iterable[str]) -> None:
     """Print `facts` as JSON if --json was given, and otherwise print `lines`."""
-    if given.json:
+    if args.json:
         print_json(facts)
     else:
         print_lines(lines)
@@ -167,13 +173,7 @@ def format_size(size_bytes: float) -> str:
     return f"{size_bytes:.1f} TB"
 
 
-# --------------------------------------------------------------------------------------------------
-# The `--key-file` option, which names the signing key.
-
-
-# A default that means "read the key from the environment". No real argument can contain NUL, and
-# argparse converts a string default only for the subcommand that runs.
-_ENVIRONMENT = "\0"
+# -- the --key-file option -------------------------------------------------------------------------
 
 
 def add_key(parser: argparse.ArgumentParser) -> None:
@@ -196,12 +196,9 @@ def key_argument(parser: argparse.ArgumentParser, file: str) -> bytes | None:
         parser.error(f"{error.filename}: {error.strerror}")
 
 
-# --------------------------------------------------------------------------------------------------
-# Parses the command line. A near miss gets a suggestion, and is never run.
+# -- parsing, which suggests near misses but never runs them ---------------------------------------
 
 
-HELP = ("help", "--help", "-help", "-h", "-?")
-VERSION = ("version", "--version", "-version", "-V", "-v")
 # What other tools call our commands and options.
 SYNONYMS = {
     synonym: name
@@ -217,8 +214,6 @@ SYNONYMS = {
     }.items()
     for synonym in synonyms.split()
 }
-DASHES = "-\N{EN DASH}\N{EM DASH}"  # chat programs turn -- into a long dash
-TRAINER_VERBS = ("save", "restore", "resume")
 
 
 class Parser(argparse.ArgumentParser):
@@ -272,10 +267,10 @@ def parse(commands: Sequence[Command], words: Sequence[str]) -> argparse.Namespa
     parser = by_name[name]
     # Intermixed parsing allows an option between two arguments, but mishandles "--".
     read = parser.parse_known_args if "--" in rest else parser.parse_known_intermixed_args
-    given, extra = read(rest)
+    args, extra = read(rest)
     if extra:
         parser.error(_unexpected(name, extra[0], parser.options()))
-    return given
+    return args
 
 
 def _command_first(words: Sequence[str]) -> list[str]:
@@ -309,9 +304,9 @@ def _no_command(typed: str, commands: Sequence[Command]) -> str:
         return _options_go_after(typed)
     # Destructive commands are matched but never suggested, so that a typo of one does not suggest
     # some other command.
-    meant = _closest_name(typed, [*names, "help", "version"])
-    if meant and meant not in {command.name for command in commands if command.destructive}:
-        return f"unknown command {typed!r}; did you mean 'quiesce {meant}'?"
+    closest = _closest_name(typed, [*names, "help", "version"])
+    if closest and closest not in {command.name for command in commands if command.destructive}:
+        return f"unknown command {typed!r}; did you mean 'quiesce {closest}'?"
     if typed.startswith("-"):
         return _options_go_after(typed)
     return f"unknown command {typed!r}; {choose}"
@@ -328,8 +323,8 @@ def _unexpected(command: str, typed: str, options: Sequence[str]) -> str:
         hint = "; to check snapshots, run 'quiesce verify ROOT'" if command == "check" else ""
         return f"unexpected argument {typed!r}{hint}"
     option = typed.partition("=")[0]
-    if meant := _closest_name(option, [*options, "help"]):
-        return f"unknown option {option}; did you mean --{meant}?"
+    if closest := _closest_name(option, [*options, "help"]):
+        return f"unknown option {option}; did you mean --{closest}?"
     return f"unknown option {option}; choose from --{', --'.join(options)}"
 
 

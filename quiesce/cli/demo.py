@@ -128,20 +128,20 @@ def _check(options: Options, folder: Path | None) -> None:
             raise Failed(str(error), USAGE) from None
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run the demo. Return 0 if the audit passes, and 1 if it fails or the demo cannot finish."""
-    values = {field.name: getattr(given, field.name) for field in fields(Options)}
+    values = {field.name: getattr(args, field.name) for field in fields(Options)}
     chosen: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
     # This is not an error, because `make demo` passes --policy llm before the user's own flags.
-    overruled = given.env == PROGRAMS and given.policy == "llm"
-    chosen |= {"policy": "scripted"} if given.env == PROGRAMS else {}
+    overruled = args.env == PROGRAMS and args.policy == "llm"
+    chosen |= {"policy": "scripted"} if args.env == PROGRAMS else {}
     replaced = [part for part, (key, _) in FALLBACKS.items() if key not in chosen and _absent(part)]
     fallbacks: dict[str, Any] = dict(FALLBACKS[part] for part in replaced)
     try:
         options = Options(**chosen, **fallbacks)
     except ValueError as error:
         raise Failed(str(error), USAGE) from None
-    folder = given.folder and given.folder.expanduser()
+    folder = args.folder and args.folder.expanduser()
     _check(options, folder)
     if overruled:
         print_lines(
@@ -154,8 +154,8 @@ def _run(given: argparse.Namespace) -> int:
     return _show(options, folder)
 
 
-def _show(options: Options, given: Path | None) -> int:
-    """Run the demo in the folder `given`, print progress and audit, and return the exit code."""
+def _show(options: Options, chosen_folder: Path | None) -> int:
+    """Run the demo, print its progress and audit, and return the exit code."""
     # Imported here to keep the other subcommands fast.
     from rich.console import Console
     from rich.text import Text
@@ -167,7 +167,7 @@ def _show(options: Options, given: Path | None) -> int:
     from quiesce.demo.spec import env_of
     from quiesce.demo.supervisor import LosingSupervisor, LossStory, Supervisor
 
-    folder = given or Path(tempfile.mkdtemp(prefix="quiesce-demo-"))
+    folder = chosen_folder or Path(tempfile.mkdtemp(prefix="quiesce-demo-"))
     raise_on_first_signal()
     console = Console(force_terminal=False if options.plain else None, highlight=False)
     progress = Progress()
@@ -190,8 +190,8 @@ def _show(options: Options, given: Path | None) -> int:
         console.print(Text("broken: ", style="bold red") + Text(plain(problem)), soft_wrap=True)
     program = ["quiesce"] if shutil.which("quiesce") else [sys.executable, "-m", "quiesce"]
     for what, command in (("snapshots", "list"), ("rollouts", "rollouts")):
-        looking = shlex.join([*program, command, str(folder / "snapshots")])
-        display.print([f"To see the {what}: {looking}"])
+        command_line = shlex.join([*program, command, str(folder / "snapshots")])
+        display.print([f"To see the {what}: {command_line}"])
     if ended.audit.problems:
         return REFUSED
     console.print("[bold green]Passed: every invariant holds.[/]")

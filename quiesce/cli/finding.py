@@ -34,7 +34,7 @@ def add_source(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def search(given: argparse.Namespace) -> Search:
+def search(args: argparse.Namespace) -> Search:
     """Return a `Search` of the rollouts that the arguments point to.
 
     Its `saved` has the rollouts as they were in the snapshot, even if they have ended since.
@@ -42,23 +42,23 @@ def search(given: argparse.Namespace) -> Search:
     # Imported here because it loads every participant, which other commands do not need.
     from quiesce._query.search import Search
 
-    return Search(given.root, given.snapshot, given.key, partial(print_problem, given.command.name))
+    return Search(args.root, args.snapshot, args.key, partial(print_problem, args.command.name))
 
 
-def newest_runs(given: argparse.Namespace) -> Iterator[StoredHistory]:
+def newest_runs(args: argparse.Namespace) -> Iterator[StoredHistory]:
     """Yield the newest run of each rollout."""
-    return search(given).newest()
+    return search(args).newest()
 
 
-def find_run(given: argparse.Namespace, rollout_id: str) -> StoredHistory:
+def find_run(args: argparse.Namespace, rollout_id: str) -> StoredHistory:
     """Return one run: the newest for `p7_g2`, or run 1 for `p7_g2@1`. Raises `Failed`."""
-    there = search(given)
-    if (its := there.one(rollout_id)) is not None:
-        return its
-    ids = [run.head.rollout_id for run in there.runs()]
+    source = search(args)
+    if (history := source.one(rollout_id)) is not None:
+        return history
+    ids = [run.head.rollout_id for run in source.runs()]
     if rollout_id in ids:
-        raise Failed(f"the kept line of {rollout_id!r} is damaged, or was deleted just now")
+        raise Failed(f"the archived record of {rollout_id!r} is damaged, or was deleted just now")
     near = suggestion(rollout_id, ids) if len(ids) <= MOST_COMPARED else ""
-    root = redacted_url(given.root) if "://" in given.root else given.root
-    where = root if given.snapshot is None else f"{root} --snapshot {given.snapshot}"
+    root = redacted_url(args.root) if "://" in args.root else args.root
+    where = root if args.snapshot is None else f"{root} --snapshot {args.snapshot}"
     raise Failed(f"no rollout {rollout_id!r}{near} (see quiesce rollouts {where} --all)")

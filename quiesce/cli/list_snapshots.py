@@ -25,7 +25,7 @@ from quiesce.storage.format.names import MANIFEST
 TAKEN = "<- restore() takes this one"
 # For a snapshot whose files are not checked: the local copy of a bucket may have only the manifest,
 # and a large snapshot takes minutes to read.
-TAKEN_IF_WHOLE = f"{TAKEN}, if it is whole (quiesce verify)"
+TAKEN_IF_INTACT = f"{TAKEN}, if it is intact (quiesce verify)"
 CHECKED_BYTES = 4 << 30
 REFUSED = "<- restore() refuses this one"
 
@@ -35,15 +35,15 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("root", help="a folder, or a URL such as s3://bucket/run7")
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run `quiesce list`, and return its exit code."""
-    with looked_into(given.root, given.key, "none") as where:
-        found = surveyed(where.whole_root(), given.key)
-        told = snapshot_logs(found.root)
-        listed = [entry(found, snapshot, told) for snapshot in found.snapshots]
-        mark = _check_newest(found, listed, given.key)
+    with looked_into(args.root, args.key, "none") as where:
+        found = surveyed(where.whole_root(), args.key)
+        logs = snapshot_logs(found.root)
+        listed = [entry(found, snapshot, logs) for snapshot in found.snapshots]
+        mark = _check_newest(found, listed, args.key)
         mark = mark.replace(SIGN_COMMAND, sign_command(where.name))
-        print_result(given, listed, _lines(where.name, listed, mark))
+        print_result(args, listed, _lines(where.name, listed, mark))
         warn_if_last_deleted("list", found.root)
     return OK
 
@@ -63,7 +63,7 @@ def _check_newest(found: Catalog, listed: list[dict[str, Any]], key: bytes | Non
             check_root(manifest, read_identity(found.root))
         only_manifest = manifest.files and durable.names_in(snapshot) == [MANIFEST]
         if only_manifest or facts["size_bytes"] > CHECKED_BYTES:
-            return TAKEN_IF_WHOLE
+            return TAKEN_IF_INTACT
         check_files(snapshot, manifest)
     except OSError as error:
         if durable.exists(snapshot):
@@ -71,11 +71,11 @@ def _check_newest(found: Catalog, listed: list[dict[str, Any]], key: bytes | Non
     except SnapshotRejected as error:
         if durable.exists(snapshot):  # otherwise retention has just deleted it
             facts["problem"] = f"{error.what}: {error.why}"
-            return "; ".join(filter(None, (REFUSED, _way_out(error, listed))))
+            return "; ".join(filter(None, (REFUSED, _advice(error, listed))))
     return TAKEN
 
 
-def _way_out(error: SnapshotRejected, listed: list[dict[str, Any]]) -> str:
+def _advice(error: SnapshotRejected, listed: list[dict[str, Any]]) -> str:
     """Return advice on what to do about the rejected snapshot."""
     if error.way_out != DAMAGED:
         return error.way_out
@@ -84,15 +84,15 @@ def _way_out(error: SnapshotRejected, listed: list[dict[str, Any]]) -> str:
     return "put an intact copy in its place"
 
 
-def entry(found: Catalog, snapshot: CatalogEntry, told: dict[str, SnapshotLog]) -> dict[str, Any]:
+def entry(found: Catalog, snapshot: CatalogEntry, logs: dict[str, SnapshotLog]) -> dict[str, Any]:
     """Return one snapshot's JSON entry. `durable` is None if only a new fsync could tell."""
-    said = told.get(snapshot.id, SnapshotLog())
+    logged = logs.get(snapshot.id, SnapshotLog())
     return asdict(snapshot.summary) | {
         "on_line": snapshot.left is None,
         "newest_on_line": snapshot.id == found.newest,
         "left": left(snapshot),
-        "durable": True if snapshot.durable or said.durable else None,
-        "restored_at": None if said.restored_s is None else utc(said.restored_s),
+        "durable": True if snapshot.durable or logged.durable else None,
+        "restored_at": None if logged.restored_s is None else utc(logged.restored_s),
     }
 
 

@@ -59,13 +59,13 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run `quiesce plan`, and return its exit code."""
-    job = _job(given)
+    job = _job(args)
     best_s = _best_interval_s(job)
     others_s = (each for each in OTHERS_S if each > job.pause_s and each != round(best_s))
     saves = {f"quiesce, every {each:.0f} s": (job, each) for each in sorted([*others_s, best_s])}
-    if _estimates_drain(given):
+    if _estimates_drain(args):
         undrained = evolve(job, pause_s=WRITE_S)
         interval_s = _best_interval_s(undrained)
         saves[f'drain="none", every {interval_s:.0f} s'] = undrained, interval_s
@@ -76,23 +76,23 @@ def _run(given: argparse.Namespace) -> int:
             f"{job.turn_s:g} s and pauses of {job.pause_s:.4g} s; check the units",
             USAGE,
         )
-    ways = {
+    strategies = {
         "prompts start over": planning.prompts_start_over(job),
         SIBLINGS_KEPT: planning.siblings_are_kept(job),
         **saving,
     }
-    pauses = {name: {"pause_s": its.pause_s} for name, (its, _) in saves.items()}
-    facts = {  # all keys but `ways` are keys of Config
+    pauses = {name: {"pause_s": variant.pause_s} for name, (variant, _) in saves.items()}
+    facts = {  # all keys but `strategies` are keys of Config
         "snapshot_attempt_interval_s": round(best_s),
-        **({} if given.pause else {"drain": given.drain}),
-        "ways": {name: asdict(cost) | pauses.get(name, {}) for name, cost in ways.items()},
+        **({} if args.pause else {"drain": args.drain}),
+        "ways": {name: asdict(cost) | pauses.get(name, {}) for name, cost in strategies.items()},
     }
     head = f"snapshot_attempt_interval_s = {best_s:.0f}"
-    if saving[f"quiesce, every {best_s:.0f} s"].lost > ways[SIBLINGS_KEPT].lost:
+    if saving[f"quiesce, every {best_s:.0f} s"].lost > strategies[SIBLINGS_KEPT].lost:
         head += " at best; for this job, pauses cost more than crashes"
-    table = _table(ways, given.gpus)
+    table = _table(strategies, args.gpus)
     print_result(
-        given, facts, [head, _assumption(given, job), "", *table, *_notes(given, job, ways)]
+        args, facts, [head, _assumption(args, job), "", *table, *_notes(args, job, strategies)]
     )
     return OK
 
@@ -102,68 +102,70 @@ def _best_interval_s(job: Workload) -> float:
     return min(max(1.0, planning.best_interval_s(job)), MAX_INTERVAL_S)
 
 
-def _estimates_drain(given: argparse.Namespace) -> bool:
+def _estimates_drain(args: argparse.Namespace) -> bool:
     """Return whether the pause must include an estimated wait for model calls in flight."""
-    return given.pause is None and given.drain == "calls"
+    return args.pause is None and args.drain == "calls"
 
 
-def _pause_s(given: argparse.Namespace) -> float:
+def _pause_s(args: argparse.Namespace) -> float:
     """Return how long a save pauses rollouts: the value of --pause, or an estimate."""
-    if _estimates_drain(given):
-        return WRITE_S + min(planning.drain_s(given.calls, given.rollouts), DRAIN_TIMEOUT_S)
-    return float(given.pause or WRITE_S)
+    if _estimates_drain(args):
+        return WRITE_S + min(planning.drain_s(args.calls, args.rollouts), DRAIN_TIMEOUT_S)
+    return float(args.pause or WRITE_S)
 
 
-def _assumption(given: argparse.Namespace, job: Workload) -> str:
+def _assumption(args: argparse.Namespace, job: Workload) -> str:
     """Return the line of output that says which pause length the plan assumes."""
-    if given.pause:
+    if args.pause:
         return f"for pauses of {job.pause_s:g} s, including any drain"
-    if given.drain == "none":
+    if args.drain == "none":
         return f'for drain="none": a save pauses for about {job.pause_s:g} s, plus any tool calls'
     return (
         f'for drain="calls": a save waits about {job.pause_s:.3g} s for the slowest of '
-        f"{given.rollouts:,} calls in flight"
+        f"{args.rollouts:,} calls in flight"
     )
 
 
-def _job(given: argparse.Namespace) -> Workload:
+def _job(args: argparse.Namespace) -> Workload:
     """Build the job to simulate from the arguments. Raises `Failed` for implausible ones."""
-    if given.turns * given.siblings > MAX_GROUP_TURNS:
+    if args.turns * args.siblings > MAX_GROUP_TURNS:
         limit = f"--turns times --siblings must be at most {MAX_GROUP_TURNS:,}"
         raise Failed(f"{limit}; --turns counts the turns of one rollout", USAGE)
     try:
-        mtbf_s = duration_s(given.mtbf)
+        mtbf_s = duration_s(args.mtbf)
     except argparse.ArgumentTypeError as error:
         raise Failed(f"argument --mtbf: {error}", USAGE) from None
-    if number(given.mtbf) is not None and mtbf_s < MIN_BARE_MTBF_S:
+    if number(args.mtbf) is not None and mtbf_s < MIN_BARE_MTBF_S:
         raise Failed(
             f"--mtbf {mtbf_s:g} means a crash every {mtbf_s:g} seconds; did you mean "
             f"--mtbf {mtbf_s:g}h? For seconds, write {mtbf_s:g}s",
             USAGE,
         )
-    return Workload(given.calls, given.turns, mtbf_s, _pause_s(given), given.siblings)
+    return Workload(args.calls, args.turns, mtbf_s, _pause_s(args), args.siblings)
 
 
-def _table(ways: Mapping[str, Cost], gpus: int) -> Iterator[str]:
+def _table(strategies: Mapping[str, Cost], gpus: int) -> Iterator[str]:
     """Yield the lines of a table that compares the cost of each recovery strategy."""
     yield f"{'after a crash':<28}{'done again':>12}{'time lost':>12}{'GPU-hours a day':>18}"
-    for name, cost in ways.items():
+    for name, cost in strategies.items():
         again = f"{cost.redone_s / 60:.1f} min"
         yield f"{name:<28}{again:>12}{cost.lost:>12.2%}{cost.lost * gpus * 24:>18,.0f}"
 
 
-def _notes(given: argparse.Namespace, job: Workload, ways: Mapping[str, Cost]) -> Iterator[str]:
+def _notes(
+    args: argparse.Namespace, job: Workload, strategies: Mapping[str, Cost]
+) -> Iterator[str]:
     """Yield caveats about the estimate, and hints about arguments that look mistaken."""
-    if any(cost.lost >= 1 for cost in ways.values()):
+    if any(cost.lost >= 1 for cost in strategies.values()):
         yield "note: at 100%, the next crash usually comes before the lost work is redone"
-    if _estimates_drain(given) and job.pause_s >= DRAIN_TIMEOUT_S:
+    if _estimates_drain(args) and job.pause_s >= DRAIN_TIMEOUT_S:
         yield (
             f"note: the drain ends at prepare_timeout_s ({DRAIN_TIMEOUT_S:g} s), and the snapshot "
             "leaves out slower rollouts; that loss is not included"
         )
-    if given.pause and given.drain == "calls" and job.pause_s < job.turn_s / 2:
+    if args.pause and args.drain == "calls" and job.pause_s < job.turn_s / 2:
         yield 'note: a pause this short needs drain="none"; "calls" waits for the slowest call'
-    if given.pause and job.pause_s > max(job.turn_s, 10):
+    if args.pause and job.pause_s > max(job.turn_s, 10):
         pause = f"{job.pause_s:g}"
         yield f"note: a pause of {pause} s is longer than a turn; for milliseconds, write {pause}ms"
 

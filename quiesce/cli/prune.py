@@ -39,14 +39,14 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--dry-run", action="store_true", help="only list what would be deleted")
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run `quiesce prune`, and return its exit code."""
-    rule = _rule(given)
-    root = root_of(given.root)
-    surveyed(root, given.key)  # Report damaged lineage records clearly, before the lock is taken.
-    do = would_prune if given.dry_run else prune
+    rule = _rule(args)
+    root = root_of(args.root)
+    surveyed(root, args.key)  # Report damaged lineage records clearly, before the lock is taken.
+    do = would_prune if args.dry_run else prune
     try:
-        pruned = do(root, rule, time.time(), key=given.key)
+        pruned = do(root, rule, time.time(), key=args.key)
     except SnapshotRejected as error:
         raise Failed(
             f"nothing is deleted, because the newest snapshot does not verify, and you "
@@ -54,33 +54,33 @@ def _run(given: argparse.Namespace) -> int:
         ) from error
     except BlockingIOError as error:
         raise Failed(
-            f"{root}: {error.strerror}. An engine prunes by itself (keep_latest); to do it by "
-            f"hand, stop that process first; --dry-run works beside it"
+            f"{root}: {error.strerror}. A running engine prunes by itself (keep_latest). To prune "
+            "by hand, stop that process first. --dry-run works while it runs"
         ) from error
     except KeyboardInterrupt:
         why = "interrupted: the remaining snapshots are intact; run the command again to finish"
         raise Failed(why, INTERRUPTED) from None
-    print_result(given, _facts(given, root, pruned), _lines(given, root, pruned))
+    print_result(args, _facts(args, root, pruned), _lines(args, root, pruned))
     bad = [snapshot for snapshot in pruned if snapshot.problem]
     for snapshot in bad:
         print_problem("prune", f"{snapshot.seen.id}: {snapshot.problem}")
     return REFUSED if bad else OK
 
 
-def _rule(given: argparse.Namespace) -> PruneRule:
+def _rule(args: argparse.Namespace) -> PruneRule:
     """Build the rule for what to delete. Raises `Failed` if the options do not give one."""
-    if given.keep is None and given.older_than is not None:
+    if args.keep is None and args.older_than is not None:
         raise Failed("--older-than goes with --keep N; for abandoned snapshots, use --left", USAGE)
-    if given.keep is None and given.left is None:
+    if args.keep is None and args.left is None:
         raise Failed("choose what to delete with --keep N or --left AGE", USAGE)
-    return PruneRule(given.keep, given.older_than or 0.0, given.left)
+    return PruneRule(args.keep, args.older_than or 0.0, args.left)
 
 
-def _facts(given: argparse.Namespace, root: Path, pruned: list[Pruned]) -> dict[str, Any]:
+def _facts(args: argparse.Namespace, root: Path, pruned: list[Pruned]) -> dict[str, Any]:
     """Return the --json output, with the deleted snapshots and the bytes freed."""
     return {
         "root": str(root),
-        "dry_run": given.dry_run,
+        "dry_run": args.dry_run,
         "deleted": [
             {
                 "id": snapshot.seen.id,
@@ -95,9 +95,9 @@ def _facts(given: argparse.Namespace, root: Path, pruned: list[Pruned]) -> dict[
     }
 
 
-def _lines(given: argparse.Namespace, root: Path, pruned: list[Pruned]) -> Iterator[str]:
+def _lines(args: argparse.Namespace, root: Path, pruned: list[Pruned]) -> Iterator[str]:
     """Yield the text output, with a line for each deleted snapshot and the space freed."""
-    done = "would delete" if given.dry_run else "deleted"
+    done = "would delete" if args.dry_run else "deleted"
     for snapshot in pruned:
         if snapshot.problem is None:
             why = f", {snapshot.seen.left}" if snapshot.seen.left else ""
@@ -105,7 +105,7 @@ def _lines(given: argparse.Namespace, root: Path, pruned: list[Pruned]) -> Itera
     if not pruned:
         yield f"nothing to delete below {root} (see quiesce list {root})"
     freed = format_size(sum(snapshot.size_bytes for snapshot in pruned))
-    yield f"{'would free' if given.dry_run else 'freed'} {freed}"
+    yield f"{'would free' if args.dry_run else 'freed'} {freed}"
 
 
 PRUNE = Command(

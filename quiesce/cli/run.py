@@ -110,9 +110,9 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
     task_files.add_arguments(parser)
 
 
-def _settings(given: argparse.Namespace, earlier: BatchSettings) -> BatchSettings:
+def _settings(args: argparse.Namespace, earlier: BatchSettings) -> BatchSettings:
     """Return the earlier settings, with the options that were given."""
-    options = {**vars(given), "command": getattr(given, "command_line", None)}
+    options = {**vars(args), "command": getattr(args, "command_line", None)}
     changes: dict[str, Any] = {}
     for name in fields_dict(type(earlier)):
         if value := options.get(name):
@@ -124,20 +124,20 @@ def _settings(given: argparse.Namespace, earlier: BatchSettings) -> BatchSetting
     return settings
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run `quiesce run`, repeating it if the task file changes, and return its exit code."""
     with _explained("quiesce run"):
         from quiesce.batch.run import BatchRun
         from quiesce.batch.settings import BatchSettings
 
-        settings = _settings(given, BatchSettings())
-        tasks = task_files.from_arguments(Path(given.tasks).expanduser(), given)
-        retry_failed, seen = given.retry_failed, None
+        settings = _settings(args, BatchSettings())
+        tasks = task_files.from_arguments(Path(args.tasks).expanduser(), args)
+        retry_failed, seen = args.retry_failed, None
         # Tasks that were appended while it ran are picked up by another pass.
         while seen != (seen := _stamp(tasks.path)):
             run = BatchRun(
-                tasks, given.out, settings, workers=given.workers, pass_reward=given.pass_reward,
-                concurrency=given.concurrency or (32 if settings.agent else 4),
+                tasks, args.out, settings, workers=args.workers, pass_reward=args.pass_reward,
+                concurrency=args.concurrency or (32 if settings.agent else 4),
                 retry_failed=retry_failed,
             )  # fmt: skip
             try:
@@ -148,9 +148,7 @@ def _run(given: argparse.Namespace) -> int:
                 if not isinstance(_first_in(error), TaskFileError) or _stamp(tasks.path) == seen:
                     raise
             retry_failed = retry_failed and not run.has_opened_results
-    print_lines(
-        [*run.summary.lines(run.costs), f"results      {Path(given.out) / 'results.jsonl'}"]
-    )
+    print_lines([*run.summary.lines(run.costs), f"results      {Path(args.out) / 'results.jsonl'}"])
     return SOME_FAILED if run.summary.failed else OK
 
 
@@ -186,34 +184,39 @@ def _add_fork_arguments(parser: argparse.ArgumentParser) -> None:
     _add_agent_arguments(parser)
 
 
-def _fork(given: argparse.Namespace) -> int:
+def _fork(args: argparse.Namespace) -> int:
     """Run `quiesce fork`, and return its exit code."""
     with _explained("quiesce fork"):
         from quiesce.batch.fork import fork
         from quiesce.batch.settings import BatchSettings
 
-        folder, said = path_of(given.run), given.say or []
+        folder, replies = path_of(args.run), args.say or []
         if not folder.is_dir():
-            raise Failed(f"There is no folder {given.run}. Give the --out of a run.", USAGE)
-        if given.forks and given.forks < len(said):
-            raise Failed(f"Each --say is one fork, so -n must be at least {len(said)}.", USAGE)
+            raise Failed(f"There is no folder {args.run}. Give the --out of a run.", USAGE)
+        if args.forks and args.forks < len(replies):
+            raise Failed(f"Each --say is one fork, so -n must be at least {len(replies)}.", USAGE)
         earlier = BatchSettings.read(folder)
         if earlier is not None and earlier.command is not None:
             raise Failed("The rollouts of a --command cannot be forked, only an --agent's.", USAGE)
-        if earlier is None and not (given.agent and given.models):
+        if earlier is None and not (args.agent and args.models):
             raise Failed(
-                f"{given.run} is no folder of `quiesce run`: add --agent and --model.", USAGE
+                f"{args.run} was not written by `quiesce run`. Add --agent and --model.", USAGE
             )
-        actions = [*said, *[None] * ((given.forks or len(said) or 1) - len(said))]
-        settings = _settings(given, earlier or BatchSettings())
-        forks = asyncio.run(fork(folder, given.id, settings, turn=given.turn, actions=actions))
+        actions = [*replies, *[None] * ((args.forks or len(replies) or 1) - len(replies))]
+        settings = _settings(args, earlier or BatchSettings())
+        forks = asyncio.run(fork(folder, args.id, settings, turn=args.turn, actions=actions))
     facts = [
-        {"id": one.id, "turns": one.turns, "reward": one.row.get("reward"), "result": one.result}
-        for one in forks
+        {
+            "id": child.id,
+            "turns": child.turns,
+            "reward": child.row.get("reward"),
+            "result": child.result,
+        }
+        for child in forks
     ]
-    lines = [f"{one.id}  {one.turns} turns  {json.dumps(one.result):.100}" for one in forks]
-    reading = shlex.join(["quiesce", "rollout", given.run, forks[0].id])
-    print_result(given, facts, [*lines, f"Read one with: {reading}"])
+    lines = [f"{child.id}  {child.turns} turns  {json.dumps(child.result):.100}" for child in forks]
+    reading = shlex.join(["quiesce", "rollout", args.run, forks[0].id])
+    print_result(args, facts, [*lines, f"Read one with: {reading}"])
     return OK
 
 

@@ -45,21 +45,21 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--all", action="store_true", help="list every rollout that starts over")
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run `quiesce show`, and return its exit code."""
-    if given.path is None and not given.why_not:
+    if args.path is None and not args.why_not:
         raise Failed("name a snapshot, or a root (see quiesce show --help)", USAGE)
     # Imported here because it loads every participant, which would slow other subcommands.
     from quiesce._query import inspection
 
-    if given.why_not is not None:
-        return _why_not(given, inspection.verify)
-    with looked_into(given.path, given.key, "newest", given.snapshot) as where:
+    if args.why_not is not None:
+        return _why_not(args, inspection.verify)
+    with looked_into(args.path, args.key, "newest", args.snapshot) as where:
         if where.snapshot is None:
             warn_if_last_deleted("show", where.root)
-        snapshot = where.snapshot or _newest(where, given.key)
-        shown = inspection.show(where.root / snapshot, given.key)
-        print_result(given, shown, inspection.lines(shown, whole=given.all))
+        snapshot = where.snapshot or _newest(where, args.key)
+        shown = inspection.show(where.root / snapshot, args.key)
+        print_result(args, shown, inspection.lines(shown, whole=args.all))
     return OK
 
 
@@ -73,36 +73,36 @@ def _newest(where: RootLocation, key: bytes | None) -> str:
     raise Failed(f"no published snapshot below {root}: see quiesce status {root}")
 
 
-def _why_not(given: argparse.Namespace, verify: Verify) -> int:
+def _why_not(args: argparse.Namespace, verify: Verify) -> int:
     """Run `quiesce show --why-not` for a snapshot's URL, path or id, and return the exit code."""
-    named = given.why_not or given.snapshot
-    if "://" in (given.path or named):
-        url, snapshot = (given.path, named) if given.path else (named, None)
-        with looked_into(url, given.key, "newest", snapshot) as where:
-            return _explain(given, where, verify)
+    named = args.why_not or args.snapshot
+    if "://" in (args.path or named):
+        url, snapshot = (args.path, named) if args.path else (named, None)
+        with looked_into(url, args.key, "newest", snapshot) as where:
+            return _explain(args, where, verify)
     # This join covers all three forms: `ROOT --why-not ID`, `--why-not PATH` and `PATH --why-not`.
-    path = path_of("." if given.path is None else given.path) / os.path.expanduser(named or "")
+    path = path_of("." if args.path is None else args.path) / os.path.expanduser(named or "")
     if path.name.startswith("quarantine_") and path.is_dir():
-        whole = f"all of its bytes are right; quiesce adopt {path.parent} {path.name}"
-        why = f"put aside: {_refused(verify_any_name, path, given.key) or whole}"
-        print_result(given, {"id": path.name, "why_not": why}, [f"{path.name}: {why}"])
+        intact = f"it is intact; to use it, run quiesce adopt {path.parent} {path.name}"
+        why = f"put aside: {_refused(verify_any_name, path, args.key) or intact}"
+        print_result(args, {"id": path.name, "why_not": why}, [f"{path.name}: {why}"])
         return OK
-    return _explain(given, place(path), verify)
+    return _explain(args, place(path), verify)
 
 
-def _explain(given: argparse.Namespace, where: RootLocation, verify: Verify) -> int:
+def _explain(args: argparse.Namespace, where: RootLocation, verify: Verify) -> int:
     """Print whether a restore would choose this snapshot and why, and return the exit code."""
     if where.snapshot is None:
         raise Failed(
             f"--why-not asks about one snapshot: name its id (see quiesce list {where.name})"
         )
-    found = surveyed(where.root, given.key)
+    found = surveyed(where.root, args.key)
     snapshot = found.of(where.snapshot)
-    refused = _refused(verify, where.root / snapshot.id, given.key)
+    refused = _refused(verify, where.root / snapshot.id, args.key)
     why = _why(found, snapshot, refused)
-    told = snapshot_logs(where.root)
-    data = entry(found, snapshot, told) | {"why_not": why, "refused": refused}
-    print_result(given, data, [f"{snapshot.id}: {why}"])
+    logs = snapshot_logs(where.root)
+    data = entry(found, snapshot, logs) | {"why_not": why, "refused": refused}
+    print_result(args, data, [f"{snapshot.id}: {why}"])
     return OK
 
 

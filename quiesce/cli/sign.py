@@ -33,27 +33,27 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run `quiesce sign`, and return its exit code."""
-    if given.key is None:
+    if args.key is None:
         raise Failed(f"no key: set {KEY_FILE} or pass --key-file FILE; {MAKE_ONE}", USAGE)
     results: list[Signed] = []
-    with opened_root(given.root, given.snapshot) as (root, only):
+    with opened_root(args.root, args.snapshot) as (root, only):
         try:
-            for result in sign(root, given.key, old_key=given.old_key, only=only):
+            for result in sign(root, args.key, old_key=args.old_key, only=only):
                 results.append(result)
                 if result.problem:
                     print_problem(
                         "sign", f"{result.id} is refused and left as it is: {result.problem}"
                     )
-                elif not given.json:
+                elif not args.json:
                     print_lines(
                         [f"{result.id}: verified, {'' if result.changed else 'already '}signed"]
                     )
         except BlockingIOError as error:
             raise Failed(f"{root.name}: {error.strerror}. Stop the trainer, then sign") from error
     lines = [] if results else [f"{root.name} has no snapshots to sign"]
-    print_result(given, [asdict(result) for result in results], lines)
+    print_result(args, [asdict(result) for result in results], lines)
     return REFUSED if any(result.problem for result in results) else OK
 
 

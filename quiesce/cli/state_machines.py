@@ -23,11 +23,11 @@ def _add_diagram_arguments(parser: argparse.ArgumentParser) -> None:
     form.add_argument("--json", action="store_true", help="print the table as JSON")
 
 
-def _diagram(given: argparse.Namespace) -> int:
+def _diagram(args: argparse.Namespace) -> int:
     """Run `quiesce diagram`, and return its exit code."""
-    table = TABLES[given.table]
-    draw = markdown if given.markdown else mermaid
-    print_result(given, _data(table), draw(table).splitlines())
+    table = TABLES[args.table]
+    draw = markdown if args.markdown else mermaid
+    print_result(args, _data(table), draw(table).splitlines())
     return OK
 
 
@@ -57,20 +57,20 @@ def _add_check_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--faults", type=at_least(1), help="faults to inject; needs --servers")
 
 
-def _check(given: argparse.Namespace) -> int:
+def _check(args: argparse.Namespace) -> int:
     """Model-check the tables. Return 0 if all invariants hold and all expected transitions fire."""
-    size = (given.servers, given.faults)
-    if (given.servers is None) != (given.faults is None):
+    size = (args.servers, args.faults)
+    if (args.servers is None) != (args.faults is None):
         raise Failed("--servers and --faults go together", USAGE)
     check, broken = Check((size,) if None not in size else SIZES), False
     for result in check.results():
-        print_json(asdict(result), indent=None) if given.json else print_lines([result])
+        print_json(asdict(result), indent=None) if args.json else print_lines([result])
         if result.problem:
             broken = True
             print_lines(result.counterexample().splitlines(), stderr=True)
     for row in check.never_fired():
         broken = True
-        print_lines([f"no world fires the row {row}"], stderr=True)
+        print_lines([f"no checked scenario takes the transition {row}"], stderr=True)
     return REFUSED if broken else OK
 
 

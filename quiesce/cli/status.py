@@ -23,15 +23,15 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("root", help="the trainer's snapshot folder")
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run `quiesce status`, and return its exit code."""
-    root = _root(path_of(given.root))
+    root = _root(path_of(args.root))
     path = root / watch.STATUS
     try:
         data = read_status(path)
         status = with_liveness(data)
         lines = [
-            *_no_room(root),
+            *_disk_full_warning(root),
             *status_lines(status),
             *_costs(status),
             watch.describe_writer(data),
@@ -46,20 +46,20 @@ def _run(given: argparse.Namespace) -> int:
             f"{path} cannot be read ({error!r}): the next save or restore will rewrite it; "
             f"attempts.jsonl has the earlier outcomes"
         ) from error
-    print_result(given, status, lines)
+    print_result(args, status, lines)
     return OK
 
 
-def _no_room(root: Path) -> Iterator[str]:
+def _disk_full_warning(root: Path) -> Iterator[str]:
     """Yield a warning if the disk is full, because the status then cannot be updated."""
     if (free_bytes := shutil.disk_usage(root).free) < LITTLE_BYTES:
         left = f"{free_bytes // 1024} kB left"
         yield f"the disk of {root} is full ({left}): this may be an old status"
 
 
-def _root(given: Path) -> Path:
+def _root(path: Path) -> Path:
     """Resolve the root. Any folder with a status file counts, as it may have no snapshot yet."""
-    return given if (given / watch.STATUS).exists() else place(given).root
+    return path if (path / watch.STATUS).exists() else place(path).root
 
 
 def _costs(status: Mapping[str, Any]) -> Iterator[str]:

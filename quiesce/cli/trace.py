@@ -26,23 +26,23 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--html", metavar="FILE", help="write the timeline as an HTML page")
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run `quiesce trace`, and return its exit code."""
-    where = place(given.path, given.snapshot)
+    where = place(args.path, args.snapshot)
     attempt = save_entry(where.root, where.snapshot)
     if attempt is None or "trace" not in attempt:
         whose = where.snapshot or "a save"
         raise Failed(f"{where.root / HISTORY} has no trace of {whose}: it was saved without one")
-    spans, usual = _spans(attempt, where.root / HISTORY), _usual(where.root, attempt)
-    if given.html is not None:
-        file = path_of(given.html)
+    spans, usual = _spans(attempt, where.root / HISTORY), _median_timings(where.root, attempt)
+    if args.html is not None:
+        file = path_of(args.html)
         file.write_text(page(attempt, spans), encoding="utf-8", errors="backslashreplace")
     head = timeline.headline(attempt, spans, usual)
-    print_result(given, attempt, [head, *timeline.lines(spans, usual)])
+    print_result(args, attempt, [head, *timeline.lines(spans, usual)])
     return OK
 
 
-def _usual(root: Path, attempt: dict[str, Any]) -> timeline.MedianTimings | None:
+def _median_timings(root: Path, attempt: dict[str, Any]) -> timeline.MedianTimings | None:
     """Return the median timings of the latest other saves, or None if there are none."""
 
     def others() -> Iterator[tuple[float, list[timeline.TimelineSpan]]]:

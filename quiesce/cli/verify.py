@@ -32,31 +32,31 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     add_snapshot(parser)
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run `quiesce verify`, and return its exit code."""
-    with looked_into(given.path, given.key, "all", given.snapshot) as where:
-        return _verify(given, where)
+    with looked_into(args.path, args.key, "all", args.snapshot) as where:
+        return _verify(args, where)
 
 
-def _verify(given: argparse.Namespace, where: RootLocation) -> int:
+def _verify(args: argparse.Namespace, where: RootLocation) -> int:
     """Verify the snapshots at `where`, print the results, and return the exit code."""
     wrong = where.snapshot is None and warn_if_last_deleted("verify", where.root)
     # Without a key, an intact snapshot may still have been written by another user.
     others = (
-        "" if given.key else exposure_warning(where.root, infer_access(where.root), signed=False)
+        "" if args.key else exposure_warning(where.root, infer_access(where.root), signed=False)
     )
     if others:
         print_problem("verify", others)
     verdicts = []
-    for verdict in _verdicts(where, given.key):
+    for verdict in _verdicts(where, args.key):
         verdicts.append(verdict)
         if verdict["problem"] is not None:
             print_problem("verify", verdict["problem"])
-        elif not given.json:
+        elif not args.json:
             print_lines(_lines(verdict))
     if not verdicts:
         raise Failed(f"no published snapshot below {where.name}: see quiesce status {where.name}")
-    if given.json:
+    if args.json:
         print_json(verdicts[0] if where.snapshot else verdicts)
     return REFUSED if wrong or any(verdict["problem"] is not None for verdict in verdicts) else OK
 

@@ -115,7 +115,7 @@ def rollouts(
         *(f"rollout {name} was drawn {n} times" for name, n in draws.items() if n > 1),
         *(f"rollout {name} is lost: drawn, never finished" for name in draws if not ends[name]),
         *(f"rollout {name} is doubled: it ended {n} times" for name, n in ends.items() if n > 1),
-        *(f"rollout {name} finished, but nobody drew it" for name in ends if not draws[name]),
+        *(f"rollout {name} finished, but was never drawn" for name in ends if not draws[name]),
     ]
 
 
@@ -172,7 +172,7 @@ def going_back(left_behind: Iterable[str] | None) -> list[str]:
 def moving(saved_by: Iterable[tuple[str, ...]] | None) -> list[str]:
     """Check that each restart used a different set of servers than the start before it."""
     return [
-        f"life {life} had the Gym servers of the one before it: {', '.join(after)}"
+        f"start {life} used the same Gym servers as the previous start: {', '.join(after)}"
         for life, (before, after) in enumerate(pairwise(saved_by or ()), start=2)
         if before == after
     ]

@@ -32,8 +32,7 @@ from attrs import define, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 
-# --------------------------------------------------------------------------------------------------
-# The demo's event stream, one JSON object per line, which the display follows.
+# -- the event log ---------------------------------------------------------------------------------
 
 
 class EventLog:
@@ -73,9 +72,9 @@ class LogTail:
         """Return the events since the last call, leaving an incomplete last line for later."""
         if not self.path.exists():
             return []
-        whole = _complete_lines(self.path, self._read)
-        self._read += len(whole)
-        return [json.loads(line) for line in whole.splitlines()]
+        complete = _complete_lines(self.path, self._read)
+        self._read += len(complete)
+        return [json.loads(line) for line in complete.splitlines()]
 
 
 def _complete_lines(path: Path, begin: int = 0) -> bytes:
@@ -86,9 +85,7 @@ def _complete_lines(path: Path, begin: int = 0) -> bytes:
     return content[: content.rfind(b"\n") + 1]
 
 
-# --------------------------------------------------------------------------------------------------
-# The log of tool effects that really happened, which is kept outside every snapshot.
-#
+# -- the log of tool effects -----------------------------------------------------------------------
 # A restore rolls sessions back, but not this file. So the file shows afterwards which effects were
 # applied, and how often.
 
@@ -140,8 +137,7 @@ def read_effects(path: Path) -> tuple[Effect, ...]:
     )
 
 
-# --------------------------------------------------------------------------------------------------
-# Aggregates the event stream of a running demo (quiesce.demo.events) into its current state.
+# -- progress --------------------------------------------------------------------------------------
 
 
 @frozen

@@ -37,13 +37,13 @@ def fork(
     """Request a new process, waiting for the imports. Raises EOFError if the server has exited."""
     assert forkserver.stdin is not None
     assert forkserver.stdout is not None
-    asked = {"arguments": list(arguments), "env": dict(env), "log": str(log)}
-    forkserver.stdin.write(json.dumps(asked).encode() + b"\n")
+    request = {"arguments": list(arguments), "env": dict(env), "log": str(log)}
+    forkserver.stdin.write(json.dumps(request).encode() + b"\n")
     forkserver.stdin.flush()
-    answer = forkserver.stdout.readline()
-    if not answer:
-        raise EOFError(f"the fork server has ended; its last words are in {log.parent}")
-    return Forked(int(answer))
+    response = forkserver.stdout.readline()
+    if not response:
+        raise EOFError(f"the fork server has exited. Its log is in {log.parent}")
+    return Forked(int(response))
 
 
 class Forked:
@@ -83,7 +83,7 @@ def end_with(parent: int) -> None:
 def main() -> None:
     """Import the modules in `sys.argv`, then fork a child for each request on stdin."""
     forkserver = os.getpid()
-    answers = os.dup(1)
+    responses = os.dup(1)
     os.dup2(2, 1)  # Keep output from imports out of the responses.
     first, *_ = [importlib.import_module(name) for name in sys.argv[1:]]
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Reap children automatically.
@@ -91,12 +91,14 @@ def main() -> None:
     for line in sys.stdin:
         if not (pid := os.fork()):
             end_with(forkserver)
-            os.close(answers)
-            _live(first.main, **json.loads(line))
-        os.write(answers, f"{pid}\n".encode())
+            os.close(responses)
+            _run_child(first.main, **json.loads(line))
+        os.write(responses, f"{pid}\n".encode())
 
 
-def _live(begin: Callable[[list[str]], None], arguments: list[str], env: Any, log: str) -> None:
+def _run_child(
+    begin: Callable[[list[str]], None], arguments: list[str], env: Any, log: str
+) -> None:
     """Set up the forked child, run `begin` in it, and exit."""
     os.setsid()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)

@@ -11,12 +11,15 @@ from typing import Any, Literal
 
 from attrs import Attribute, Factory, field, frozen
 
-# --------------------------------------------------------------------------------------------------
-# The options of `quiesce demo`.
-
-
 GENERATIONS = 4  # rollouts per prompt group
 NEMO_GYM, PROGRAMS = "nemo-gym", "programs"
+MODEL_SERVERS = ("openai_model", "vllm_model")
+REWIND_AFTER_KILL, REWIND_BY = 2, 2  # --rewind goes back two snapshots after the second kill
+LOSSES, ALL = ("agent", "resource", "policy"), "all"
+LOST_AFTER_S = 5.0  # With --lose, a replica that is silent this long is declared lost.
+MAX_TURNS = 20  # per FrozenLake rollout
+
+
 ENVS = (
     "frozenlake",
     NEMO_GYM,
@@ -24,11 +27,6 @@ ENVS = (
     f"{NEMO_GYM}:counter+restart_only",
     PROGRAMS,
 )
-MODEL_SERVERS = ("openai_model", "vllm_model")
-REWIND_AFTER_KILL, REWIND_BY = 2, 2  # --rewind goes back two snapshots after the second kill
-LOSSES, ALL = ("agent", "resource", "policy"), "all"
-LOST_AFTER_S = 5.0  # With --lose, a replica that is silent this long is declared lost.
-MAX_TURNS = 20  # per FrozenLake rollout
 
 
 def _check_group_multiple(_: object, attribute: Attribute[int], value: int) -> None:
@@ -131,7 +129,8 @@ class Options:
             raise ValueError(f"--turns must be from 2 to {MAX_TURNS}, not {self.turns}")
         if self.rewind and self.crashes < REWIND_AFTER_KILL:
             raise ValueError(
-                f"--rewind goes back after kill {REWIND_AFTER_KILL}: give --crashes as many"
+                f"--rewind goes back after kill {REWIND_AFTER_KILL}, so --crashes must be at "
+                f"least {REWIND_AFTER_KILL}"
             )
 
     def _check_lose(self) -> None:
@@ -142,8 +141,8 @@ class Options:
             raise ValueError("--lose is for --env frozenlake")
         if self.crashes or self.rewind or self.restore_onto or self.sabotage == "flip_bit":
             raise ValueError(
-                "--lose restores no whole job: leave out --crashes, --rewind, --restore-onto and "
-                "--sabotage flip_bit"
+                "--lose does not restore the job, so leave out --crashes, --rewind, "
+                "--restore-onto and --sabotage flip_bit"
             )
 
     def _check_programs(self) -> None:
@@ -176,10 +175,6 @@ class Options:
     def seeds(self) -> list[int]:
         """One seed per prompt group."""
         return [1000 * (self.seed + 1) + GENERATIONS * group for group in range(self.groups)]
-
-
-# --------------------------------------------------------------------------------------------------
-# The layout of a demo's folder.
 
 
 class DemoPaths:

@@ -159,17 +159,18 @@ def signals_deferred() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    heard: list[int] = []
+    notified: list[int] = []
     before = {
-        each: signal.signal(each, lambda number, _: heard.append(number)) for each in STOP_SIGNALS
+        each: signal.signal(each, lambda number, _: notified.append(number))
+        for each in STOP_SIGNALS
     }
     try:
         yield
     finally:
         for each, handler in before.items():
             signal.signal(each, handler)
-        if heard:
-            signal.raise_signal(heard[0])
+        if notified:
+            signal.raise_signal(notified[0])
 
 
 def marked_pids(mark: str) -> set[int]:
@@ -200,7 +201,9 @@ def free_ports(count: int) -> list[int]:
             found.append(port)
         if len(found) == count:
             return found
-    raise OSError(f"{count} free ports are not to be had among {PORTS_EACH}")
+    raise OSError(
+        f"cannot find {count} free ports among the {PORTS_EACH} reserved for this process"
+    )
 
 
 @functools.cache
@@ -215,4 +218,4 @@ def _own_ports() -> Iterator[int]:
             own.bind(f"\0quiesce ports {first}")
             own.detach()  # open until the process ends
             return itertools.cycle(range(first, first + PORTS_EACH))
-    raise OSError("more than 60 processes ask for free ports on this machine")
+    raise OSError("cannot reserve ports, because over 60 other processes have reserved all blocks")

@@ -18,14 +18,21 @@ from rich.text import Text
 from quiesce.demo.audit import Audit, Figures
 from quiesce.demo.events import Progress, RolloutProgress
 from quiesce.demo.options import NEMO_GYM, Options
-from quiesce.fsm.ports.logs import plain
-
-# --------------------------------------------------------------------------------------------------
-# The demo's default output: about twenty lines, built from its events (quiesce.demo.events).
-
+from quiesce.fsm.ports.logs import counted, plain
 
 QUIET_S = 30.0  # without a live display, the longest time between two lines
 SLOW_START_S = 60.0
+GRID_ROWS, CELL_WIDTH, BAR_WIDTH = 12, 16, 24
+STYLES = {
+    "running": "cyan",
+    "parked": "yellow",
+    "finished": "green",
+    "trained": "dim green",
+    "dropped": "red",
+}
+
+
+# -- the default output ----------------------------------------------------------------------------
 
 
 class Story:
@@ -80,7 +87,7 @@ class Story:
         lines = self._findings(audit)
         if pauses_s := [one.pause_s for one in self._progress.saved]:
             lines.append(
-                f"  {count(len(pauses_s), 'snapshot')} paused the {self.noun}s for "
+                f"  {counted(len(pauses_s), 'snapshot')} paused the {self.noun}s for "
                 f"{statistics.median(pauses_s):.2f} s each (median)."
             )
         return lines
@@ -99,7 +106,7 @@ class Story:
     def _cost(self, audit: Audit) -> list[str]:
         """Return the line that compares the turns lost to kills with the cost of starting over."""
         return [
-            f"  The kills cost {count(audit.figures.turns_redone, 'turn')}. Starting over would "
+            f"  The kills cost {counted(audit.figures.turns_redone, 'turn')}. Starting over would "
             f"have cost {audit.figures.turns_redone_from_prompt}."
         ]
 
@@ -116,13 +123,13 @@ class Story:
                 running = self._progress.counts().get("running", 0)
                 return [
                     f"Kill {len(self._progress.crashes)} of {self._options.crashes}: SIGKILL to "
-                    f"{processes} processes, with {count(running, self.noun)} {self.unfinished}."
+                    f"{processes} processes, with {counted(running, self.noun)} {self.unfinished}."
                 ]
             case {"event": "restored", "snapshot": snapshot, "continued": continued}:
                 self._wants_example = True
                 return [
                     f"  Restored {snapshot} in {event['took_s']:.2f} s, with "
-                    f"{count(continued, self.noun)} to continue."
+                    f"{counted(continued, self.noun)} to continue."
                 ]
             case {"event": "rollout", "rollout": name, "run": run, "turn": turn}:
                 return self._example(name, run, turn)
@@ -155,23 +162,7 @@ class Story:
         return [f"  Rollout {name}, for example, resumes at turn {turn}."]
 
 
-def count(number: int, noun: str) -> str:
-    """Format a count with its noun, such as "1 turn" or "3 turns"."""
-    return f"{number} {noun}{'' if number == 1 else 's'}"
-
-
-# --------------------------------------------------------------------------------------------------
-# Prints the demo's lines, the live progress display on a terminal, and the --verbose tables.
-
-
-GRID_ROWS, CELL_WIDTH, BAR_WIDTH = 12, 16, 24
-STYLES = {
-    "running": "cyan",
-    "parked": "yellow",
-    "finished": "green",
-    "trained": "dim green",
-    "dropped": "red",
-}
+# -- the live display and the --verbose tables -----------------------------------------------------
 
 
 class Display:
@@ -247,23 +238,23 @@ def tables(
 ) -> list[Table]:
     """Return the final tables. `rows` holds each rollout's row counts by kind."""
     return [
-        per_rollout(progress, rows),
+        _per_rollout(progress, rows),
         totals(figures, rows),
-        pauses(progress),
-        start_up(progress),
+        _pauses(progress),
+        _start_up(progress),
     ]
 
 
-def per_rollout(progress: Progress, rows: Mapping[str, Mapping[str, int]]) -> Table:
+def _per_rollout(progress: Progress, rows: Mapping[str, Mapping[str, int]]) -> Table:
     """Tabulate each rollout's run number, turns and row counts."""
     kinds = _kinds(rows)
     table = Table("rollout", title="Rows of each rollout")
     for name in ("run", "turns", *(f"{kind} rows" for kind in kinds)):
         table.add_column(name, justify="right")
     for name in sorted({*progress.rollouts, *rows}, key=_by_number):
-        known, counted = progress.rollouts.get(name), rows.get(name, {})
+        known, row_counts = progress.rollouts.get(name), rows.get(name, {})
         run, turn = (str(known.run), str(known.turn)) if known else ("?", "?")
-        table.add_row(name, run, turn, *(str(counted.get(kind, 0)) for kind in kinds))
+        table.add_row(name, run, turn, *(str(row_counts.get(kind, 0)) for kind in kinds))
     return table
 
 
@@ -287,7 +278,7 @@ def totals(figures: Figures, rows: Mapping[str, Mapping[str, int]]) -> Table:
     return table
 
 
-def pauses(progress: Progress) -> Table:
+def _pauses(progress: Progress) -> Table:
     """Tabulate each save's milliseconds by step, with the median and maximum of each column.
 
     The `waited` column is how long rollouts were paused.
@@ -321,7 +312,7 @@ def _milliseconds(seconds: float) -> str:
     return f"{seconds * 1000:.0f}"
 
 
-def start_up(progress: Progress) -> Table:
+def _start_up(progress: Progress) -> Table:
     """Tabulate start-up and restore times, which are not part of any pause."""
     table = Table("process", title="Starting, apart from the pauses")
     for name in ("times", "p50 s", "max s"):
@@ -335,7 +326,7 @@ def start_up(progress: Progress) -> Table:
 
 def _kinds(rows: Mapping[str, Mapping[str, int]]) -> list[str]:
     """Return the sorted kinds of row that are counted for any rollout."""
-    return sorted({kind for counted in rows.values() for kind in counted})
+    return sorted({kind for row_counts in rows.values() for kind in row_counts})
 
 
 def _cell(rollout: RolloutProgress) -> Text:

@@ -74,18 +74,18 @@ class Scripted:
         """Count the call, and return the scripted output after the configured delay."""
         if "response_format" in body:
             schema = body["response_format"]["json_schema"]["schema"]["properties"]
-            drawn = self.draw(body, {name: given["enum"] for name, given in schema.items()})
-            said = generation_after(conversation, drawn)
+            drawn = self.draw(body, {name: field["enum"] for name, field in schema.items()})
+            output = generation_after(conversation, drawn)
         else:
-            said = generation_after(conversation, answer(conversation))
+            output = generation_after(conversation, answer(conversation))
         self.calls += 1
         await asyncio.sleep(self.delay_s)
-        return said
+        return output
 
     def draw(self, body: Body, choices: Mapping[str, Sequence[Any]]) -> str:
         """Pick one value per property, deterministically for this request, as JSON text."""
-        said = json.dumps([self.seed, body.get("seed"), body["messages"]], sort_keys=True)
-        digest = hashlib.sha256(said.encode()).digest()
+        key = json.dumps([self.seed, body.get("seed"), body["messages"]], sort_keys=True)
+        digest = hashlib.sha256(key.encode()).digest()
         picks = zip(choices.items(), digest, strict=False)
         return json.dumps({name: values[byte % len(values)] for (name, values), byte in picks})
 
@@ -104,12 +104,12 @@ class Scripted:
         return JSONResponse({"status": "ok"})
 
 
-def generation_after(conversation: Sequence[Body], said: ToolCall | str) -> Generation:
+def generation_after(conversation: Sequence[Body], output: ToolCall | str) -> Generation:
     """Wrap a text or tool call as model output, numbered by a checksum of the conversation."""
     number = zlib.crc32(json.dumps(conversation).encode())
-    if isinstance(said, str):
-        return Generation(number, "scripted", said)
-    return Generation(number, "scripted", "", [said])
+    if isinstance(output, str):
+        return Generation(number, "scripted", output)
+    return Generation(number, "scripted", "", [output])
 
 
 def completion(generation: Generation) -> dict[str, Any]:
@@ -126,10 +126,10 @@ def answer(conversation: Sequence[Body]) -> ToolCall | str:
     prompts = [_text(message) for message in conversation if message.get("role") == "user"]
     if hand := _HAND.search(prompts[-1]):
         return f"<action>{'hit' if int(hand[1]) < HIT_BELOW else 'stand'}</action>"
-    asked = prompts[0].splitlines()[-1]
-    if not asked.startswith("[["):
-        return asked
-    calls, answered = json.loads(asked), sum(map(_is_result, conversation))
+    last_line = prompts[0].splitlines()[-1]
+    if not last_line.startswith("[["):
+        return last_line
+    calls, answered = json.loads(last_line), sum(map(_is_result, conversation))
     if answered >= len(calls):
         return "done"
     tool, arguments = calls[answered]
@@ -157,8 +157,8 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--delay-s", type=float, default=0.0, help="seconds each answer takes")
-    given = parser.parse_args(arguments)
-    serve(Scripted(given.seed, delay_s=given.delay_s).app, "127.0.0.1", given.port)
+    args = parser.parse_args(arguments)
+    serve(Scripted(args.seed, delay_s=args.delay_s).app, "127.0.0.1", args.port)
 
 
 if __name__ == "__main__":

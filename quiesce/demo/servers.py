@@ -1,4 +1,4 @@
-"""The demo's Gym servers, each of which runs in its own process.
+"""The demo's agent loop and its Gym servers, each of which runs in its own process.
 
     python -m quiesce.demo.servers SPEC NAME
 
@@ -28,6 +28,20 @@ if TYPE_CHECKING:
     from quiesce.demo.spec import Spec
 
 TOKEN = "QUIESCE_TOKEN"  # the variable that gives stock servers the token for the control routes
+MOVES = ("left", "down", "right", "up")
+CHOICE = "left, down, right or up"
+FALLBACK = "down"  # replaces an illegal move, so a weak model costs a turn and not the rollout
+REMEMBERED = 3  # recent moves in the prompt, which must be short for a small model to be fast
+SYSTEM = (
+    "You walk over a frozen lake from S to G. A is you, F is ice, H is a hole. "
+    "Ice is slippery. Answer with one move as JSON."
+)
+SCHEMA = {
+    "type": "object",
+    "properties": {"action": {"enum": list(MOVES)}},
+    "required": ["action"],
+    "additionalProperties": False,
+}
 
 
 def agent(spec: Spec, name: str) -> ASGIApp:
@@ -124,31 +138,9 @@ def main(path: str, name: str) -> None:
     serve(app, "127.0.0.1", spec.ports[name])
 
 
-if __name__ == "__main__":
-    main(*sys.argv[1:])
-
-
-# --------------------------------------------------------------------------------------------------
-# The demo's agent, an ordinary loop that knows nothing about snapshots.
-#
+# -- the agent, an ordinary loop that knows nothing about snapshots --------------------------------
 # It requests a move from the model, makes it, and repeats until the environment reports that it is
 # done. It is deterministic given the responses, which is all that a replay needs.
-
-
-MOVES = ("left", "down", "right", "up")
-CHOICE = "left, down, right or up"
-FALLBACK = "down"  # replaces an illegal move, so a weak model costs a turn and not the rollout
-REMEMBERED = 3  # recent moves in the prompt, which must be short for a small model to be fast
-SYSTEM = (
-    "You walk over a frozen lake from S to G. A is you, F is ice, H is a hole. "
-    "Ice is slippery. Answer with one move as JSON."
-)
-SCHEMA = {
-    "type": "object",
-    "properties": {"action": {"enum": list(MOVES)}},
-    "required": ["action"],
-    "additionalProperties": False,
-}
 
 
 async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
@@ -158,13 +150,13 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
     its index in its group.
     """
     lake: dict[str, Any] = {key: task[key] for key in ("seed", "turns") if key in task}
-    seen = await _post(http, "http://tools/seed", lake)
+    observation = await _post(http, "http://tools/seed", lake)
     history: list[list[Any]] = []  # [action, reward] of each turn
-    while not seen["done"]:
+    while not observation["done"]:
         moves = [action for action, _ in history]
-        action = await _request_move(http, seen["board"], moves, task.get("generation", 0))
-        seen = await _post(http, "http://tools/step", {"action": action})
-        history.append([action, seen["reward"]])
+        action = await _request_move(http, observation["board"], moves, task.get("generation", 0))
+        observation = await _post(http, "http://tools/step", {"action": action})
+        history.append([action, observation["reward"]])
     end = await _post(http, "http://tools/verify", {})
     return {
         "reward": end["reward"],
@@ -191,8 +183,8 @@ async def _request_move(http: httpx.AsyncClient, board: str, moves: list[str], s
         "seed": 1000 * sample + len(moves),
         "logprobs": True,
     }
-    answer = await _post(http, "http://policy/v1/chat/completions", body)
-    return _parse_move(answer["choices"][0]["message"]["content"])
+    response = await _post(http, "http://policy/v1/chat/completions", body)
+    return _parse_move(response["choices"][0]["message"]["content"])
 
 
 def _parse_move(content: str) -> str:
@@ -208,5 +200,9 @@ async def _post(http: httpx.AsyncClient, url: str, body: dict[str, Any]) -> dict
     """POST JSON and return the JSON response. Raises for an error status."""
     reply = await http.post(url, json=body)
     reply.raise_for_status()
-    answer: dict[str, Any] = reply.json()
-    return answer
+    response: dict[str, Any] = reply.json()
+    return response
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -29,8 +29,9 @@ from quiesce.demo.envs import DemoFailed
 from quiesce.demo.events import Effect, LogTail, RolloutProgress, read_effects
 from quiesce.demo.options import LOST_AFTER_S, REWIND_AFTER_KILL, REWIND_BY, DemoPaths, Options
 from quiesce.demo.processes import ProcessGroup, free_ports, signals_deferred
-from quiesce.demo.report import Display, Story, count
+from quiesce.demo.report import Display, Story
 from quiesce.demo.spec import Spec, env_of
+from quiesce.fsm.ports.logs import counted
 from quiesce.storage.folder.maintenance import AbandonReason, read_catalog
 from quiesce.storage.folder.reader import read_manifest
 
@@ -107,7 +108,7 @@ class Supervisor:
         self._saved_at_start = self.saved()
         self.start(life)
         if life == self.options.crashes:
-            self._until_the_end()
+            self._wait_for_trainer()
             return
         self.until(lambda: self._ripe(life), f"the instant of kill {life + 1}")
         # A random delay lets the kill land anywhere in the cycle of saves.
@@ -121,7 +122,7 @@ class Supervisor:
         self._look_who_saved()
         self._sabotage(sabotage.flip_bit)
 
-    def _until_the_end(self) -> None:
+    def _wait_for_trainer(self) -> None:
         """Wait for the trainer to exit, and record which servers wrote the last snapshot."""
         self.until(lambda: "trainer" in self.mortal.exited(), "the rollouts to finish")
         self._say("process", process="trainer", did="exited")
@@ -233,9 +234,9 @@ class Supervisor:
     def follow(self) -> None:
         """Read what is new in the logs and the status file, and display it."""
         # Read first but shown last, so that a rollout's end follows all of its effects.
-        told = self._events.new()
+        logged = self._events.new()
         events = [_rollout_event(effect) for effect in self._effects.new()]
-        events += told
+        events += logged
         attempts = [line for line in self._history.new() if line["outcome"] != "restored"]
         events += [{**line, "event": "snapshot"} for line in attempts]
         if (phase := _phase(self.places.snapshots / STATUS)) != self.display.progress.phase:
@@ -331,8 +332,7 @@ def _phase(status: Path) -> str:
     return "running" if now is None else str(now["state"])
 
 
-# --------------------------------------------------------------------------------------------------
-# `quiesce demo --lose`, which kills single Gym servers while the job keeps running.
+# -- --lose, which kills single servers while the job keeps running --------------------------------
 
 
 class LosingSupervisor(Supervisor):
@@ -346,7 +346,7 @@ class LosingSupervisor(Supervisor):
             share = KILLS_WITHIN * number / (len(kinds) + 1)
             self.until(partial(self._is_due, share), f"the instant of loss {number}")
             self._lose(kind)
-        self._until_the_end()
+        self._wait_for_trainer()
 
     def _is_due(self, share: float) -> bool:
         """Return whether it is time to kill a server, after `share` of all turns are played."""
@@ -365,7 +365,9 @@ class LosingSupervisor(Supervisor):
                 f"The job was over before its {kind} server could be killed. Give it more "
                 "--rollouts, or a shorter --interval-s."
             )
-        name, *replicas = (name for name, its in self.spec.servers.items() if its == kind)
+        name, *replicas = (
+            name for name, server_kind in self.spec.servers.items() if server_kind == kind
+        )
         self.mortal.kill_one(name)
         killed_s = time.monotonic()
         self.follow()
@@ -375,21 +377,24 @@ class LosingSupervisor(Supervisor):
             self.start_server(name)
         now = self.display.progress.rollouts
 
-        def all_played_on() -> bool:
+        def all_progressed() -> bool:
             """Return whether every rollout that was running at the kill has progressed since."""
             return all(
-                now[it.name].turn > it.turn or now[it.name].state != it.state for it in before
+                now[rollout.name].turn > rollout.turn or now[rollout.name].state != rollout.state
+                for rollout in before
             )
 
-        self.until(all_played_on, f"the rollouts to go on without {name}")
-        self._say("note", text=f"  After {time.monotonic() - killed_s:.1f} s all have played on.")
+        self.until(all_progressed, f"the rollouts to continue without {name}")
+        self._say(
+            "note", text=f"  After {time.monotonic() - killed_s:.1f} s all rollouts have continued."
+        )
 
     def audited(self) -> Ended:
         """Audit the job, also counting repeated model calls and checking for start-overs."""
         ended = super().audited()
         audit, effects = ended.audit, read_effects(self.places.effects)
-        asked = sum(call["counts"] for call in LogTail(self.places.calls).new())
-        figures = evolve(audit.figures, model_calls_redone=asked - audit.figures.turns_finished)
+        requests = sum(call["counts"] for call in LogTail(self.places.calls).new())
+        figures = evolve(audit.figures, model_calls_redone=requests - audit.figures.turns_finished)
         problems = (*audit.problems, *start_overs(effects))
         return evolve(ended, audit=Audit(problems, figures))
 
@@ -413,13 +418,13 @@ class LossStory(Story):
         number, running = len(self._progress.crashes), self._progress.counts().get("running", 0)
         return (
             f"Loss {number} of {len(self._options.losses)}: SIGKILL to the {kind} server "
-            f"'{name}', with {count(running, 'rollout')} unfinished."
+            f"'{name}', with {counted(running, 'rollout')} unfinished."
         )
 
     def _cost(self, audit: Audit) -> list[str]:
         """Return the line that says how many calls were repeated because of the kills."""
-        model = count(audit.figures.model_calls_redone, "model call")
-        tools = count(audit.figures.turns_redone, "tool call")
+        model = counted(audit.figures.model_calls_redone, "model call")
+        tools = counted(audit.figures.turns_redone, "tool call")
         return [f"  No rollout started over. {model} and {tools} were made again."]
 
 

@@ -55,15 +55,17 @@ from quiesce.participants.histories.archive import FOLDER as KEPT_ROLLOUTS
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.maintenance import read_catalog
 
-# --------------------------------------------------------------------------------------------------
-# The demo trainer's checkpoints, one durable file per optimizer step.
-#
-# Each file lists the rows that its step used, so that the audit can count every training row once.
-# It is written under a temporary name and then renamed, so a step is either durable or absent.
-
-
 BOOTSTRAP = Anchor(0, "bootstrap")  # the initial weights, before the first step
 MAX_BYTES = 1 << 28
+Rows = Mapping[str, Mapping[str, Any]]  # training rows by rollout
+Steps = Mapping[int, Rows]  # the rows that each durable training step used, by step
+UNTRAINED = frozenset({"sealed", "claimed"})
+SHOWN = {"sealed": "finished", "claimed": "finished", "trained": "trained", "dropped": "dropped"}
+
+
+# -- checkpoints, one durable file per optimizer step ----------------------------------------------
+# Each file lists the rows that its step used, so that the audit can count every training row once.
+# It is written under a temporary name and then renamed, so a step is either durable or absent.
 
 
 class Anchors:
@@ -84,7 +86,10 @@ class Anchors:
         anchor = Anchor(step, hashlib.sha256(text.encode()).hexdigest())
         if durable.exists(path):
             if self._checked(step)[0] != anchor:
-                raise FileExistsError(f"{path} is of another step {step}; set it aside first")
+                raise FileExistsError(
+                    f"{path} already holds a different checkpoint of step {step}. Move it away "
+                    "first"
+                )
             return anchor
         draft = self.root / f"tmp_{path.name}"
         draft.unlink(missing_ok=True)
@@ -139,17 +144,10 @@ class Anchors:
                 raise ValueError("its digest does not match")
             return Anchor(step, fingerprint), json.loads(text)
         except (ValueError, KeyError, TypeError, FileNotFoundError) as error:
-            raise ValueError(f"{path} is not a whole checkpoint: {error}") from error
+            raise ValueError(f"{path} is missing or damaged: {error}") from error
 
 
-# --------------------------------------------------------------------------------------------------
-# Exports the trainer's final state as plain data, for the audit in another process.
-
-
-Rows = Mapping[str, Mapping[str, Any]]  # training rows by rollout
-Steps = Mapping[int, Rows]  # the rows that each durable training step used, by step
-
-UNTRAINED = frozenset({"sealed", "claimed"})
+# -- evidence for the audit ------------------------------------------------------------------------
 
 
 def gather(
@@ -188,11 +186,11 @@ def chained(row: Mapping[str, Any]) -> int:
     prompts, replies = iter(row.get("prompt_token_ids", ())), iter(row.get("token_ids", ()))
     lengths = list(zip(row.get("prompt_lengths", ()), row.get("choice_lengths", ()), strict=False))
     history: list[int] = []
-    for calls, (asked, said) in enumerate(lengths):
-        prompt = list(islice(prompts, asked))
+    for calls, (prompt_length, reply_length) in enumerate(lengths):
+        prompt = list(islice(prompts, prompt_length))
         if prompt[: len(history)] != history:
             return calls
-        history = [*prompt, *islice(replies, said)]
+        history = [*prompt, *islice(replies, reply_length)]
     return len(lengths)
 
 
@@ -230,12 +228,11 @@ def _result(row: Mapping[str, Any] | None) -> Mapping[str, Any]:
 
 def _finish(rollout: str, result: Mapping[str, Any]) -> dict[str, Any]:
     """Return a finished rollout's id, its number of turns and its last effect's token."""
-    said = result.get("info", result)  # NeMo Gym puts such extra fields under "info".
-    return {"rollout": rollout, "turns": said["turns"], "token": said["token"]}
+    info = result.get("info", result)  # NeMo Gym puts such extra fields under "info".
+    return {"rollout": rollout, "turns": info["turns"], "token": info["token"]}
 
 
-# --------------------------------------------------------------------------------------------------
-# The demo's training loop, which claims complete groups, pretends to learn and checkpoints.
+# -- the training loop -----------------------------------------------------------------------------
 
 
 def advantages(rewards: Sequence[float]) -> list[float]:
@@ -283,12 +280,12 @@ class TrainPump:
     async def run(self, steps: int | None = None) -> None:
         """Train until step `steps` is durable, or until no more groups will arrive."""
         while steps is None or self.rl.step < steps:
-            heard = self.rl.bell.next_event()
+            notified = self.rl.bell.next_event()
             step, groups = self.rl.step + 1, self._next_groups()
             if groups == 0:
                 return
             if await self.rl.claim(step, groups) is None:
-                await heard.wait()
+                await notified.wait()
             else:
                 await self._train(step)
 
@@ -332,8 +329,7 @@ def learn(step: int, rows: Mapping[str, Mapping[str, Any]], before: Anchor) -> d
     return {"step": step, "version": step, "parent": before.fingerprint, "rows": used}
 
 
-# --------------------------------------------------------------------------------------------------
-# The demo's trainer process: data plane, coordinator, controller, engine and pumps.
+# -- the process -----------------------------------------------------------------------------------
 
 
 @frozen
@@ -382,25 +378,25 @@ class Trainer:
     async def live(self) -> None:
         """Restore, run to the end, and write the evidence."""
         restored = await self._restore()
-        self._tell(restored)
+        self._report_restore(restored)
         write_atomically(self.spec.places.started(self.spec.life), "")
         async with self.engine.running(), asyncio.TaskGroup() as group:
-            telling = group.create_task(self._tell_states())
+            reporting = group.create_task(self._report_states())
             training = group.create_task(self.train.run(steps=self.spec.options.groups - 1))
             await self.pump.run()
             await training
             async with self.engine.exclusive("the end of the run"):
-                telling.cancel()
+                reporting.cancel()
                 # The last step may have become durable during a save, when no rows are cleared.
                 await self.rl.tend()
             # Leaving `exclusive` has taken the final snapshot of the run.
-        await self._leave_evidence()
+        await self._write_evidence()
         await self.engine.close()
 
     async def _restore(self) -> Restored:
         """Restore a snapshot if there is one, load its checkpoint, and report the result."""
         begun = time.monotonic()
-        restored = await self.engine.restore(snapshot=self._chosen(), if_none="start")
+        restored = await self.engine.restore(snapshot=self._rewind_target(), if_none="start")
         self.train.load(restored.anchor or BOOTSTRAP)
         facts = restored.facts.get("controller", {})
         if restored.snapshot is not None:
@@ -418,7 +414,7 @@ class Trainer:
             self.events.write(kind, text=f"  The servers are now {onto}.")
         return restored
 
-    def _chosen(self) -> str | None:
+    def _rewind_target(self) -> str | None:
         """Return the older snapshot that --rewind goes back to in this start, or None."""
         if not self.spec.options.rewind or self.spec.life != REWIND_AFTER_KILL:
             return None
@@ -430,7 +426,7 @@ class Trainer:
 
     # -- reporting -----------------------------------------------------------------------------
 
-    def _tell(self, restored: Restored) -> None:
+    def _report_restore(self, restored: Restored) -> None:
         """Report what happens to each rollout that the killed process had begun."""
         decisions = list(restored.facts.get("controller", {}).get("decisions", ()))
         for step, rows in self._steps().items():
@@ -443,32 +439,35 @@ class Trainer:
         for decision in decisions:
             self.events.write("detail", text=decision)
 
-    async def _tell_states(self) -> None:
+    async def _report_states(self) -> None:
         """Write an event for each rollout state change and training step, until cancelled."""
-        told: dict[str, tuple[str, int]] = {}
+        reported: dict[str, tuple[str, int]] = {}
         step = self.rl.step
         while True:
-            heard = self.rl.bell.next_event()
+            notified = self.rl.bell.next_event()
             for entry in self.rl.ledger.entries():
                 state = SHOWN.get(entry.state)
-                if state is not None and told.get(entry.rollout_id) != (state, entry.attempt_index):
-                    told[entry.rollout_id] = (state, entry.attempt_index)
-                    self._tell_state(entry.rollout_id, entry.attempt_index, state)
+                if state is not None and reported.get(entry.rollout_id) != (
+                    state,
+                    entry.attempt_index,
+                ):
+                    reported[entry.rollout_id] = (state, entry.attempt_index)
+                    self._report_state(entry.rollout_id, entry.attempt_index, state)
             while step < self.rl.step:  # The ledger forgets trained rollouts.
                 step += 1
                 rows = self.anchors.read(step)["rows"]
                 for name in rows:
-                    self._tell_state(name, told.get(name, ("", 0))[1], "trained")
+                    self._report_state(name, reported.get(name, ("", 0))[1], "trained")
                 self.events.write("step", step=step, rows=len(rows))
-            await heard.wait()
+            await notified.wait()
 
-    def _tell_state(self, rollout: str, run: int, state: str) -> None:
+    def _report_state(self, rollout: str, run: int, state: str) -> None:
         """Write an event that says that a rollout's run has entered this state."""
         self.events.write("rollout", rollout=rollout, run=run, state=state)
 
     # -- the end -------------------------------------------------------------------------------
 
-    async def _leave_evidence(self) -> None:
+    async def _write_evidence(self) -> None:
         """Write the final state as JSON, for the audit in the supervisor's process."""
         await self._sabotage()
         rows = await self.plane.get_rows(TRAIN, await self.plane.keys(TRAIN))
@@ -492,9 +491,6 @@ class Trainer:
                 self.events.write("note", text=text)
 
 
-SHOWN = {"sealed": "finished", "claimed": "finished", "trained": "trained", "dropped": "dropped"}
-
-
 def _config(options: Options) -> dict[str, Any]:
     """Return the engine's configuration for these demo options."""
     return {
@@ -513,7 +509,7 @@ def _servers(spec: Spec) -> list[GymServer]:
     return [GymServer(kind, name, spec.url(name)) for name, kind in spec.servers.items()]
 
 
-def _of_the_actor(spec: Spec) -> dict[str, Any]:
+def _actor_options(spec: Spec) -> dict[str, Any]:
     """Return the keyword arguments for the `GymCoordinator`."""
     sooner = {"lost_after_s": LOST_AFTER_S} if spec.options.lose else {}
     return {"run_token": spec.run_token, **sooner}
@@ -529,7 +525,7 @@ async def transfer_queue(spec: Spec) -> AsyncIterator[Plane]:
 
     local_ray.start(Path(spec.ray_folder))
     # Start the actor first, so that its process starts in parallel with TransferQueue's.
-    actor = start_actor(_servers(spec), spec.token, **_of_the_actor(spec))
+    actor = start_actor(_servers(spec), spec.token, **_actor_options(spec))
     plane = start(2)
     if spec.options.gym_python is None:
         address = ray.get_runtime_context().gcs_address
@@ -549,7 +545,7 @@ async def memory(spec: Spec) -> AsyncIterator[Plane]:
 
     plane = MemoryDataPlane()
     port = spec.ports["sink"]
-    actor = GymCoordinator(_servers(spec), spec.token, **_of_the_actor(spec))
+    actor = GymCoordinator(_servers(spec), spec.token, **_actor_options(spec))
     async with receiving(plane, spec.token, port) as url:
         yield Plane(plane, DataPlanePart(plane), f"memory:{url}", actor)
 

@@ -20,7 +20,6 @@ from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.gym.servers.runs.rollout_states import RetainedResult
-from quiesce.participants.testing.conformance.participant import HandOverRules, RestoreRules
 from quiesce.participants.testing.conformance.plugin import ConformanceBase
 from quiesce.testing import Conformance
 from tests.gym_world import TOKEN, Counter, Upstream, play, run_request
@@ -145,8 +144,22 @@ def replicas(agents: int, resources: int, policies: int = 1) -> Names:
     return {f"{name}/{n}": kind for name, (kind, count) in counts.items() for n in range(count)}
 
 
+RESTORE_TESTS = (
+    *("test_round_trip", "test_save_and_restore", "test_what_is_staged", "test_a_failed_restore"),
+    *("test_restore_into", "test_a_repeated_activation", "test_start_from", "test_another_process"),
+)
+
+
+def only_restore_tests(suite: type) -> type:
+    for name in dir(suite):
+        if name.startswith("test_") and not name.startswith(RESTORE_TESTS):
+            setattr(suite, name, None)
+    return suite
+
+
+@only_restore_tests
 @pytest.mark.sampled(10)
-class TestGymOntoAnotherNumber(Served, HandOverRules, RestoreRules):
+class TestGymOntoAnotherNumber(Served, Conformance):
     """R10: what is restored into fresh servers is restored onto another number of them."""
 
     async def make(self) -> ServedGym:

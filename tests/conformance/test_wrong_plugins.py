@@ -252,7 +252,7 @@ class KeepsItsHold(MemoryParticipant):
 
 
 class NoLease(MemoryParticipant):
-    def _rearm(self, lease_s: float) -> None:
+    def _restart_lease(self, lease_s: float) -> None:
         """Held until somebody says otherwise."""
 
 
@@ -266,9 +266,9 @@ class AnswersAfterItsLease(MemoryParticipant):
 
 
 class KeepsWhatItStaged(AnswersAfterItsLease):
-    def _lapse(self) -> None:
+    def _expire(self) -> None:
         staged = self.staged
-        super()._lapse()
+        super()._expire()
         self.staged = staged
 
 

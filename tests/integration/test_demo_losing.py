@@ -15,6 +15,6 @@ def test_one_server_of_each_kind_is_lost(tmp_path: Path) -> None:
     short = ("--rollouts", "8", "--delay-s", "0.15", "--interval-s", "0.3")
     ran = demo(tmp_path, "--data-plane", "memory", "--lose", "all", *short)
     assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert ran.stdout.count("SIGKILL") == ran.stdout.count("all have played on") == 3
+    assert ran.stdout.count("SIGKILL") == ran.stdout.count("all rollouts have continued") == 3
     assert "No rollout started over." in ran.stdout
     assert "Restored" not in ran.stdout

@@ -32,7 +32,7 @@ def test_eight_agents_are_killed_twice_and_end_with_green_tests(tmp_path: Path) 
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert ran.stdout.count("SIGKILL") == 2
     assert "The servers are now agent/0, agent/1, policy." in ran.stdout
-    assert re.search(r"goes on \w+ turn \d+: \d+ calls? and \d+ commands? replayed", ran.stdout)
+    assert re.search(r"resumes \w+ turn \d+: \d+ calls? and \d+ commands? replayed", ran.stdout)
     assert re.search(r"kill 1( +\d+){8}\n +kill 2( +\d+){8}\n", ran.stdout)
     assert list(json.loads(places.evidence.read_text())["rewards"].values()) == [1.0] * 8
     resumed = [one for one in LogTail(places.events).new() if one["event"] == "resumed"]

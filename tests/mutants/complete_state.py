@@ -21,7 +21,7 @@ ROWS = (
     Safeguard(f"{SANDBOX}/processes.py", "any(connected or not", "any(not",
               "P21: a server that was asked is not reset",
               f"{OF_PROCESSES}::test_a_server_of_the_setup_that_was_used_is_not_reset[overlay-tcp]"),
-    Safeguard(f"{SANDBOX}/processes.py", "and setup.is_service(one):", "and False:",
+    Safeguard(f"{SANDBOX}/processes.py", "and setup.is_service(proc):", "and False:",
               "P21: a server that was killed is not revived",
               f"{OF_PROCESSES}::test_a_server_of_the_setup_that_was_killed_is_not_revived[killed]"),
     Safeguard(COMMANDS, "        _check_no_process_was_left(entries)\n", "",

@@ -29,8 +29,8 @@ from quiesce.participants.gym.servers.nemo.inventory import DICTIONARIES, REPLAY
 from quiesce.participants.rollouts.model_apis import responses
 from quiesce.participants.rollouts.model_apis.api import Generation
 from quiesce.participants.testing.session_check import _Check
-from quiesce.participants.testing.session_check.life import Broke, ForkServer
-from quiesce.participants.testing.session_check.rollout import Rollout
+from quiesce.participants.testing.session_check.life import ForkServer, SessionCheckFailed
+from quiesce.participants.testing.session_check.rollout import ComparingTransport
 from tests.nemo_gym.stock import CASE, KEPT, RAISED, folder_of, make
 from tests.nemo_gym.survey_page import GIVEN_UP, NOT_HERE, PAGES, Found, page
 
@@ -194,18 +194,18 @@ def _tried(
     try:
         work()
     except Exception as problem:  # noqa: BLE001  # of one server: the others are tried all the same
-        return str(problem) if isinstance(problem, Broke) else repr(problem)
+        return str(problem) if isinstance(problem, SessionCheckFailed) else repr(problem)
     finally:
-        while lives.there:
+        while lives.processes:
             with contextlib.suppress(ProcessLookupError):  # it ended by itself
-                lives.there.pop().end()
+                lives.processes.pop().end()
     return ""
 
 
 def _once(lives: ForkServer, recorded: Recorded) -> None:
     """Without any crash: does it work here at all? What is absent needs no new process later."""
     life = lives.begin()
-    asyncio.run(Rollout(lambda: life).play(recorded.play))
+    asyncio.run(ComparingTransport(lambda: life).play(recorded.play))
 
 
 def main() -> None:

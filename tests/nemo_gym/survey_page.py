@@ -50,7 +50,10 @@ MEANINGS = (
     (r"No such file or directory: '(?:\S*/site-packages/)?([^']+)'", "needs the file `{}`"),
     (r"/site-packages/(\S+) not found", "needs the file `{}`"),
     (r"(\w+) is required .* not found on PATH", "needs the program `{}`"),
-    (r", (\w+ /\S*) .*, is answered otherwise (.*)", "`{}` is answered otherwise {}"),
+    (
+        r", (\w+ /\S*) .*, (?:is answered otherwise|gets a different response) (.*)",
+        "`{}` is answered otherwise {}",
+    ),
     (r", (\w+ /\S*) .*, is answered with (\d+)", "`{}` is answered with {}"),
     (r", (\w+ /\S*) .*, (the server.*)", "`{}`: {}"),
     (r"the session is not saved: (.*)", "{}"),

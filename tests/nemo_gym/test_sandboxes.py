@@ -107,7 +107,7 @@ async def test_a_dead_servers_sandbox_is_removed_or_named(new_lab, caplog):
     if hasattr(theirs, "connect"):
         assert lab.folders() == []
     else:
-        assert f"{container.name} may still run" in caplog.text
+        assert f"sandbox {container.name}" in caplog.text
 
 
 async def test_an_output_that_arrives_as_a_link_is_not_followed(new_lab, monkeypatch, tmp_path):

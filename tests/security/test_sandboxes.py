@@ -99,7 +99,7 @@ async def test_a_scratch_folder_that_others_could_see_is_refused(tmp_path):
         with pytest.raises(SandboxError, match="programs would see each other"):
             await lab.start()
         next(lab.scratch.iterdir()).chmod(0o755)
-        with pytest.raises(SandboxError, match="must be yours alone"):
+        with pytest.raises(SandboxError, match="another `scratch`"):
             await lab.start()
 
 

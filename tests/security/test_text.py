@@ -31,7 +31,7 @@ from quiesce.participants.gym.servers.http.listening import allowed_host, config
 from quiesce.participants.testing.conformance.rules import RuleViolation
 from quiesce.participants.testing.loop_check.report import WRONG, LoopReport, RestoreResult
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
-from quiesce.participants.testing.session_check.life import Broke
+from quiesce.participants.testing.session_check.life import SessionCheckFailed
 from quiesce.storage.folder.reader import read_manifest
 from quiesce.storage.format.manifest import encode, file_counts
 from tests.folders import root_with
@@ -474,7 +474,7 @@ def test_what_the_tools_for_authors_find_is_text(text: str) -> None:
     """It quotes loops, models and servers, in several lines."""
     cut = RestoreResult(1, WRONG, text)
     for found in (
-        Broke(f"one\n{text}"),
+        SessionCheckFailed(f"one\n{text}"),
         RuleViolation(f"one\n{text}"),
         LoopReport("loop", (cut,), 0),
     ):

@@ -39,10 +39,14 @@ def _connect(real: Any) -> Any:
                 if scheduler.cancelled:  # NeMo Gym retries forever after any other error
                     await asyncio.sleep(0)
                     raise asyncio.CancelledError
-                answer = await scheduler.transport.handle_async_request(await _request(req, url))
-                return _Answered(self, req, _as_sent(answer, await answer.aread()))
+                response = await scheduler.transport.handle_async_request(
+                    await _to_httpx_request(req, url)
+                )
+                return _PreloadedConnection(
+                    self, req, _serialize_response(response, await response.aread())
+                )
             if guard is not None and guard.may_be_control(url):
-                guard.check(await _request(req, url))
+                guard.check(await _to_httpx_request(req, url))
         except httpx.TransportError as error:
             raise ClientOSError(None, str(error)) from error
         if scheduler is not None:
@@ -53,28 +57,28 @@ def _connect(real: Any) -> Any:
     return connect
 
 
-async def _request(req: Any, url: httpx.URL) -> httpx.Request:
+async def _to_httpx_request(req: Any, url: httpx.URL) -> httpx.Request:
     """Convert an aiohttp request to an `httpx.Request`, reading its whole body."""
     body = await req.body.as_bytes() if req.body else b""
     return httpx.Request(req.method, url, headers=list(req.headers.items()), content=body)
 
 
-def _as_sent(answer: httpx.Response, content: bytes) -> bytes:
+def _serialize_response(response: httpx.Response, content: bytes) -> bytes:
     """Serialize a response as HTTP/1.1 bytes."""
-    headers = ("content-length", str(len(content))), *headers_of(answer.headers.raw)
-    lines = f"HTTP/1.1 {answer.status_code} {answer.reason_phrase}", *map(": ".join, headers)
+    headers = ("content-length", str(len(content))), *headers_of(response.headers.raw)
+    lines = f"HTTP/1.1 {response.status_code} {response.reason_phrase}", *map(": ".join, headers)
     return "\r\n".join(lines).encode("latin-1") + b"\r\n\r\n" + content
 
 
-class _Answered(Connection):
+class _PreloadedConnection(Connection):
     """A fake connection that is preloaded with one response. It is never pooled."""
 
-    def __init__(self, connector: BaseConnector, req: Any, answer: bytes) -> None:
+    def __init__(self, connector: BaseConnector, req: Any, response: bytes) -> None:
         loop = asyncio.get_running_loop()
         protocol = _Protocol(loop)
-        protocol.connection_made(_Nowhere())
+        protocol.connection_made(_NullTransport())
         super().__init__(connector, req.connection_key, protocol, loop)
-        protocol.data_received(answer)  # buffered until aiohttp is ready to read it
+        protocol.data_received(response)  # buffered until aiohttp is ready to read it
 
     def close(self) -> None:
         self._notify_release()
@@ -90,11 +94,11 @@ class _Protocol(ResponseHandler):
         """Read the response head, and make its body reader yield to other runs at intervals."""
         message, content = await super().read()
         if type(content) is StreamReader:
-            content.__class__ = _Unhurried
+            content.__class__ = _YieldingReader
         return message, content
 
 
-class _Unhurried(StreamReader):
+class _YieldingReader(StreamReader):
     """A reader for a buffered response that lets other runs proceed at intervals.
 
     Its reads never have to wait, so a long response would otherwise block the event loop.
@@ -105,10 +109,10 @@ class _Unhurried(StreamReader):
     async def _read(self, reading: Awaitable[T]) -> T:
         """Await a read, then yield to other runs if it crossed an `YIELD_EVERY_BYTES` boundary."""
         begin = self.total_bytes - self._size
-        said = await reading
+        data = await reading
         if begin // YIELD_EVERY_BYTES != (self.total_bytes - self._size) // YIELD_EVERY_BYTES:
             await let_others_run()
-        return said
+        return data
 
     async def read(self, n: int = -1) -> bytes:
         return await self._read(super().read(n))
@@ -123,7 +127,7 @@ class _Unhurried(StreamReader):
         return await self._read(super().readuntil(*args, **options))
 
 
-class _Nowhere(asyncio.Transport):
+class _NullTransport(asyncio.Transport):
     """A transport that discards writes, because the run's transport has handled the request."""
 
     _closing = False

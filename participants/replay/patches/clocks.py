@@ -45,11 +45,11 @@ _collecting: set[int] = set()  # threads in which the garbage collector is runni
 
 def current_sources() -> ClockAndRandom | None:
     """Return the calling code's clock and randomness, or None outside runs and logged requests."""
-    whose = CURRENT.get() or SESSION.get()
-    if whose is None or threading.get_ident() in _collecting:
+    owner = CURRENT.get() or SESSION.get()
+    if owner is None or threading.get_ident() in _collecting:
         return None
-    own: ClockAndRandom | None = whose.current_clock_and_random()
-    return own
+    sources: ClockAndRandom | None = owner.current_clock_and_random()
+    return sources
 
 
 def _on_gc_start(phase: str, _: Any) -> None:
@@ -88,20 +88,20 @@ def install() -> None:
         if "numpy" in sys.modules:
             # numpy imports this lazily. `default_rng()` gets its seed from `secrets`.
             module = importlib.import_module("numpy.random")
-            replace(*_random_patches(module, module.mtrand._rand, lambda own: own.numpy))
+            replace(*_random_patches(module, module.mtrand._rand, lambda sources: sources.numpy))
         _install_gc_callbacks()
 
 
 def _stdlib_patches() -> Iterator[tuple[Any, str, Wrap]]:
     """Yield (owner, name, wrapper factory) for each standard library function to patch."""
-    for name, look in _CLOCKS.items():
-        yield time, name, _patch_with(look)
+    for name, read_clock in _CLOCKS.items():
+        yield time, name, _patch_with(read_clock)
     for name in ("gmtime", "localtime", "ctime"):
         yield time, name, _default_to_now
     yield time, "strftime", _strftime
-    yield from _random_patches(random, vars(random)["_inst"], lambda own: own.random)
+    yield from _random_patches(random, vars(random)["_inst"], lambda sources: sources.random)
     yield random.Random, "seed", _seed
-    drawn = _patch_with(lambda own, size, /: own.random.randbytes(size))
+    drawn = _patch_with(lambda sources, size, /: sources.random.randbytes(size))
     yield os, "urandom", drawn
     yield random, "_urandom", drawn  # used by SystemRandom and secrets
     yield uuid, "uuid1", _patch_with(_uuid1)
@@ -120,8 +120,8 @@ def _patch_with(inside: Callable[..., Any]) -> Wrap:
 
         def function(*args: Any, **kwargs: Any) -> Any:
             """Call `inside` with the run's clock and randomness, or `real` outside a run."""
-            own = current_sources()
-            return real(*args, **kwargs) if own is None else inside(own, *args, **kwargs)
+            sources = current_sources()
+            return real(*args, **kwargs) if sources is None else inside(sources, *args, **kwargs)
 
         return function
 
@@ -160,19 +160,19 @@ def _unbound(method: Any) -> Any:
     return lambda cls, *args, **kwargs: method.__get__(None, cls)(*args, **kwargs)
 
 
-def _now(own: ClockAndRandom, cls: Any, tz: Any = None) -> Any:
+def _now(sources: ClockAndRandom, cls: Any, tz: Any = None) -> Any:
     """Implement `datetime.now` on the run's clock."""
-    return cls.fromtimestamp(own.read_wall_us() / US, tz)
+    return cls.fromtimestamp(sources.read_wall_us() / US, tz)
 
 
-def _utcnow(own: ClockAndRandom, cls: Any) -> Any:
+def _utcnow(sources: ClockAndRandom, cls: Any) -> Any:
     """Implement `datetime.utcnow` on the run's clock."""
-    return cls.fromtimestamp(own.read_wall_us() / US, datetime.UTC).replace(tzinfo=None)
+    return cls.fromtimestamp(sources.read_wall_us() / US, datetime.UTC).replace(tzinfo=None)
 
 
-def _today(own: ClockAndRandom, cls: Any) -> Any:
+def _today(sources: ClockAndRandom, cls: Any) -> Any:
     """Implement `date.today` on the run's clock."""
-    return cls.fromtimestamp(own.read_wall_us() / US)
+    return cls.fromtimestamp(sources.read_wall_us() / US)
 
 
 def _as_completed(real: Any) -> Any:
@@ -190,36 +190,38 @@ def _as_completed(real: Any) -> Any:
 
 
 def _random_patches(
-    module: Any, generator: Any, of_the_run: Callable[[ClockAndRandom], Any]
+    module: Any, generator: Any, run_generator: Callable[[ClockAndRandom], Any]
 ) -> Iterator[tuple[Any, str, Wrap]]:
     """Yield patches for a module's functions that are methods of its global generator."""
     for name in module.__all__:
         if getattr(getattr(module, name), "__self__", None) is generator:
-            yield module, name, _patch_with(_method(of_the_run, name))
+            yield module, name, _patch_with(_method(run_generator, name))
 
 
 def _method(generator: Callable[[ClockAndRandom], Any], name: str) -> Callable[..., Any]:
     """Return a function that calls the method `name` on a run's own random generator."""
-    return lambda own, *args, **kwargs: getattr(generator(own), name)(*args, **kwargs)
+    return lambda sources, *args, **kwargs: getattr(generator(sources), name)(*args, **kwargs)
 
 
 def _seed(real: Any) -> Any:
     """Make an unseeded `random.Random()` take its seed from the run."""
 
     def seed(self: Any, a: Any = None, version: int = 2) -> None:
-        own = current_sources() if a is None else None
-        real(self, a if own is None else own.random.getrandbits(256), version)
+        sources = current_sources() if a is None else None
+        real(self, a if sources is None else sources.random.getrandbits(256), version)
 
     return seed
 
 
-def _uuid1(own: ClockAndRandom, node: int | None = None, clock_seq: int | None = None) -> uuid.UUID:
+def _uuid1(
+    sources: ClockAndRandom, node: int | None = None, clock_seq: int | None = None
+) -> uuid.UUID:
     """Implement `uuid.uuid1` with the run's clock and randomness."""
     if clock_seq is None:
-        clock_seq = own.random.getrandbits(14)
+        clock_seq = sources.random.getrandbits(14)
     if node is None:  # random, because the replay may run on another machine
-        node = own.random.getrandbits(48) | (1 << 40)
-    stamp = (own.read_wall_us() + UUID_EPOCH_US) * 10
+        node = sources.random.getrandbits(48) | (1 << 40)
+    stamp = (sources.read_wall_us() + UUID_EPOCH_US) * 10
     fields = (
         stamp & 0xFFFFFFFF, (stamp >> 32) & 0xFFFF, (stamp >> 48) & 0x0FFF,
         (clock_seq >> 8) & 0x3F, clock_seq & 0xFF, node,

@@ -1,4 +1,4 @@
-"""Routes the httpx clients that a loop creates through the run's transport.
+"""Routes a loop's httpx clients through the run's transport, and makes their responses cheap.
 
 The patch is on the method in which a client chooses its transport. Every request passes through it,
 even if the transport is from another library (litellm uses aiohttp's). httpx2, which the openai SDK
@@ -35,10 +35,16 @@ def install() -> None:
         if importlib.util.find_spec(name) is not None:
             library = importlib.import_module(name)
             for client in (library.AsyncClient, library.Client):
-                replace((client, "_transport_for_url", functools.partial(_chosen, library)))
+                replace(
+                    (
+                        client,
+                        "_transport_for_url",
+                        functools.partial(_patch_transport_choice, library),
+                    )
+                )
 
 
-def _chosen(library: Any, real: Any) -> Any:
+def _patch_transport_choice(library: Any, real: Any) -> Any:
     """Make a client choose the run's transport for the URLs of configured servers."""
 
     def transport_for_url(self: Any, url: Any) -> Any:
@@ -54,14 +60,14 @@ def _chosen(library: Any, real: Any) -> Any:
         if scheduler is not None:
             report_unknown_address(scheduler, url.scheme, url.host, url.port)
         if guard is not None and guard.may_be_control(httpx.URL(str(url))):
-            return _Guarded(transport, guard, library)
+            return _GuardedTransport(transport, guard, library)
         return transport
 
     return transport_for_url
 
 
 @frozen
-class _Guarded:
+class _GuardedTransport:
     """Wraps a client's own transport, and rejects control messages."""
 
     transport: Any
@@ -81,9 +87,9 @@ class _Guarded:
     def _check(self, request: Any) -> None:
         """Raise the library's transport error if the request is a forbidden control message."""
         try:
-            self.guard.check(_translated(request))
+            self.guard.check(_to_httpx_request(request))
         except httpx.TransportError as error:
-            raise _error_of(self.library, error, request) from error
+            raise _convert_error(self.library, error, request) from error
 
 
 @frozen
@@ -95,7 +101,7 @@ class _RunTransport:
 
     async def handle_async_request(self, request: Any) -> Any:
         await request.aread()
-        return await self._through(request, in_pieces=True)
+        return await self._send(request, in_pieces=True)
 
     def handle_request(self, request: Any) -> Any:
         """Send a blocking request from a worker thread. On the loop's thread it would deadlock."""
@@ -106,17 +112,23 @@ class _RunTransport:
                 request=request,
             )
         request.read()
-        answer = self._through(request, in_pieces=False)
-        return asyncio.run_coroutine_threadsafe(answer, self.scheduler.loop).result()
+        response = self._send(request, in_pieces=False)
+        return asyncio.run_coroutine_threadsafe(response, self.scheduler.loop).result()
 
-    async def _through(self, request: Any, *, in_pieces: bool) -> Any:
+    async def _send(self, request: Any, *, in_pieces: bool) -> Any:
         """Send a request via the run's transport. `in_pieces` chunks a long event stream."""
         try:
-            answer = await self.scheduler.transport.handle_async_request(_translated(request))
+            response = await self.scheduler.transport.handle_async_request(
+                _to_httpx_request(request)
+            )
         except httpx.TransportError as error:
-            raise _error_of(self.library, error, request) from error
-        status, headers, content = answer.status_code, answer.headers.raw, await answer.aread()
-        streamed = answer.headers.get("content-type", "").startswith("text/event-stream")
+            raise _convert_error(self.library, error, request) from error
+        status, headers, content = (
+            response.status_code,
+            response.headers.raw,
+            await response.aread(),
+        )
+        streamed = response.headers.get("content-type", "").startswith("text/event-stream")
         if not (in_pieces and streamed and len(content) > YIELD_EVERY_BYTES):
             return self.library.Response(status, headers=headers, content=content)
         headers = [*headers, (b"content-length", str(len(content)).encode())]
@@ -124,7 +136,7 @@ class _RunTransport:
         return self.library.Response(status, headers=headers, stream=stream)
 
 
-def _translated(request: Any) -> httpx.Request:
+def _to_httpx_request(request: Any) -> httpx.Request:
     """Convert a request of httpx or httpx2 to an `httpx.Request`."""
     return httpx.Request(
         request.method,
@@ -135,7 +147,7 @@ def _translated(request: Any) -> httpx.Request:
     )
 
 
-def _error_of(library: Any, error: httpx.TransportError, request: Any) -> Any:
+def _convert_error(library: Any, error: httpx.TransportError, request: Any) -> Any:
     """Convert an httpx error to the class of the same name in `library`."""
     kind = getattr(library, type(error).__name__, library.TransportError)
     return kind(str(error), request=request)
@@ -158,9 +170,7 @@ def _long_stream(library: Any) -> Any:
     return LongStream
 
 
-# --------------------------------------------------------------------------------------------------
-# Makes the httpx responses of a run cheap, and frees them without the garbage collector (H20).
-#
+# -- cheaper responses, freed without the garbage collector (H20) ----------------------------------
 # An httpx client gives each response a stream that refers back to it, to set `elapsed` when it is
 # closed. That cycle also keeps the request alive, whose body is the whole conversation so far.
 

@@ -14,7 +14,12 @@ from typing import Any
 from quiesce.participants.replay.scheduler import RunState
 
 Wrap = Callable[[Any], Any]  # takes the real function and returns its replacement
-_LEFT_ALONE = (sys.stdlib_module_names - {"__main__"}) | {__name__.partition(".")[0]}
+_UNPATCHED_PACKAGES = (sys.stdlib_module_names - {"__main__"}) | {__name__.partition(".")[0]}
+_DEFAULT_PORTS = {"http": 80, "ws": 80, "https": 443, "wss": 443}
+USE_A_KNOWN_ADDRESS = (
+    "Use the address that the job was given as its model or as a tool, or make the call a "
+    "`quiesce.gym.step`."
+)
 
 
 def replace(*functions: tuple[Any, str, Wrap]) -> None:
@@ -40,22 +45,14 @@ def _replace_by_name(new: dict[int, Any]) -> None:
     and sockets.
     """
     for name, module in list(sys.modules.items()):
-        if name.partition(".")[0] in _LEFT_ALONE:
+        if name.partition(".")[0] in _UNPATCHED_PACKAGES:
             continue
         for attribute, value in list(getattr(module, "__dict__", {}).items()):
             if id(value) in new:
                 setattr(module, attribute, new[id(value)])
 
 
-# --------------------------------------------------------------------------------------------------
-# The warning for a call that bypasses the journal.
-
-
-_DEFAULT_PORTS = {"http": 80, "ws": 80, "https": 443, "wss": 443}
-USE_A_KNOWN_ADDRESS = (
-    "Use the address that the job was given as its model or as a tool, or make the call a "
-    "`quiesce.gym.step`."
-)
+# -- the warning for a call that bypasses the journal ----------------------------------------------
 
 
 def host_and_port(host: str, port: int | None) -> str:

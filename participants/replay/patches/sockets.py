@@ -24,10 +24,10 @@ _ADVICE = (
 def install() -> None:
     """Patch the socket methods that connect and send. Safe to repeat."""
     for kind in (socket.socket, ssl.SSLSocket):
-        replace(*((kind, name, _seen) for name in ("connect", "send", "sendall")))
+        replace(*((kind, name, _detect_network_use) for name in ("connect", "send", "sendall")))
 
 
-def _seen(real: Any) -> Any:
+def _detect_network_use(real: Any) -> Any:
     """Wrap a socket method so that a run that uses it on the network is marked as unsaveable."""
 
     def method(self: socket.socket, *args: Any) -> Any:

@@ -25,7 +25,7 @@ def _submit(real: Any) -> Any:
     """Wrap `ThreadPoolExecutor.submit` so that the work is attributed to its caller."""
 
     def submit(self: ThreadPoolExecutor, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
-        work = real(self, _of_the_run(fn), *args, **kwargs)
+        work = real(self, _as_job_of_run(fn), *args, **kwargs)
         if (in_pools := IN_POOLS.get()) is not None:
             in_pools.add(work)
             work.add_done_callback(in_pools.discard)
@@ -38,19 +38,19 @@ def _run_sync(real: Any) -> Any:
     """Wrap `anyio.to_thread.run_sync` so that the work is attributed to the calling run."""
 
     async def run_sync(func: Any, *args: Any, **options: Any) -> Any:
-        return await real(_of_the_run(func), *args, **options)
+        return await real(_as_job_of_run(func), *args, **options)
 
     return run_sync
 
 
-def _of_the_run(work: Any) -> Any:
+def _as_job_of_run(work: Any) -> Any:
     """Wrap `work` as a job of the calling run, even if its thread does not inherit the context."""
     scheduler = calling_run()
     if scheduler is None:
         return work
     job, guard = scheduler.jobs.adopt(work), GUARD.get()
 
-    def in_its_name(*args: Any, **kwargs: Any) -> Any:
+    def in_run_context(*args: Any, **kwargs: Any) -> Any:
         """Call the job with the submitting run set as this thread's current run."""
         before, unguarded = CURRENT.set(scheduler), GUARD.set(guard)
         try:
@@ -59,4 +59,4 @@ def _of_the_run(work: Any) -> Any:
             CURRENT.reset(before)
             GUARD.reset(unguarded)
 
-    return in_its_name
+    return in_run_context

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     Message = dict[str, Any]
     Entries = dict[bytes, os.stat_result]  # of one folder, by name
-    Foreign = dict[bytes, set[bytes]]  # names to skip, by folder
+    Excluded = dict[bytes, set[bytes]]  # names to skip, by folder
     # The path, its current status, and what the image has there.
     Change = tuple[bytes, "os.stat_result | None", str]
 
@@ -63,7 +63,7 @@ def stamp(status: os.stat_result) -> tuple[int, ...]:
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_mode
 
 
-def _mark(path: bytes, status: os.stat_result) -> object:
+def _signature(path: bytes, status: os.stat_result) -> object:
     """Return a value that changes with any saved property, except for a folder's entries."""
     if stat.S_ISDIR(status.st_mode):
         return status.st_mode, status.st_uid, status.st_gid, _xattrs(path)
@@ -79,20 +79,20 @@ def mounts() -> dict[bytes, bytes]:
     return {re.sub(rb"\\([0-7]{3})", lambda of: bytes([int(of[1], 8)]), at): fs for at, fs in rows}
 
 
-def foreign_names(request: Message) -> Foreign:
+def excluded_names(request: Message) -> Excluded:
     """Return the names that a walk skips, by folder: mount points, other tops and ignored paths."""
     tops = [raw(top["path"]) for top in request["tops"]]
     ignored = map(raw, (TEMPORARY, *request["ignored"]))
-    foreign: Foreign = {}
+    excluded: Excluded = {}
     for path in (*mounts(), *ignored, *map(os.path.realpath, tops), *tops):
         folder, _, name = path.rpartition(b"/")
-        foreign.setdefault(folder, set()).add(name)
-    return foreign
+        excluded.setdefault(folder, set()).add(name)
+    return excluded
 
 
-def entries_of(folder: bytes, foreign: Foreign) -> Entries:
-    """Return the `lstat` of each name in the folder, except those that `foreign` excludes."""
-    entries, skipped = {}, foreign.get(folder, ())
+def entries_of(folder: bytes, excluded: Excluded) -> Entries:
+    """Return the `lstat` of each name in the folder, except those that `excluded` excludes."""
+    entries, skipped = {}, excluded.get(folder, ())
     fd = os.open(folder or b"/", os.O_RDONLY | os.O_DIRECTORY)
     try:
         for name in os.listdir(folder or b"/"):
@@ -119,7 +119,7 @@ class Baseline:
             marshalled entries, which a scan loads only if the hash differs. None if the folder
             cannot be read.
         links: The paths of each inode that has several hard links.
-        tops: The `_mark` of each top itself.
+        tops: The `_signature` of each top itself.
     """
 
     def __init__(self, stored: bytes = b"") -> None:
@@ -136,8 +136,8 @@ class Baseline:
 
     def add_top(self, top: Message) -> None:
         """Record the metadata of a saved or watched root folder itself."""
-        path = _itself(top)
-        self.tops[path] = _mark(path, os.lstat(path))
+        path = _stat_path(top)
+        self.tops[path] = _signature(path, os.lstat(path))
 
     def add_folder(self, folder: bytes, entries: Entries | None) -> None:
         """Record a folder's entries and hard links. None marks the folder as unreadable."""
@@ -147,7 +147,7 @@ class Baseline:
         listed, subfolders = {}, []
         for name, status in entries.items():
             path, is_dir = folder + b"/" + name, stat.S_ISDIR(status.st_mode)
-            listed[name] = is_dir, _mark(path, status), status.st_ino
+            listed[name] = is_dir, _signature(path, status), status.st_ino
             if is_dir:
                 subfolders.append(name)
             elif status.st_nlink > 1:
@@ -155,7 +155,7 @@ class Baseline:
         self.folders[folder] = _hash(entries), subfolders, marshal.dumps(listed)
 
     def entries(self, folder: bytes) -> dict[bytes, tuple[bool, object, int]]:
-        """Return (is a folder, `_mark`, inode number) for each name in the folder."""
+        """Return (is a folder, `_signature`, inode number) for each name in the folder."""
         known = self.folders.get(folder)
         return marshal.loads(known[2]) if known else {}
 
@@ -165,7 +165,7 @@ def _hash(entries: Entries) -> int:
     return hash((zlib.crc32(b"/".join(entries)), *map(stamp, entries.values())))
 
 
-def _itself(top: Message) -> bytes:
+def _stat_path(top: Message) -> bytes:
     """Return the path to stat for a top, which may be a link to a folder or a mounted file."""
     return root_of(top) + (b"/." if os.path.isdir(raw(top["path"])) else b"")
 
@@ -182,17 +182,17 @@ def scan(request: Message, _: bytes) -> tuple[Message, bytes]:
     """
     with open(request["baseline"], "rb") as file:
         baseline = Baseline(file.read())
-    foreign, now_ns = foreign_names(request), time.time_ns()
+    excluded, now_ns = excluded_names(request), time.time_ns()
     cleared = set(map(raw, request["cleared"]))
     changes: list[Change] = []
     watched = {text(at): "mount" for at, _ in mounts().items() ^ baseline.mounts.items()}
     for top in request["tops"]:
-        found = sorted(_changes(top, baseline, foreign, cleared))
+        found = sorted(_changes(top, baseline, excluded, cleared))
         if top["watched"]:
-            watched.update((text(at), str(now and _mark(at, now))) for at, now, _ in found)
+            watched.update((text(at), str(now and _signature(at, now))) for at, now, _ in found)
         else:
             changes += found
-    changes += _other_names(changes, baseline)
+    changes += _unchanged_hard_links(changes, baseline)
     return {"pages": _pages(changes, request["known"], now_ns), "watched": watched}, b""
 
 
@@ -208,13 +208,17 @@ def _pages(changes: list[Change], known: dict[str, str], now_ns: int) -> Message
             stamped = (*stamp(status), _is_fresh(status, now_ns) and now_ns)
         page = zlib.crc32(path.rpartition(b"/")[0]) % PAGES
         pages.setdefault(page, []).append(((path, was, same, stamped), status))
-    answer = {}
+    response = {}
     for page, found in pages.items():
         digest = hashlib.sha256(marshal.dumps([key for key, _ in found], 2)).hexdigest()
         is_known = known.get(str(page)) == digest
-        seen = None if is_known else {text(key[0]): _seen(key, status) for key, status in found}
-        answer[str(page)] = digest, seen
-    return answer
+        seen = (
+            None
+            if is_known
+            else {text(key[0]): _describe_change(key, status) for key, status in found}
+        )
+        response[str(page)] = digest, seen
+    return response
 
 
 def _is_fresh(status: os.stat_result, now_ns: int) -> bool:
@@ -226,7 +230,7 @@ def _is_fresh(status: os.stat_result, now_ns: int) -> bool:
     return abs(now_ns - status.st_ctime_ns) < tick_ns
 
 
-def _other_names(changes: list[Change], baseline: Baseline) -> list[Change]:
+def _unchanged_hard_links(changes: list[Change], baseline: Baseline) -> list[Change]:
     """Return the unchanged paths that are hard links to changed ones.
 
     Moving a folder does not touch its files, so a moved file's other names can look unchanged.
@@ -238,34 +242,34 @@ def _other_names(changes: list[Change], baseline: Baseline) -> list[Change]:
     for path in sorted(names):
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             status = os.lstat(path)
-            through_link = any(at in listed and os.path.islink(at) for at in _above(path))
+            through_link = any(at in listed and os.path.islink(at) for at in _ancestors(path))
             if (status.st_dev, status.st_ino) in linked and not through_link:
                 found.append((path, status, "other"))
     return found
 
 
-def _above(path: bytes) -> Iterator[bytes]:
+def _ancestors(path: bytes) -> Iterator[bytes]:
     """Yield the path's ancestors, innermost first, without the root."""
     while path := path.rpartition(b"/")[0]:
         yield path
 
 
 def _changes(
-    top: Message, baseline: Baseline, foreign: Foreign, cleared: set[bytes]
+    top: Message, baseline: Baseline, excluded: Excluded, cleared: set[bytes]
 ) -> Iterator[Change]:
     """Yield each path in one saved or watched folder that differs from the image."""
-    path = _itself(top)
+    path = _stat_path(top)
     status = os.lstat(path)
-    if _mark(path, status) != baseline.tops.get(path):
+    if _signature(path, status) != baseline.tops.get(path):
         yield path, status, "dir"
     if top["upper"]:
-        yield from _changes_in_upper(top, foreign)
+        yield from _changes_in_upper(top, excluded)
     elif stat.S_ISDIR(status.st_mode):
-        yield from _changes_since(baseline, root_of(top), foreign, cleared)
+        yield from _changes_since(baseline, root_of(top), excluded, cleared)
 
 
 def _changes_since(
-    baseline: Baseline, root: bytes, foreign: Foreign, cleared: set[bytes]
+    baseline: Baseline, root: bytes, excluded: Excluded, cleared: set[bytes]
 ) -> Iterator[Change]:
     """Yield the differences from the baseline below `root`.
 
@@ -273,13 +277,13 @@ def _changes_since(
     renamed, so a restore must recreate it too. The `cleared` folders, which the setup or an earlier
     turn deleted, are also reported as `replaced`.
     """
-    types = (baseline.mounts.get(at) for at in (root, *_above(root), b"/"))
+    types = (baseline.mounts.get(at) for at in (root, *_ancestors(root), b"/"))
     layered = b"overlay" in next(filter(None, types), b"")
     folders = [(root, True)]
     while folders:
         folder, in_image = folders.pop()
         try:
-            entries = entries_of(folder, foreign)
+            entries = entries_of(folder, excluded)
         except PermissionError:
             if baseline.folders.get(folder, ()) is None:  # it was unreadable in the image too
                 continue
@@ -289,35 +293,39 @@ def _changes_since(
             folders += [(folder + b"/" + name, True) for name in known[1]]
             continue
         image = baseline.entries(folder) if in_image else {}
-        for name in (entries.keys() | image.keys()) - foreign.get(folder, set()):
+        for name in (entries.keys() | image.keys()) - excluded.get(folder, set()):
             path, status, before = folder + b"/" + name, entries.get(name), image.get(name)
             was = "" if before is None else "dir" if before[0] else "other"
             if status is not None and stat.S_ISDIR(status.st_mode):
                 if was == "dir" and path in cleared:
                     was = "replaced"
                 elif layered and before and before[0] and before[2] != status.st_ino:
-                    was = "dir" if _keeps_an_entry(path, baseline, foreign) else "replaced"
+                    was = "dir" if _keeps_an_entry(path, baseline, excluded) else "replaced"
                 folders.append((path, was == "dir"))
-            if not (status and before) or was == "replaced" or before[1] != _mark(path, status):
+            if (
+                not (status and before)
+                or was == "replaced"
+                or before[1] != _signature(path, status)
+            ):
                 yield path, status, was
 
 
-def _keeps_an_entry(folder: bytes, baseline: Baseline, foreign: Foreign) -> bool:
+def _keeps_an_entry(folder: bytes, baseline: Baseline, excluded: Excluded) -> bool:
     """Return whether the folder still has a mount or an entry from the image.
 
     Some overlays renumber a folder that has left the kernel's cache, so a new inode number alone
     does not prove that it was recreated.
     """
-    image, entries = baseline.entries(folder), entries_of(folder, foreign)
-    return folder in foreign or any(
+    image, entries = baseline.entries(folder), entries_of(folder, excluded)
+    return folder in excluded or any(
         image[name][2] == entries[name].st_ino for name in image.keys() & entries.keys()
     )
 
 
-def _changes_in_upper(top: Message, foreign: Foreign) -> Iterator[Change]:
+def _changes_in_upper(top: Message, excluded: Excluded) -> Iterator[Change]:
     """Yield the differences from the image, using the overlay's upper folder."""
     root, upper, lower = root_of(top), raw(top["upper"]), raw(top["lower"])
-    above_mounts = {*foreign, *(above for folder in foreign for above in _above(folder))}
+    above_mounts = {*excluded, *(above for folder in excluded for above in _ancestors(folder))}
     folders = [(b"", True)]
     while folders:
         below, in_image = folders.pop()
@@ -325,7 +333,7 @@ def _changes_in_upper(top: Message, foreign: Foreign) -> Iterator[Change]:
         image = {entry.name: entry.is_dir(follow_symlinks=False) for entry in entries}
         names = set(os.listdir(root + below))
         changed = names.intersection(os.listdir(upper + below)) | (image.keys() - names)
-        for name in changed - foreign.get(root + below, set()):
+        for name in changed - excluded.get(root + below, set()):
             at = below + b"/" + name
             was = "" if name not in image else "dir" if image[name] else "other"
             if name not in names:
@@ -337,12 +345,12 @@ def _changes_in_upper(top: Message, foreign: Foreign) -> Iterator[Change]:
                 if was == "dir" and "user.overlay.opaque" in os.listxattr(upper + at):
                     was = "replaced"
                 folders.append((at, was == "dir"))
-            before = was == "dir" and _mark(lower + at, os.lstat(lower + at))
-            if before != _mark(root + at, status) and root + at not in above_mounts:
+            before = was == "dir" and _signature(lower + at, os.lstat(lower + at))
+            if before != _signature(root + at, status) and root + at not in above_mounts:
                 yield root + at, status, was
 
 
-def _seen(key: Any, status: os.stat_result | None) -> Message:
+def _describe_change(key: Any, status: os.stat_result | None) -> Message:
     """Describe one changed path for the host: its metadata, change stamp and non-hole chunks."""
     path, was, same, stamped = key
     seen: Message = {"node": {**_node(path, same, status), "was": was}, "stamp": str(stamped)}
@@ -435,7 +443,7 @@ def write(request: Message, data: bytes) -> tuple[Message, bytes]:
                 file.write(rest[:length])
             rest = rest[length:]
         else:
-            {"make": _make, "empty": _empty, "close": _close}[step](raw(path), what)
+            {"make": _make, "empty": _empty, "close": _set_metadata}[step](raw(path), what)
     return {}, b""
 
 
@@ -455,7 +463,7 @@ def _make(path: bytes, node: Message) -> None:
         return  # a process may listen on it
     if is_dir:
         if kind == "dir" and node.get("was") != "replaced":
-            os.chmod(path, os.lstat(path).st_mode | 0o700)  # `_close` sets the final mode
+            os.chmod(path, os.lstat(path).st_mode | 0o700)  # `_set_metadata` sets the final mode
             return
         _remove_folder(path)
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
@@ -488,7 +496,7 @@ def _remove_folder(path: bytes) -> None:
         os.rmdir(folder)
 
 
-def _close(path: bytes, node: Message) -> None:
+def _set_metadata(path: bytes, node: Message) -> None:
     """Set the path's owner, extended attributes, mode and mtime to those of the node."""
     if "owner" not in node:
         return

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 TYPE_CHECKING = False  # importing typing would slow down every start
 if TYPE_CHECKING:
-    from quiesce.participants.sandbox.inside.files import Entries, Foreign, Message
+    from quiesce.participants.sandbox.inside.files import Entries, Excluded, Message
 if TYPE_CHECKING or __package__:
     from quiesce.participants.sandbox.inside import files
 else:
@@ -23,9 +23,9 @@ else:
 # Parts of the base image within these limits are compared by content.
 SMALL_BYTES, SMALL_FILES = 1 << 24, 2000
 # These paths differ between copies: __pycache__, and all of .git except HEAD and the refs.
-_OF_ONE_COPY = re.compile(rb".*/(__pycache__/|\.git/(?!(HEAD|packed-refs)$|refs/))", re.DOTALL)
+_VARIES_BY_COPY = re.compile(rb".*/(__pycache__/|\.git/(?!(HEAD|packed-refs)$|refs/))", re.DOTALL)
 # These paths differ between containers of one image. The shells are replaced by our wrappers.
-_OF_ONE_CONTAINER = re.compile(
+_VARIES_BY_CONTAINER = re.compile(
     rb"/(dev|run|tmp|var/(cache|log|run|tmp))/|.*/(ba)?sh$"
     rb"|/etc/(hostname|hosts|machine-id|mtab|resolv\.conf|ssh/ssh_host_.*)$",
     re.DOTALL,
@@ -42,19 +42,19 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
     for top in tops[1:]:
         if not os.path.exists(files.raw(top["path"])):
             os.makedirs(files.raw(top["path"]))
-    foreign = files.foreign_names(request)
+    excluded = files.excluded_names(request)
     digests: dict[str, str] = {}
     cache: dict[str, str] = {}
     for top in tops:
         baseline.add_top(top)
         root, is_exact = files.root_of(top), top is tops[0] or top["lower"]
         walked = os.path.isdir(files.raw(top["path"])) and not top["upper"]
-        for folder, entries in _walk(root, foreign) if walked else ():
+        for folder, entries in _walk(root, excluded) if walked else ():
             baseline.add_folder(folder, entries)
             if not is_exact and not top["watched"]:
                 base.add(folder, entries or {})
         if is_exact:
-            listed = _listed(files.raw(top["lower"]) or root, root, foreign)
+            listed = _listed(files.raw(top["lower"]) or root, root, excluded)
             # A container's inode numbers and times may repeat in another image.
             key = _digest(files.stamp(status) for _, _, status in listed) if top["lower"] else ""
             known = request["cache"].get(key) if key else None
@@ -62,7 +62,7 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
             if top is tops[0]:
                 sizes = _sizes_digest(listed)
     for root in request["read_only"]:
-        for folder, entries in _walk(files.raw(root).rstrip(b"/"), foreign):
+        for folder, entries in _walk(files.raw(root).rstrip(b"/"), excluded):
             base.add(folder, entries or {})
     with open(request["baseline"], "wb") as file:
         file.write(baseline.stored())
@@ -70,13 +70,13 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
     return {"sizes": sizes, "digests": {**base.digests(), **digests}, "cache": cache}, b""
 
 
-def _walk(root: bytes, foreign: Foreign) -> Iterator[tuple[bytes, Entries | None]]:
+def _walk(root: bytes, excluded: Excluded) -> Iterator[tuple[bytes, Entries | None]]:
     """Yield each folder with its entries, or with None if it cannot be read."""
     folders = [root]
     while folders:
         folder = folders.pop()
         try:
-            entries = files.entries_of(folder, foreign)
+            entries = files.entries_of(folder, excluded)
         except PermissionError:
             yield folder, None
             continue
@@ -86,10 +86,10 @@ def _walk(root: bytes, foreign: Foreign) -> Iterator[tuple[bytes, Entries | None
 
 
 def _listed(
-    source: bytes, root: bytes, foreign: Foreign
+    source: bytes, root: bytes, excluded: Excluded
 ) -> list[tuple[bytes, bytes, os.stat_result]]:
     """Return (relative name, path, status) for everything in `source`, the image of `root`."""
-    below = {at[len(root) :]: names for at, names in foreign.items() if at.startswith(root)}
+    below = {at[len(root) :]: names for at, names in excluded.items() if at.startswith(root)}
     return [
         (folder[len(source) :] + b"/" + name, folder + b"/" + name, status)
         for folder, entries in _walk(source, {source + at: names for at, names in below.items()})
@@ -120,7 +120,7 @@ def _contents_digest(listed: list[tuple[bytes, bytes, os.stat_result]]) -> str:
     return _digest(
         (name, status.st_mode, _content(path, status))
         for name, path, status in listed
-        if not _OF_ONE_COPY.match(name + b"/" * stat.S_ISDIR(status.st_mode))
+        if not _VARIES_BY_COPY.match(name + b"/" * stat.S_ISDIR(status.st_mode))
     )
 
 
@@ -159,11 +159,11 @@ class _BaseImage:
 
     def add(self, folder: bytes, entries: Entries) -> None:
         """Add a folder's files and links to the digests, except container-specific ones."""
-        if _OF_ONE_COPY.match(folder + b"/"):
+        if _VARIES_BY_COPY.match(folder + b"/"):
             return
         for name, status in entries.items():
             path, is_file = folder + b"/" + name, stat.S_ISREG(status.st_mode)
-            if not (is_file or stat.S_ISLNK(status.st_mode)) or _OF_ONE_CONTAINER.match(path):
+            if not (is_file or stat.S_ISLNK(status.st_mode)) or _VARIES_BY_CONTAINER.match(path):
                 continue
             part = b"/".join(path.split(b"/", 3)[:3])
             times = path, status.st_mode, status.st_size, is_file and int(status.st_mtime)

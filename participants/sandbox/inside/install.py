@@ -30,7 +30,7 @@ def home() -> str:
     return path if path != "/" and os.path.isdir(path) and os.access(path, os.W_OK) else "/tmp"
 
 
-def mounts(of_the_server: list[str]) -> dict[str, list[str]]:
+def mounts(server_folders: list[str]) -> dict[str, list[str]]:
     """Classify the mount points as `own` and writable, own and `read_only`, or `other` writable.
 
     Only the root and overlays count as the container's own, because others may be shared (P23).
@@ -42,7 +42,7 @@ def mounts(of_the_server: list[str]) -> dict[str, list[str]]:
             point = re.sub(r"\\([0-7]{3})", lambda of: chr(int(of[1], 8)), point)
             kind = line.partition(" - ")[2].split()[0]
             own = point == "/" or ("overlay" in kind and part == "/")
-            own = own and not set(identities([point])) & set(of_the_server)
+            own = own and not set(identities([point])) & set(server_folders)
             if VIRTUAL.fullmatch(f"{point} {kind}") or not os.path.exists(point):
                 roles[point] = ""
             elif options.startswith("rw"):
@@ -66,9 +66,9 @@ def main() -> None:
     request = json.load(sys.stdin)
     shells = {name: text for name, text in request["stand_ins"].items() if shutil.which(name)}
     places = {name: {f"/bin/{name}", shutil.which(name) or ""} for name in shells}
-    of_shells = sorted(os.path.dirname(place) for name in shells for place in places[name])
+    shell_folders = sorted(os.path.dirname(place) for name in shells for place in places[name])
     # Refuse to write to folders that are shared with the server (P11).
-    for written in (*of_shells, *request["saved"], home(), "/tmp"):
+    for written in (*shell_folders, *request["saved"], home(), "/tmp"):
         if set(identities([written])) & set(request["server"]):
             sys.exit(f"{written} is the server's own folder; a sandbox needs one of its own")
     folder = request["folder"]

@@ -30,27 +30,33 @@ def processes(request: Message, _: bytes) -> tuple[Message, bytes]:
     start.
     """
     found = _describe_all()
-    runner = next((pid for pid, one in found.items() if one["name"] == request["runner"]), "")
+    runner = next(
+        (pid for pid, process in found.items() if process["name"] == request["runner"]), ""
+    )
     inherited = {(os.fsencode(name), os.fsencode(value)) for name, value in request["env"].items()}
     inherited.update(os.environb.items())  # Python may add a locale to what /proc shows
     with contextlib.suppress(OSError):  # the runner has just ended
         inherited.update(_environment(runner).items() if runner else ())
-    sockets, door = _sockets(request["door_port"]), request["door"].encode()
-    for pid, one in found.items():
-        one["command"] = one["command"].replace(request["door"], "{url}")
+    sockets, gateway = _sockets(request["door_port"]), request["door"].encode()
+    for pid, process in found.items():
+        process["command"] = process["command"].replace(request["door"], "{url}")
         with contextlib.suppress(OSError):  # it is another user's process, or non-dumpable
             env = _environment(pid)
-            one["marked"] = MARK in env and (MARK, env[MARK]) not in inherited
-            one["env"] = {
-                _text(name): hashlib.sha256(value.replace(door, b"")).hexdigest()[:16]
+            process["marked"] = MARK in env and (MARK, env[MARK]) not in inherited
+            process["env"] = {
+                _text(name): hashlib.sha256(value.replace(gateway, b"")).hexdigest()[:16]
                 for name, value in env.items()
                 if (name, value) not in inherited and name not in SHELL_VARIABLES
             }
-            one.update(
+            process.update(
                 _descriptors(pid, sockets), cwd=_text(os.readlink(f"/proc/{pid}/cwd".encode()))
             )
-            one["io"] = _io(pid)
-    alive = [one for one in found.values() if one["state"] not in "ZX" or one["threads"] > 1]
+            process["io"] = _io(pid)
+    alive = [
+        process
+        for process in found.values()
+        if process["state"] not in "ZX" or process["threads"] > 1
+    ]
     return {"processes": alive, "accepted": _accepted(), "ipc": _ipc()}, b""
 
 
@@ -150,13 +156,13 @@ def _descriptors(pid: str, sockets: dict[str, str]) -> Message:
     }
 
 
-def _sockets(door_port: int) -> dict[str, str]:
+def _sockets(gateway_port: int) -> dict[str, str]:
     """Return the role of each socket by its link in /proc. Unnamed pairs have none."""
     roles = {}
     for row in (*_rows("/proc/net/tcp"), *_rows("/proc/net/tcp6")):
         port, remote_port = (int(address.rpartition(":")[2], 16) for address in row[1:3])
-        to_door = row[3] == ESTABLISHED and remote_port == door_port
-        roles[row[9]] = f"tcp {port}" if row[3] == LISTENING else GATEWAY if to_door else OTHER
+        to_gateway = row[3] == ESTABLISHED and remote_port == gateway_port
+        roles[row[9]] = f"tcp {port}" if row[3] == LISTENING else GATEWAY if to_gateway else OTHER
     for row in (*_rows("/proc/net/udp"), *_rows("/proc/net/udp6")):
         roles[row[9]] = OTHER
     for row in _rows("/proc/net/unix"):

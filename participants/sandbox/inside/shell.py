@@ -28,7 +28,7 @@ FORWARDED = [getattr(_signal, f"SIG{n}") for n in ("HUP", "INT", "QUIT", "TERM",
 PR_SET_PDEATHSIG = 1
 
 
-class Door:
+class GatewayRequest:
     """One HTTP request to the gateway."""
 
     def __init__(self, route: bytes, headers: bytes) -> None:
@@ -40,7 +40,7 @@ class Door:
         self._socket.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)
         head = b"POST /%s%s HTTP/1.1\r\nhost: %s\r\nconnection: close\r\n%s\r\n"
         self.send(head % (key, route, authority, headers))
-        self._answer = open(self._socket.fileno(), "rb", closefd=False)  # noqa: SIM115
+        self._response = open(self._socket.fileno(), "rb", closefd=False)  # noqa: SIM115
 
     def send(self, data: bytes) -> None:
         """Send raw bytes of the request to the gateway."""
@@ -48,19 +48,19 @@ class Door:
 
     def frame(self, kind: bytes, data: bytes) -> None:
         """Send output or an exit code to the gateway, as one HTTP chunk."""
-        whole = b"%s %d\n%s" % (kind, len(data), data)
-        self.send(b"%x\r\n%s\r\n" % (len(whole), whole))
+        payload = b"%s %d\n%s" % (kind, len(data), data)
+        self.send(b"%x\r\n%s\r\n" % (len(payload), payload))
 
     def status(self) -> int:
         """Read a response's head, and return its HTTP status, or 0 if the connection closed."""
-        line = self._answer.readline()
-        while self._answer.readline().strip():
+        line = self._response.readline()
+        while self._response.readline().strip():
             pass
         return int(line[9:12] or 0)
 
     def body(self) -> bytes:
         """Read the rest of the gateway's response."""
-        return self._answer.read()
+        return self._response.read()
 
 
 def main(real: str, argv: list[str]) -> NoReturn:
@@ -72,23 +72,23 @@ def main(real: str, argv: list[str]) -> NoReturn:
         pass
     with open("/proc/self/environ", "rb") as file:  # Python adds to os.environ
         env = dict(pair.split(b"=", 1) for pair in file.read().split(b"\0") if pair.find(b"=") > 0)
-    asked = b"\0".join(map(os.fsencode, argv[1:]))
-    door = Door(b"/commands", b"content-length: %d\r\n" % len(asked))
-    door.send(asked)
-    status, body = door.status(), door.body()
+    arguments = b"\0".join(map(os.fsencode, argv[1:]))
+    gateway = GatewayRequest(b"/commands", b"content-length: %d\r\n" % len(arguments))
+    gateway.send(arguments)
+    status, body = gateway.status(), gateway.body()
     if status == 200:
-        say_again(body)
+        replay_output(body)
     if status == 204:  # the command is not to be recorded
-        become(real, argv, {**env, MARK: b"session"})
+        exec_shell(real, argv, {**env, MARK: b"session"})
     if status in (201, 202):
-        door = Door(body, b"transfer-encoding: chunked\r\nexpect: 100-continue\r\n")
-        if door.status() == 100:
+        gateway = GatewayRequest(body, b"transfer-encoding: chunked\r\nexpect: 100-continue\r\n")
+        if gateway.status() == 100:
             # 202 means setup. It may wrap the program, whose commands must still be recorded.
-            run(door, real, argv, {**env, MARK: b"recorded"} if status == 201 else env)
+            run(gateway, real, argv, {**env, MARK: b"recorded"} if status == 201 else env)
     sys.exit("quiesce: this run is over")
 
 
-def become(real: str, argv: list[str], env: dict[bytes, bytes]) -> NoReturn:
+def exec_shell(real: str, argv: list[str], env: dict[bytes, bytes]) -> NoReturn:
     """Replace this process with the real shell."""
     # Python ignores these signals, and the shell would inherit that.
     for ignored in (_signal.SIGPIPE, _signal.SIGXFSZ):
@@ -96,7 +96,7 @@ def become(real: str, argv: list[str], env: dict[bytes, bytes]) -> NoReturn:
     os.execve(real, argv, env)
 
 
-def say_again(frames: bytes) -> NoReturn:
+def replay_output(frames: bytes) -> NoReturn:
     """Print a command's recorded output, and exit as it did."""
     at, code = 0, -_signal.SIGKILL  # a record without an exit code means that it was killed
     while (end := frames.find(b"\n", at)) > 0:
@@ -106,10 +106,10 @@ def say_again(frames: bytes) -> NoReturn:
             code = int(frames[end + 1 : at])
         elif kind.isdigit():
             write(int(kind), frames[end + 1 : at])
-    end_with(code)
+    exit_with(code)
 
 
-def run(door: Door, real: str, argv: list[str], env: dict[bytes, bytes]) -> NoReturn:
+def run(gateway: GatewayRequest, real: str, argv: list[str], env: dict[bytes, bytes]) -> NoReturn:
     """Run the real shell, stream its output to the gateway, and exit as it did."""
     import ctypes
 
@@ -123,26 +123,26 @@ def run(door: Door, real: str, argv: list[str], env: dict[bytes, bytes]) -> NoRe
             os._exit(1)
         os.dup2(pipes[1][1], 1)
         os.dup2(pipes[1 if merged else 2][1], 2)
-        become(real, argv, env)
+        exec_shell(real, argv, env)
     for _, writing in pipes.values():
         os.close(writing)
     for number in FORWARDED:
         _signal.signal(number, lambda received, _: os.kill(child, received))
     sources = {reading: fd for fd, (reading, _) in pipes.items()}
-    code = pump(door, child, sources)
+    code = pump(gateway, child, sources)
     for number in FORWARDED:
         _signal.signal(number, _signal.SIG_DFL)
-    door.frame(b"x", b"%d" % code)
-    door.send(b"0\r\n\r\n")
-    door.status()
+    gateway.frame(b"x", b"%d" % code)
+    gateway.send(b"0\r\n\r\n")
+    gateway.status()
     list(copy(sources, 0))  # close the pipes that are at EOF, as most are
     for source, fd in sources.items():
         if os.fork() == 0:
-            pass_on(source, fd)
-    end_with(code)
+            forward_output(source, fd)
+    exit_with(code)
 
 
-def pass_on(source: int, fd: int) -> NoReturn:
+def forward_output(source: int, fd: int) -> NoReturn:
     """Forward the output of processes that the command left running.
 
     All other descriptors are closed, because the program may be waiting for EOF on one of them.
@@ -154,14 +154,14 @@ def pass_on(source: int, fd: int) -> NoReturn:
     os._exit(0)
 
 
-def pump(door: Door, child: int, sources: dict[int, int]) -> int:
+def pump(gateway: GatewayRequest, child: int, sources: dict[int, int]) -> int:
     """Forward and record the shell's output until it ends, and return its exit code."""
     room_bytes, ended, status = RECORDED_BYTES, 0, 0
     while not ended:
         ended, status = os.waitpid(child, os.WNOHANG if sources else 0)
         for fd, data in copy(sources, 0 if ended else 0.02):
             if room_bytes > 0:
-                door.frame(b"%d" % fd, data[:room_bytes])
+                gateway.frame(b"%d" % fd, data[:room_bytes])
             room_bytes -= len(data) + FRAME_BYTES
     return -os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
 
@@ -192,7 +192,7 @@ def write(fd: int, data: bytes) -> bool:
     return True
 
 
-def end_with(code: int) -> NoReturn:
+def exit_with(code: int) -> NoReturn:
     """Exit with this code, or die of the signal if the code is negative."""
     if code < 0:
         if -code != _signal.SIGKILL:
@@ -205,4 +205,4 @@ if __name__ == "__main__":
     try:
         main(sys.argv[1], sys.argv[2:])
     except OSError as error:
-        sys.exit(f"quiesce: the door does not answer: {error}")
+        sys.exit(f"quiesce: cannot reach the program server's gateway: {error}")

@@ -113,13 +113,13 @@ def answer(source: BinaryIO, sink: BinaryIO) -> None:
     """Read one request from `source`, run its operation, and write the response to `sink`."""
     request, data = json.loads(source.readline()), source.read()
     try:
-        said, data = OPERATIONS[request["operation"]](request, data)
+        response, data = OPERATIONS[request["operation"]](request, data)
     except OSError as error:
         where = f"{os.fsdecode(error.filename)[:300]!r}: " if error.filename else ""
-        said, data = {"error": f"{where}{error.strerror}"}, b""
+        response, data = {"error": f"{where}{error.strerror}"}, b""
     except ValueError as error:  # such as a null byte in an argument
-        said, data = {"error": str(error)}, b""
-    sink.write(json.dumps(said).encode() + b"\n")
+        response, data = {"error": str(error)}, b""
+    sink.write(json.dumps(response).encode() + b"\n")
     sink.write(data)
     sink.flush()
 

@@ -23,7 +23,7 @@ class BarrierConformance:
 
     # Run `main` on a new barrier within a time limit, and check that it is left unlocked.
     def run(self, main: Callable[[Barrier], Awaitable[None]]) -> None:
-        async def whole() -> None:
+        async def run_test() -> None:
             """Run the test on a new barrier, and check that it is left unlocked."""
             async with asyncio.timeout(LIMIT_S):
                 barrier = self.make()
@@ -31,10 +31,11 @@ class BarrierConformance:
                 async with barrier.cut():
                     pass  # this would block if the test had left the barrier held
 
-        asyncio.run(whole())
+        asyncio.run(run_test())
 
     @in_loop
     async def test_mutations_run_together(self, barrier: Barrier) -> None:
+        """Check that two writers can hold the barrier at the same time."""
         both = asyncio.Barrier(2)
         await asyncio.gather(_mutate(barrier, both.wait), _mutate(barrier, both.wait))
 
@@ -42,21 +43,23 @@ class BarrierConformance:
     async def test_a_cut_waits_for_mutations_and_later_ones_wait_for_it(
         self, barrier: Barrier
     ) -> None:
-        said: list[str] = []
+        """Check that a save waits for running writers, and that later writers wait for the save."""
+        order: list[str] = []
         go = asyncio.Event()
         tasks = [
-            asyncio.create_task(_mutate(barrier, go.wait, said, "first")),
-            asyncio.create_task(_cut(barrier, said)),
-            asyncio.create_task(_mutate(barrier, None, said, "second")),
+            asyncio.create_task(_mutate(barrier, go.wait, order, "first")),
+            asyncio.create_task(_cut(barrier, order)),
+            asyncio.create_task(_mutate(barrier, None, order, "second")),
         ]
         await _settle()
-        assert said == []
+        assert order == []
         go.set()
         await asyncio.gather(*tasks)
-        assert said == ["first", "cut", "second"]
+        assert order == ["first", "cut", "second"]
 
     @in_loop
     async def test_an_error_inside_lets_the_others_in(self, barrier: Barrier) -> None:
+        """Check that an exception raised while the barrier is held releases it."""
         for inside in (barrier.mutation("put"), barrier.cut()):
             with pytest.raises(OSError, match="disk"):
                 async with inside:
@@ -68,6 +71,7 @@ class BarrierConformance:
     async def test_one_that_is_cancelled_while_waiting_lets_the_others_in(
         self, barrier: Barrier
     ) -> None:
+        """Check that a save that is cancelled while it waits no longer blocks writers."""
         go = asyncio.Event()
         running = asyncio.create_task(_mutate(barrier, go.wait))
         await _settle()
@@ -83,6 +87,7 @@ class BarrierConformance:
     async def test_the_count_of_mutations_says_whether_anything_changed(
         self, barrier: Barrier
     ) -> None:
+        """Check that `mutations` grows with each write, but not with a save."""
         before = barrier.mutations
         async with barrier.cut():
             pass
@@ -94,21 +99,21 @@ class BarrierConformance:
 async def _mutate(
     barrier: Barrier,
     inside: Callable[[], Awaitable[object]] | None,
-    said: list[str] | None = None,
+    order: list[str] | None = None,
     what: str = "",
 ) -> None:
-    """Hold the barrier as a writer, await `inside`, and append `what` to `said`."""
+    """Hold the barrier as a writer, await `inside`, and append `what` to `order`."""
     async with barrier.mutation("put"):
         if inside is not None:
             await inside()
-        if said is not None:
-            said.append(what)
+        if order is not None:
+            order.append(what)
 
 
-async def _cut(barrier: Barrier, said: list[str]) -> None:
-    """Hold the barrier exclusively, as a save does, and append "cut" to `said`."""
+async def _cut(barrier: Barrier, order: list[str]) -> None:
+    """Hold the barrier exclusively, as a save does, and append "cut" to `order`."""
     async with barrier.cut():
-        said.append("cut")
+        order.append("cut")
 
 
 async def _settle() -> None:

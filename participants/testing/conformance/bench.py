@@ -35,15 +35,18 @@ from quiesce.participants.testing.conformance.plugin import ConformanceBase, run
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
 
-# --------------------------------------------------------------------------------------------------
-# Injects faults through a proxy for the participant under test, and a second participant.
-#
+Action = Callable[[], Awaitable[Any]]
+ANCHOR = Anchor(0, "the weights of a test")
+CUT_RUNNING = SkipReason.PREVIOUS_CUT_RUNNING
+POLLS, UNDER_HOLD_S = 100, 0.1
+
+
+# -- injecting faults ------------------------------------------------------------------------------
 # A test can run an action before or after a hook, lose its response, drop a message, deliver it
 # twice, or keep it to deliver it late.
 
 
 HOOKS = tuple(hook for hook in participant.HOOKS if hook != "describe")
-Action = Callable[[], Awaitable[Any]]
 
 
 class FaultProxy(Participant):
@@ -76,19 +79,19 @@ class FaultProxy(Participant):
         """The hook in which the participant captures its state."""
         return "cut" if self.has("cut") else "commit"
 
-    async def pass_on(self, hook: str, given: Any) -> Any:
+    async def forward(self, hook: str, argument: Any) -> Any:
         """Forward a hook call to the participant, applying the faults set for that hook."""
-        self.seen[hook] = given
+        self.seen[hook] = argument
         if hook in self.before:
             await self.before[hook]()
         if hook in self.drop:
             return None
-        answer = await getattr(self.inner, hook)(given)
+        response = await getattr(self.inner, hook)(argument)
         if hook in self.twice:
-            await getattr(self.inner, hook)(given)
+            await getattr(self.inner, hook)(argument)
         if hook in self.after:
             await self.after[hook]()
-        return answer
+        return response
 
 
 def make_proxy(inner: Participant) -> FaultProxy:
@@ -96,8 +99,8 @@ def make_proxy(inner: Participant) -> FaultProxy:
     hooks = {
         hook: _forwarding_hook(hook) for hook in HOOKS if overridden_hook(inner, hook) is not None
     }
-    made: FaultProxy = type("Relay", (FaultProxy,), hooks)(inner)
-    return made
+    proxy: FaultProxy = type("Relay", (FaultProxy,), hooks)(inner)
+    return proxy
 
 
 class PeerParticipant(Participant):
@@ -112,18 +115,18 @@ class PeerParticipant(Participant):
         self.called_by = frozenset({caller})
         self.at: dict[str, Action] = {}
 
-    async def pass_on(self, hook: str, _: Any) -> None:
+    async def forward(self, hook: str, _: Any) -> None:
         """Run the action that the test registered for this hook, if any."""
         if hook in self.at:
             await self.at[hook]()
 
 
 def _forwarding_hook(hook: str) -> Callable[[FaultProxy | PeerParticipant, Any], Awaitable[Any]]:
-    """Return a hook method that delegates to `self.pass_on`."""
+    """Return a hook method that delegates to `self.forward`."""
 
-    async def pass_on(self: FaultProxy | PeerParticipant, given: Any) -> Any:
-        """Delegate this hook's call to `self.pass_on`."""
-        return await self.pass_on(hook, given)
+    async def pass_on(self: FaultProxy | PeerParticipant, argument: Any) -> Any:
+        """Delegate this hook's call to `self.forward`."""
+        return await self.forward(hook, argument)
 
     return pass_on
 
@@ -132,13 +135,7 @@ for _hook in ("pause", "prepare", "drain", "commit", "cut", "fence", "restore", 
     setattr(PeerParticipant, _hook, _forwarding_hook(_hook))
 
 
-# --------------------------------------------------------------------------------------------------
-# The fixture of one conformance test: an engine that drives the participant under test.
-
-
-ANCHOR = Anchor(0, "the weights of a test")
-CUT_RUNNING = SkipReason.PREVIOUS_CUT_RUNNING
-POLLS, UNDER_HOLD_S = 100, 0.1
+# -- driving the participant -----------------------------------------------------------------------
 
 
 class Bench:
@@ -161,7 +158,7 @@ class Bench:
     ) -> None:
         self.plugin, self.participant, self.store = plugin, participant, store
         _assert_valid(participant)
-        self.relay, self.witness = (
+        self.proxy, self.peer = (
             make_proxy(instance or participant),
             PeerParticipant(participant.name),
         )
@@ -171,7 +168,7 @@ class Bench:
         self.engine = SnapshotEngine(
             evolve(plugin.config, resume_attempts=1, **config),
             store,
-            [self.relay, self.witness, *self.others],
+            [self.proxy, self.peer, *self.others],
             barrier=plugin.barrier(participant),
             anchor=lambda: ANCHOR,
         )
@@ -252,7 +249,7 @@ class Bench:
             await asyncio.sleep(self.engine.config.lease_s / 10)
         return False
 
-    async def work_under_hold(self, number: int) -> asyncio.Task[None]:
+    async def work_while_paused(self, number: int) -> asyncio.Task[None]:
         """Start some work, and give it time to change the state if the hold does not block it."""
 
         async def attempted() -> None:
@@ -293,7 +290,7 @@ class Benches:
         await self._close_engine()
         return self._bench(**config)
 
-    async def hand_over(self, bench: Bench, **config: Any) -> tuple[Bench, RestoreToken]:
+    async def split_restore(self, bench: Bench, **config: Any) -> tuple[Bench, RestoreToken]:
         """Begin a restore and close its engine. Return a second process's bench and the token."""
         token = await bench.restored(until="gym_restored")
         await self._close_engine()
@@ -343,18 +340,18 @@ def run(
     """
     real = on_disk or not plugin.virtual_time
 
-    async def whole() -> None:
+    async def run_test() -> None:
         """Run the test with new benches, and close them afterwards."""
         async with _benches(plugin, real) as benches:
             await main(benches)
 
-    told = None
+    violation = None
     try:
-        plugin.run(whole(), virtual=not real)
+        plugin.run(run_test(), virtual=not real)
     except rules.RuleViolation as broken:
-        told = str(broken)
-    if told is not None:
-        pytest.fail(told, pytrace=False)
+        violation = str(broken)
+    if violation is not None:
+        pytest.fail(violation, pytrace=False)
 
 
 on_bench, on_disk = run_by(run), run_by(partial(run, on_disk=True))

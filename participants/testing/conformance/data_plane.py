@@ -41,12 +41,12 @@ class CaptureSinkConformance:
 
     # Run `main` on a new sink, within a time limit.
     def run(self, main: Callable[[Any], Awaitable[None]]) -> None:
-        async def whole() -> None:
+        async def run_test() -> None:
             """Run the test on a new sink, within the time limit."""
             async with asyncio.timeout(LIMIT_S):
                 await main(await self.make())
 
-        asyncio.run(whole())
+        asyncio.run(run_test())
 
     @in_loop
     async def test_a_row_is_there_when_put_returns(self, sink: CaptureSink) -> None:
@@ -61,17 +61,20 @@ class CaptureSinkConformance:
 
     @in_loop
     async def test_a_repeated_put_changes_nothing(self, sink: CaptureSink) -> None:
+        """Check that writing the same row twice stores it once."""
         await sink.put("p0_g0/call-0", ROW)
         await sink.put("p0_g0/call-0", ROW)
         assert await self.read(sink) == {"p0_g0/call-0": ROW}
 
     @in_loop
     async def test_concurrent_puts_lose_nothing(self, sink: CaptureSink) -> None:
+        """Check that all of 20 rows written concurrently are stored."""
         await asyncio.gather(*(sink.put(f"p{n}/call-0", ROW) for n in range(20)))
         assert len(await self.read(sink)) == 20
 
     @in_loop
     async def test_what_is_no_row_is_refused_by_name(self, sink: CaptureSink) -> None:
+        """Check that an invalid row raises a ValueError that names its key."""
         with pytest.raises(ValueError, match="'bad'"):
             await sink.put("bad", {"x": {"a": 1}})
         assert await self.read(sink) == {}
@@ -86,6 +89,7 @@ class DataPlaneConformance:
 
     @in_loop
     async def test_a_row_comes_back_equal_with_its_tag(self, plane: DataPlane) -> None:
+        """Check that a row and its metadata tag are read back as they were written."""
         await plane.put_rows(TRAIN, {"p0_g0": ROW}, {"len": 3, "status": "done"})
         assert await plane.get_rows(TRAIN, ["p0_g0"]) == {"p0_g0": ROW}
         assert await plane.keys(TRAIN) == {"p0_g0": {"len": 3, "status": "done"}}
@@ -95,6 +99,7 @@ class DataPlaneConformance:
     async def test_rows_of_different_columns_lengths_and_no_numbers_live_together(
         self, plane: DataPlane
     ) -> None:
+        """Check that one partition holds rows with different columns, lengths and types."""
         rows: dict[str, dict[str, Any]] = {
             "a": {"token_ids": [1, 2], "logprobs": [0.5, 0.25]},
             "b": {"token_ids": [], "logprobs": []},
@@ -110,12 +115,14 @@ class DataPlaneConformance:
     async def test_a_capture_row_is_committed_without_a_tag_of_its_own(
         self, plane: DataPlane
     ) -> None:
+        """Check that `put` stores a model call's tokens in the capture partition, untagged."""
         await plane.put("p0_g0/call-1", ROW)
         assert await plane.keys(CAPTURE) == {"p0_g0/call-1": {}}
         assert await plane.keys(TRAIN) == {}
 
     @in_loop
     async def test_a_repeat_overwrites_the_row_and_its_whole_tag(self, plane: DataPlane) -> None:
+        """Check that writing a key again replaces both its row and its tag, without merging."""
         await plane.put_rows(TRAIN, {"k": {"token_ids": [1], "name": "old"}}, {"a": 1})
         row_versions = getattr(plane, "row_versions", None)  # It is optional.
         before = row_versions and (await row_versions(TRAIN))["k"]
@@ -126,6 +133,7 @@ class DataPlaneConformance:
 
     @in_loop
     async def test_more_rows_than_one_call_takes(self, plane: DataPlane) -> None:
+        """Check writing, reading and clearing more rows than fit in one batch."""
         rows = {f"k{i}": {"token_ids": [i, i + 1]} for i in range(BATCH_ROWS + 1)}
         await plane.put_rows(TRAIN, rows, {})
         assert await plane.get_rows(TRAIN, rows) == rows
@@ -134,6 +142,7 @@ class DataPlaneConformance:
 
     @in_loop
     async def test_a_missing_key_is_named_with_its_partition(self, plane: DataPlane) -> None:
+        """Check that reading a missing row raises a KeyError that names its key and partition."""
         with pytest.raises(KeyError, match=r"'train'.*'nope'"):
             await plane.get_rows(TRAIN, ["nope"])
         await plane.put_rows(TRAIN, {"k": ROW}, {})
@@ -144,6 +153,7 @@ class DataPlaneConformance:
     async def test_clear_takes_the_named_rows_and_shrugs_at_unknown_ones(
         self, plane: DataPlane
     ) -> None:
+        """Check that `clear` deletes only the named rows, and ignores unknown keys."""
         await plane.put_rows(TRAIN, {"a": ROW, "b": ROW}, {})
         await plane.clear(TRAIN, ["a", "nope"])
         await plane.clear(CAPTURE, ["nope"])
@@ -167,6 +177,7 @@ class DataPlaneConformance:
     async def test_what_is_no_row_is_refused_by_name_and_nothing_of_it_is_written(
         self, plane: DataPlane, row: Any, column: str
     ) -> None:
+        """Check that an invalid row raises a ValueError that names it, and nothing is written."""
         with pytest.raises(ValueError, match=rf"'bad'.*{column}"):
             await plane.put_rows(TRAIN, {"good": ROW, "bad": row}, {})
         assert await plane.keys(TRAIN) == {}
@@ -174,5 +185,6 @@ class DataPlaneConformance:
 
     @in_loop
     async def test_concurrent_writers_lose_nothing(self, plane: DataPlane) -> None:
+        """Check that all of 20 rows written concurrently are stored."""
         await asyncio.gather(*(plane.put(f"p{i}/call-0", ROW) for i in range(20)))
         assert len(await plane.keys(CAPTURE)) == 20

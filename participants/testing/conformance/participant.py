@@ -39,18 +39,42 @@ from quiesce.participants.testing.conformance.plugin import ConformanceBase, ski
 from quiesce.storage.folder.reader import open_snapshot, read_manifest, verify_snapshot
 from quiesce.storage.format import names
 
-# --------------------------------------------------------------------------------------------------
-# Tests names, every way in which a save ends, and repeated messages (specs/save.md).
-
-
 SAVE_STEPS = ("pause", "prepare", "drain", "commit", "cut")
 How = Literal["refused by another", "answer lost", "cancelled"]
 HOW: tuple[How, ...] = ("refused by another", "answer lost", "cancelled")
+# Short enough to wait for on the real clock, long enough for a message to arrive in.
+SHORT: dict[str, Any] = {"lease_s": 0.4, "renew_every_s": 0.1}
+RENEWED: dict[str, Any] = {"lease_s": 1.0, "renew_every_s": 0.1}
+# Longer times, for when a busy machine makes the renewals late.
+RENEWED_LATE: dict[str, Any] = {"lease_s": 4.0, "renew_every_s": 0.4}
+RESTORE_STEPS = ("fence", "restore", "reconcile")
+Who = Literal["another", "itself"]
+WHO: tuple[Who, ...] = ("another", "itself")
 
 
-class SaveRules(ConformanceBase):
+class Conformance(ConformanceBase):
+    """A pytest suite that checks a `Participant`.
+
+    Subclass it in a test file, and implement `make`, `work`, `observe` and `is_held`. To skip a
+    rule that does not apply, set its attribute to the reason.
+
+    Attributes:
+        no_hold: Why nothing needs to be paused between `prepare` and `resume`.
+        no_lease: Why it needs no lease, such as `IN_PROCESS`.
+        no_fence: Why it needs no fencing, such as `IN_PROCESS`.
+        no_hand_over: Why its restore is never finished by another process.
+        no_staging: Why `restore` applies the saved state at once, for `rollback` to undo.
+        fresh_only: Why it can be restored only into a new instance.
+        virtual_time: Set it to True to use a simulated clock and keep snapshots in memory. The
+            participant must use no threads, sockets or files that others write.
+        folder: An empty folder for the current test. The snapshot root is inside it.
+    """
+
+    # -- saving (specs/save.md) ------------------------------------------------------------------
+
     @on_bench
     async def test_work_can_be_observed(self, benches: Benches) -> None:
+        """Check that the suite's `work` changes the value that its `observe` returns."""
         bench = await benches.start()
         before = await bench.observe()
         await bench.work(1)
@@ -58,6 +82,7 @@ class SaveRules(ConformanceBase):
 
     @on_bench
     async def test_name_and_version(self, benches: Benches) -> None:
+        """Check that `name` is a valid folder name and `format_version` a positive integer."""
         participant = (await benches.start()).participant
         version = participant.format_version
         try:
@@ -68,6 +93,7 @@ class SaveRules(ConformanceBase):
 
     @on_bench
     async def test_describe_is_stable(self, benches: Benches) -> None:
+        """Check that `describe` returns the same value after work and after a restart."""
         bench = await benches.start()
         first = await bench.participant.describe()
         await bench.work(1)
@@ -78,6 +104,7 @@ class SaveRules(ConformanceBase):
 
     @on_bench
     async def test_a_save_changes_nothing(self, benches: Benches) -> None:
+        """Check that the participant has the same state after a save, and accepts work again."""
         bench = await benches.start()
         await bench.work(1)
         before = await bench.observe()
@@ -89,49 +116,52 @@ class SaveRules(ConformanceBase):
     @pytest.mark.parametrize("how", HOW)
     @on_bench
     async def test_abort_from_every_phase(self, benches: Benches, step: str, how: How) -> None:
+        """Check that a save that fails at any step leaves the state intact and work possible."""
         bench = await benches.start()
-        if how != "refused by another" and not bench.relay.has(step):
+        if how != "refused by another" and not bench.proxy.has(step):
             pytest.skip(f"it has no hook {step!r}")
         await bench.work(1)
         before = await bench.observe()
-        outcome = await _failed(bench, step, how)
+        outcome = await _run_failing_save(bench, step, how)
         _check_outcome(outcome, how)
         await bench.assert_state(rules.UNCHANGED, before)
         await bench.assert_running(2)
-        await self._must_be_whole(benches, bench)
+        await self._assert_next_save_is_intact(benches, bench)
 
     @on_bench
     async def test_a_repeated_release_changes_nothing(self, benches: Benches) -> None:
+        """Check that calling `resume` again after a save neither fails nor changes the state."""
         bench = await benches.start()
         await bench.work(1)
-        bench.relay.twice = {"resume"}
+        bench.proxy.twice = {"resume"}
         outcome = await bench.save()
         released = isinstance(outcome, Saved) and not outcome.unreleased
         rules.REPEATED_RELEASE.must(released, outcome)
         await bench.work(2)
-        if "resume" not in bench.relay.seen:
-            pytest.skip("it is never told, so never released")
+        if "resume" not in bench.proxy.seen:
+            pytest.skip("the engine never calls its `resume` hook")
         now = await bench.observe()
-        await _again(bench, "resume", rules.REPEATED_RELEASE)
+        await _redeliver(bench, "resume", rules.REPEATED_RELEASE)
         await bench.assert_state(rules.REPEATED_RELEASE, now)
         await bench.assert_running(3)
 
     @on_bench
     async def test_messages_may_arrive_twice(self, benches: Benches) -> None:
+        """Check that saves and restores work when their hooks are each called twice."""
         skip_because(self.no_fence)
         bench = await benches.start()
         await bench.work(1)
         wanted = await bench.observe()
-        bench.relay.twice = {"pause", "prepare", "drain", "renew", "resume"}
+        bench.proxy.twice = {"pause", "prepare", "drain", "renew", "resume"}
         outcome = await bench.save()
         rules.REPEATED.must(not isinstance(outcome, Aborted), outcome)
         await bench.assert_state(rules.REPEATED, wanted)
         bench = await benches.replace()
-        bench.relay.twice = {"fence", "restore", "reconcile", "renew", "resume"}
+        bench.proxy.twice = {"fence", "restore", "reconcile", "renew", "resume"}
         await bench.restored(rules.REPEATED)
         await bench.assert_state(rules.REPEATED, wanted)
 
-    async def _must_be_whole(self, benches: Benches, bench: Bench) -> None:
+    async def _assert_next_save_is_intact(self, benches: Benches, bench: Bench) -> None:
         """Assert that the save after a failed one is complete and can be restored."""
         wanted = await bench.observe()
         await bench.saved()
@@ -141,61 +171,20 @@ class SaveRules(ConformanceBase):
         await bench.restored()
         await bench.assert_state(rules.ROUND_TRIP, wanted)
 
+    # -- a snapshot describes one instant (S4) ---------------------------------------------------
 
-async def _failed(bench: Bench, step: str, how: How) -> SaveOutcome | None:
-    """Run a save that fails in `step`. Return its outcome, or None if it was cancelled."""
-    if how == "refused by another":
-        bench.witness.at[step] = refuse
-    elif how == "answer lost":
-        bench.relay.after[step] = lose
-    attempt = asyncio.create_task(bench.save())
-
-    async def cancel() -> None:
-        """Cancel the save on the event loop's next iteration."""
-        asyncio.get_running_loop().call_soon(attempt.cancel)
-
-    if how == "cancelled":
-        bench.relay.before[step] = cancel
-    await asyncio.wait({attempt})
-    bench.witness.at.clear()
-    bench.relay.after.clear()
-    bench.relay.before.clear()
-    return None if attempt.cancelled() else attempt.result()
-
-
-def _check_outcome(outcome: SaveOutcome | None, how: How) -> None:
-    """Assert that the save was cancelled, or aborted with every participant resumed."""
-    if how == "cancelled":
-        assert outcome is None, outcome
-        return
-    assert isinstance(outcome, Aborted), outcome
-    rules.CONFIRMED.must(outcome.unreleased == {}, outcome.unreleased)
-
-
-async def _again(bench: Bench, hook: str, rule: rules.ConformanceRule) -> Any:
-    """Deliver the last message of `hook` again. Any exception violates `rule`."""
-    try:
-        return await getattr(bench.participant, hook)(bench.relay.seen[hook])
-    except Exception as error:  # noqa: BLE001  any such error violates the rule
-        rule.must(False, repr(error))
-
-
-# --------------------------------------------------------------------------------------------------
-# Tests that the hold makes a snapshot describe a single instant (specs/save.md, S4).
-
-
-class HoldRules(ConformanceBase):
     @on_bench
     async def test_held_from_prepare_to_resume(self, benches: Benches) -> None:
+        """Check that the participant blocks work while its files are written, until `resume`."""
         skip_because(self.no_hold)
         bench, held = await benches.start(), dict[str, bool]()
 
-        async def look(when: str) -> None:
+        async def record(when: str) -> None:
             """Note under `when` whether the participant is paused."""
             held[when] = await bench.is_held()
 
-        bench.relay.after[bench.relay.writes_in] = lambda: look("after it wrote its part")
-        bench.relay.before["resume"] = lambda: look("before its resume")
+        bench.proxy.after[bench.proxy.writes_in] = lambda: record("after it wrote its part")
+        bench.proxy.before["resume"] = lambda: record("before its resume")
         await bench.work(1)
         await bench.saved()
         rules.HELD.must(len(held) == 2 and all(held.values()), held)
@@ -203,6 +192,7 @@ class HoldRules(ConformanceBase):
 
     @on_bench
     async def test_a_snapshot_is_of_one_instant(self, benches: Benches) -> None:
+        """Check that work attempted during a save cannot make the snapshot inconsistent."""
         bench = await benches.start()
         await bench.work(1)
         seen: dict[str, Any] = {}
@@ -210,22 +200,22 @@ class HoldRules(ConformanceBase):
 
         async def before() -> None:
             """Start work just before the state is written, and note the state."""
-            tasks.append(await bench.work_under_hold(2))
+            tasks.append(await bench.work_while_paused(2))
             seen["written"] = await bench.observe()
 
         async def after() -> None:
             """Start more work just after the state is written."""
-            tasks.append(await bench.work_under_hold(3))
+            tasks.append(await bench.work_while_paused(3))
 
         async def released() -> None:
             """Note the state just before the participant resumes."""
             seen["released"] = await bench.observe()
 
-        bench.relay.before[bench.relay.writes_in] = before
-        bench.relay.after[bench.relay.writes_in] = after
-        bench.relay.before["resume"] = released
+        bench.proxy.before[bench.proxy.writes_in] = before
+        bench.proxy.after[bench.proxy.writes_in] = after
+        bench.proxy.before["resume"] = released
         outcome = await bench.save()
-        await _must_end(bench, tasks)
+        await _assert_work_finishes(bench, tasks)
         if isinstance(outcome, Aborted):
             return  # the participant noticed that its state had changed
         rules.SAVES.must(isinstance(outcome, Saved), outcome)
@@ -251,71 +241,45 @@ class HoldRules(ConformanceBase):
 
         async def closing() -> None:
             """Start work just as the participant is asked to pause."""
-            tasks.append(asyncio.create_task(_work_on(bench)))
+            tasks.append(asyncio.create_task(_work_repeatedly(bench)))
 
         async def closed() -> None:
             """Note the state just before it is written."""
             seen["written"] = await bench.observe()
 
-        bench.relay.before["pause"] = bench.relay.before["prepare"] = closing
-        bench.relay.before[bench.relay.writes_in] = closed
+        bench.proxy.before["pause"] = bench.proxy.before["prepare"] = closing
+        bench.proxy.before[bench.proxy.writes_in] = closed
         outcome = await bench.save()
-        await _must_end(bench, tasks)
+        await _assert_work_finishes(bench, tasks)
         if not isinstance(outcome, Saved):
             return  # the participant refuses to save while work is in flight
         bench = await benches.replace()
         await bench.restored()
         await bench.assert_state(rules.INSTANT, seen["written"])
 
+    # -- a pause expires unless it is renewed (H3) -----------------------------------------------
 
-async def _work_on(bench: Bench) -> None:
-    """Change the participant's state five times, ignoring refusals."""
-    for number in range(1, 6):
-        with contextlib.suppress(Refused):
-            await bench.work(number)
-
-
-async def _must_end(bench: Bench, tasks: list[asyncio.Task[None]]) -> None:
-    """Assert that work that waited for the release finishes."""
-    for task in tasks:
-        _, waiting = await asyncio.wait({task}, timeout=bench.plugin.limit_s / 2)
-        for stuck in waiting:
-            stuck.cancel()
-        rules.WAITING.must(not waiting)
-        await task
-
-
-# --------------------------------------------------------------------------------------------------
-# Tests that an unrenewed hold expires, and voids its save or restore (specs/hold.md, H3).
-
-
-# Short enough to wait for on the real clock, long enough for a message to arrive in.
-SHORT: dict[str, Any] = {"lease_s": 0.4, "renew_every_s": 0.1}
-RENEWED: dict[str, Any] = {"lease_s": 1.0, "renew_every_s": 0.1}
-# Longer times, for when a busy machine makes the renewals late.
-RENEWED_LATE: dict[str, Any] = {"lease_s": 4.0, "renew_every_s": 0.4}
-
-
-class LeaseRules(ConformanceBase):
     @on_bench
     async def test_a_hold_ends_with_its_lease(self, benches: Benches) -> None:
+        """Check that the participant ends the pause by itself if the trainer dies during a save."""
         self._needs_lease()
         bench = await benches.start(**SHORT)
         await bench.work(1)
-        bench.relay.before["resume"] = lose
+        bench.proxy.before["resume"] = lose
         attempt = asyncio.create_task(bench.save())
 
         async def die() -> None:
             """Cancel the save, as if the trainer had died."""
             attempt.cancel()
 
-        bench.relay.after["prepare"] = die
+        bench.proxy.after["prepare"] = die
         await asyncio.wait({attempt})
         rules.LEASE.must(await bench.becomes_free())
         await bench.assert_running(2)
 
     @on_bench
     async def test_a_renewed_hold_stands(self, benches: Benches) -> None:
+        """Check that a pause outlasts its timeout while the engine keeps calling `renew`."""
         self._needs_lease()
 
         async def outlasted(bench: Bench) -> SaveOutcome:
@@ -327,7 +291,7 @@ class LeaseRules(ConformanceBase):
                 await asyncio.sleep(1.5 * bench.engine.config.lease_s)
                 held.append(await bench.is_held())
 
-            bench.witness.at["drain"] = outlast
+            bench.peer.at["drain"] = outlast
             outcome = await bench.save()
             rules.RENEWED.must(held == [True] or isinstance(outcome, Aborted), outcome)
             return outcome
@@ -341,6 +305,7 @@ class LeaseRules(ConformanceBase):
 
     @on_bench
     async def test_a_lapsed_hold_is_not_published(self, benches: Benches) -> None:
+        """Check that a save aborts if the participant's pause timed out before it finished."""
         self._needs_lease()
         bench, free = await benches.start(**SHORT), []
         await bench.work(1)
@@ -348,10 +313,10 @@ class LeaseRules(ConformanceBase):
         async def wait() -> None:
             """Wait until the unrenewed pause expires, then let renewals through again."""
             free.append(await bench.becomes_free())
-            bench.relay.drop.clear()
+            bench.proxy.drop.clear()
 
-        bench.relay.drop = {"renew"}
-        bench.relay.after["prepare"] = wait
+        bench.proxy.drop = {"renew"}
+        bench.proxy.after["prepare"] = wait
         outcome = await bench.save()
         rules.LEASE.must(free == [True])
         rules.LAPSED.must(isinstance(outcome, Aborted), outcome)
@@ -359,6 +324,7 @@ class LeaseRules(ConformanceBase):
 
     @on_bench
     async def test_a_lapsed_restore_is_not_activated(self, benches: Benches) -> None:
+        """Check that a restore fails, changing nothing, if the participant's pause timed out."""
         self._needs_lease()
         bench = await benches.start()
         await bench.work(1)
@@ -369,15 +335,15 @@ class LeaseRules(ConformanceBase):
         async def wait() -> None:
             """Wait until the unrenewed pause expires, then let renewals through again."""
             free.append(await bench.becomes_free())
-            bench.relay.drop.clear()
+            bench.proxy.drop.clear()
 
-        bench.relay.drop = {"renew"}
-        bench.relay.after["restore"] = wait
+        bench.proxy.drop = {"renew"}
+        bench.proxy.after["restore"] = wait
         with contextlib.suppress(QuiesceError):
             found = await bench.restore()
             rules.LAPSED_RESTORE.must(False, found)
         # On a busy machine, the lease may have expired before `restore` was called.
-        bench.relay.drop.clear()
+        bench.proxy.drop.clear()
         rules.LEASE.must(free in ([], [True]) and await bench.becomes_free())
         await bench.assert_state(rules.LAPSED_RESTORE, before)
         await bench.assert_running(2)
@@ -387,82 +353,83 @@ class LeaseRules(ConformanceBase):
         skip_because(self.no_hold)
         skip_because(self.no_lease)
 
+    # -- late and reordered messages (H1) --------------------------------------------------------
 
-# --------------------------------------------------------------------------------------------------
-# Tests the fencing of messages that arrive late or out of order (specs/hold.md, H1).
-
-
-class FenceRules(ConformanceBase):
     @pytest.mark.parametrize("hook", ["prepare", "drain", "renew"])
     @on_bench
     async def test_a_late_message_of_a_save_does_not_hold(
         self, benches: Benches, hook: str
     ) -> None:
+        """Check that a delayed call from a finished save does not pause the participant again."""
         self._needs_fence()
         bench = await benches.start()
-        if not bench.relay.has(hook):
+        if not bench.proxy.has(hook):
             pytest.skip(f"it has no hook {hook!r}")
         old = []
         for number in (1, 2):
             await bench.work(number)
             await bench.saved()
-            old.append(bench.relay.seen["prepare"])
+            old.append(bench.proxy.seen["prepare"])
         for attempt in old:
-            await _late(bench, hook, attempt)
+            await _deliver_late(bench, hook, attempt)
             rules.LATE.must(not await bench.is_held(), hook)
         await bench.assert_running(3)
 
     @on_bench
     async def test_a_late_fence_of_a_restore_does_not_hold(self, benches: Benches) -> None:
+        """Check that a delayed call from a finished restore does not pause the participant."""
         self._needs_fence()
         bench = await benches.start()
         await bench.work(1)
         await bench.saved()
         bench = await benches.replace()
         await bench.restored()
-        if bench.relay.has("fence"):
-            await _late(bench, "fence", bench.relay.seen["fence"])
+        if bench.proxy.has("fence"):
+            await _deliver_late(bench, "fence", bench.proxy.seen["fence"])
         rules.LATE.must(not await bench.is_held(), "fence")
         await bench.assert_running(2)
 
     @on_bench
     async def test_a_release_may_overtake_its_prepare(self, benches: Benches) -> None:
+        """Check that a `prepare` that arrives after its own `resume` pauses nothing."""
         self._needs_fence()
         bench = await benches.start()
-        bench.relay.before["prepare"] = lose
+        bench.proxy.before["prepare"] = lose
         outcome = await bench.save()
         assert isinstance(outcome, Aborted), outcome
-        await _late(bench, "prepare", bench.relay.seen["prepare"])
+        await _deliver_late(bench, "prepare", bench.proxy.seen["prepare"])
         rules.OVERTAKEN.must(not await bench.is_held())
-        bench.relay.before.clear()
+        bench.proxy.before.clear()
         await bench.assert_running(1)
         await bench.saved()
 
     @on_bench
     async def test_a_late_release_leaves_a_newer_hold_alone(self, benches: Benches) -> None:
+        """Check that a delayed `resume` of an earlier save does not end the current pause."""
         self._needs_fence()
         bench = await benches.start()
         await bench.work(1)
         await bench.saved()
-        old, held = bench.relay.seen["resume"], []
+        old, held = bench.proxy.seen["resume"], []
 
         async def late() -> None:
             """Deliver the earlier save's `resume`, and note whether it is still paused."""
-            await _late(bench, "resume", old)
+            await _deliver_late(bench, "resume", old)
             held.append(await bench.is_held())
 
         await bench.work(2)
-        bench.relay.after["prepare"] = late
+        bench.proxy.after["prepare"] = late
         await bench.save()
         rules.LATE_RELEASE.must(held == [True], held)
         await bench.assert_running(3)
 
     @on_bench
     async def test_a_newer_attempt_takes_over(self, benches: Benches) -> None:
+        """Check that a restarted trainer can save although the old one never called `resume`."""
         self._needs_fence()
         bench = await benches.start()
         await bench.work(1)
-        bench.relay.before["resume"] = lose
+        bench.proxy.before["resume"] = lose
         await bench.save()
         rules.HELD.must(await bench.is_held())
         bench = await benches.restart()
@@ -477,41 +444,29 @@ class FenceRules(ConformanceBase):
         skip_because(self.no_hold)
         skip_because(self.no_fence)
 
+    # -- durable, complete and immutable files (specs/folder.md) ---------------------------------
 
-async def _late(bench: Bench, hook: str, given: Any) -> None:
-    """Deliver a stale message, which the participant may refuse."""
-    try:
-        await getattr(bench.participant, hook)(given)
-    except Refused:
-        return
-    except Exception as error:  # noqa: BLE001  any such error violates the rule
-        rules.ERRORS.must(False, f"{hook}, after its time: {error!r}")
-
-
-# --------------------------------------------------------------------------------------------------
-# Tests that a part is durable once committed, complete, and never changed (specs/folder.md).
-
-
-class FolderRules(ConformanceBase):
     @on_disk
     async def test_the_part_is_on_the_disk_when_it_is_answered(self, benches: Benches) -> None:
+        """Check that the participant's files are fsynced before its writing hook returns."""
         bench, unsynced = await benches.start(), list[str]()
         await bench.work(1)
         with _fsyncs() as synced:
 
-            async def look() -> None:
+            async def record() -> None:
                 """Collect the participant's files and folders that have not been fsynced."""
                 (draft,) = self.root.glob("tmp_*")
                 part = draft / bench.participant.name
                 below = [part, *part.rglob("*")] if part.is_dir() else []
                 unsynced.extend(str(p.relative_to(draft)) for p in below if not synced.has(p))
 
-            bench.relay.after[_writes(bench)] = look
+            bench.proxy.after[_writing_hook(bench)] = record
             await bench.saved()
         rules.FSYNC.must(not unsynced, ", ".join(unsynced))
 
     @on_disk
     async def test_the_manifest_describes_its_files(self, benches: Benches) -> None:
+        """Check that the participant wrote files, and that they match the manifest's checksums."""
         snapshot = await self._snapshot(await benches.start())
         try:
             manifest = verify_snapshot(snapshot)
@@ -524,56 +479,62 @@ class FolderRules(ConformanceBase):
 
     @on_disk
     async def test_a_snapshot_stays_as_it_was_published(self, benches: Benches) -> None:
+        """Check that later work and saves do not modify the files of a published snapshot."""
         bench = await benches.start()
         snapshot = await self._snapshot(bench)
-        before = _content(snapshot)
+        before = _file_digests(snapshot)
         await bench.work(2)
         await bench.saved()
-        changed = sorted(dict(before.items() ^ _content(snapshot).items()))
+        changed = sorted(dict(before.items() ^ _file_digests(snapshot).items()))
         rules.STAYS.must(not changed, ", ".join(changed))
 
     @on_bench
     async def test_a_full_disk_is_no_snapshot(self, benches: Benches) -> None:
-        bench, asked, part = await benches.start(), list[str](), Attempt.part
+        """Check that a save aborts if the disk is full when the participant writes its files."""
+        bench, requested, part = await benches.start(), list[str](), Attempt.part
 
         def full(attempt: Attempt) -> PartWriter:
             """Replace `Attempt.part`, raising ENOSPC for the participant under test."""
             if attempt.participant != bench.participant.name:
                 return part(attempt)
-            asked.append(attempt.participant)
+            requested.append(attempt.participant)
             raise OSError(errno.ENOSPC, "the suite fills the disk")
 
         await bench.work(1)
         with patch.object(Attempt, "part", full):
             outcome = await bench.save()
-        if not asked:
-            pytest.skip("others write its part: it does not ask for `attempt.part()`")
+        if not requested:
+            pytest.skip(
+                "it does not call `attempt.part()`, because other processes write its files"
+            )
         rules.WRITE_ERROR.must(isinstance(outcome, Aborted), outcome)
         await bench.assert_running(2)
 
     @on_disk
     async def test_a_restore_leaves_the_snapshot_untouched(self, benches: Benches) -> None:
+        """Check that restoring, and working afterwards, do not modify the snapshot's files."""
         snapshot = await self._snapshot(await benches.start())
-        before = _content(snapshot)
+        before = _file_digests(snapshot)
         for _ in range(2):
             bench = await benches.replace()
             await bench.restored()
             await bench.work(2)
-            changed = sorted(dict(before.items() ^ _content(snapshot).items()))
+            changed = sorted(dict(before.items() ^ _file_digests(snapshot).items()))
             rules.UNTOUCHED.must(not changed, ", ".join(changed))
 
     @on_disk
     async def test_inspect_understands_the_part(self, benches: Benches) -> None:
+        """Check that `inspect` summarizes the saved files as JSON, without modifying them."""
         bench = await benches.start()
         snapshot = await self._snapshot(bench)
-        before = _content(snapshot)
+        before = _file_digests(snapshot)
         part = open_snapshot(read_manifest(snapshot), snapshot.parent).part(self._name)
         try:
-            said = type(bench.participant).inspect(part)
-            json.dumps({key: said[key] for key in said if not key.startswith("_")})
+            summary = type(bench.participant).inspect(part)
+            json.dumps({key: summary[key] for key in summary if not key.startswith("_")})
         except Exception as error:  # noqa: BLE001  any such error violates the rule
             rules.INSPECTED.must(False, repr(error))
-        rules.UNTOUCHED.must(_content(snapshot) == before, "after `inspect`")
+        rules.UNTOUCHED.must(_file_digests(snapshot) == before, "after `inspect`")
 
     async def _snapshot(self, bench: Bench) -> Path:
         """Do some work, save, and return the new snapshot's folder."""
@@ -581,16 +542,259 @@ class FolderRules(ConformanceBase):
         await bench.work(1)
         return self.root / (await bench.saved()).snapshot
 
+    # -- a restore is all or nothing (specs/restore.md) ------------------------------------------
 
-def _writes(bench: Bench) -> str:
+    @on_bench
+    async def test_round_trip(self, benches: Benches) -> None:
+        """Check that a new participant has the saved state after a restore."""
+        _, wanted = await _saved(benches, works=3)
+        bench = await benches.replace()
+        await bench.restored()
+        await bench.assert_state(rules.ROUND_TRIP, wanted)
+        await bench.assert_running(4)
+
+    @on_bench
+    async def test_round_trip_of_nothing(self, benches: Benches) -> None:
+        """Check that a participant that has done no work can be saved and restored."""
+        _, wanted = await _saved(benches, works=0)
+        bench = await benches.replace()
+        await bench.restored()
+        await bench.assert_state(rules.ROUND_TRIP, wanted)
+        await bench.assert_running(1)
+
+    @on_bench
+    async def test_save_and_restore_again_and_again(self, benches: Benches) -> None:
+        """Check that the state stays correct through several cycles of saves and restores."""
+        bench = await benches.start()
+        for number in range(1, 4):
+            await bench.work(2 * number)
+            await bench.saved()
+            await bench.work(2 * number + 1)
+            wanted = await bench.observe()
+            await bench.saved()
+            bench = await benches.replace()
+            await bench.restored(rules.AGAIN)
+            await bench.assert_state(rules.AGAIN, wanted)
+        bench = await benches.replace()
+        await bench.restored(rules.AGAIN)
+        await bench.assert_state(rules.AGAIN, wanted)
+
+    @on_bench
+    async def test_what_is_staged_is_inert(self, benches: Benches) -> None:
+        """Check that the state read by `restore` does not take effect before `resume`."""
+        skip_because(self.no_staging)
+        await _saved(benches)
+        bench = await benches.replace()
+        before, staged = await bench.observe(), []
+
+        async def record() -> None:
+            """Note the live state after `restore` and before `resume`."""
+            staged.append(await bench.observe())
+
+        bench.proxy.after["restore"] = record
+        await bench.restored()
+        for seen in staged:
+            rules.STAGED.must(seen == before, rules.describe_difference(seen, before))
+
+    @pytest.mark.parametrize("step", RESTORE_STEPS)
+    @pytest.mark.parametrize("who", WHO)
+    @on_bench
+    async def test_a_failed_restore_into_a_fresh_one(
+        self, benches: Benches, step: str, who: Who
+    ) -> None:
+        """Check that a failed restore into a new participant is undone and can be retried."""
+        _, wanted = await _saved(benches)
+        await _fails_then_succeeds(await benches.replace(), step, who, wanted)
+
+    @pytest.mark.parametrize("step", RESTORE_STEPS)
+    @pytest.mark.parametrize("who", WHO)
+    @on_bench
+    async def test_a_failed_restore_into_one_that_lived_on(
+        self, benches: Benches, step: str, who: Who
+    ) -> None:
+        """Check that a failed restore into a used participant is undone and can be retried."""
+        skip_because(self.fresh_only)
+        bench, wanted = await _saved(benches)
+        await bench.work(2)
+        await _fails_then_succeeds(await benches.restart(), step, who, wanted)
+
+    @on_bench
+    async def test_restore_into_one_that_lived_on(self, benches: Benches) -> None:
+        """Check that a restore replaces the newer state of a participant that kept running."""
+        skip_because(self.fresh_only)
+        bench, wanted = await _saved(benches)
+        await bench.work(2)
+        bench = await benches.restart()
+        await bench.restored(rules.REPLACES_STATE)
+        await bench.assert_state(rules.REPLACES_STATE, wanted)
+        await bench.assert_running(3)
+
+    @on_bench
+    async def test_a_repeated_activation_changes_nothing(self, benches: Benches) -> None:
+        """Check that calling `resume` again after a restore does not undo later work."""
+        await _saved(benches)
+        bench = await benches.replace()
+        await bench.restored()
+        if "resume" not in bench.proxy.seen:
+            pytest.skip("it has no hook 'resume'")
+        await bench.work(2)
+        now = await bench.observe()
+        try:
+            await bench.participant.resume(bench.proxy.seen["resume"])
+        except QuiesceError as error:
+            rules.REPEATED_ACTIVATION.must(False, repr(error))
+        await bench.assert_state(rules.REPEATED_ACTIVATION, now)
+        await bench.assert_running(3)
+
+    @on_bench
+    async def test_start_from_nothing(self, benches: Benches) -> None:
+        """Check that a start without any snapshot leaves the participant unchanged and running."""
+        bench = await benches.start()
+        before = await bench.observe()
+        await bench.restored(rules.FROM_NOTHING, if_none="start")
+        await bench.assert_state(rules.FROM_NOTHING, before)
+        rules.FROM_NOTHING.must(not await bench.is_held(), "it is held")
+        await bench.assert_running(1)
+
+    # -- a split restore, finished by a process that shares no memory with the first (R8) --------
+
+    @on_bench
+    async def test_another_process_renews_and_activates(self, benches: Benches) -> None:
+        """Check that a second process can finish a restore that the first one began."""
+        self._needs_split_restore()
+        bench, wanted = await self._changed_since_save(benches)
+        other, token = await benches.split_restore(bench, **RENEWED_LATE)
+        held = []
+
+        async def outlast() -> None:
+            """Sleep for longer than one lease, and note whether it is still paused."""
+            await asyncio.sleep(1.5 * other.engine.config.lease_s)
+            held.append(await other.is_held())
+
+        other.peer.at["reconcile"] = outlast
+        await other.restored(rules.SPLIT_RESTORE, token=token)
+        rules.SPLIT_RESTORE.must(held == [True], f"held after the first lease: {held}")
+        await other.assert_state(rules.SPLIT_RESTORE, wanted)
+        rules.SPLIT_RESTORE.must(not await other.is_held(), "held after its activation")
+        await other.assert_running(3)
+
+    @on_bench
+    async def test_another_process_rolls_back(self, benches: Benches) -> None:
+        """Check that a second process can undo a restore that the first one began."""
+        self._needs_split_restore()
+        bench, _ = await self._changed_since_save(benches)
+        before = await bench.observe()
+        other, token = await benches.split_restore(bench)
+        reached = []
+
+        async def fail() -> None:
+            """Note that `reconcile` was reached, and make it fail."""
+            reached.append("reconcile")
+            await refuse()
+
+        other.peer.at["reconcile"] = fail
+        try:
+            await other.restore(token=token)
+        except QuiesceError as error:
+            rolled_back = reached and "everything was rolled back" in str(error)
+            rules.SPLIT_ROLLBACK.must(bool(rolled_back), error)
+        else:
+            rules.SPLIT_ROLLBACK.must(False, "the restore continued after the failure")
+        rules.SPLIT_ROLLBACK.must(not await other.is_held(), "it is held")
+        await other.assert_state(rules.SPLIT_ROLLBACK, before)
+        await other.assert_running(3)
+
+    async def _changed_since_save(self, benches: Benches) -> tuple[Bench, Any]:
+        """Return a bench whose participant differs from its snapshot, and the saved state."""
+        bench = await benches.start()
+        await bench.work(1)
+        wanted = await bench.observe()
+        await bench.saved()
+        if self.fresh_only:
+            return await benches.replace(), wanted
+        await bench.work(2)
+        return await benches.restart(), wanted
+
+    def _needs_split_restore(self) -> None:
+        """Skip the test if the participant declares `no_hold`, `no_lease` or `no_hand_over`."""
+        for reason in (self.no_hold, self.no_lease, self.no_hand_over):
+            skip_because(reason)
+
+
+async def _run_failing_save(bench: Bench, step: str, how: How) -> SaveOutcome | None:
+    """Run a save that fails in `step`. Return its outcome, or None if it was cancelled."""
+    if how == "refused by another":
+        bench.peer.at[step] = refuse
+    elif how == "answer lost":
+        bench.proxy.after[step] = lose
+    attempt = asyncio.create_task(bench.save())
+
+    async def cancel() -> None:
+        """Cancel the save on the event loop's next iteration."""
+        asyncio.get_running_loop().call_soon(attempt.cancel)
+
+    if how == "cancelled":
+        bench.proxy.before[step] = cancel
+    await asyncio.wait({attempt})
+    bench.peer.at.clear()
+    bench.proxy.after.clear()
+    bench.proxy.before.clear()
+    return None if attempt.cancelled() else attempt.result()
+
+
+def _check_outcome(outcome: SaveOutcome | None, how: How) -> None:
+    """Assert that the save was cancelled, or aborted with every participant resumed."""
+    if how == "cancelled":
+        assert outcome is None, outcome
+        return
+    assert isinstance(outcome, Aborted), outcome
+    rules.CONFIRMED.must(outcome.unreleased == {}, outcome.unreleased)
+
+
+async def _redeliver(bench: Bench, hook: str, rule: rules.ConformanceRule) -> Any:
+    """Deliver the last message of `hook` again. Any exception violates `rule`."""
+    try:
+        return await getattr(bench.participant, hook)(bench.proxy.seen[hook])
+    except Exception as error:  # noqa: BLE001  any such error violates the rule
+        rule.must(False, repr(error))
+
+
+async def _work_repeatedly(bench: Bench) -> None:
+    """Change the participant's state five times, ignoring refusals."""
+    for number in range(1, 6):
+        with contextlib.suppress(Refused):
+            await bench.work(number)
+
+
+async def _assert_work_finishes(bench: Bench, tasks: list[asyncio.Task[None]]) -> None:
+    """Assert that work that waited for the release finishes."""
+    for task in tasks:
+        _, waiting = await asyncio.wait({task}, timeout=bench.plugin.limit_s / 2)
+        for stuck in waiting:
+            stuck.cancel()
+        rules.WAITING.must(not waiting)
+        await task
+
+
+async def _deliver_late(bench: Bench, hook: str, argument: Any) -> None:
+    """Deliver a stale message, which the participant may refuse."""
+    try:
+        await getattr(bench.participant, hook)(argument)
+    except Refused:
+        return
+    except Exception as error:  # noqa: BLE001  any such error violates the rule
+        rules.ERRORS.must(False, f"a late {hook} raised {error!r}")
+
+
+def _writing_hook(bench: Bench) -> str:
     """Return the name of the hook that writes the participant's files, or skip the test."""
-    hook = bench.relay.writes_in
-    if not bench.relay.has(hook):
+    hook = bench.proxy.writes_in
+    if not bench.proxy.has(hook):
         pytest.skip("it writes nothing: it has neither `commit` nor `cut`")
     return hook
 
 
-def _content(folder: Path) -> dict[str, str]:
+def _file_digests(folder: Path) -> dict[str, str]:
     """Return the SHA-256 of each file below the folder, by relative path."""
     files = sorted(path for path in folder.rglob("*") if path.is_file())
     return {
@@ -636,120 +840,6 @@ def _fsyncs() -> Iterator[_Synced]:
         yield synced
 
 
-# --------------------------------------------------------------------------------------------------
-# Tests that a restore is all or nothing, into a new or a used participant (specs/restore.md).
-
-
-RESTORE_STEPS = ("fence", "restore", "reconcile")
-Who = Literal["another", "itself"]
-WHO: tuple[Who, ...] = ("another", "itself")
-
-
-class RestoreRules(ConformanceBase):
-    @on_bench
-    async def test_round_trip(self, benches: Benches) -> None:
-        _, wanted = await _saved(benches, works=3)
-        bench = await benches.replace()
-        await bench.restored()
-        await bench.assert_state(rules.ROUND_TRIP, wanted)
-        await bench.assert_running(4)
-
-    @on_bench
-    async def test_round_trip_of_nothing(self, benches: Benches) -> None:
-        _, wanted = await _saved(benches, works=0)
-        bench = await benches.replace()
-        await bench.restored()
-        await bench.assert_state(rules.ROUND_TRIP, wanted)
-        await bench.assert_running(1)
-
-    @on_bench
-    async def test_save_and_restore_again_and_again(self, benches: Benches) -> None:
-        bench = await benches.start()
-        for number in range(1, 4):
-            await bench.work(2 * number)
-            await bench.saved()
-            await bench.work(2 * number + 1)
-            wanted = await bench.observe()
-            await bench.saved()
-            bench = await benches.replace()
-            await bench.restored(rules.AGAIN)
-            await bench.assert_state(rules.AGAIN, wanted)
-        bench = await benches.replace()
-        await bench.restored(rules.AGAIN)
-        await bench.assert_state(rules.AGAIN, wanted)
-
-    @on_bench
-    async def test_what_is_staged_is_inert(self, benches: Benches) -> None:
-        skip_because(self.no_staging)
-        await _saved(benches)
-        bench = await benches.replace()
-        before, staged = await bench.observe(), []
-
-        async def look() -> None:
-            """Note the live state after `restore` and before `resume`."""
-            staged.append(await bench.observe())
-
-        bench.relay.after["restore"] = look
-        await bench.restored()
-        for seen in staged:
-            rules.STAGED.must(seen == before, rules.describe_difference(seen, before))
-
-    @pytest.mark.parametrize("step", RESTORE_STEPS)
-    @pytest.mark.parametrize("who", WHO)
-    @on_bench
-    async def test_a_failed_restore_into_a_fresh_one(
-        self, benches: Benches, step: str, who: Who
-    ) -> None:
-        _, wanted = await _saved(benches)
-        await _fails_then_succeeds(await benches.replace(), step, who, wanted)
-
-    @pytest.mark.parametrize("step", RESTORE_STEPS)
-    @pytest.mark.parametrize("who", WHO)
-    @on_bench
-    async def test_a_failed_restore_into_one_that_lived_on(
-        self, benches: Benches, step: str, who: Who
-    ) -> None:
-        skip_because(self.fresh_only)
-        bench, wanted = await _saved(benches)
-        await bench.work(2)
-        await _fails_then_succeeds(await benches.restart(), step, who, wanted)
-
-    @on_bench
-    async def test_restore_into_one_that_lived_on(self, benches: Benches) -> None:
-        skip_because(self.fresh_only)
-        bench, wanted = await _saved(benches)
-        await bench.work(2)
-        bench = await benches.restart()
-        await bench.restored(rules.REPLACES_STATE)
-        await bench.assert_state(rules.REPLACES_STATE, wanted)
-        await bench.assert_running(3)
-
-    @on_bench
-    async def test_a_repeated_activation_changes_nothing(self, benches: Benches) -> None:
-        await _saved(benches)
-        bench = await benches.replace()
-        await bench.restored()
-        if "resume" not in bench.relay.seen:
-            pytest.skip("it has no hook 'resume'")
-        await bench.work(2)
-        now = await bench.observe()
-        try:
-            await bench.participant.resume(bench.relay.seen["resume"])
-        except QuiesceError as error:
-            rules.REPEATED_ACTIVATION.must(False, repr(error))
-        await bench.assert_state(rules.REPEATED_ACTIVATION, now)
-        await bench.assert_running(3)
-
-    @on_bench
-    async def test_start_from_nothing(self, benches: Benches) -> None:
-        bench = await benches.start()
-        before = await bench.observe()
-        await bench.restored(rules.FROM_NOTHING, if_none="start")
-        await bench.assert_state(rules.FROM_NOTHING, before)
-        rules.FROM_NOTHING.must(not await bench.is_held(), "it is held")
-        await bench.assert_running(1)
-
-
 async def _saved(benches: Benches, works: int = 1) -> tuple[Bench, Any]:
     """Start a participant, change it `works` times and save. Return the bench and the state."""
     bench = await benches.start()
@@ -763,9 +853,9 @@ async def _saved(benches: Benches, works: int = 1) -> tuple[Bench, Any]:
 async def _fails_then_succeeds(bench: Bench, step: str, who: Who, wanted: Any) -> None:
     """Check that a restore that fails in `step` is rolled back, and that a retry gives `wanted`."""
     if who == "another":
-        bench.witness.at[step] = refuse
-    elif bench.relay.has(step):
-        bench.relay.after[step] = lose
+        bench.peer.at[step] = refuse
+    elif bench.proxy.has(step):
+        bench.proxy.after[step] = lose
     else:
         pytest.skip(f"it has no hook {step!r}")
     before = await bench.observe(), await bench.is_held()
@@ -774,85 +864,13 @@ async def _fails_then_succeeds(bench: Bench, step: str, who: Who, wanted: Any) -
     except QuiesceError as error:
         rules.ROLLED_BACK.must("everything was rolled back" in str(error), error)
     else:
-        rules.ROLLED_BACK.must(False, "the restore went on after the failure")
+        rules.ROLLED_BACK.must(False, "the restore continued after the failure")
     after = await bench.observe(), await bench.is_held()
     rules.ROLLED_BACK.must(
         after == before, f"(state, held): {rules.describe_difference(after, before)}"
     )
-    bench.witness.at.clear()
-    bench.relay.after.clear()
+    bench.peer.at.clear()
+    bench.proxy.after.clear()
     await bench.restored(rules.ROLLED_BACK)
     await bench.assert_state(rules.ROLLED_BACK, wanted)
     await bench.assert_running(9)
-
-
-# --------------------------------------------------------------------------------------------------
-# Tests a restore that one process begins and another finishes (specs/restore.md, R8).
-
-
-class HandOverRules(ConformanceBase):
-    """Tests of a split restore.
-
-    The first process is gone when the second begins, so nothing that the first instance kept in
-    memory between its hooks is available.
-    """
-
-    @on_bench
-    async def test_another_process_renews_and_activates(self, benches: Benches) -> None:
-        self._needs_hand_over()
-        bench, wanted = await self._lived_on(benches)
-        other, token = await benches.hand_over(bench, **RENEWED_LATE)
-        held = []
-
-        async def outlast() -> None:
-            """Sleep for longer than one lease, and note whether it is still paused."""
-            await asyncio.sleep(1.5 * other.engine.config.lease_s)
-            held.append(await other.is_held())
-
-        other.witness.at["reconcile"] = outlast
-        await other.restored(rules.SPLIT_RESTORE, token=token)
-        rules.SPLIT_RESTORE.must(held == [True], f"held after the first lease: {held}")
-        await other.assert_state(rules.SPLIT_RESTORE, wanted)
-        rules.SPLIT_RESTORE.must(not await other.is_held(), "held after its activation")
-        await other.assert_running(3)
-
-    @on_bench
-    async def test_another_process_rolls_back(self, benches: Benches) -> None:
-        self._needs_hand_over()
-        bench, _ = await self._lived_on(benches)
-        before = await bench.observe()
-        other, token = await benches.hand_over(bench)
-        reached = []
-
-        async def fail() -> None:
-            """Note that `reconcile` was reached, and make it fail."""
-            reached.append("reconcile")
-            await refuse()
-
-        other.witness.at["reconcile"] = fail
-        try:
-            await other.restore(token=token)
-        except QuiesceError as error:
-            whole = reached and "everything was rolled back" in str(error)
-            rules.SPLIT_ROLLBACK.must(bool(whole), error)
-        else:
-            rules.SPLIT_ROLLBACK.must(False, "the restore went on after the failure")
-        rules.SPLIT_ROLLBACK.must(not await other.is_held(), "it is held")
-        await other.assert_state(rules.SPLIT_ROLLBACK, before)
-        await other.assert_running(3)
-
-    async def _lived_on(self, benches: Benches) -> tuple[Bench, Any]:
-        """Return a bench whose participant differs from its snapshot, and the saved state."""
-        bench = await benches.start()
-        await bench.work(1)
-        wanted = await bench.observe()
-        await bench.saved()
-        if self.fresh_only:
-            return await benches.replace(), wanted
-        await bench.work(2)
-        return await benches.restart(), wanted
-
-    def _needs_hand_over(self) -> None:
-        """Skip the test if the participant declares `no_hold`, `no_lease` or `no_hand_over`."""
-        for reason in (self.no_hold, self.no_lease, self.no_hand_over):
-            skip_because(reason)

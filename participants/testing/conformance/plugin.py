@@ -19,6 +19,9 @@ from quiesce.participants.testing.memory import MemoryParticipant
 
 # Without a network in between, a cancelled call has really ended and cannot arrive late.
 IN_PROCESS = "it lives in the trainer's process: nothing arrives late, and it dies with the engine"
+Main = Callable[[Any], Awaitable[None]]
+
+
 """The reason for `no_lease` and `no_fence` of a participant in the trainer's own process."""
 
 
@@ -97,7 +100,9 @@ class ConformanceBase:
         It reaches the same servers, but shares no memory with `one`. Return `one` if that is itself
         the server.
         """
-        raise NotImplementedError("say how another process reaches it, or why not: no_hand_over")
+        raise NotImplementedError(
+            "Implement in_another_process, or set no_hand_over to the reason why it does not apply."
+        )
 
     async def close(self, one: Any) -> None:
         """Clean up what `make` started. It is called once for each participant."""
@@ -137,11 +142,7 @@ def skip_because(reason: str) -> None:
         pytest.skip(reason)
 
 
-# --------------------------------------------------------------------------------------------------
-# Runs async tests under plain pytest, without a plugin.
-
-
-Main = Callable[[Any], Awaitable[None]]
+# -- running async tests under plain pytest --------------------------------------------------------
 
 
 def run_by(
@@ -149,7 +150,7 @@ def run_by(
 ) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
     """Return a decorator that makes `async def test(self, given, ...)` a synchronous test.
 
-    `runner(self, main)` creates `given` and runs `main(given)` on an event loop. pytest supplies
+    `runner(self, main)` creates `subject` and runs `main(given)` on an event loop. pytest supplies
     the remaining arguments.
     """
 
@@ -157,7 +158,7 @@ def run_by(
         """Turn an async test into a synchronous one whose second argument `runner` supplies."""
 
         def run_test(self: Any, *arguments: Any, **options: Any) -> None:
-            runner(self, lambda given: test(self, given, *arguments, **options))
+            runner(self, lambda subject: test(self, subject, *arguments, **options))
 
         functools.update_wrapper(run_test, test)
         del run_test.__wrapped__  # type: ignore[attr-defined]  # pytest would unwrap it

@@ -45,17 +45,18 @@ class RlStateConformance:
 
     # Run `main` on a new `RlState`, within a time limit.
     def run(self, main: Callable[[Any], Awaitable[None]]) -> None:
-        async def whole() -> None:
+        async def run_test() -> None:
             """Run the test on a new `RlState`, within the time limit."""
             async with asyncio.timeout(LIMIT_S):
                 await main(await self.make())
 
-        asyncio.run(whole())
+        asyncio.run(run_test())
 
     # -- dispatch ------------------------------------------------------------------------------
 
     @in_loop
     async def test_dispatch_is_closed_until_it_is_opened(self, rl: RlState) -> None:
+        """Check that rollouts are sent only between `open_dispatch` and `stop_dispatch`."""
         assert not self.is_open(rl), "before the first open_dispatch nothing is sent (R1)"
         rl.open_dispatch(frozenset())
         rl.open_dispatch(frozenset())
@@ -66,6 +67,7 @@ class RlStateConformance:
 
     @in_loop
     async def test_flushing_keeps_its_limit_and_says_what_stays_owed(self, rl: RlState) -> None:
+        """Check that `flush_acks` returns in time, with the number of unacknowledged results."""
         rl.open_dispatch(frozenset())
         await self.work(rl, 1)
         rl.stop_dispatch()
@@ -76,6 +78,7 @@ class RlStateConformance:
 
     @in_loop
     async def test_the_state_is_jsonable_and_a_copy(self, rl: RlState) -> None:
+        """Check that `state` returns JSON records that later work does not modify."""
         rl.open_dispatch(frozenset())
         await self.work(rl, 1)
         cut = rl.state()
@@ -90,6 +93,7 @@ class RlStateConformance:
 
     @in_loop
     async def test_what_was_saved_comes_back_and_nothing_is_sent(self, rl: RlState) -> None:
+        """Check that `load` gives a new instance the saved state, without sending rollouts."""
         saved, found, expected = await self._saved(rl)
         fresh: Any = await self.make()
         await fresh.load(saved, found)
@@ -98,6 +102,7 @@ class RlStateConformance:
 
     @in_loop
     async def test_it_comes_back_into_one_that_lived_on(self, rl: RlState) -> None:
+        """Check that `load` replaces the newer state of an instance that kept running."""
         saved, found, expected = await self._saved(rl)
         await self.work(rl, 3)
         rl.stop_dispatch()
@@ -117,6 +122,7 @@ class RlStateConformance:
 
     @in_loop
     async def test_a_start_from_nothing_is_like_a_fresh_one(self, rl: RlState) -> None:
+        """Check that loading no snapshot resets a used instance to the state of a new one."""
         await self._saved(rl)
         rl.stop_dispatch()
         await rl.load(None, FOUND)
@@ -128,6 +134,7 @@ class RlStateConformance:
     async def test_records_that_cannot_be_used_are_refused_and_change_nothing(
         self, rl: RlState
     ) -> None:
+        """Check that `load` raises ValueError for invalid records, and keeps its state."""
         _, found, _ = await self._saved(rl)
         rl.stop_dispatch()
         before = self.observe(rl)

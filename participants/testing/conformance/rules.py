@@ -40,26 +40,26 @@ class ConformanceRule:
 
 def describe_difference(got: object, wanted: object) -> str:
     """Describe two states that should be equal, or their first difference if they are large."""
-    whole = f"{got!r}, and not {wanted!r}"
-    return whole if len(whole) <= SHOWN_CHARS else difference(got, wanted) or whole
+    text = f"{got!r}, and not {wanted!r}"
+    return text if len(text) <= SHOWN_CHARS else difference(got, wanted) or text
 
 
 # -- saving ------------------------------------------------------------------------------------
 
 VISIBLE = ConformanceRule(
     "suite",
-    "`observe` gives the same before and after `work`: the suite would see nothing",
+    "`observe` returns the same value before and after `work`, so the suite cannot detect changes",
     "in the test file, let `work` change something that belongs into the snapshot, and let "
     "`observe` return it",
 )
 REFUSED = ConformanceRule(
     "suite",
-    "no engine takes this participant",
-    "change what it names",
+    "the engine rejects this participant as invalid",
+    "correct the problem that the engine reports above",
 )
 NAME = ConformanceRule(
     "F5.1",
-    "`name` must be a folder name and `format_version` a whole number from 1 on",
+    "`name` must be a folder name and `format_version` an integer of at least 1",
     "set both on the class: letters, digits, '_', '.', '-'; raise the number when files change",
 )
 DESCRIBE = ConformanceRule(
@@ -69,36 +69,37 @@ DESCRIBE = ConformanceRule(
 )
 ERRORS = ConformanceRule(
     "S9",
-    "a hook raised what nobody raises on purpose; that stops the trainer as a bug",
-    "raise Refused(code, detail) to say no, Unavailable for a server that is away, OSError or "
-    "TimeoutError for I/O, SnapshotRejected in a restore",
+    "a hook raised an unexpected exception, which stops the trainer as a bug",
+    "raise Refused(code, detail) to reject a step, Unavailable for an unreachable server, "
+    "OSError or TimeoutError for I/O, SnapshotRejected in a restore",
 )
 VALUES = ConformanceRule(
     "S12",
-    "a document, record, fact or description holds what JSON would lose",
-    "write texts for bytes and times, and lists for sets: only dict, list, tuple, str, int, float "
-    "(finite), bool and None are kept",
+    "a document, record, fact or description contains a value that JSON cannot represent",
+    "convert bytes and times to strings, and sets to lists. Only dict, list, tuple, str, int, "
+    "float (finite), bool and None can be stored",
 )
 SAVES = ConformanceRule(
     "S1",
     "a save without any fault did not end as Saved",
-    "look at the step and the reason: this participant must let it pass",
+    "fix the hook of the step that failed; the outcome above gives the reason",
 )
 HARMLESS = ConformanceRule(
     "S4",
     "a save changed the state that it saved",
-    "let `prepare`, `commit` and `resume` only stop, copy and let go",
+    "let `prepare`, `commit` and `resume` only pause, copy and release",
 )
 RELEASED = ConformanceRule(
     "S6",
-    "still held after a save that is over, published or aborted",
-    "let `resume` let go of everything that `pause`, `prepare`, `commit` or `cut` hold, whichever "
-    "of them came; the engine calls it only if `pause` or `prepare` is overridden, so hold there",
+    "the participant is still paused after the save was published or aborted",
+    "make `resume` release whatever `pause`, `prepare`, `commit` or `cut` blocked. The engine "
+    "calls `resume` only if `pause` or `prepare` is overridden",
 )
 CONFIRMED = ConformanceRule(
     "S6",
     "the release was not confirmed",
-    "let `resume` return when everyone runs, and raise NotReleased(names) only for the silent",
+    "let `resume` return once all servers run again, and raise NotReleased(names) only for those "
+    "that do not respond",
 )
 UNCHANGED = ConformanceRule(
     "S1",
@@ -107,29 +108,29 @@ UNCHANGED = ConformanceRule(
 )
 SWEPT = ConformanceRule(
     "S1",
-    "an aborted attempt left its unpublished folder behind, or somebody made it again",
+    "an aborted attempt left its unpublished folder behind, or a writer recreated it",
     "write only through `attempt.part()`, and let `resume` stop and await a writer that still runs",
 )
 KEEPS_WORKING = ConformanceRule(
     "S1",
-    "no work is possible any more after a save, an abort or a restore that is over",
-    "let `resume` and `rollback` open every door that was closed",
+    "the participant accepts no work after a save, an abort or a restore has ended",
+    "let `resume` and `rollback` unblock everything that was paused",
 )
 WRITE_ERROR = ConformanceRule(
     "S9",
-    "its part could not be written, and the snapshot was published all the same",
-    "let what `attempt.part()` raises out of the hook: catch only what you can put right",
+    "its part could not be written, and the snapshot was published anyway",
+    "let errors from `attempt.part()` propagate, and catch only those that you can recover from",
 )
 CANCELLED = ConformanceRule(
     "S3",
-    "a hook went on after it had been cancelled, and kept the next attempt from beginning",
+    "a hook kept running after it was cancelled, and blocked the next attempt",
     "let asyncio.CancelledError out of the hook (`except Exception` does), clean up in `finally`; "
-    "what must end all the same goes through `attempt.in_thread`",
+    "work that must finish anyway goes through `attempt.in_thread`",
 )
 REPEATED_RELEASE = ConformanceRule(
     "S6",
     "`resume` of a save, called again, raised or changed the state",
-    "make `resume` idempotent: the engine repeats it until everyone has confirmed",
+    "make `resume` idempotent: the engine repeats it until all participants have confirmed",
 )
 REPEATED = ConformanceRule(
     "H2",
@@ -142,13 +143,13 @@ REPEATED = ConformanceRule(
 HELD = ConformanceRule(
     "S4",
     "not held between `prepare` and `resume`",
-    "close in `prepare` (or finish closing in `drain`) and open in `resume`, nowhere else; if "
-    "nothing needs to stand still here, say why in `no_hold`",
+    "pause in `prepare` (or finish pausing in `drain`), and continue only in `resume`. If "
+    "nothing needs to be paused, set `no_hold` to the reason",
 )
 MOVED = ConformanceRule(
     "S4",
-    "the state moved under the hold, and the snapshot was published all the same",
-    "let new work wait or be refused from `prepare` on; if something moved, raise "
+    "the state changed during the pause, and the snapshot was published anyway",
+    "let new work wait or be refused from `prepare` on; if something changed, raise "
     'Refused("moved") from `renew`',
 )
 INSTANT = ConformanceRule(
@@ -158,19 +159,20 @@ INSTANT = ConformanceRule(
 )
 WAITING = ConformanceRule(
     "S6",
-    "work that came under the hold neither went on nor was refused after the release",
-    "wake everyone who waits when `resume` opens",
+    "work that arrived during the pause was neither continued nor refused afterwards",
+    "wake all waiting tasks in `resume`",
 )
 LATE = ConformanceRule(
     "H1",
-    "a message that arrived after its save or restore was over holds again, and nobody will "
-    "release it",
+    "a message that arrived after its save or restore had ended paused the participant again, "
+    "and nothing will release it",
     "keep the newest fence that was released, and refuse it and every older one "
     '(Refused("stale_fence"))',
 )
 OVERTAKEN = ConformanceRule(
     "H1",
-    "a `prepare` that its own release had overtaken holds, and nobody will release it",
+    "a `prepare` that arrived after its own `resume` paused the participant, and nothing will "
+    "release it",
     "let `resume` remember attempt.fence as closed also when nothing is held yet",
 )
 LATE_RELEASE = ConformanceRule(
@@ -185,24 +187,24 @@ NEWER = ConformanceRule(
 )
 LEASE = ConformanceRule(
     "H3",
-    "the engine died, and what it held is held for ever",
+    "the participant stays paused forever after the engine dies",
     "end the hold by yourself when attempt.lease_s seconds have passed since `prepare`, `fence` or "
     "the last `renew`",
 )
 RENEWED = ConformanceRule(
     "H3",
     "the hold ended although the engine renewed it in time",
-    "let `renew` begin the attempt.lease_s seconds anew",
+    "let `renew` restart the timer of attempt.lease_s seconds",
 )
 LAPSED = ConformanceRule(
     "H3",
-    "the hold had ended by itself, and the snapshot was published all the same",
+    "the hold had ended by itself, and the snapshot was published anyway",
     "once a lease is over, refuse `commit`, `cut` and `renew` of its fence "
     '(Refused("lease_expired"))',
 )
 LAPSED_RESTORE = ConformanceRule(
     "R1",
-    "the lease ended during a restore, and what was staged was activated all the same",
+    "the lease ended during a restore, and what was staged was activated anyway",
     "when the lease is over drop what is staged, and refuse `renew` of that fence",
 )
 
@@ -211,7 +213,7 @@ LAPSED_RESTORE = ConformanceRule(
 RESTORES = ConformanceRule(
     "R1",
     "a good snapshot was not restored",
-    "look at the step and the reason: `restore` must take what `commit` or `cut` wrote",
+    "make `restore` accept what `commit` or `cut` wrote",
 )
 ROUND_TRIP = ConformanceRule(
     "R1",
@@ -221,18 +223,18 @@ ROUND_TRIP = ConformanceRule(
 )
 STAGED = ConformanceRule(
     "R1",
-    "`restore` changed the live state before anybody activated it",
+    "`restore` changed the live state before `resume` activated it",
     "in `restore` only read, check and stage; let `resume` (given a Restore) activate",
 )
 ROLLED_BACK = ConformanceRule(
     "R1",
-    "a restore that failed was not rolled back: something of it stayed",
+    "a restore that failed was not rolled back completely",
     "let `rollback` drop what is staged, lift what `fence` holds, and leave the live state as it "
     "was; it must also work when `restore` never ran or failed half way",
 )
 REPLACES_STATE = ConformanceRule(
     "R4",
-    "a restore into a participant that lived on did not replace its state",
+    "a restore into a participant that kept running did not replace its state",
     "let activation replace everything, also what came after the snapshot",
 )
 REPEATED_ACTIVATION = ConformanceRule(
@@ -242,8 +244,8 @@ REPEATED_ACTIVATION = ConformanceRule(
 )
 FROM_NOTHING = ConformanceRule(
     "R2",
-    "a start from nothing failed, or left it held",
-    "`fence` and `resume` run, `restore` does not: nothing may be staged then",
+    "a start without a snapshot failed, or left the participant paused",
+    "handle `fence` followed by `resume` without a `restore`, when nothing is staged",
 )
 AGAIN = ConformanceRule(
     "R3",
@@ -272,7 +274,7 @@ INSIDE = ConformanceRule(
 )
 FSYNC = ConformanceRule(
     "F1.1",
-    "answered before everything was on the disk",
+    "the hook returned before its files were fsynced",
     "leave `async with attempt.part()` before returning; what somebody else wrote goes through "
     "`part.adopt()`, or is fsynced by its writer, file first, then its directory",
 )
@@ -284,7 +286,7 @@ DIGESTS = ConformanceRule(
 STAYS = ConformanceRule(
     "F2.2",
     "a snapshot changed after it was published",
-    "write or copy into `attempt.part()`, and link only what nobody writes to any more",
+    "write or copy into `attempt.part()`, and link only files that never change again",
 )
 UNTOUCHED = ConformanceRule(
     "R5",

@@ -24,25 +24,90 @@ from quiesce.fsm.tables.hold import HOLD
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.testing.conformance.rules import ConformanceRule
 
-# --------------------------------------------------------------------------------------------------
-# Drives a Gym server under test through HTTP and its snapshot root.
-
-
 TIMEOUT_S = 30.0
 ROOT = "conformance"
+METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
+# Pairs of (old, new) text, each of which makes a valid `prepare` body invalid.
+BAD_BODIES = (
+    ("{", ""),
+    ("60.0", "NaN"),
+    ("60.0", "1e999"),
+    ("60.0", '"60"'),
+    ("60.0", "-1"),
+    ('"label"', '"unknown"'),
+    ('"label"', '"extra": 1, "label"'),
+    ('"sequence": 2', '"sequence": true'),
+    ('"schema_version": 1', '"schema_version": 2'),
+    ('"calls"', '"some"'),
+    ('"conformance", "timeout', "[" * 100_000 + '"timeout'),
+)
+BAD_IDS = ("", "..", "../x", "/etc", "tmp_000001-000002_abcdef01/x", "x\n")
+JSON = {"content-type": "application/json"}
+OK = (200, "")
+SHORT_LEASE_S, PATIENCE_S = 0.3, 20.0
+TOKEN = ConformanceRule(
+    "W26", "a route answers without the token", "check it first, on every path and method"
+)
+ROUTE = ConformanceRule(
+    "W26",
+    "an unknown route or method did not return 404",
+    "handle every request below /ng-control/v1 in the control server",
+)
+INPUT = ConformanceRule(
+    "W1",
+    "bad input is not refused with the right status, or changed something",
+    "validate the complete message against openapi.json before acting on it",
+)
+INSTANCE = ConformanceRule(
+    "A13",
+    "a report names another process than the capabilities",
+    "generate `instance` once, when the process starts, and report it in both",
+)
+MOVES = ConformanceRule(
+    "H2", "a message did not do what the table of hold.md says", "see the row of the phase"
+)
+REPEATS = ConformanceRule(
+    "H2",
+    "a repeated request got a different response, or a repeat with other arguments was accepted",
+    "keep each operation's arguments and answer as long as its fence holds",
+)
+FENCES = ConformanceRule(
+    "H1",
+    "a message of an older fence, or of one whose hold has ended, was obeyed",
+    "remember the newest fence and how its hold ended; a newer one ends the older hold first",
+)
+LEASES = ConformanceRule(
+    "H3", "a hold did not end with its lease", "end the hold when lease_s passes without a renewal"
+)
+PARTS = ConformanceRule(
+    "H4",
+    "the answer to commit does not describe the files of the part",
+    "write <root>/<folder>/gym/<kind>/<name>/, fsync, and answer with each path, size and SHA-256",
+)
+STAGED = ConformanceRule(
+    "R1",
+    "an operation other than `resume` activated a restore, or a damaged part was staged",
+    "check every digest while you read, stage all of it, and activate in resume only",
+)
+PATHS = ConformanceRule(
+    "W2", "a folder or snapshot id was treated as a path", "match ids in full (specs/folder.md)"
+)
 
 
-def _ways() -> dict[str, tuple[str, ...]]:
+# -- driving the server ----------------------------------------------------------------------------
+
+
+def _paths_to_phase() -> dict[str, tuple[str, ...]]:
     """Return the messages, all under one fence, that bring a server into each phase of its hold."""
     causes = {message.event: name for name, message in hold.MESSAGES.items()}
-    ways: dict[str, tuple[str, ...]] = {hold.OPEN: ()}
+    paths: dict[str, tuple[str, ...]] = {hold.OPEN: ()}
     for row in HOLD.rows():
-        if row.event in causes and row.target not in ways:
-            ways[row.target] = (*ways[row.source], causes[row.event])
-    return ways
+        if row.event in causes and row.target not in paths:
+            paths[row.target] = (*paths[row.source], causes[row.event])
+    return paths
 
 
-WAYS = _ways()
+PATHS_TO_PHASE = _paths_to_phase()
 
 
 @define
@@ -68,8 +133,8 @@ class Served:
 
     def capabilities(self) -> wire.Capabilities:
         """Fetch and parse the server's description of itself."""
-        answer = self.http.get(wire.CAPABILITIES)
-        return strict.read(wire.Capabilities, answer.json(), "the answer to GET capabilities")
+        response = self.http.get(wire.CAPABILITIES)
+        return strict.read(wire.Capabilities, response.json(), "the answer to GET capabilities")
 
     def newer(self) -> None:
         """Advance the fence, so that the next operations belong to a newer attempt."""
@@ -102,20 +167,20 @@ class Served:
         if operation == "commit":
             (self.root / self.folder).mkdir(exist_ok=True)
         url = f"{wire.CHECKPOINT}/{operation}"
-        answer = self.http.post(url, json=self.body(operation, **changes))
-        self.said[operation] = answer
-        return answer
+        response = self.http.post(url, json=self.body(operation, **changes))
+        self.said[operation] = response
+        return response
 
     def report(self, operation: str, **changes: Any) -> wire.Report:
         """Send an operation that must succeed, and return its report."""
-        answer = self.ask(operation, **changes)
-        assert answer.status_code == httpx.codes.OK, f"{operation}: {answer.text}"
-        return strict.read(wire.Report, answer.json(), f"the answer to {operation}")
+        response = self.ask(operation, **changes)
+        assert response.status_code == httpx.codes.OK, f"{operation}: {response.text}"
+        return strict.read(wire.Report, response.json(), f"the answer to {operation}")
 
     def reach(self, phase: str) -> None:
         """Bring the server into this phase under a new fence."""
         self.newer()
-        for operation in WAYS[phase]:
+        for operation in PATHS_TO_PHASE[phase]:
             self.report(operation)
 
     def save(self) -> None:
@@ -127,88 +192,22 @@ class Served:
         self.report("resume")
 
 
-def refusal(answer: httpx.Response) -> tuple[int, str]:
+def refusal(response: httpx.Response) -> tuple[int, str]:
     """Return the response's status and error code, or (200, "") if it succeeded."""
-    if answer.status_code == httpx.codes.OK:
+    if response.status_code == httpx.codes.OK:
         return 200, ""
     try:
-        return answer.status_code, answer.json()["error"]["code"]
+        return response.status_code, response.json()["error"]["code"]
     except (ValueError, LookupError, TypeError):
-        return answer.status_code, f"(no error body: {answer.text[:200]!r})"
+        return response.status_code, f"(no error body: {response.text[:200]!r})"
 
 
-# --------------------------------------------------------------------------------------------------
-# Tests the control routes of a Gym server in any language (specs/wire.md, specs/hold.md).
+# -- the tests -------------------------------------------------------------------------------------
 
 
-METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
 # `precopy` is optional for a server in another language. Without it, the pause is longer.
 OPERATIONS = [name for name in wire.OPERATIONS if name != "precopy"]
 ROUTES = (wire.CAPABILITIES, wire.RETIRE, *(f"{wire.CHECKPOINT}/{name}" for name in OPERATIONS))
-# Pairs of (old, new) text, each of which makes a valid `prepare` body invalid.
-BAD_BODIES = (
-    ("{", ""),
-    ("60.0", "NaN"),
-    ("60.0", "1e999"),
-    ("60.0", '"60"'),
-    ("60.0", "-1"),
-    ('"label"', '"unknown"'),
-    ('"label"', '"extra": 1, "label"'),
-    ('"sequence": 2', '"sequence": true'),
-    ('"schema_version": 1', '"schema_version": 2'),
-    ('"calls"', '"some"'),
-    ('"conformance", "timeout', "[" * 100_000 + '"timeout'),
-)
-NO_IDS = ("", "..", "../x", "/etc", "tmp_000001-000002_abcdef01/x", "x\n")
-JSON = {"content-type": "application/json"}
-OK = (200, "")
-SHORT_LEASE_S, PATIENCE_S = 0.3, 20.0
-
-TOKEN = ConformanceRule(
-    "W26", "a route answers without the token", "check it first, on every path and method"
-)
-ROUTE = ConformanceRule(
-    "W26", "what is no route is not 404", "below /ng-control/v1 answer everything yourself"
-)
-INPUT = ConformanceRule(
-    "W1",
-    "bad input is not refused with the right status, or changed something",
-    "check a message whole before you act on it; openapi.json has its shape",
-)
-INSTANCE = ConformanceRule(
-    "A13",
-    "a report names another process than the capabilities",
-    "make the name of `instance` once, when the process starts, and say it in both",
-)
-MOVES = ConformanceRule(
-    "H2", "a message did not do what the table of hold.md says", "see the row of the phase"
-)
-REPEATS = ConformanceRule(
-    "H2",
-    "a repeat was not answered as the first time, or one with other arguments was",
-    "keep each operation's arguments and answer as long as its fence holds",
-)
-FENCES = ConformanceRule(
-    "H1",
-    "a message of an older fence, or of one whose hold has ended, was obeyed",
-    "remember the newest fence and how its hold ended; a newer one ends the older hold first",
-)
-LEASES = ConformanceRule(
-    "H3", "a hold did not end with its lease", "open when lease_s passed unrenewed"
-)
-PARTS = ConformanceRule(
-    "H4",
-    "the answer to commit does not describe the files of the part",
-    "write <root>/<folder>/gym/<kind>/<name>/, fsync, and answer with each path, size and SHA-256",
-)
-STAGED = ConformanceRule(
-    "R1",
-    "something else than `resume` activates a restore, or a damaged part was staged",
-    "check every digest while you read, stage all of it, and activate in resume only",
-)
-PATHS = ConformanceRule(
-    "W2", "a folder or snapshot was taken for a path", "match ids in full (specs/folder.md)"
-)
 
 
 class ServerConformance:
@@ -266,70 +265,86 @@ class ServerConformance:
     # -- authentication and input validation ---------------------------------------------------
 
     def test_every_route_and_method_needs_the_token(self, served: Served) -> None:
-        for given in ("", "Bearer wrong", self.token, f"Bearer {self.token}x"):
+        """Check that every control request without the right bearer token gets a 401."""
+        for header in ("", "Bearer wrong", self.token, f"Bearer {self.token}x"):
             for route in (*ROUTES, f"{wire.PREFIX}/unknown"):
                 for method in METHODS:
-                    headers = {"authorization": given}
-                    answer = served.http.request(method, route, headers=headers)
-                    TOKEN.must(answer.status_code == 401, f"{method} {route} {given!r}: {answer}")
+                    headers = {"authorization": header}
+                    response = served.http.request(method, route, headers=headers)
+                    TOKEN.must(
+                        response.status_code == 401, f"{method} {route} {header!r}: {response}"
+                    )
 
     def test_what_is_no_route_is_404(self, served: Served) -> None:
+        """Check that an unknown control route, or a wrong HTTP method, gets a 404."""
         for route in (*ROUTES, f"{wire.PREFIX}/unknown"):
             for method in set(METHODS) - {"GET" if route == wire.CAPABILITIES else "POST"}:
-                answer = served.http.request(method, route, json={})
-                ROUTE.must(answer.status_code == 404, f"{method} {route}: {answer}")
+                response = served.http.request(method, route, json={})
+                ROUTE.must(response.status_code == 404, f"{method} {route}: {response}")
 
     def test_it_says_what_it_is(self, served: Served) -> None:
-        said = served.capabilities()
-        INPUT.must((said.kind, said.name) == (self.kind, self.name), said)
-        INPUT.must((said.schema_version, said.num_workers) == (wire.SCHEMA_VERSION, 1), said)
+        """Check that the server reports its kind, name, schema version and process identity."""
+        reported = served.capabilities()
+        INPUT.must((reported.kind, reported.name) == (self.kind, self.name), reported)
+        INPUT.must(
+            (reported.schema_version, reported.num_workers) == (wire.SCHEMA_VERSION, 1), reported
+        )
         held = served.report("prepare").instance
-        INSTANCE.must(held in ("", said.instance), f"{said.instance!r}, and under a hold {held!r}")
+        INSTANCE.must(
+            held in ("", reported.instance), f"{reported.instance!r}, and under a hold {held!r}"
+        )
 
     def test_bad_bodies_change_nothing(self, served: Served) -> None:
+        """Check that a malformed `prepare` request gets a 400, and does not pause the server."""
         served.newer()
         good, url = json.dumps(served.body("prepare")), f"{wire.CHECKPOINT}/prepare"
         for find, put in BAD_BODIES:
             assert find in good
             body = good.replace(find, put, 1)
-            answer = served.http.post(url, content=body, headers=JSON)
-            seen = f"{put[:40]!r} for {find!r}: {refusal(answer)}"
-            INPUT.must(refusal(answer) == (400, wire.BAD_REQUEST), seen)
+            response = served.http.post(url, content=body, headers=JSON)
+            seen = f"{put[:40]!r} for {find!r}: {refusal(response)}"
+            INPUT.must(refusal(response) == (400, wire.BAD_REQUEST), seen)
             INPUT.must(served.phase() == hold.OPEN, seen)
 
     def test_forms_and_floods_are_refused(self, served: Served) -> None:
+        """Check that a body that is not JSON gets a 415, and an oversized one a 413."""
         url, body = f"{wire.CHECKPOINT}/prepare", json.dumps(served.body("prepare"))
-        answer = served.http.post(url, content=body, headers={"content-type": "text/plain"})
-        INPUT.must(refusal(answer) == (415, wire.NOT_JSON), refusal(answer))
+        response = served.http.post(url, content=body, headers={"content-type": "text/plain"})
+        INPUT.must(refusal(response) == (415, wire.NOT_JSON), refusal(response))
         flood = " " * (2 << 20) + body
-        answer = served.http.post(url, content=flood, headers=JSON)
-        INPUT.must(refusal(answer) == (413, wire.TOO_LARGE), refusal(answer))
+        response = served.http.post(url, content=flood, headers=JSON)
+        INPUT.must(refusal(response) == (413, wire.TOO_LARGE), refusal(response))
         INPUT.must(served.phase() == hold.OPEN)
 
     def test_ids_are_no_paths(self, served: Served) -> None:
+        """Check that `commit` rejects folder names such as `../x`, and writes nothing."""
         served.reach(hold.HELD)
         before = sorted(served.root.parent.rglob("*"))
-        for bad in NO_IDS:
+        for bad in BAD_IDS:
             url = f"{wire.CHECKPOINT}/commit"
-            answer = served.http.post(url, json=served.body("commit", folder=bad))
-            PATHS.must(refusal(answer) == (400, wire.BAD_REQUEST), f"{bad!r}: {refusal(answer)}")
+            response = served.http.post(url, json=served.body("commit", folder=bad))
+            PATHS.must(
+                refusal(response) == (400, wire.BAD_REQUEST), f"{bad!r}: {refusal(response)}"
+            )
             PATHS.must(sorted(served.root.parent.rglob("*")) == before, repr(bad))
 
     # -- the hold ------------------------------------------------------------------------------
 
-    @pytest.mark.parametrize("phase", WAYS)
+    @pytest.mark.parametrize("phase", PATHS_TO_PHASE)
     def test_the_table_of_the_hold(self, served: Served, phase: str) -> None:
+        """Check each control message in this phase against the state machine in specs/hold.md."""
         first = ("prepare", "commit", "fence", "restore", "resume", "rollback")
         for name, message in self._messages(*first).items():
             served.reach(phase)
-            repeated = message.recorded and name in WAYS[phase]
+            repeated = message.recorded and name in PATHS_TO_PHASE[phase]
             taken = repeated or phase in message.accepted_in
             target = None if repeated or not taken else HOLD.next(phase, message.event)
-            right = OK if taken else (409, wire.INVALID_PHASE), target or phase
+            expected = OK if taken else (409, wire.INVALID_PHASE), target or phase
             seen = refusal(served.ask(name)), served.phase()
-            MOVES.must(seen == right, f"{name} while {phase}: {seen}, and right is {right}")
+            MOVES.must(seen == expected, f"{name} while {phase}: {seen}, expected {expected}")
 
     def test_repeats(self, served: Served) -> None:
+        """Check that a retry gets the same response, and one with other arguments a 409."""
         served.reach(hold.COMMITTED)
         first, again = served.said["commit"], served.ask("commit", timeout_s=6.0)
         REPEATS.must(first.json() == again.json(), again.text)
@@ -337,6 +352,7 @@ class ServerConformance:
         REPEATS.must(refusal(other) == (409, wire.CONFLICT), refusal(other))
 
     def test_fences(self, served: Served) -> None:
+        """Check that messages of an older save or restore get a 409 while a newer one runs."""
         for phase in hold.CLOSED:
             served.newer()
             old = served.fence
@@ -349,6 +365,7 @@ class ServerConformance:
             served.fence = new
 
     def test_a_release_may_overtake_its_prepare(self, served: Served) -> None:
+        """Check that a `prepare` that arrives after its own `resume` is rejected."""
         served.newer()
         served.report("resume")
         late = served.ask("prepare")
@@ -357,6 +374,7 @@ class ServerConformance:
 
     @pytest.mark.parametrize("phase", [hold.COMMITTED, hold.STAGED])
     def test_a_hold_ends_with_its_lease(self, served: Served, phase: str) -> None:
+        """Check that the server ends a pause by itself when `renew` messages stop."""
         served.reach(phase)
         served.lease_s = SHORT_LEASE_S
         served.report("renew")
@@ -368,22 +386,24 @@ class ServerConformance:
             if name == "activate":
                 continue  # repeating `resume` with other arguments would be a conflict
             code = hold.refusal_after(hold.LAPSE, message.event, restoring=phase in hold.RESTORING)
-            late, right = refusal(served.ask(name)), (409, code) if code else OK
-            LEASES.must(late == right, f"{name} after it: {late}, and right is {right}")
+            late, expected = refusal(served.ask(name)), (409, code) if code else OK
+            LEASES.must(late == expected, f"{name} after it: {late}, expected {expected}")
 
     # -- parts ---------------------------------------------------------------------------------
 
     def test_commit_describes_its_files(self, served: Served) -> None:
+        """Check that `commit` reports the path, size and SHA-256 of each file that it wrote."""
         served.save()
         place = served.root / served.snapshot / placement.part_folder(self.kind, self.name)
         found = {str(p.relative_to(served.root / served.snapshot)): p for p in place.iterdir()}
         PARTS.must(found.keys() == {file.path for file in served.files}, list(found))
         for file in served.files:
             data = found[file.path].read_bytes()
-            said = (len(data), hashlib.sha256(data).hexdigest())
-            PARTS.must(said == (file.size_bytes, file.sha256), f"{file}: {said}")
+            reported = (len(data), hashlib.sha256(data).hexdigest())
+            PARTS.must(reported == (file.size_bytes, file.sha256), f"{file}: {reported}")
 
     def test_a_restore_is_activated_by_resume(self, served: Served) -> None:
+        """Check that `resume` completes a restore, and that the next save has the same files."""
         served.save()
         served.reach(hold.STAGED)
         served.report("resume", activate=True)
@@ -393,17 +413,19 @@ class ServerConformance:
         STAGED.must({file.path for file in served.files} == before, "another part after a restore")
 
     def test_without_a_restore_nothing_is_activated(self, served: Served) -> None:
+        """Check that a request to activate restored state gets a 409 if none was loaded."""
         served.newer()
-        answer = served.ask("resume", activate=True)
-        STAGED.must(refusal(answer) == (409, wire.INVALID_PHASE), refusal(answer))
+        response = served.ask("resume", activate=True)
+        STAGED.must(refusal(response) == (409, wire.INVALID_PHASE), refusal(response))
 
     def test_a_damaged_part_is_refused(self, served: Served) -> None:
+        """Check that `restore` rejects a snapshot file that does not match its checksum."""
         served.save()
         if not served.files:
             pytest.skip("its part has no files")
         damaged = served.root / served.snapshot / served.files[0].path
         damaged.write_bytes(damaged.read_bytes() + b"{}\n")
         served.reach(hold.FENCED)
-        answer = served.ask("restore")
-        STAGED.must(refusal(answer) == (409, wire.BAD_STATE), refusal(answer))
+        response = served.ask("restore")
+        STAGED.must(refusal(response) == (409, wire.BAD_STATE), refusal(response))
         STAGED.must(served.phase() == hold.FENCED, served.phase())

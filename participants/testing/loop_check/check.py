@@ -53,8 +53,13 @@ from quiesce.participants.testing.one_rollout import (
 )
 from quiesce.participants.testing.steady_requests import deterministic
 
-# --------------------------------------------------------------------------------------------------
-# Traces a loop's requests and responses, and the side effects that they really caused.
+BEGINNING = Beginning(seed="5eed" * 16, at_us=1_000_000, wall_us=1_700_000_000_000_000)
+STEP_US = 1000  # how far the clock advances with each event, unless a timer needs more
+# How long to wait for a silent thread, which may itself be waiting for another event.
+PATIENCE_S = 0.5
+
+
+# -- tracing calls and their effects ---------------------------------------------------------------
 
 
 @frozen
@@ -109,24 +114,24 @@ class ObservedTransport(JournalTransport):
     ) -> Reply | Failure:
         """Run or replay an async `@step`, adding it to `effects` only if it really runs."""
 
-        async def counted() -> Reply | Failure:
+        async def recorded() -> Reply | Failure:
             """Add the step to `effects`, and run it."""
             self.effects.append(TracedCall(f"{STEP} {name}", digest))
             return await work()
 
-        return await super().step(name, digest, counted)
+        return await super().step(name, digest, recorded)
 
     def step_now(
         self, name: str, digest: str, work: Callable[[], Reply | Failure]
     ) -> Reply | Failure:
         """Run or replay a blocking `@step`, adding it to `effects` only if it really runs."""
 
-        def counted() -> Reply | Failure:
+        def recorded() -> Reply | Failure:
             """Add the step to `effects`, and run it."""
             self.effects.append(TracedCall(f"{STEP} {name}", digest))
             return work()
 
-        return super().step_now(name, digest, counted)
+        return super().step_now(name, digest, recorded)
 
 
 class ObservedAgent(AgentServer):
@@ -154,13 +159,13 @@ class ObservedAgent(AgentServer):
         return "; ".join(f"the loop {what}" for what in done if what)
 
 
-def counted(server: str, app: App, effects: list[TracedCall]) -> App:
+def _record_effects(server: str, app: App, effects: list[TracedCall]) -> App:
     """Wrap a resource server's app so that each request is appended to `effects`.
 
     Requests that are replayed to rebuild a restored session are left out.
     """
 
-    async def passed_on(scope: Any, receive: Any, send: Any) -> None:
+    async def wrapped(scope: Any, receive: Any, send: Any) -> None:
         """Append the request to `effects` unless it is replayed, then call the app."""
         if scope["type"] != "http" or is_replaying():
             await app(scope, receive, send)
@@ -178,7 +183,7 @@ def counted(server: str, app: App, effects: list[TracedCall]) -> App:
 
         await app(scope, again, send)
 
-    return passed_on
+    return wrapped
 
 
 def _format_outcome(outcome: Reply | Failure) -> str:
@@ -194,17 +199,9 @@ def _json_or_text(body: bytes) -> Any:
         return body.decode(errors="replace")
 
 
-# --------------------------------------------------------------------------------------------------
-# An event loop that makes runs of an agent loop comparable.
-#
+# -- a deterministic event loop --------------------------------------------------------------------
 # Every run starts at the same time with the same random seed, and its clock advances in the same
 # steps.
-
-
-BEGINNING = Beginning(seed="5eed" * 16, at_us=1_000_000, wall_us=1_700_000_000_000_000)
-STEP_US = 1000  # how far the clock advances with each event, unless a timer needs more
-# How long to wait for a silent thread, which may itself be waiting for another event.
-PATIENCE_S = 0.5
 
 
 class DeterministicClock(RunClock):
@@ -231,25 +228,25 @@ class DeterministicMixin(RunAwareMixin):
     Otherwise their order would depend on which thread is faster, and differ between runs.
     """
 
-    _turn: ThreadJob | None = None
+    _awaited_job: ThreadJob | None = None
     _patient_until_s = 0.0
 
     def choose_event(
-        self, arrived: Sequence[PendingEvent], scheduler: Scheduler
+        self, pending: Sequence[PendingEvent], scheduler: Scheduler
     ) -> PendingEvent | None:
         """Choose the event to deliver, or return None to wait briefly for a working thread."""
         at_work = sorted(scheduler.jobs.working_jobs(), key=lambda job: job.name)
         if not at_work:
-            return arrived[0]
-        said = {arrival.key: arrival for arrival in reversed(arrived)}
+            return pending[0]
+        by_key = {event.key: event for event in reversed(pending)}
         job, now_s = at_work[0], self.real_time()
-        if (JOB_EVENT, job.number) in said:
-            self._turn = None
-            return said[JOB_EVENT, job.number]
-        if self._turn is not job:
-            self._turn, self._patient_until_s = job, now_s + PATIENCE_S
-            self.real_call_at(self._patient_until_s, scheduler.mark_active)
-        return arrived[0] if now_s >= self._patient_until_s else None
+        if (JOB_EVENT, job.number) in by_key:
+            self._awaited_job = None
+            return by_key[JOB_EVENT, job.number]
+        if self._awaited_job is not job:
+            self._awaited_job, self._wait_until_s = job, now_s + PATIENCE_S
+            self.real_call_at(self._wait_until_s, scheduler.mark_active)
+        return pending[0] if now_s >= self._wait_until_s else None
 
     def beginning(self) -> Beginning:
         """Return the fixed seed and clock values with which every run starts."""
@@ -264,8 +261,7 @@ class DeterministicLoop(DeterministicMixin, asyncio.SelectorEventLoop):
     pass
 
 
-# --------------------------------------------------------------------------------------------------
-# Implements `check_loop`.
+# -- the check -------------------------------------------------------------------------------------
 
 
 def check_loop(
@@ -309,12 +305,12 @@ def check_loop(
     report = check.run()
     failed = not report.cuts or report.count(WRONG)
     if failed or (report.count(STARTED_OVER) and not may_start_over):
-        raise AssertionError(str(report) if report.cuts else f"{report.loop} never asks the model")
+        raise AssertionError(str(report) if report.cuts else f"{report.loop} never calls the model")
     return report
 
 
 @frozen
-class Whole:
+class RunTrace:
     """The reply, trace and side effects of a run from its start to its end."""
 
     reply: wire.RunReply
@@ -334,7 +330,7 @@ class ServerSet(SingleRolloutTrainer):
         self.agent, self.trace, self.effects = made.agent, made.agent.trace, made.agent.effects
         self._environments = made.environments
         for server in made.environments:
-            server.inner = counted(server.name, server.inner, self.effects)
+            server.inner = _record_effects(server.name, server.inner, self.effects)
         super().__init__(folder, check.task, made.agent, (made.policy, *made.environments))
         self._apps = contextlib.AsyncExitStack()
 
@@ -344,7 +340,7 @@ class ServerSet(SingleRolloutTrainer):
             await self._apps.enter_async_context(started(server.app))
         return self
 
-    async def over(self) -> None:
+    async def close(self) -> None:
         """Retire the rollout and stop the apps, which may keep sessions in module globals."""
         retire = wire.Retire(incarnation=RESTORED.incarnation, rollouts=(ROLLOUT,))
         for server in self.client.of("resource"):
@@ -365,7 +361,7 @@ class ServerSet(SingleRolloutTrainer):
         for name, report in saved.items():
             for restart in report.restarts:
                 why = self.agent.why_unreplayable() if name == self.agent.name else ""
-                return f"{restart.reason} ({why or f'says the {name} server'})"
+                return f"{restart.reason} ({why or f'reported by the {name} server'})"
         return ""
 
     async def end(self, running: asyncio.Task[wire.RunReply]) -> None:
@@ -373,7 +369,7 @@ class ServerSet(SingleRolloutTrainer):
         await self.actor.retire([ROLLOUT], incarnation=SAVED.incarnation, timeout_s=30.0)
         await asyncio.gather(running, return_exceptions=True)
         await self.actor.resume_checkpoint(wire.Release(fence=SAVED, **TIMED))
-        await self.over()
+        await self.close()
 
 
 @define
@@ -394,37 +390,41 @@ class LoopCheck:
             tempfile.TemporaryDirectory(prefix="quiesce-loop-") as folder,
             asyncio.Runner(loop_factory=self.event_loop) as runner,
         ):
-            return runner.run(self._every_cut(Path(folder)))
+            return runner.run(self._check_every_turn(Path(folder)))
 
-    async def _every_cut(self, folder: Path) -> LoopReport:
+    async def _check_every_turn(self, folder: Path) -> LoopReport:
         """Run the loop uninterrupted, then test a save and restore at each model call."""
         name = getattr(self.loop, "__name__", type(self.loop).__name__)
         model = ScriptedModel(self.model)
-        life = await ServerSet(self, folder / "whole", model).begin()
+        servers = await ServerSet(self, folder / "whole", model).begin()
         async with asyncio.timeout(self.limit_s):
-            reply = await life.run(0, expect="fresh")
-        await life.over()
+            reply = await servers.run(0, expect="fresh")
+        await servers.close()
         problem = model.problem or reply.error
-        assert problem is None, f"{name} fails, and nobody saved it: {problem}"
-        whole = Whole(reply, life.trace, life.effects)
+        assert problem is None, f"{name} fails even without a save or restore: {problem}"
+        baseline = RunTrace(reply, servers.trace, servers.effects)
         turns = range(1, model.asked + 1)
-        cuts = [await self._cut(folder / str(turn), turn, whole) for turn in turns]
-        (policy,), status = life.client.of("policy"), wire.Control(fence=SAVED, **TIMED)
-        counts = (await life.client.operate("status", policy, status)).counts
+        cuts = [await self._check_turn(folder / str(turn), turn, baseline) for turn in turns]
+        (policy,), status = servers.client.of("policy"), wire.Control(fence=SAVED, **TIMED)
+        counts = (await servers.client.operate("status", policy, status)).counts
         return LoopReport(name, tuple(filter(None, cuts)), counts["rows_without_tokens"])
 
-    async def _cut(self, folder: Path, turn: int, whole: Whole) -> RestoreResult | None:
+    async def _check_turn(
+        self, folder: Path, turn: int, baseline: RunTrace
+    ) -> RestoreResult | None:
         """Save and restore at this turn. Return None if a time-dependent loop ended before it."""
         try:
             async with asyncio.timeout(2 * self.limit_s):
-                return await self._cut_at(folder, turn, whole)
+                return await self._save_and_restore(folder, turn, baseline)
         except TimeoutError:
             return RestoreResult(turn, WRONG, f"it did not end within {2 * self.limit_s:g} s")
         except Refused as refusal:
-            return RestoreResult(turn, WRONG, f"it is not saved or restored: {refusal}")
+            return RestoreResult(turn, WRONG, f"the save or restore was refused: {refusal}")
 
-    async def _cut_at(self, folder: Path, turn: int, whole: Whole) -> RestoreResult | None:
-        """Save at this model call, restore into new servers, and compare the run with `whole`."""
+    async def _save_and_restore(
+        self, folder: Path, turn: int, baseline: RunTrace
+    ) -> RestoreResult | None:
+        """Save at this model call, restore into new servers, and compare it with `baseline`."""
         model = ScriptedModel(self.model, hold_from=turn)
         first = await ServerSet(self, folder, model).begin()
         running = first.run(0, expect="fresh")
@@ -432,7 +432,7 @@ class LoopCheck:
         await asyncio.wait({running, reached}, return_when=asyncio.FIRST_COMPLETED)
         if not reached.done():
             reached.cancel()
-            await first.over()
+            await first.close()
             return self._ended_early(turn, await running)
         saved = await first.save(model)
         trace, effects = list(first.trace), list(first.effects)
@@ -445,35 +445,37 @@ class LoopCheck:
         try:
             reply = await second.finish_restored(saved)
         except Refused as refusal:
-            return RestoreResult(turn, STARTED_OVER, _refusal(refusal, trace, second.trace))
+            return RestoreResult(
+                turn, STARTED_OVER, _describe_refusal(refusal, trace, second.trace)
+            )
         finally:
-            await second.over()
-        again = Whole(reply, second.trace, effects + second.effects)
+            await second.close()
+        restored = RunTrace(reply, second.trace, effects + second.effects)
         if saved[second.agent.name].finished:
-            again.trace[:] = trace
-        problem = _not_heard_again(trace, again) or self._describe_difference(whole, again)
+            restored.trace[:] = trace
+        problem = _replay_mismatch(trace, restored) or self._describe_difference(baseline, restored)
         return RestoreResult(turn, WRONG if problem else EXACT, problem)
 
     def _ended_early(self, turn: int, reply: wire.RunReply) -> RestoreResult | None:
         """Return "wrong" for a loop that ended before `turn`, or None if it depends on time."""
         if self.depends_on_time:
             return None
-        end = f"failed: {reply.error}" if reply.error else f"said {reply.result!r}"
+        end = f"failed: {reply.error}" if reply.error else f"returned {reply.result!r}"
         return RestoreResult(
-            turn, WRONG, f"nobody saved it yet, and it {end}, unlike the first time"
+            turn, WRONG, f"the loop {end} before this turn's save, unlike in the first run"
         )
 
-    def _describe_difference(self, whole: Whole, again: Whole) -> str:
+    def _describe_difference(self, baseline: RunTrace, restored: RunTrace) -> str:
         """Describe how the restored run differs from the uninterrupted one, or return ""."""
-        if again.reply.error is not None:
-            return f"the restored loop failed: {again.reply.error}"
-        asked = _calls_in(again.trace)
+        if restored.reply.error is not None:
+            return f"the restored loop failed: {restored.reply.error}"
+        calls = _calls_in(restored.trace)
         if self.depends_on_time:
-            return _done_unasked(again.effects, asked)
+            return _duplicate_effect(restored.effects, calls)
         return (
-            _first_other_call("call", _calls_in(whole.trace), asked)
-            or _first_other_call("effect", whole.effects, again.effects)
-            or difference(again.reply.result, whole.reply.result, "result")
+            _first_different_call("call", _calls_in(baseline.trace), calls)
+            or _first_different_call("effect", baseline.effects, restored.effects)
+            or difference(restored.reply.result, baseline.reply.result, "result")
         )
 
 
@@ -481,15 +483,15 @@ def _calls_in(trace: Trace) -> list[TracedCall]:
     return [event for event in trace if isinstance(event, TracedCall)]
 
 
-def _not_heard_again(trace: Trace, again: Whole) -> str:
+def _replay_mismatch(trace: Trace, restored: RunTrace) -> str:
     """Describe the first replayed event that differs from the trace before the save, if any."""
-    found = first_difference(trace, again.trace[: len(trace)])
+    found = first_difference(trace, restored.trace[: len(trace)])
     return "" if found is None else f"replayed, event {found[0] + 1} is {found[2]}, not {found[1]}"
 
 
-def _done_unasked(effects: Sequence[TracedCall], asked: Sequence[TracedCall]) -> str:
+def _duplicate_effect(effects: Sequence[TracedCall], calls: Sequence[TracedCall]) -> str:
     """Describe a call that was executed more often than the loop made it, or return ""."""
-    left = list(asked)
+    left = list(calls)
     for effect in effects:
         if effect not in left:
             return f"{effect.what} was done once more than the loop asked for: {effect.body}"
@@ -497,7 +499,9 @@ def _done_unasked(effects: Sequence[TracedCall], asked: Sequence[TracedCall]) ->
     return ""
 
 
-def _first_other_call(kind: str, before: Sequence[TracedCall], after: Sequence[TracedCall]) -> str:
+def _first_different_call(
+    kind: str, before: Sequence[TracedCall], after: Sequence[TracedCall]
+) -> str:
     """Describe the first call that differs between the two lists, or return ""."""
     found = first_difference(before, after)
     if found is None:
@@ -509,8 +513,8 @@ def _first_other_call(kind: str, before: Sequence[TracedCall], after: Sequence[T
     return f"{kind} {at + 1}, {expected.what}: {difference(made.body, expected.body, 'body')}"
 
 
-def _refusal(refusal: Refused, trace: Trace, again: Trace) -> str:
+def _describe_refusal(refusal: Refused, trace: Trace, restored: Trace) -> str:
     """Describe why the rollout could not continue, naming the call that differed."""
-    made = _calls_in(again)
-    other = _first_other_call("call", _calls_in(trace)[: len(made)], made)
+    made = _calls_in(restored)
+    other = _first_different_call("call", _calls_in(trace)[: len(made)], made)
     return f"{refusal.code}: {other or refusal.detail}"

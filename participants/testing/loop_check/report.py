@@ -28,8 +28,8 @@ class RestoreResult:
     why: str = ""
 
     def __str__(self) -> str:
-        said = f"  turn {self.turn}: {self.verdict}{self.why and ': '}{self.why}"
-        return plain(said, lines=True)
+        line = f"  turn {self.turn}: {self.verdict}{self.why and ': '}{self.why}"
+        return plain(line, lines=True)
 
 
 @frozen

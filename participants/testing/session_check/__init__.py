@@ -11,10 +11,17 @@ from typing import Any
 import httpx
 
 from quiesce.participants.testing.differences import difference
-from quiesce.participants.testing.session_check.life import Broke, ForkServer, Make, ServerProcess
-from quiesce.participants.testing.session_check.rollout import Play, Rollout
+from quiesce.participants.testing.session_check.life import (
+    ForkServer,
+    Make,
+    ServerProcess,
+    SessionCheckFailed,
+)
+from quiesce.participants.testing.session_check.rollout import ComparingTransport, Play
 
-ANEW = 1_000_000  # the lineage of the rollout that starts over, higher than all earlier runs
+RESTART_LINEAGE = (
+    1_000_000  # the lineage of the rollout that starts over, higher than all earlier runs
+)
 
 
 def check_sessions(make: Make, play: Play, *, limit_s: float = 60.0) -> None:
@@ -37,61 +44,67 @@ def check_sessions(make: Make, play: Play, *, limit_s: float = 60.0) -> None:
     """
     __tracebackhide__ = True  # pytest then shows the caller's line
     with tempfile.TemporaryDirectory() as folder:
-        lives = ForkServer(make, Path(folder), limit_s)
+        forks = ForkServer(make, Path(folder), limit_s)
         try:
-            _Check(lives).run(play)
-        except Broke as problem:
+            _Check(forks).run(play)
+        except SessionCheckFailed as problem:
             raise AssertionError(str(problem)) from None
         finally:
-            lives.end()
+            forks.end()
 
 
 class _Check:
-    def __init__(self, lives: ForkServer) -> None:
-        self._lives = lives
+    def __init__(self, forks: ForkServer) -> None:
+        self._forks = forks
 
     def run(self, play: Play) -> None:
-        """Play the rollout with and without restores. Raise `Broke` if a response differs."""
-        first = self._lives.begin()
+        """Play the rollout with and without restores. Fail the check if a response differs."""
+        first = self._forks.begin()
         if first.mode == "restart_only":
-            raise Broke("it has no codec and no mode: every rollout that uses it starts over")
-        whole = Rollout(lambda: first)
-        asyncio.run(whole.play(play))
+            raise SessionCheckFailed(
+                "the server has no codec and no mode, so every rollout that uses it starts over"
+            )
+        baseline = ComparingTransport(lambda: first)
+        asyncio.run(baseline.play(play))
         if first.mode == "replay":
-            self._ask_again(first, whole)
+            self._check_replay_mode(first, baseline)
             return
-        when = "by a new process, into which the session was restored"
-        asyncio.run(Rollout(self._moved, whole.told, when).play(play))
+        when = "from a new process, into which the session was restored"
+        asyncio.run(ComparingTransport(self._migrate_session, baseline.exchanges, when).play(play))
         when = "when the rollout starts over in the same process"
-        again = Rollout(lambda: first, whole.told, when, lineage=ANEW)
+        again = ComparingTransport(lambda: first, baseline.exchanges, when, lineage=RESTART_LINEAGE)
         asyncio.run(again.play(play))
 
-    def _moved(self) -> ServerProcess:
+    def _migrate_session(self) -> ServerProcess:
         """Move the session into a new process and return it. The first process is left running."""
-        if len(self._lives.there) == 1:
-            return self._lives.begin()
-        records = self._lives.there[-1].export()
-        self._lives.there.pop().end()
-        new = self._lives.begin()
+        if len(self._forks.processes) == 1:
+            return self._forks.begin()
+        records = self._forks.processes[-1].export()
+        self._forks.processes.pop().end()
+        new = self._forks.begin()
         new.restore(records)
         if found := difference(_state(new.export()), _state(records)):
-            raise Broke(f"after import_session, export_session gives another state: {found}")
+            raise SessionCheckFailed(
+                f"after import_session, export_session gives another state: {found}"
+            )
         return new
 
-    def _ask_again(self, first: ServerProcess, whole: Rollout) -> None:
+    def _check_replay_mode(self, first: ServerProcess, baseline: ComparingTransport) -> None:
         """Check that replay mode can rebuild the session, in a new process and in the first one.
 
         Any request to a restored session triggers the replay of its saved requests.
         """
         records = first.export()
-        for life, where in (
-            (self._lives.begin(), "a new process"),
-            (first, "a process that lived on"),
+        for process, where in (
+            (self._forks.begin(), "a new process"),
+            (first, "the process that kept running"),
         ):
-            life.restore(records)
-            reply = life.ask(whole.marked(httpx.Request("GET", "http://environment/")))
+            process.restore(records)
+            reply = process.send(
+                baseline.with_identity(httpx.Request("GET", "http://environment/"))
+            )
             if reply.status == httpx.codes.CONFLICT:
-                raise Broke(f"in {where}: {json.loads(reply.body)['error']['detail']}")
+                raise SessionCheckFailed(f"in {where}: {json.loads(reply.body)['error']['detail']}")
 
 
 def _state(records: list[Any]) -> Any:

@@ -21,7 +21,7 @@ from quiesce.participants.rollouts.reply import Reply
 Make = Callable[[Path, str], ResourceServer]
 
 
-class Broke(AssertionError):
+class SessionCheckFailed(AssertionError):
     """A failed check, or the text of an exception in the server's process."""
 
     def __str__(self) -> str:
@@ -45,7 +45,9 @@ class ForkServer:
         name = getattr(make, "__qualname__", "<locals>")
         module = getattr(make, "__module__", "__main__")
         if "<" in name or module == "__main__":
-            raise ValueError(f"{make!r} has to be a function of a module: a new process imports it")
+            raise ValueError(
+                f"{make!r} must be a module-level function, so that a new process can import it"
+            )
         self._listener, self._limit_s = Listener(str(folder / "lives")), limit_s
         served = [sys.executable, "-m", "quiesce.participants.testing.session_check.served"]
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
@@ -55,43 +57,43 @@ class ForkServer:
             stdin=subprocess.PIPE,
             bufsize=0,
         )
-        self.there: list[ServerProcess] = []  # the running processes
+        self.processes: list[ServerProcess] = []  # the running processes
 
     def begin(self) -> ServerProcess:
         """Start a new process with its own server."""
         assert self._parent.stdin is not None
         self._parent.stdin.write(b"\n")
-        self.there.append(ServerProcess(self._listener.accept(), self._limit_s))
-        return self.there[-1]
+        self.processes.append(ServerProcess(self._listener.accept(), self._limit_s))
+        return self.processes[-1]
 
     def end(self) -> None:
         """Kill all processes."""
-        while self.there:
-            self.there.pop().end()
+        while self.processes:
+            self.processes.pop().end()
         self._parent.kill()
         self._parent.communicate()
         self._listener.close()
 
 
 class ServerProcess:
-    """One server process. An exception in that process is raised here as `Broke`."""
+    """One server process. An exception in that process is raised here as `SessionCheckFailed`."""
 
     def __init__(self, pipe: Connection, limit_s: float) -> None:
         self._pipe, self._limit_s = pipe, limit_s
         self._pid: int = self._receive()
         self.mode: str = self._receive()
 
-    def ask(self, request: httpx.Request) -> Reply:
+    def send(self, request: httpx.Request) -> Reply:
         """Send an HTTP request to the server in this process, and return its response."""
-        return self._do("ask", request)  # type: ignore[no-any-return]
+        return self._call("send", request)  # type: ignore[no-any-return]
 
     def export(self) -> list[Any]:
         """Return the records of its sessions, as a snapshot would store them."""
-        return self._do("export")  # type: ignore[no-any-return]
+        return self._call("export")  # type: ignore[no-any-return]
 
     def restore(self, records: list[Any]) -> None:
         """Load session records from `export` into the server in this process."""
-        self._do("restore", records)
+        self._call("restore", records)
 
     def end(self) -> None:
         """Kill the process without a shutdown, as a crash would."""
@@ -99,19 +101,19 @@ class ServerProcess:
             os.kill(self._pid, signal.SIGKILL)
         self._pipe.close()
 
-    def _do(self, what: str, *given: Any) -> Any:
-        """Call the operation named `what` in the server's process, and return its result."""
-        self._pipe.send((what, *given))
+    def _call(self, operation: str, *arguments: Any) -> Any:
+        """Call the operation named `operation` in the server's process, and return its result."""
+        self._pipe.send((operation, *arguments))
         return self._receive()
 
     def _receive(self) -> Any:
-        """Return the process's next message. Raise `Broke` on an error, exit or timeout."""
+        """Return the process's next message. Fail the check on an error, exit or timeout."""
         if not self._pipe.poll(self._limit_s):
-            raise Broke(f"the server does not answer within {self._limit_s:g} s")
+            raise SessionCheckFailed(f"the server does not answer within {self._limit_s:g} s")
         try:
-            answer = self._pipe.recv()
+            response = self._pipe.recv()
         except EOFError:
-            raise Broke("the server's process ended") from None
-        if isinstance(answer, Broke):
-            raise answer
-        return answer
+            raise SessionCheckFailed("the server's process ended") from None
+        if isinstance(response, SessionCheckFailed):
+            raise response
+        return response

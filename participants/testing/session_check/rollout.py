@@ -20,22 +20,22 @@ from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.sse import is_stream, subscribes
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.testing.differences import difference
-from quiesce.participants.testing.session_check.life import Broke, ServerProcess
+from quiesce.participants.testing.session_check.life import ServerProcess, SessionCheckFailed
 
 Play = Callable[[httpx.AsyncClient], Awaitable[Any]]
 ROLLOUT = "p0_g0"
 
 
 @frozen
-class Told:
+class Exchange:
     """A request, with the status and the parsed body of its response."""
 
     request: str
     status: int
-    said: Any
+    body: Any
 
 
-class Rollout(httpx.AsyncBaseTransport):
+class ComparingTransport(httpx.AsyncBaseTransport):
     """The transport of one run of `play`.
 
     Args:
@@ -48,62 +48,62 @@ class Rollout(httpx.AsyncBaseTransport):
     def __init__(
         self,
         where: Callable[[], ServerProcess],
-        before: Sequence[Told] = (),
+        before: Sequence[Exchange] = (),
         when: str = "",
         lineage: int = 0,
     ) -> None:
-        self.told: list[Told] = []
-        self._where, self._lineage = where, lineage
+        self.exchanges: list[Exchange] = []
+        self._next_process, self._lineage = where, lineage
         self._before, self._when = before, when
         self._revision = "0"
 
     async def play(self, play: Play) -> None:
-        """Run `play` to its end, passing on its errors. Raise Broke at the first wrong response."""
-        self._broke: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Run `play` to its end, passing on its errors. Fail at the first wrong response."""
+        self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         async with httpx.AsyncClient(transport=self, base_url="http://environment") as http:
             playing = asyncio.ensure_future(play(http))
-            await asyncio.wait({playing, self._broke}, return_when=asyncio.FIRST_COMPLETED)
-            if self._broke.done():
+            await asyncio.wait({playing, self._failure}, return_when=asyncio.FIRST_COMPLETED)
+            if self._failure.done():
                 playing.cancel()
                 await asyncio.wait({playing})
-                self._broke.result()
+                self._failure.result()
             await playing
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        if self._broke.done():
+        if self._failure.done():
             raise httpx.ConnectError("the check has ended", request=request)
         await request.aread()
         if subscribes(request):
             return response_of(NO_SUBSCRIPTION)
         try:
-            return response_of(self._answer(request))
-        except Broke as problem:
-            self._broke.set_exception(problem)
+            return response_of(self._send_and_check(request))
+        except SessionCheckFailed as problem:
+            self._failure.set_exception(problem)
             # Block instead of raising, because some clients would catch the error and continue.
             return await asyncio.Future[httpx.Response]()
 
-    def _answer(self, request: httpx.Request) -> Reply:
+    def _send_and_check(self, request: httpx.Request) -> Reply:
         """Send the request to a server process, and record and check its response."""
-        number = len(self.told) + 1
+        number = len(self.exchanges) + 1
         line = f"{request.method} {request.url.path} {request.content.decode(errors='replace')}"
         what = f"request {number}, {line[:200].rstrip()},"
         try:
-            reply = self._where().ask(self.marked(request))
-        except Broke as problem:
-            raise Broke(f"before {what} {problem}") from None
+            reply = self._next_process().send(self.with_identity(request))
+        except SessionCheckFailed as problem:
+            raise SessionCheckFailed(f"before {what} {problem}") from None
         if reply.status >= httpx.codes.INTERNAL_SERVER_ERROR:
-            raise Broke(
-                f"{what} is answered with {reply.status}: nobody knows what state that leaves, and "
-                "such a session is not saved"
+            raise SessionCheckFailed(
+                f"{what} is answered with {reply.status}. A server error leaves the session in an "
+                "unknown state, so it is not saved"
             )
         self._revision = dict(reply.headers).get(wire.REVISION, self._revision)
-        self.told.append(Told(line, reply.status, _parse_response(reply)))
+        self.exchanges.append(Exchange(line, reply.status, _parse_response(reply)))
         self._compare(number, what)
         return reply
 
-    def marked(self, request: httpx.Request) -> httpx.Request:
+    def with_identity(self, request: httpx.Request) -> httpx.Request:
         """Add the headers that identify the request as this rollout's next one."""
-        number = len(self.told) + 1
+        number = len(self.exchanges) + 1
         marks = {
             "host": "127.0.0.1:8000",  # apps check it
             wire.ROLLOUT: ROLLOUT,
@@ -116,16 +116,19 @@ class Rollout(httpx.AsyncBaseTransport):
         return request
 
     def _compare(self, number: int, what: str) -> None:
-        """Raise `Broke` if request `number` or its response differs from the earlier run's."""
+        """Fail the check if request `number` or its response differs from the earlier run's."""
         if not self._before:
             return
         before = self._before[number - 1] if number <= len(self._before) else None
-        if before is None or before.request != self.told[-1].request:
-            raise Broke(f"{what} was not asked the first time: `play` itself is not the same again")
-        now = self.told[-1]
-        found = difference(now.status, before.status) or difference(now.said, before.said)
+        if before is None or before.request != self.exchanges[-1].request:
+            raise SessionCheckFailed(
+                f"{what} was not sent in the first run. Make `play` send the same requests each "
+                "time"
+            )
+        now = self.exchanges[-1]
+        found = difference(now.status, before.status) or difference(now.body, before.body)
         if found:
-            raise Broke(f"{what} is answered otherwise {self._when}: {found}")
+            raise SessionCheckFailed(f"{what} gets a different response {self._when}: {found}")
 
 
 def _parse_response(reply: Reply) -> Any:

@@ -27,7 +27,7 @@ from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.patches import clocks
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.testing.in_process import build_scope, started
-from quiesce.participants.testing.session_check.life import Broke, Make
+from quiesce.participants.testing.session_check.life import Make, SessionCheckFailed
 from quiesce.participants.testing.steady_requests import deterministic
 
 TOKEN = "of-a-check"
@@ -36,64 +36,68 @@ TOKEN = "of-a-check"
 def main(address: str, module: str, function: str) -> None:
     """Import the server factory, and fork a server process for each byte read from stdin."""
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel then reaps the forks
-    make: Make | Broke
+    make: Make | SessionCheckFailed
     try:
         make = operator.attrgetter(function)(importlib.import_module(module))
     except (Exception, SystemExit):  # noqa: BLE001  # any error is sent to the test
-        make = Broke(f"{module} cannot be imported:\n{traceback.format_exc()}")
+        make = SessionCheckFailed(f"{module} cannot be imported:\n{traceback.format_exc()}")
     clocks.install()
     while os.read(sys.stdin.fileno(), 1):
         if os.fork() == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # the server may wait for its children
             with Client(address) as pipe:
-                asyncio.run(_live(make, Path(address).parent, pipe))
+                asyncio.run(_serve(make, Path(address).parent, pipe))
             return
 
 
-async def _live(make: Make | Broke, root: Path, pipe: Connection) -> None:
+async def _serve(make: Make | SessionCheckFailed, root: Path, pipe: Connection) -> None:
     """Create the server in this fork, and serve the test's commands until it disconnects."""
     pipe.send(os.getpid())
     try:
-        if isinstance(make, Broke):
+        if isinstance(make, SessionCheckFailed):
             raise make
         server = deterministic(make)(root, TOKEN)
         async with started(server.app) as state:
             pipe.send(server.mode)
-            await _answer(_Served(server, state), pipe)
+            await _handle_commands(_Operations(server, state), pipe)
     except (EOFError, ConnectionError):
         return  # the test has ended
     except Exception as error:  # noqa: BLE001  # any error is sent to the test
-        pipe.send(error if isinstance(error, Broke) else Broke(traceback.format_exc()))
+        pipe.send(
+            error
+            if isinstance(error, SessionCheckFailed)
+            else SessionCheckFailed(traceback.format_exc())
+        )
 
 
-async def _answer(served: _Served, pipe: Connection) -> None:
+async def _handle_commands(served: _Operations, pipe: Connection) -> None:
     """Receive operations from the pipe forever, and send back each result or error."""
     while True:
-        what, *given = await asyncio.to_thread(pipe.recv)
+        operation, *arguments = await asyncio.to_thread(pipe.recv)
         try:
-            answer = await getattr(served, what)(*given)
+            response = await getattr(served, operation)(*arguments)
         except Exception as error:  # noqa: BLE001  # any error is sent to the test
-            answer = Broke(str(error))
-        pipe.send(answer)
+            response = SessionCheckFailed(str(error))
+        pipe.send(response)
 
 
-class _Served:
+class _Operations:
     """The operations that `ServerProcess` calls in this process."""
 
     def __init__(self, server: ResourceServer, state: dict[str, Any]) -> None:
         self._server, self._state = server, state
 
-    async def ask(self, request: httpx.Request) -> Reply:
+    async def send(self, request: httpx.Request) -> Reply:
         """Pass an HTTP request directly to the server's app, and return the whole response."""
         scope = build_scope(request) | {"state": dict(self._state)}
         reply, _ = await call_buffered(self._server.app, scope, request.content)
         return reply
 
     async def export(self) -> list[Any]:
-        """Return the sessions' snapshot records, or raise `Broke` if one cannot be saved."""
+        """Return the sessions' snapshot records, or fail the check if one cannot be saved."""
         done = self._server.export(None)  # type: ignore[arg-type]  # the argument is unused
         if done.report.restarts:
-            raise Broke(f"the session is not saved: {done.report.restarts[0].reason}")
+            raise SessionCheckFailed(f"the session is not saved: {done.report.restarts[0].reason}")
         written: list[Any] = cast("KeyedRecords", done.records["sessions"]).read()
         return written
 

@@ -14,17 +14,25 @@ from quiesce.demo.envs import Deployment, Env, Start
 from quiesce.demo.options import NEMO_GYM, Options
 from quiesce.participants.gym.protocol.wire import Kind
 
-# --------------------------------------------------------------------------------------------------
-# The stock NeMo Gym environments that the demo plays, with tasks of known length.
-
-
 SIMPLE = "responses_api_agents.simple_agent.app:SimpleAgent"
 GYMNASIUM = "responses_api_agents.gymnasium_agent.app:GymnasiumAgent"
 # A llama.cpp grammar of the legal blackjack moves. Without it, a small LLM only chats.
 CARD_MOVES = 'root ::= "<action>" ("hit" | "stand") "</action>"'
 MIN_TURNS, MAX_TURNS = 9, 14
-
 Task = dict[str, Any]
+MODELS = {
+    "openai_model": "responses_api_models.openai_model.app:SimpleModelServer",
+    "vllm_model": "responses_api_models.vllm_model.app:VLLMModel",
+}
+FOLDERS: dict[Kind, str] = {
+    "policy": "responses_api_models",
+    "agent": "responses_api_agents",
+    "resource": "resources_servers",
+}
+MAX_STEPS = 64  # for gymnasium_agent, whose default is 10
+
+
+# -- stock environments, with tasks of known length ------------------------------------------------
 
 
 @frozen
@@ -50,10 +58,10 @@ def turns_of(seed: int) -> int:
     return MIN_TURNS + digest[0] % (MAX_TURNS - MIN_TURNS + 1)
 
 
-def _task(said: str, **more: Any) -> Task:
-    """Build a NeMo Gym task with the user message `said` and the extra fields `more`."""
-    asked = [{"role": "user", "content": said}]
-    return {"responses_create_params": {"input": asked}, **more}
+def _task(text: str, **more: Any) -> Task:
+    """Build a NeMo Gym task with the user message `text` and the extra fields `more`."""
+    messages = [{"role": "user", "content": text}]
+    return {"responses_create_params": {"input": messages}, **more}
 
 
 def _calls(calls: list[tuple[str, dict[str, Any]]]) -> str:
@@ -79,7 +87,7 @@ def workplace(seed: int) -> Task:
         for part in range(1, turns_of(seed))
     ]
     calls.append(("email_search_emails", {"query": subject, "page_size": 50}))
-    truth = [{"name": name, "arguments": json.dumps(given)} for name, given in calls]
+    truth = [{"name": name, "arguments": json.dumps(arguments)} for name, arguments in calls]
     about = {"id": seed, "category": "workplace_assistant_email", "environment_name": "demo"}
     return _task(_calls(calls), ground_truth=truth, **about)
 
@@ -114,20 +122,7 @@ STOCK = {
 }  # fmt: skip
 
 
-# --------------------------------------------------------------------------------------------------
-# Stock NeMo Gym servers as an environment of the demo.
-
-
-MODELS = {
-    "openai_model": "responses_api_models.openai_model.app:SimpleModelServer",
-    "vllm_model": "responses_api_models.vllm_model.app:VLLMModel",
-}
-FOLDERS: dict[Kind, str] = {
-    "policy": "responses_api_models",
-    "agent": "responses_api_agents",
-    "resource": "resources_servers",
-}
-MAX_STEPS = 64  # for gymnasium_agent, whose default is 10
+# -- the demo environment --------------------------------------------------------------------------
 
 
 @frozen
@@ -194,12 +189,12 @@ class NemoGym(Env):
     def _configuration(self, spec: Deployment) -> dict[str, Any]:
         """Return the configuration that NeMo Gym would read from YAML, with ports assigned."""
         head = {"host": "127.0.0.1", "port": spec.ports["upstream"]}  # never contacted
-        whole: dict[str, Any] = {"head_server": head, "dry_run": False}
+        config: dict[str, Any] = {"head_server": head, "dry_run": False}
         for name, kind in spec.servers.items():
             settings = {"entrypoint": "app.py", "host": "127.0.0.1", "port": spec.ports[name]}
             settings |= self._settings(spec, name)
-            whole[name] = {FOLDERS[kind]: {"demo": settings}}
-        return whole
+            config[name] = {FOLDERS[kind]: {"demo": settings}}
+        return config
 
     def _settings(self, spec: Deployment, name: str) -> dict[str, Any]:
         """Return the NeMo Gym settings that are specific to the named server."""

@@ -29,17 +29,15 @@ from quiesce.participants.gym.servers.http.asgi import App, call_buffered, read_
 from quiesce.participants.gym.servers.nemo import checkpointed_nemo_server, sessions_of
 from quiesce.participants.gym.servers.nemo.inventory import RESTART_ONLY
 
-# --------------------------------------------------------------------------------------------------
-# Logs the effects of tool calls from inside a stock resources server.
-#
-# The effect log is outside every snapshot (quiesce.demo.events). Each session stores the token of
-# its last effect, and returns it in the `info` of the environment's result. The audit can thus walk
-# back from each result through every effect that led to it.
-
-
 SEEDS = ("/seed_session", "/reset")
 VERDICTS = ("/verify", "/step")
 Mark = tuple[int, str]  # (steps so far, token of the last effect)
+
+
+# -- logging the effects of tool calls -------------------------------------------------------------
+# The effect log is outside every snapshot (quiesce.demo.events). Each session stores the token of
+# its last effect, and returns it in the `info` of the environment's result. The audit can thus walk
+# back from each result through every effect that led to it.
 
 
 class EffectMiddleware:
@@ -59,13 +57,13 @@ class EffectMiddleware:
         )
         content = reply.body
         if wire.ROLLOUT in request.headers and reply.good:
-            content = self._witnessed(request, content)
+            content = self._log_effect(request, content)
         response = Response(content, reply.status)
         others = [(k, v) for k, v in reply.headers if k != "content-length"]
         response.raw_headers += [(k.encode(), v.encode("latin-1")) for k, v in others]
         await response(scope, receive, send)
 
-    def _witnessed(self, request: Request, content: bytes) -> bytes:
+    def _log_effect(self, request: Request, content: bytes) -> bytes:
         """Log a call's effect, and return the response body, with audit fields on a verdict."""
         path, session = request.scope["path"], request.scope["session"]["session_id"]
         mark = self._marks.get(session, (0, ""))
@@ -82,8 +80,7 @@ class EffectMiddleware:
         return json.dumps({**verdict, "info": info}).encode()
 
 
-# --------------------------------------------------------------------------------------------------
-# Runs one stock NeMo Gym server with checkpointing, as a process of the demo.
+# -- the process -----------------------------------------------------------------------------------
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -97,15 +94,15 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--sink", help="of a model server: where capture rows go")
     parser.add_argument("--effects", type=Path, help="of a resources server: the log of effects")
     parser.add_argument("--restart-only", action="store_true", help="its sessions are not saved")
-    given = parser.parse_args(arguments)
-    module, _, name = given.stock.partition(":")
+    args = parser.parse_args(arguments)
+    module, _, name = args.stock.partition(":")
     stock = getattr(importlib.import_module(module), name)
     server_utils.initialize_ray = lambda: None
-    if given.sink:
-        server = checkpointed_nemo_server(stock, sink=sink_at(given.sink, os.environ[TOKEN]))
-    elif given.effects:
-        sessions = RESTART_ONLY if given.restart_only else sessions_of(stock)
-        server = checkpointed_nemo_server(with_effect_log(stock, given.effects), sessions=sessions)
+    if args.sink:
+        server = checkpointed_nemo_server(stock, sink=sink_at(args.sink, os.environ[TOKEN]))
+    elif args.effects:
+        sessions = RESTART_ONLY if args.restart_only else sessions_of(stock)
+        server = checkpointed_nemo_server(with_effect_log(stock, args.effects), sessions=sessions)
     else:
         server = checkpointed_nemo_server(stock)
     server.run_webserver()

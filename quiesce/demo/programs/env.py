@@ -17,12 +17,15 @@ from quiesce.demo.frozenlake_env import FrozenLake
 from quiesce.demo.options import GENERATIONS, Options
 from quiesce.demo.programs import sandboxes
 from quiesce.demo.programs.repositories import REPOSITORIES, Repository
-from quiesce.demo.report import Story, count
+from quiesce.demo.report import Story
+from quiesce.fsm.ports.logs import counted
 from quiesce.participants.gym.protocol.wire import Kind
 from quiesce.sandbox import SandboxError
 
-# --------------------------------------------------------------------------------------------------
-# The checks for coding agents, in addition to quiesce.demo.audit, as pure functions.
+SHOWN = 8  # the most agents to show in the table of repeated calls
+
+
+# -- auditing coding agents ------------------------------------------------------------------------
 
 
 @frozen
@@ -78,8 +81,8 @@ def audit(evidence: Evidence, more: ProgramEvidence) -> Audit:
     problems = (
         *common.problems,
         *(f"rollout {name}: its tests fail" for name in red),
-        *saved_turns(more.resumed, evidence.effects, more.calls),
-        *token_histories(finished, more.chained),
+        *_saved_turns(more.resumed, evidence.effects, more.calls),
+        *_token_histories(finished, more.chained),
         *(f"the scratch folder {path} was left behind" for path in more.folders),
         *(f"process {pid} of a sandbox still runs" for pid in more.processes),
     )
@@ -87,15 +90,15 @@ def audit(evidence: Evidence, more: ProgramEvidence) -> Audit:
     return evolve(common, problems=problems, calls_redone=redone)
 
 
-def saved_turns(
+def _saved_turns(
     resumed: Iterable[Resumed], effects: Sequence[Effect], calls: Iterable[ModelCall]
 ) -> list[str]:
     """Check that no saved command or model call was repeated after the restore.
 
     Only the first such command and call of each program are reported.
     """
-    saved = {(one.rollout, one.life): one for one in resumed}
-    ran, commands, asked = Counter[tuple[str, int]](), dict[str, str](), dict[str, str]()
+    saved = {(item.rollout, item.life): item for item in resumed}
+    ran, commands, repeated = Counter[tuple[str, int]](), dict[str, str](), dict[str, str]()
     for effect in effects:
         rollout, turn = effect.rollout, effect.turn
         ran[rollout, turn] += 1
@@ -105,11 +108,13 @@ def saved_turns(
             commands.setdefault(rollout, what)
     for call in calls:
         if (held := saved.get((call.rollout, call.life))) and call.turn <= held.calls:
-            asked.setdefault(call.rollout, f"saved call {call.turn} went to the model again")
-    return [f"rollout {name}: {what}" for name, what in sorted([*commands.items(), *asked.items()])]
+            repeated.setdefault(call.rollout, f"saved call {call.turn} went to the model again")
+    return [
+        f"rollout {name}: {what}" for name, what in sorted([*commands.items(), *repeated.items()])
+    ]
 
 
-def token_histories(finished: Iterable[Finish], chained: Mapping[str, int]) -> list[str]:
+def _token_histories(finished: Iterable[Finish], chained: Mapping[str, int]) -> list[str]:
     """Check that each rollout's calls form one prefix chain.
 
     An agent makes one call per command, and one more for its final message.
@@ -126,19 +131,15 @@ def calls_redone(
 ) -> dict[str, list[int]]:
     """Count, per rollout and kill, the model calls that were repeated after that kill."""
     redone = {rollout: [0] * crashes for rollout in rollouts}
-    asked_in: dict[tuple[str, int], int] = {}
+    first_start: dict[tuple[str, int], int] = {}
     for call in calls:
-        if (life := asked_in.get((call.rollout, call.turn), call.life)) < call.life:
+        if (life := first_start.get((call.rollout, call.turn), call.life)) < call.life:
             redone[call.rollout][life] += 1
-        asked_in[call.rollout, call.turn] = call.life
+        first_start[call.rollout, call.turn] = call.life
     return redone
 
 
-# --------------------------------------------------------------------------------------------------
-# The demo's default output for coding agents.
-
-
-SHOWN = 8  # the most agents to show in the table of repeated calls
+# -- output ----------------------------------------------------------------------------------------
 
 
 class ProgramStory(Story):
@@ -163,8 +164,8 @@ class ProgramStory(Story):
         self._wants_example = False
         where = f"{'in' if calls > commands else 'after'} turn {calls}"
         return [
-            f"  {event['rollout']} goes on {where}: {count(calls, 'call')} and "
-            f"{count(commands, 'command')} replayed, not run."
+            f"  {event['rollout']} resumes {where}: {counted(calls, 'call')} and "
+            f"{counted(commands, 'command')} replayed, not run."
         ]
 
     def _example(self, name: str, run: int, turn: int) -> list[str]:  # noqa: ARG002
@@ -196,14 +197,13 @@ class ProgramStory(Story):
             for kill in range(len(self._progress.crashes))
         ]
         return [
-            f"  The kills cost {count(total, 'model call')}. Starting over would have cost "
+            f"  The kills cost {counted(total, 'model call')}. Starting over would have cost "
             f"{total + self._calls_kept}. Calls made again:",
             *(f"    {head:<9}{''.join(f'{cell:>7}' for cell in cells)}" for head, *cells in rows),
         ]
 
 
-# --------------------------------------------------------------------------------------------------
-# Coding agents in sandboxes as an environment of the demo.
+# -- the demo environment --------------------------------------------------------------------------
 
 
 @frozen
@@ -251,11 +251,11 @@ class Programs(Env):
     def audit(self, spec: Deployment, evidence: Evidence, found: Mapping[str, Any]) -> Audit:
         """Audit the job from its logs, the trainer's output `found` and sandbox leftovers."""
         places = spec.places
-        resumed = [one for one in LogTail(places.events).new() if one.pop("event") == "resumed"]
+        resumed = [item for item in LogTail(places.events).new() if item.pop("event") == "resumed"]
         more = ProgramEvidence(
             crashes=self.options.crashes,
             calls=[ModelCall(**call) for call in LogTail(places.calls).new()],
-            resumed=[Resumed(**one) for one in resumed],
+            resumed=[Resumed(**item) for item in resumed],
             rewards=found["rewards"],
             chained=found["chained"],
             folders=sandboxes.folders(places),

@@ -41,9 +41,9 @@ class Coder(Scripted):
         self._log.append({"rollout": rollout, "life": int(life), "turn": done + 1})
         self.calls += 1
         await asyncio.sleep(self.delay_s)
-        said = generation_after(messages, ToolCall("shell", command=left[0]) if left else DONE)
+        reply = generation_after(messages, ToolCall("shell", command=left[0]) if left else DONE)
         prompt = [number for message in messages for number in _ids(message)]
-        return JSONResponse(completion(said) | {"prompt_token_ids": prompt})
+        return JSONResponse(completion(reply) | {"prompt_token_ids": prompt})
 
 
 def _ids(message: Body) -> list[int]:

@@ -100,8 +100,8 @@ class CommandListener(socketserver.ThreadingTCPServer):
         if saved is not None:
             calls = len(saved.journal.committed())
             commands = sum(entry.server == SHELL for entry in saved.record().entries)
-            said = {"rollout": rollout, "life": self._life, "calls": calls, "commands": commands}
-            self._events.write("resumed", **said)
+            fields = {"rollout": rollout, "life": self._life, "calls": calls, "commands": commands}
+            self._events.write("resumed", **fields)
 
     def ran(self, rollout: str, turn: str, parent: str = "") -> str:
         """Log that a command ran, and return the effect's token."""

@@ -56,19 +56,19 @@ def main() -> None:
     parser.add_argument("--model", default="policy")
     parser.add_argument("--user", default="agent", help="who asks, for the model server's log")
     parser.add_argument("--shell-prefix", default="", help="a line to run before each command")
-    given = parser.parse_args()
-    messages = [{"role": "system", "content": SYSTEM}, {"role": "user", "content": given.task}]
+    args = parser.parse_args()
+    messages = [{"role": "system", "content": SYSTEM}, {"role": "user", "content": args.task}]
     tools = [{"type": "function", "function": SHELL}]
     for turn in itertools.count(1):
-        said = ask({"model": given.model, "user": given.user, "messages": messages, "tools": tools})
-        messages.append(said)
-        if not said.get("tool_calls"):
-            print(said["content"])
+        reply = ask({"model": args.model, "user": args.user, "messages": messages, "tools": tools})
+        messages.append(reply)
+        if not reply.get("tool_calls"):
+            print(reply["content"])
             return
-        for call in said["tool_calls"]:
+        for call in reply["tool_calls"]:
             command = json.loads(call["function"]["arguments"])["command"]
             print(f"$ {command}", flush=True)
-            output = run(f"{given.shell_prefix}\n{command}", turn)
+            output = run(f"{args.shell_prefix}\n{command}", turn)
             messages.append({"role": "tool", "tool_call_id": call["id"], "content": output})
 
 

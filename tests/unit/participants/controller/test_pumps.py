@@ -482,7 +482,7 @@ def test_anchors_are_whole_or_refused(tmp_path: Path) -> None:
     assert anchors.newest() == Anchor(0, "bootstrap")
     first = anchors.write(1, {"rows": {}})
     assert anchors.write(1, {"rows": {}}) == first, "writing the same again is fine"
-    with pytest.raises(FileExistsError, match="another step 1"):
+    with pytest.raises(FileExistsError, match="step 1"):
         anchors.write(1, {"rows": {"p0_g0": {}}})
     with pytest.raises(ValueError, match="is not the checkpoint"):
         anchors.load(Anchor(1, "another"))

@@ -40,7 +40,9 @@ async def test_garbage_is_a_sandbox_error_and_spoils_no_later_save(case):
     async def send(request):
         return answers.pop(0)
 
-    workspace = Workspace(send, Layout([TrackedFolder("/w")], "/home", ""), max_bytes=10, door="")
+    workspace = Workspace(
+        send, Layout([TrackedFolder("/w")], "/home", ""), max_bytes=10, gateway_url=""
+    )
     contents = Contents()
     with pytest.raises(SandboxError):
         await workspace.save(contents)

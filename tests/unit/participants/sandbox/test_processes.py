@@ -102,7 +102,7 @@ async def test_a_restore_with_a_process_too_many_starts_over(lab, monkeypatch):
     monkeypatch.setattr(processes, "RESTORE_S", 0.0)
     first = "py:helper = subprocess.Popen(['sleep', '654'])"
     steps = ["pkill -x sleep; while pgrep -r RSD -x sleep; do :; done"]
-    with pytest.raises(StartedOver, match="'sleep 654' runs, and did not run then"):
+    with pytest.raises(StartedOver, match="'sleep 654' is running"):
         await restored(lab, steps, first=first, resume="replay")
 
 

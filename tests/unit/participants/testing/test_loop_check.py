@@ -110,7 +110,8 @@ def test_a_server_that_cannot_be_saved_is_named():
         return ResourceServer("tools", Counter().app, root=root, token=token)
 
     said = failure(counts, model=MODEL, servers=[unsaved])
-    assert "started over: restart_only (says the tools server)" in said
+    assert "started over: restart_only" in said
+    assert "tools server" in said
 
 
 def test_a_codec_that_forgets():
@@ -204,14 +205,14 @@ def test_a_loop_that_fails_by_itself(model, path, said):
         return [await ask(http, "a", path), await ask(http, "b", path)]
 
     found = failure(asks_twice, model=model)
-    assert f"asks_twice fails, and nobody saved it: {said}" in found
+    assert f"asks_twice fails even without a save or restore: {said}" in found
 
 
 def test_a_loop_that_asks_nobody():
     async def idle(task, http):
         return 1
 
-    assert failure(idle, model=[]) == "idle never asks the model"
+    assert failure(idle, model=[]) == "idle never calls the model"
 
 
 def test_a_model_that_is_a_function_and_one_that_calls_tools():

@@ -52,14 +52,26 @@ def test_a_right_server_passes(make: Any, play: Any) -> None:
 
 
 WRONG = [
-    (shop.forgets_the_price, buy, "request 3, POST /pay, is answered otherwise by a new process"),
-    (shop.forgets_the_price, swallows, "request 3, POST /pay, is answered otherwise by a new pro"),
+    (
+        shop.forgets_the_price,
+        buy,
+        "request 3, POST /pay, gets a different response from a new process",
+    ),
+    (shop.forgets_the_price, swallows, "request 3, POST /pay, gets a different response"),
     (shop.reads_half, buy, "export_session gives another state: ['price'] is 0, not "),
-    (shop.keeps_the_price, buy, "POST /pay, is answered otherwise when the rollout starts over"),
+    (
+        shop.keeps_the_price,
+        buy,
+        "POST /pay, gets a different response when the rollout starts over",
+    ),
     (shop.writes_a_set, buy, "export_session('p0_g0'): BadValue: state: cart: a value of type set"),
-    (shop.no_state, buy, """{"item":"salt"}, is answered otherwise by a new process, into which"""),
-    (shop.replayed, count, "in a process that lived on: p0_g0: POST /count, request 1 of 1, retur"),
-    (shop.right, stumbles, "POST /break, is answered with 500: nobody knows what state that leave"),
+    (
+        shop.no_state,
+        buy,
+        """{"item":"salt"}, gets a different response from a new process, into which""",
+    ),
+    (shop.replayed, count, "kept running: p0_g0: POST /count, request 1 of 1, retur"),
+    (shop.right, stumbles, "POST /break, is answered with 500"),
     (shop.unsaved, buy, "no codec and no mode"),
     (shop.fails, buy, "KeyError: 'DATABASE'"),
 ]
@@ -95,7 +107,7 @@ def test_a_module_that_exits_on_import_fails_the_check(tmp_path, monkeypatch) ->
 
 
 def test_make_has_to_be_found_by_a_new_process() -> None:
-    with pytest.raises(ValueError, match="has to be a function of a module"):
+    with pytest.raises(ValueError, match="module-level function"):
         check_sessions(lambda root, token: shop.right(root, token), buy)
 
 

@@ -65,7 +65,7 @@ def test_whoever_looks_is_told(
     shutil.rmtree(tmp_path / newest)
     assert main([command, str(tmp_path)]) == code
     said = capsys.readouterr()
-    assert f"{newest} {SAID}" in said.err
+    assert f"{newest}, the last snapshot saved" in said.err
     assert older in said.out
 
 

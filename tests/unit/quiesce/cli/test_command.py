@@ -222,7 +222,7 @@ def test_check_says_what_each_walk_found(
     told = capsys.readouterr()
     result = json.loads(told.out)
     assert (result["participants"], result["faults"], result["problem"]) == (3, 1, problem)
-    assert ("a story" in told.err, "no world fires the row x" in told.err) == (
+    assert ("a story" in told.err, "transition x" in told.err) == (
         bool(problem),
         bool(silent),
     )

@@ -98,7 +98,7 @@ def test_a_large_snapshot_is_not_read_by_a_list(
     monkeypatch.setattr(list_snapshots, "CHECKED_BYTES", 0)
     monkeypatch.delattr(list_snapshots, "check_files")
     assert main(["list", str(root)]) == 0
-    assert "takes this one, if it is whole (quiesce verify)" in capsys.readouterr().out
+    assert "takes this one, if it is intact (quiesce verify)" in capsys.readouterr().out
 
 
 def test_of_a_bucket_only_manifests_may_be_here(
@@ -108,7 +108,7 @@ def test_of_a_bucket_only_manifests_may_be_here(
         shutil.rmtree(root / NEWEST / part)
     assert main(["list", str(root)]) == 0
     line = capsys.readouterr().out.splitlines()[2]
-    assert line.endswith("<- restore() takes this one, if it is whole (quiesce verify)")
+    assert line.endswith("<- restore() takes this one, if it is intact (quiesce verify)")
 
 
 async def test_list_of_a_root_without_snapshots(
@@ -160,7 +160,9 @@ def test_why_not_of_one_that_was_put_aside(root: Path, capsys: pytest.CaptureFix
     aside = (root / NEWEST).rename(root / f"quarantine_{NEWEST}")
     ask = ["show", str(root), "--why-not", aside.name]
     assert main(ask) == 0
-    assert f"put aside: all of its bytes are right; quiesce adopt {root}" in capsys.readouterr().out
+    assert (
+        f"put aside: it is intact; to use it, run quiesce adopt {root}" in capsys.readouterr().out
+    )
     (aside / "tq" / "loader.json").write_text("{}")
     assert main(ask) == 0
     assert "put aside: tq/loader.json: 2 bytes; the manifest says" in capsys.readouterr().out

@@ -105,7 +105,7 @@ def test_a_doubled_rollout() -> None:
 
 
 def test_a_rollout_that_nobody_drew() -> None:
-    assert problems(drawn=("p0_g0",)) == ["rollout p0_g1 finished, but nobody drew it"]
+    assert problems(drawn=("p0_g0",)) == ["rollout p0_g1 finished, but was never drawn"]
 
 
 def test_a_missing_row() -> None:
@@ -201,5 +201,5 @@ def test_a_demo_that_was_to_change_the_number_of_servers_has_to_do_it() -> None:
     few, more = ("agent", "tools"), ("agent", "tools/0", "tools/1")
     assert audit(evolve(good(), saved_by=(few, more, few))).problems == ()
     assert audit(evolve(good(), saved_by=(few, more, more))).problems == (
-        "life 3 had the Gym servers of the one before it: agent, tools/0, tools/1",
+        "start 3 used the same Gym servers as the previous start: agent, tools/0, tools/1",
     )

@@ -118,7 +118,7 @@ def test_the_story_has_one_example_for_each_restore_and_counts_all() -> None:
         story.tell({"event": "resumed", "rollout": f"p0_g{n}", "calls": kept, "commands": kept})
         for n, kept in enumerate([0, 5, 4])
     ]
-    example = "  p0_g1 goes on after turn 5: 5 calls and 5 commands replayed, not run."
+    example = "  p0_g1 resumes after turn 5: 5 calls and 5 commands replayed, not run."
     assert told == [[], [example], []]
     *_, cost, names, kill = story.ending(Audit((), calls_redone={"p0_g0": [2], "p0_g1": [1]}))
     assert "cost 3 model calls. Starting over would have cost 12." in cost
