@@ -107,15 +107,15 @@ class Metrics:
         # Bypass status(), which would make a scrape wait for the engine's thread.
         inner = engine._engine if isinstance(engine, BlockingEngine) else engine
         if (watch := getattr(inner, "_watch", None)) is not None:
-            registry.register(_RunCosts(watch.accounts.costs))
-            waiting.set_function(lambda: watch.accounts.waiting().rollouts)
+            registry.register(_RunCosts(watch.cost_tracker.costs))
+            waiting.set_function(lambda: watch.cost_tracker.waiting().rollouts)
             interval.set_function(lambda: watch.interval_s or 0.0)
         engine.listen(self._ended)
 
     def _ended(self, outcome: Outcome) -> None:
         """Update the metrics with the outcome of a save, pause or restore."""
-        said = outcome_to_json(outcome)
-        self._attempts.labels(said["outcome"], said.get("reason", "")).inc()
+        entry = outcome_to_json(outcome)
+        self._attempts.labels(entry["outcome"], entry.get("reason", "")).inc()
         if isinstance(outcome, Saved | Aborted | Unresolved | Restored):
             for step, seconds in outcome.phases.items():
                 self._steps.labels(step).observe(seconds)

@@ -41,30 +41,30 @@ class Spans:
 
     def _ended(self, outcome: Outcome) -> None:
         """Emit the OpenTelemetry spans of a save, pause or restore that has just ended."""
-        happened = self._engine.last_trace
-        if happened is None or isinstance(outcome, Skipped):
+        recorded = self._engine.last_trace
+        if recorded is None or isinstance(outcome, Skipped):
             return
-        spans, now_ns = spans_from_json(spans_to_json(happened)), time.time_ns()
+        spans, now_ns = spans_from_json(spans_to_json(recorded)), time.time_ns()
         begun_ns = now_ns - _to_nanoseconds(max((span.end_s for span in spans), default=0.0))
-        whole = self._tracer.start_span(f"quiesce {happened.table}", start_time=begun_ns)
+        root = self._tracer.start_span(f"quiesce {recorded.table}", start_time=begun_ns)
         for key, value in outcome_to_json(outcome).items():
             if isinstance(value, str | int | float) or (key == "not_held" and value):
-                whole.set_attribute(f"quiesce.{key}", value)
-        self._below(trace.set_span_in_context(whole), begun_ns, spans)
-        whole.end(now_ns)
+                root.set_attribute(f"quiesce.{key}", value)
+        self._emit_children(trace.set_span_in_context(root), begun_ns, spans)
+        root.end(now_ns)
 
-    def _below(self, whole: Context, begun_ns: int, spans: list[TimelineSpan]) -> None:
+    def _emit_children(self, root: Context, begun_ns: int, spans: list[TimelineSpan]) -> None:
         """Emit each span as a child of the span that its caller was in when it began."""
-        doing: dict[str, tuple[float, Context]] = {}
+        active: dict[str, tuple[float, Context]] = {}
         for span in spans:
-            until_s, above = doing.get(span.caller, (0.0, whole))
-            context = whole if span.is_step or until_s < span.at_s else above
+            until_s, above = active.get(span.caller, (0.0, root))
+            context = root if span.is_step or until_s < span.at_s else above
             start_ns = begun_ns + _to_nanoseconds(span.at_s)
-            made = self._tracer.start_span(span.name.strip(), context, start_time=start_ns)
+            child = self._tracer.start_span(span.name.strip(), context, start_time=start_ns)
             if span.problem:
-                made.set_status(Status(StatusCode.ERROR, span.problem))
-            made.end(start_ns + _to_nanoseconds(span.took_s))
-            doing[span.who] = span.end_s, trace.set_span_in_context(made)
+                child.set_status(Status(StatusCode.ERROR, span.problem))
+            child.end(start_ns + _to_nanoseconds(span.took_s))
+            active[span.who] = span.end_s, trace.set_span_in_context(child)
 
 
 def _to_nanoseconds(seconds: float) -> int:

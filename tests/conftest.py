@@ -105,13 +105,13 @@ def traces(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     """Every attempt of every engine is replayed when it ends. The list has what was wrong; it must
     be empty at the end of the test."""
     found: list[str] = []
-    go = Execution.go
+    go = Execution.run
 
     async def validated(self: Execution, *args: Any) -> None:
         await go(self, *args)
         if self.machine.over and not was_killed():
             found.extend(problems(self.machine.table, self.trace, self.operation))
 
-    monkeypatch.setattr(Execution, "go", validated)
+    monkeypatch.setattr(Execution, "run", validated)
     yield found
     assert found == [], "\n".join(found)

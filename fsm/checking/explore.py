@@ -3,7 +3,7 @@
 It visits every reachable state of a model, called a world, so its results are exhaustive within the
 bounds that it reports. It proves that no world breaks a rule, that every world can reach an end,
 and that there is no deadlock with a participant still held. A counterexample is a shortest sequence
-of moves, called a story.
+of moves, called its path.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class ExplorationResult:
 
     Attributes:
         problem: The broken rule, or "".
-        story: A shortest sequence of moves that breaks it.
+        path: A shortest sequence of moves that breaks it.
         outcomes: For each outcome, how many moves ended an operation with it.
     """
 
@@ -92,7 +92,7 @@ class ExplorationResult:
     edges: int
     seconds: float
     problem: str = ""
-    story: tuple[str, ...] = ()
+    path: tuple[str, ...] = ()
     outcomes: Mapping[str, int] = field(factory=dict)
 
     def __str__(self) -> str:
@@ -107,7 +107,7 @@ class ExplorationResult:
 
     def counterexample(self) -> str:
         """Return the broken rule and the numbered moves that lead to it, as text."""
-        lines = [f"{number}. {line}" for number, line in enumerate(self.story, 1)]
+        lines = [f"{number}. {line}" for number, line in enumerate(self.path, 1)]
         return "\n".join([f"{self.name}: {self.problem}", *lines])
 
 
@@ -167,7 +167,7 @@ class _Search(Generic[W]):
         lost = seen.find(0)
         return ("", -1) if lost < 0 else ("no end can be reached from here", lost)
 
-    def story(self, number: int) -> tuple[str, ...]:
+    def path(self, number: int) -> tuple[str, ...]:
         """Return the descriptions of the moves that lead to this world.
 
         The path is replayed without canonicalizing, so that each server keeps its name.
@@ -193,9 +193,9 @@ def explore(model: Model[W]) -> ExplorationResult:
     problem, number = search.run()
     outcomes = dict(model.outcomes)
     seconds = time.perf_counter() - begun_s
-    story = search.story(number) if problem else ()
+    path = search.path(number) if problem else ()
     size = (model.participants, model.faults, len(search.parents), search.edges, seconds)
-    return ExplorationResult(model.name, *size, problem, story, outcomes)
+    return ExplorationResult(model.name, *size, problem, path, outcomes)
 
 
 # -- everything that `quiesce check` runs ----------------------------------------------------------
@@ -237,5 +237,5 @@ class Check:
     def never_fired(self) -> list[str]:
         """Return the rows that no exploration fired, except those in `NEVER_FIRED`."""
         rows = [(table.name, row) for table in EVERY_TABLE for row in table.rows()]
-        silent = [f"{name}: {row}" for name, row in rows if (name, row) not in self.fired]
-        return [row for row in silent if row not in NEVER_FIRED]
+        unfired = [f"{name}: {row}" for name, row in rows if (name, row) not in self.fired]
+        return [row for row in unfired if row not in NEVER_FIRED]

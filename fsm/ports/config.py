@@ -25,34 +25,34 @@ _ERROR_SUBJECT = "the configuration of quiesce"
 # Converters return what they cannot read unchanged. Validators, which know the key, reject it.
 
 
-def _seconds(given: Duration) -> Any:
+def _seconds(value: Duration) -> Any:
     """Convert a duration to seconds, or return it unchanged if it is invalid."""
-    if isinstance(given, timedelta):
-        return given.total_seconds()
-    if isinstance(given, str) and (found_s := parsing.duration_s(given)) is not None:
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, str) and (found_s := parsing.duration_s(value)) is not None:
         return found_s
-    return _number(given)
+    return _number(value)
 
 
-def _interval(given: Duration | None) -> Any:
+def _interval(value: Duration | None) -> Any:
     """Convert a save interval to seconds, "auto" or None. Invalid input is returned as is."""
-    word = str(given).strip().lower()
-    if given is None or word in ("none", "null"):
+    word = str(value).strip().lower()
+    if value is None or word in ("none", "null"):
         return None
-    return AUTO if word == AUTO else _seconds(given)
+    return AUTO if word == AUTO else _seconds(value)
 
 
-def _count(given: float | str) -> Any:
+def _count(value: float | str) -> Any:
     """Convert a whole number to an int, or return the input unchanged."""
-    found = _number(given)
-    return int(found) if isinstance(found, float) and found.is_integer() else given
+    found = _number(value)
+    return int(found) if isinstance(found, float) and found.is_integer() else value
 
 
-def _number(given: object) -> Any:
+def _number(value: object) -> Any:
     """Convert a finite number to a float, or return the input unchanged."""
     # Going through text accepts numpy scalars and Decimal, but not bool.
-    found = parsing.number(str(given))
-    return given if found is None else found
+    found = parsing.number(str(value))
+    return value if found is None else found
 
 
 def _between(kind: type[float], minimum: float, maximum: float) -> _Validator:
@@ -76,10 +76,10 @@ def _one_of(literal: Any) -> _Validator:
     return lambda _, key, value: parsing.check_choice(key.name, value, literal)
 
 
-def _problems(kind: Any, given: Mapping[str, Any]) -> Iterator[str]:
+def _problems(kind: Any, arguments: Mapping[str, Any]) -> Iterator[str]:
     """Yield a message for each unknown key or invalid value for the attrs class `kind`."""
     keys: dict[str, Any] = fields_dict(kind)
-    for name, value in given.items():
+    for name, value in arguments.items():
         if (key := keys.get(name)) is None:
             hint = parsing.suggestion(name, keys) or f" (known: {', '.join(keys)})"
             yield f"unknown key {name!r}{hint}"
@@ -98,10 +98,10 @@ def _reporting_all_problems(kind: type[T]) -> type[T]:
     init = kind.__init__
 
     @functools.wraps(init)
-    def checked(self: T, /, **given: Any) -> None:
-        if problems := list(_problems(kind, given)):
+    def checked(self: T, /, **arguments: Any) -> None:
+        if problems := list(_problems(kind, arguments)):
             raise BadInput(_ERROR_SUBJECT, problems)
-        init(self, **given)
+        init(self, **arguments)
 
     kind.__init__ = checked  # type: ignore[method-assign, assignment]
     return kind
@@ -123,10 +123,10 @@ def _check_share(_: object, key: Attribute[Any], value: Any) -> None:
         raise ValueError(f"{key.name} must be between 0 and 1, such as 0.01, not {value!r:.80}")
 
 
-def seconds(name: str, given: Duration) -> float:
+def seconds(name: str, value: Duration) -> float:
     """Parse a duration argument like a key that ends in `_s`, or raise ValueError."""
     key = fields_dict(EngineConfig)["prepare_timeout_s"].evolve(name=name)
-    found_s: float = _seconds(given)
+    found_s: float = _seconds(value)
     _SECONDS(None, key, found_s)
     return found_s
 
@@ -197,7 +197,7 @@ class EngineConfig:
         if self.lease_s < 3 * self.renew_every_s:
             problem = (
                 f"lease_s ({self.lease_s:g}) must be at least 3 x renew_every_s "
-                f"({self.renew_every_s:g}): one late renewal must not end a hold (H3)"
+                f"({self.renew_every_s:g}), so that one late renewal does not end a hold (H3)"
             )
             raise BadInput(_ERROR_SUBJECT, [problem])
 

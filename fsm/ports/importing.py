@@ -19,11 +19,10 @@ from urllib.parse import unquote, urlsplit
 from quiesce.fsm.ports.parsing import nearest
 from quiesce.fsm.ports.secrets import redacted_url
 
-# --------------------------------------------------------------------------------------------------
-# Imports the object that an argument such as `module:name` names.
+_EXTRA_MARKER = re.compile(r"""extra == ["']([\w-]+)["']""")
 
 
-def import_object(given: str) -> Any:
+def import_object(reference: str) -> Any:
     """Import and return the object named by `module:name` or `path/to/file.py:name`.
 
     The name may contain dots. The current folder is added to `sys.path`.
@@ -31,9 +30,9 @@ def import_object(given: str) -> Any:
     Raises:
         ValueError: The argument is malformed, the import fails, or the name does not exist.
     """
-    source, _, name = given.rpartition(":")
+    source, _, name = reference.rpartition(":")
     if not source or not name:
-        raise ValueError(f"{given!r} is not module:name or path/to/file.py:name")
+        raise ValueError(f"{reference!r} is not module:name or path/to/file.py:name")
     _add_to_sys_path(Path.cwd())
     if _is_path(source) and not (Path(source).is_file() and source.endswith(".py")):
         raise ValueError(f"{Path(source)} is not a Python file")
@@ -91,14 +90,9 @@ def _describe_import_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}{where}"
 
 
-# --------------------------------------------------------------------------------------------------
-# Builds the command that adds an extra to this installation.
-#
+# -- install commands ------------------------------------------------------------------------------
 # quiesce is not on a package index, so the command never requests it from one by name. It names the
 # source that the installer recorded (PEP 610), or else the packages of the extra.
-
-
-_EXTRA_MARKER = re.compile(r"""extra == ["']([\w-]+)["']""")
 
 
 def missing_extra(what: str, extras: str, error: ModuleNotFoundError) -> ModuleNotFoundError:
@@ -113,7 +107,10 @@ def install_command(extras: str) -> str:
     installed = list(metadata.distributions(name="quiesce"))
     if not installed:  # a checkout on PYTHONPATH
         return pip_install("-e", f"{Path(__file__).resolve().parents[2]}[{extras}]")
-    recorded = next(filter(None, (one.read_text("direct_url.json") for one in installed)), "{}")
+    recorded = next(
+        filter(None, (distribution.read_text("direct_url.json") for distribution in installed)),
+        "{}",
+    )
     source = _reinstall_arguments(json.loads(recorded), extras)
     return pip_install(
         *(source or sorted(set(_extra_requirements(installed[0].requires or [], extras))))

@@ -5,14 +5,12 @@ from __future__ import annotations
 import logging
 import re
 
-# --------------------------------------------------------------------------------------------------
-# Escapes text from models, tools and users for display in a terminal or a log.
-
-
 # Characters that move the cursor, end a line or change the text direction, and lone surrogates,
 # which no terminal encoding supports.
 _CONTROLS = "\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff"
 _CONTROL, _IN_LINES = re.compile(f"[{_CONTROLS}]"), re.compile(rf"(?!\n)[{_CONTROLS}]")
+
+_TRACEBACKS = logging.Formatter()
 
 
 def plain(text: str, *, lines: bool = False) -> str:
@@ -33,13 +31,6 @@ def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-# --------------------------------------------------------------------------------------------------
-# Loggers that escape control characters, since messages quote servers, models and files.
-
-
-_TRACEBACKS = logging.Formatter()
-
-
 def logger(name: str) -> logging.Logger:
     """Return the named logger, with a filter that escapes control characters.
 
@@ -57,10 +48,10 @@ def _escape_record(record: logging.LogRecord) -> bool:
     A record that needs no escaping is left unchanged, because some handlers group by `msg`.
     """
     try:
-        said = record.getMessage()
+        message = record.getMessage()
     except Exception:  # noqa: BLE001  an argument's `__str__` failed; the handlers report that
         return True
-    if (shown := plain(said)) != said:
+    if (shown := plain(message)) != message:
         record.msg, record.args = shown, None
     if record.exc_info:
         raised = _TRACEBACKS.formatException(record.exc_info)

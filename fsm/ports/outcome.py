@@ -99,7 +99,7 @@ class BadValue(QuiesceError, ValueError):
         self.where, self.why, self.participant = where, why, participant
 
 
-DAMAGED = "put a whole copy in its place, or go on from an older one: restore(if_bad='older')"
+DAMAGED = "replace it with an intact copy, or use an older snapshot with restore(if_bad='older')"
 OTHER_RELEASE = "restore it with the release that wrote it, or start from the trainer's checkpoint"
 
 
@@ -207,7 +207,9 @@ class Anchor:
         if type(self.step) is not int or self.step < 0:
             raise ValueError(f"Anchor.step must be an int >= 0, not {self.step!r}")
         if not isinstance(self.fingerprint, str) or not self.fingerprint:
-            raise ValueError("Anchor.fingerprint must be a text: a digest of the weights")
+            raise ValueError(
+                "Anchor.fingerprint must be a non-empty string, such as a digest of the weights"
+            )
 
 
 @frozen
@@ -253,8 +255,8 @@ def left_out(facts: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
     `restarts` (S13).
     """
     found: dict[str, str] = {}
-    for said in facts.values():
-        if isinstance(restarts := said.get("restarts"), Mapping):
+    for reported in facts.values():
+        if isinstance(restarts := reported.get("restarts"), Mapping):
             found |= {name: str(why) for name, why in restarts.items()}
     return found
 

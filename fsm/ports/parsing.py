@@ -66,9 +66,9 @@ def suggestion(typed: object, names: Iterable[str]) -> str:
     return "" if meant is None else f" (did you mean {meant!r}?)"
 
 
-def check_choice(name: str, given: object, literal: Any) -> None:
-    """Raise ValueError unless `given` is one of the values of a `Literal` type."""
+def check_choice(name: str, value: object, literal: Any) -> None:
+    """Raise ValueError unless `value` is one of the values of a `Literal` type."""
     choices = get_args(literal)
-    if given not in choices:
+    if value not in choices:
         listed = f"{', '.join(map(repr, choices[:-1]))} or {choices[-1]!r}"
-        raise ValueError(f"{name} must be {listed}, not {given!r:.80}{suggestion(given, choices)}")
+        raise ValueError(f"{name} must be {listed}, not {value!r:.80}{suggestion(value, choices)}")

@@ -33,13 +33,23 @@ from quiesce.fsm.ports.token import RestoreToken
 
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# The base class of all participants, and the contexts that their hooks receive.
-
 
 # The values must fit in a snapshot, except under keys that begin with `_` (S12).
 Facts = Mapping[str, Any]
 Generations = Literal["finish", "freeze"]
+
+IfDiverged = Literal["start_over", "go_back"]
+
+Hook = Callable[[Any], Awaitable[Any]]
+HOOKS = (
+    "preflight", "precopy", "pause", "prepare", "drain", "commit", "cut", "renew", "resume",
+    "fence", "restore", "take_over", "reconcile", "rollback", "describe", "new_weights",
+    "leave_out_silent", "after_publish",
+)  # fmt: skip
+RESTORE_STEPS = ("load_data_plane", "restore_gym", "load_controller")
+_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
+
+Outcome = SaveOutcome | Paused | NotPaused | Restored | RestoreToken
 
 
 class OperationView(Protocol):
@@ -233,7 +243,9 @@ class Attempt(HookContext):
     def _open_draft(self) -> Draft:
         """Return the unpublished snapshot, or raise ValueError if there is none."""
         if self._draft is None:
-            raise ValueError("there is no folder in preflight, after an abort, or in a pause")
+            raise ValueError(
+                "no snapshot folder exists during preflight, after an abort, or in a pause"
+            )
         return self._draft
 
 
@@ -254,9 +266,6 @@ class Pause(Attempt):
     why: str = field(kw_only=True)
     generations: Generations = field(default="finish", kw_only=True)
     policy_version: int | None = field(default=None, kw_only=True)
-
-
-IfDiverged = Literal["start_over", "go_back"]
 
 
 @frozen
@@ -292,7 +301,9 @@ class Restore(HookContext):
             ValueError: The job starts without a snapshot.
         """
         if self._snapshot is None:
-            raise ValueError("there is no snapshot: this is a start from nothing")
+            raise ValueError(
+                "there is no saved part, because the job is starting without a snapshot"
+            )
         return self._snapshot.part(self.participant)
 
 
@@ -464,17 +475,9 @@ class Elsewhere(Participant):
         return self._topology
 
     async def preflight(self, attempt: Attempt) -> None:  # noqa: ARG002
-        raise ValueError(f"{self.name!r} lives in another process: save there")
-
-
-Hook = Callable[[Any], Awaitable[Any]]
-HOOKS = (
-    "preflight", "precopy", "pause", "prepare", "drain", "commit", "cut", "renew", "resume",
-    "fence", "restore", "take_over", "reconcile", "rollback", "describe", "new_weights",
-    "leave_out_silent", "after_publish",
-)  # fmt: skip
-RESTORE_STEPS = ("load_data_plane", "restore_gym", "load_controller")
-_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
+        raise ValueError(
+            f"cannot save here, because participant {self.name!r} is in another process. Save there"
+        )
 
 
 def overridden_hook(participant: Participant, name: str) -> Hook | None:
@@ -506,8 +509,8 @@ def ranks(participants: Iterable[Participant]) -> list[list[Participant]]:
             if other not in by_name:
                 known = ", ".join(sorted(by_name))
                 raise ValueError(
-                    f"participant {participant.name!r} names {other!r}, "
-                    f"which is not one of: {known}"
+                    f"participant {participant.name!r} names {other!r} in calls or called_by, but "
+                    f"the engine's participants are: {known}"
                 )
         callers[participant.name] |= participant.called_by
         for callee in participant.calls:
@@ -529,28 +532,23 @@ def check(participant: object) -> None:
     """Raise ValueError for an invalid participant now, rather than fail in the first save."""
     if not isinstance(participant, Participant):
         raise ValueError(
-            f"{participant!r} is no participant: give an instance of a Participant subclass"
+            f"{participant!r} is not a participant. Pass an instance of a Participant subclass"
         )
     kind = type(participant).__name__
     name = getattr(participant, "name", None)
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise ValueError(
-            f"{kind}.name is {name!r}: set it to letters, digits and '_.-'; it names a folder"
+            f"{kind}.name is {name!r}, which is not a valid folder name. Use only letters, digits "
+            "and '_.-'"
         )
     if participant.restore_step not in RESTORE_STEPS:
         raise ValueError(
-            f"{kind}.restore_step is {participant.restore_step!r}, not of {RESTORE_STEPS}"
+            f"{kind}.restore_step is {participant.restore_step!r}, but must be one of "
+            f"{RESTORE_STEPS}"
         )
     for hook in HOOKS:
         if not inspect.iscoroutinefunction(getattr(participant, hook)):
             raise ValueError(f"{kind}.{hook} is not a coroutine: write `async def {hook}`")
-
-
-# --------------------------------------------------------------------------------------------------
-# The interface for observing an engine's operations.
-
-
-Outcome = SaveOutcome | Paused | NotPaused | Restored | RestoreToken
 
 
 class Observer:

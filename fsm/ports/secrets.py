@@ -27,11 +27,12 @@ def bearer(token: str | None, argument: str = "token") -> bytes | None:
     if not text:
         raise ValueError(f"{argument}: the token is empty: {_HOW_TO_GENERATE}, or leave it out")
     if text != text.strip(_BLANK):
-        why = "has a blank or a line break at an end, as text of a file does: give token.strip()"
+        why = "starts or ends with a blank or a line break. Pass token.strip()"
         raise ValueError(f"{argument}: the token {why}")
     if _INVALID_IN_HEADER.search(text):
         raise ValueError(
-            f"{argument}: the token has what no HTTP header can carry: {_HOW_TO_GENERATE}"
+            f"{argument}: the token has a character that is invalid in an HTTP header; "
+            f"{_HOW_TO_GENERATE}"
         )
     return f"Bearer {text}".encode()
 

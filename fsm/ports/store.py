@@ -15,7 +15,7 @@ from attrs import field, frozen
 from quiesce.fsm.ports.outcome import Anchor
 
 MANIFEST_BYTES = 64 << 20  # the size limit of a manifest, which is read into memory at once
-TOO_LONG = f"at most {MANIFEST_BYTES} are read again: put what is large into a document or records"
+TOO_LONG = f"the limit is {MANIFEST_BYTES} bytes. Write large values as a document or as records"
 
 
 @frozen(order=True)
@@ -64,7 +64,7 @@ class SnapshotSelector:
 
     snapshot: str | None = None
     anchor: Callable[[Anchor], bool] | None = None
-    asked: str = ""  # describes `anchor` in messages
+    description: str = ""  # describes `anchor` in messages
 
     @property
     def chosen(self) -> bool:

@@ -114,8 +114,8 @@ def is_too_deep(value: Any, text: str | bytes) -> bool:
     for _ in range(MAX_NESTING):
         members = (outer.values() if isinstance(outer, dict) else outer for outer in level)
         # Filter by exact type first for speed: a save is waiting, and most members are scalars.
-        level = [one for one in chain.from_iterable(members) if type(one) not in _FLAT]
-        level = [one for one in level if isinstance(one, _CONTAINERS)]
+        level = [member for member in chain.from_iterable(members) if type(member) not in _FLAT]
+        level = [member for member in level if isinstance(member, _CONTAINERS)]
         if not level:
             return False
     return True
@@ -164,7 +164,7 @@ def _after_round_trip(value: Any) -> Any:
         return value
     read = {_json_key(key): _after_round_trip(item) for key, item in value.items()}
     if len(read) < len(value):
-        raise ValueError("two keys have one text")
+        raise ValueError("two keys become the same string in JSON")
     return read
 
 
@@ -189,14 +189,14 @@ def _first_bad_member(value: Any) -> tuple[str, str]:
             if not isinstance(member, _CONTAINERS):
                 kind = f"a value of type {type(member).__name__}"
                 what = repr(member) if type(member) is float else kind
-                return _format_path(path), f"{what}; only these are kept: {_VALUE_TYPES}"
+                return _format_path(path), f"{what}; a snapshot can hold only: {_VALUE_TYPES}"
             if isinstance(member, dict) and (why := _key_problem(member)):
                 return _format_path(path), why
             levels.append(iter(member.items() if isinstance(member, dict) else enumerate(member)))
             break
         else:
             levels.pop()
-    return "", "it does not come back from JSON as it is"
+    return "", "it would change in a round trip through JSON"
 
 
 def _round_trips(value: Any) -> bool:
@@ -222,9 +222,9 @@ def _key_problem(value: dict[Any, Any]) -> str | None:
     for key in value:
         if type(key) is not str and _encode_lossless({key: None}) is None:
             what = f"the key {reprlib.repr(key)} is of type {type(key).__name__}"
-            return f"{what}; only these are kept: {_KEY_TYPES}"
+            return f"{what}; a snapshot can hold only: {_KEY_TYPES}"
         if (other := texts.setdefault(_json_key(key), key)) is not key:
-            return f"the keys {other!r} and {key!r} would be one"
+            return f"the keys {other!r} and {key!r} become the same string in JSON"
     return None
 
 

@@ -66,7 +66,7 @@ class RestoreToken:
         if self.formats == formats:
             return
         raise ValueError(
-            f"the restore was begun with participants {self.formats}, this engine has "
-            f"{dict(formats)}: give both the same ones (`Elsewhere` stands for one that lives in "
-            f"another process)"
+            f"the restore began with participants {self.formats}, but this engine has "
+            f"{dict(formats)}. Give both engines the same ones, using `Elsewhere` for a "
+            "participant in another process"
         )

@@ -145,7 +145,7 @@ class SnapshotEngine:
         kept_anchors: KeptAnchors | None = None,
     ) -> None:
         self.config, self.store = config, store
-        self._setting = EngineContext(config, store, self._trainer_anchor, barrier)
+        self._context = EngineContext(config, store, self._trainer_anchor, barrier)
         self.participants = tuple(participants)
         ranks(self.participants)
         self.observer = Observer()
@@ -153,12 +153,12 @@ class SnapshotEngine:
         self._lock, self._holds = OperationLock(), HoldLock()
         self._leftovers = Leftovers()
         self._execution: Execution | None = None
-        self._asking: Operation | None = None  # a save in its preflight
-        self._chore: asyncio.Timeout | None = None
+        self._in_preflight: Operation | None = None  # a save in its preflight
+        self._preemptible_timeout: asyncio.Timeout | None = None
         self._held: BackgroundHold | None = None
-        self._opening = StoreHandle(self.store)
+        self._store_handle = StoreHandle(self.store)
         self._handed_over = False
-        self._hurrying: SaveBudget | None = None  # of the deadline save that holds the locks
+        self._deadline_budget: SaveBudget | None = None  # of the deadline save that holds the locks
         self._anchor, self._kept_anchors = anchor, kept_anchors
         self._last_saved: Fence | None = None  # of the newest snapshot known to be published
 
@@ -188,7 +188,7 @@ class SnapshotEngine:
             return Skipped(SkipReason.PAUSED, self._holds.pauses[0])
         if self._lock.locked():
             return Skipped(SkipReason.ATTEMPT_IN_PROGRESS)
-        async with self._turn("save"):
+        async with self._both_locks("save"):
             return await self._observed(self._attempt(then))
 
     @asynccontextmanager
@@ -217,12 +217,12 @@ class SnapshotEngine:
         Args:
             why: The reason, which skipped saves report as their `detail`.
         """
-        self._setting.held_off.append(why)
-        self._setting.hold_offs += 1
+        self._context.held_off.append(why)
+        self._context.hold_offs += 1
         try:
             yield
         finally:
-            self._setting.held_off.remove(why)
+            self._context.held_off.remove(why)
 
     async def cut_over(self) -> None:
         """Wait until no save is in its cut.
@@ -230,7 +230,7 @@ class SnapshotEngine:
         Inside `hold_off` no further cut starts. Call this there before another thread changes state
         that participants read.
         """
-        async with self._setting.cutting:
+        async with self._context.cutting:
             pass
 
     @overload
@@ -304,19 +304,24 @@ class SnapshotEngine:
             InvariantError: quiesce or a participant has a bug.
         """
         if until not in (None, HANDED_OVER) or (token is not None and until is not None):
-            raise ValueError(f"until must be {HANDED_OVER!r}, and not with a token: {until!r}")
+            raise ValueError(
+                f"until must be {HANDED_OVER!r} and cannot be combined with a token, got {until!r}"
+            )
         wanted = restore_steps.snapshot_selector(snapshot, anchor)
-        choices = RestoreOptions(wanted, if_none, if_bad, if_foreign, if_diverged)
+        options = RestoreOptions(wanted, if_none, if_bad, if_foreign, if_diverged)
         if until is not None and if_diverged != "start_over":
-            raise ValueError("pass if_diverged with the token, to the engine that goes on")
-        restore_steps.check_token(token, choices)
-        async with self._turn("restore"):
-            await self._make_way()
+            raise ValueError(
+                "if_diverged cannot be combined with until. Pass it with the token, to the "
+                "engine that finishes the restore"
+            )
+        restore_steps.check_token(token, options)
+        async with self._both_locks("restore"):
+            await self._end_background_hold()
             with gc_control.collections_deferred(held=True):
                 restoring = (
-                    self._restore(choices, until)
+                    self._restore(options, until)
                     if token is None
-                    else self._go_on(token, if_diverged)
+                    else self._finish_split_restore(token, if_diverged)
                 )
                 return await self._observed(restoring)
 
@@ -336,21 +341,21 @@ class SnapshotEngine:
         """Run one save. The caller holds both locks."""
         await self.open()
         with gc_control.collections_deferred():
-            self._asking = self._operation("save")
-            self._asking.budget = budget
+            self._in_preflight = self._operation("save")
+            self._in_preflight.budget = budget
             try:
-                async with self._doing_chore() as chore:
-                    saving = await self._preflight(self._asking)
+                async with self._preemptible() as timeout:
+                    saving = await self._preflight(self._in_preflight)
             except TimeoutError:
-                if not chore.expired():
+                if not timeout.expired():
                     raise
                 return Skipped(SkipReason.ATTEMPT_IN_PROGRESS, PREEMPTED)
             except Skip as skip:
                 return Skipped(skip.reason, skip.detail)
             finally:
-                self._asking = None
+                self._in_preflight = None
             execution = Execution(self._choose_save_table(then, budget), saving)
-            await self._go(execution, STAYING)
+            await self._execute(execution, STAYING)
         if execution.machine.state == STAYING:
             self._held = BackgroundHold(execution)
         outcome = await self._outcome(execution, saving)
@@ -373,9 +378,9 @@ class SnapshotEngine:
             if not self._held.over:
                 raise Skip(SkipReason.STAYING_PAUSED, self._held.execution.operation.label)
             await self.let_go()  # the hold was lost, so it has already ended
-        await self._leftovers.settle(operation)
-        if self._setting.held_off:
-            why = self._setting.held_off[-1]
+        await self._leftovers.check_clear(operation)
+        if self._context.held_off:
+            why = self._context.held_off[-1]
             optimizer = why == "optimizer_commit"
             raise Skip(SkipReason.OPTIMIZER_COMMIT if optimizer else SkipReason.HELD_OFF, why)
         anchor = self._trainer_anchor()
@@ -383,7 +388,7 @@ class SnapshotEngine:
             raise Skip(SkipReason.NO_TRAINER_ANCHOR)
         operation.fence = await self.store.fence()
         operation.label = f"save-{operation.fence.incarnation}-{operation.fence.sequence}"
-        saving = SaveSteps(self._setting, operation, anchor, self._last_saved)
+        saving = SaveSteps(self._context, operation, anchor, self._last_saved)
         await saving.preflight()
         return saving
 
@@ -391,23 +396,23 @@ class SnapshotEngine:
         """Return a finished save's outcome, and run `after_publish` hooks if it published."""
         published = saving.publication is not None and saving.publication.published
         if self._held is None:
-            self._leftovers.released(saving.releasing)
+            self._leftovers.record_release(saving.releasing)
         if published:
             self._last_saved = execution.operation.fence
         outcome = outcome_builder.save_outcome(execution, saving)
         if published:
             with suppress(TimeoutError):
-                async with self._doing_chore():
-                    await saving.announce()
+                async with self._preemptible():
+                    await saving.call_after_publish()
         return outcome
 
     async def _prune(self) -> None:
         """Delete old snapshots. A disk error or a timeout is only logged."""
         kept = None if self._kept_anchors is None else frozenset(self._kept_anchors())
         if kept is not None and (wrong := [step for step in kept if type(step) is not int]):
-            raise ValueError(f"kept_anchors must give trainer steps (ints), not {wrong[0]!r}")
+            raise ValueError(f"kept_anchors must return trainer steps (ints), not {wrong[0]!r}")
         try:
-            async with self._doing_chore(self.config.seal_timeout_s):
+            async with self._preemptible(self.config.seal_timeout_s):
                 await self.store.prune(kept, self.config.keep_latest)
         except OSError as error:  # the new snapshot is valid even if old ones remain
             why = str(error) or f"waited for {SLOW_STORE}"
@@ -417,25 +422,27 @@ class SnapshotEngine:
         """Return the trainer's current checkpoint, or None if it reports none."""
         anchor = None if self._anchor is None else self._anchor()
         if anchor is not None and not isinstance(anchor, Anchor):
-            raise ValueError(f"anchor must give an Anchor(step, fingerprint) or None: {anchor!r}")
+            raise ValueError(
+                f"anchor must return an Anchor(step, fingerprint) or None, not {anchor!r}"
+            )
         return anchor
 
     # -- restore -------------------------------------------------------------------------------
 
     async def _restore(
-        self, choices: RestoreOptions, until: Until | None
+        self, options: RestoreOptions, until: Until | None
     ) -> Restored | RestoreToken:
         """Run a whole restore, or with `until`, its first half for another process to finish."""
         await self.open()
-        restoring = RestoreSteps(self._setting, self._operation("restore"), choices)
+        restoring = RestoreSteps(self._context, self._operation("restore"), options)
         table = RESTORE if until is None else RESTORE_HANDING_OVER
         execution = Execution(table, restoring)
-        await self._go(execution, until)
+        await self._execute(execution, until)
         if until is None or execution.machine.over:
             return outcome_builder.restore_outcome(execution, restoring)
-        return await self._hand_over(execution, restoring)
+        return await self._issue_token(execution, restoring)
 
-    async def _hand_over(self, execution: Execution, restoring: RestoreSteps) -> RestoreToken:
+    async def _issue_token(self, execution: Execution, restoring: RestoreSteps) -> RestoreToken:
         """Release the store and return the token, while renewing the leases in the background."""
         token = restoring.token(execution.left_s("restore_timeout_s"))
         self._held = BackgroundHold(execution)
@@ -443,21 +450,21 @@ class SnapshotEngine:
             raise asyncio.CancelledError
         self.observer.closing()
         self._handed_over = True
-        await self._opening.close()
+        await self._store_handle.close()
         return token
 
-    async def _go_on(self, token: RestoreToken, if_diverged: IfDiverged) -> Restored:
+    async def _finish_split_restore(self, token: RestoreToken, if_diverged: IfDiverged) -> Restored:
         """Finish the restore that another process began."""
         token.check({each.name: each.format_version for each in self.participants})
-        await self._opening.close()
+        await self._store_handle.close()
         # Validate the token before calling any participant, so that a second use of it cannot
         # disturb the first.
-        snapshot = await self._opening.take_over(token.fence, token.snapshot)
-        choices = RestoreOptions(if_diverged=if_diverged)
-        restoring = RestoreSteps(self._setting, self._operation("restore"), choices)
-        restoring.go_on_from(token, snapshot)
+        snapshot = await self._store_handle.take_over(token.fence, token.snapshot)
+        options = RestoreOptions(if_diverged=if_diverged)
+        restoring = RestoreSteps(self._context, self._operation("restore"), options)
+        restoring.adopt_token(token, snapshot)
         execution = Execution(RESTORE_TAKING_OVER, restoring, {"restore_timeout_s": token.left_s})
-        await self._go(execution)
+        await self._execute(execution)
         return outcome_builder.restore_outcome(execution, restoring)
 
     # -- save with a deadline (S14 to S16) -------------------------------------------------------
@@ -474,7 +481,7 @@ class SnapshotEngine:
             finish: Runs once at the end. If the save published, no other operation runs before it.
         """
         outcome: SaveOutcome | None = None
-        silent, clearing = list[str](), None
+        silent, preempting = list[str](), None
         try:
             while outcome is None or _should_retry(outcome, budget):
                 if outcome is not None:
@@ -488,12 +495,12 @@ class SnapshotEngine:
                         outcome = outcome or Skipped(skip.reason, skip.detail)
                         break
                 silent += found
-                clearing = clearing or asyncio.ensure_future(self._clear_the_way(budget))
-                outcome = await self._try_in_turn(budget, then, finish, silent, wait=bool(found))
+                preempting = preempting or asyncio.ensure_future(self._keep_preempting(budget))
+                outcome = await self._try_with_locks(budget, then, finish, silent, wait=bool(found))
         finally:
-            if clearing is not None:
-                clearing.cancel()
-        if isinstance(outcome, Skipped) and self._opening.is_open:
+            if preempting is not None:
+                preempting.cancel()
+        if isinstance(outcome, Skipped) and self._store_handle.is_open:
             self.observer.ended(outcome)
         if finish is not None and not isinstance(outcome, Saved):
             await finish(outcome)
@@ -507,18 +514,18 @@ class SnapshotEngine:
         """
         operation, silent = self._operation("save"), list[str]()
 
-        async def ask(participant: Participant) -> None:
-            names = await operation.call(participant, "leave_out_silent", budget.answer_s)
+        async def leave_out(participant: Participant) -> None:
+            names = await operation.call(participant, "leave_out_silent", budget.response_timeout_s)
             silent.extend(names or ())
 
-        asking = gather_or_cancel(map(ask, self.participants))
-        limit_s = min(4 * budget.answer_s, budget.last_s - now_s())
-        await call_before_pause(operation, "leave_out_silent", asking, limit_s)
+        calls = gather_or_cancel(map(leave_out, self.participants))
+        limit_s = min(4 * budget.response_timeout_s, budget.work_deadline_s - now_s())
+        await call_before_pause(operation, "leave_out_silent", calls, limit_s)
         if silent:
             log.warning("saving without these servers, which are silent: %s", ", ".join(silent))
         return tuple(sorted(silent))
 
-    async def _try_in_turn(
+    async def _try_with_locks(
         self,
         budget: SaveBudget,
         then: Then,
@@ -530,18 +537,23 @@ class SnapshotEngine:
         """Try once. With `wait`, first let the rollouts of newly lost servers move."""
 
         async def attempt() -> SaveOutcome:
-            self._hurrying = budget
+            self._deadline_budget = budget
             try:
                 # Rollouts can move to other servers only while nothing is held (S16).
-                await asyncio.sleep(min(budget.answer_s if wait else 0.0, budget.share_s()))
+                await asyncio.sleep(
+                    min(budget.response_timeout_s if wait else 0.0, budget.share_s())
+                )
                 outcome = await self._attempt(then, budget)
             finally:
-                self._hurrying = None
+                self._deadline_budget = None
             names = tuple(sorted(silent))
             return evolve(outcome, silent=names) if isinstance(outcome, Saved) else outcome
 
         try:
-            async with asyncio.timeout_at(budget.last_s) as waiting, self._turn("save_before"):
+            async with (
+                asyncio.timeout_at(budget.work_deadline_s) as waiting,
+                self._both_locks("save_before"),
+            ):
                 await self.open()
                 waiting.reschedule(None)
                 outcome = await self._observed(attempt(), skips=False)
@@ -551,9 +563,9 @@ class SnapshotEngine:
         except TimeoutError:
             if not waiting.expired():
                 raise
-            return self._in_the_way()
+            return self._blocked_outcome()
 
-    def _in_the_way(self) -> Skipped:
+    def _blocked_outcome(self) -> Skipped:
         """Return a `Skipped` that names what kept this save from getting the locks."""
         if self._holds.pauses:
             return Skipped(SkipReason.PAUSED, self._holds.pauses[0])
@@ -561,30 +573,30 @@ class SnapshotEngine:
         what = "exclusive(), or the store" if activity is None else activity.label
         return Skipped(SkipReason.ATTEMPT_IN_PROGRESS, f"waited for {what}")
 
-    async def _clear_the_way(self, budget: SaveBudget) -> None:
+    async def _keep_preempting(self, budget: SaveBudget) -> None:
         """Preempt other operations until cancelled, except a save with an earlier deadline (S15).
 
         It keeps polling, because more operations may be waiting for the locks ahead of this save.
         """
         while True:
-            if self._hurrying is None or self._hurrying.end_s > budget.end_s:
-                self._cut_short(budget)
+            if self._deadline_budget is None or self._deadline_budget.end_s > budget.end_s:
+                self._preempt(budget)
             await asyncio.sleep(PREEMPT_EVERY_S)
 
-    def _cut_short(self, budget: SaveBudget) -> None:
+    def _preempt(self, budget: SaveBudget) -> None:
         """Cancel or speed up the running work once it has used the time that it is allowed."""
         waited_s, execution = now_s() - budget.begun_s, self._execution
-        if self._chore is not None:
-            if waited_s >= budget.answer_s and not self._chore.expired():
-                self._chore.reschedule(now_s())
+        if self._preemptible_timeout is not None:
+            if waited_s >= budget.response_timeout_s and not self._preemptible_timeout.expired():
+                self._preemptible_timeout.reschedule(now_s())
         elif execution is not None and isinstance(
-            execution.performing, SaveSteps
+            execution.steps, SaveSteps
         ):  # this includes pauses
             step = execution.machine.step or ""
             allowed_s = dict.fromkeys(STOPPING, 0.0) | dict.fromkeys(WRITING, budget.reserve_s)
-            allowed_s["confirm"] = budget.answer_s
+            allowed_s["confirm"] = budget.response_timeout_s
             if step in RULES.releasing:
-                execution.performing.releasing.hurry(budget.answer_s)
+                execution.steps.releasing.shorten(budget.response_timeout_s)
             elif waited_s >= allowed_s.get(step, math.inf):
                 execution.cancel_step(Cause(step, AbortReason.CANCELLED, None, PREEMPTED))
 
@@ -615,7 +627,7 @@ class SnapshotEngine:
         left_s = left_s if timeout_s is None else seconds("timeout_s", timeout_s)
         while True:
             async with self._holds.for_pause(why):
-                pausing = PauseSteps(self._setting, await self._begin_pause(why), why, generations)
+                pausing = PauseSteps(self._context, await self._begin_pause(why), why, generations)
                 execution, end_s = (
                     Execution(PAUSE, pausing, {"prepare_timeout_s": left_s}),
                     now_s() + left_s,
@@ -647,7 +659,7 @@ class SnapshotEngine:
         await self.open()
         if snapshot := getattr(self.store, "unrestored", None):
             raise ValueError(f"{snapshot} has not been restored: call restore() before paused()")
-        await self._make_way()
+        await self._end_background_hold()
         operation = self._operation("pause")
         operation.fence = fence = await self.store.fence()
         operation.label = f"pause-{fence.incarnation}-{fence.sequence} ({why})"
@@ -657,13 +669,13 @@ class SnapshotEngine:
         """Run PAUSE until all rollouts are held, or release them and raise `PauseFailed`."""
         async with self.observer.watching():
             with gc_control.collections_deferred():
-                await self._go(execution, HOLDING)
+                await self._execute(execution, HOLDING)
             if not execution.machine.over and not execution.cancelled:
                 return
             execution.post(CANCELLED)  # in case the cancellation arrived just as the drain ended
-            await execution.go()
+            await execution.run()
             outcome = outcome_builder.failed_pause_outcome(
-                execution, pausing, self._leftovers.released(pausing.releasing)
+                execution, pausing, self._leftovers.record_release(pausing.releasing)
             )
         self.observer.ended(outcome)
         raise PauseFailed(outcome)
@@ -674,7 +686,7 @@ class SnapshotEngine:
         with gc_control.collections_deferred():
             cancelled = await held.let_go_shielded()
         async with self.observer.watching():
-            unreleased = self._leftovers.released(pausing.releasing)
+            unreleased = self._leftovers.record_release(pausing.releasing)
             active.outcome = outcome_builder.pause_outcome(held.execution, pausing, unreleased)
         self.observer.ended(active.outcome)
         if cancelled:
@@ -686,10 +698,10 @@ class SnapshotEngine:
         """Become the store's only writer. `save` and `restore` do this for you (F6)."""
         if self._handed_over:
             raise ValueError(
-                "this engine handed its restore over, and the store with it: save in the process "
-                "that took over, or call restore() here to begin anew"
+                "this engine passed its restore and its store to another process. Save in that "
+                "process, or call restore() here to start again"
             )
-        await self._opening.open()
+        await self._store_handle.open()
 
     async def close(self) -> None:
         """Wait for the operation in progress, then release the store.
@@ -697,13 +709,13 @@ class SnapshotEngine:
         It waits at most 10 s for threads that earlier saves left running, and logs those that
         remain. Rollouts that stay paused are not released, but resume when their leases expire.
         """
-        async with self._turn("close"):
+        async with self._both_locks("close"):
             if self._held is not None:
-                await self._held.leave()
+                await self._held.abandon()
                 self._held = None
             await self._leftovers.end()
             self.observer.closing()
-            await self._opening.close()
+            await self._store_handle.close()
 
     async def let_go(self) -> Mapping[str, frozenset[str]]:
         """End the hold of `save(then="stay_paused")` or `restore(until=...)`. Safe to repeat.
@@ -722,12 +734,12 @@ class SnapshotEngine:
             return {}
         await held.let_go()
         self._held = None
-        saving = held.execution.performing
-        silent: Mapping[str, frozenset[str]] = {}
+        saving = held.execution.steps
+        unconfirmed: Mapping[str, frozenset[str]] = {}
         if isinstance(saving, SaveSteps):
-            silent = self._leftovers.released(saving.releasing)
+            unconfirmed = self._leftovers.record_release(saving.releasing)
         outcome_builder.raise_bug(held.execution)
-        return silent
+        return unconfirmed
 
     @property
     def handed_over(self) -> bool:
@@ -743,36 +755,38 @@ class SnapshotEngine:
         """Return what the engine is doing now, or None if it is idle."""
         if self._execution is not None and not self._execution.machine.over:
             return self._execution.activity()
-        if (asking := self._asking) is not None:
-            return preflight_activity(asking, {**asking.waiting, **self._leftovers.waiting})
+        if (operation := self._in_preflight) is not None:
+            return preflight_activity(operation, {**operation.waiting, **self._leftovers.waiting})
         return None
 
     @asynccontextmanager
-    async def _turn(self, what: str) -> AsyncIterator[None]:
+    async def _both_locks(self, what: str) -> AsyncIterator[None]:
         """Hold both locks. Raises ValueError if the caller would wait for itself."""
         self._holds.refuse_inside(what)
         async with self._lock.take(what), self._holds.lock:
             yield
 
-    async def _make_way(self) -> None:
+    async def _end_background_hold(self) -> None:
         """End the background hold of an earlier operation, such as the first half of a restore.
 
         Raises:
             ValueError: Rollouts are staying paused after a save. They are not released.
         """
         if self._held is not None and not self._handed_over and not self._held.over:
-            raise ValueError("rollouts stay paused since the last snapshot: call let_go() first")
+            raise ValueError(
+                "rollouts are still paused after the last snapshot. Call let_go() first"
+            )
         await self.let_go()
         self._handed_over = False
 
     @asynccontextmanager
-    async def _doing_chore(self, timeout_s: float | None = None) -> AsyncIterator[asyncio.Timeout]:
+    async def _preemptible(self, timeout_s: float | None = None) -> AsyncIterator[asyncio.Timeout]:
         """Run work outside a table, which a save with a deadline may time out early (S15)."""
         try:
-            async with asyncio.timeout(timeout_s) as self._chore:
-                yield self._chore
+            async with asyncio.timeout(timeout_s) as self._preemptible_timeout:
+                yield self._preemptible_timeout
         finally:
-            self._chore = None
+            self._preemptible_timeout = None
 
     async def _observed(
         self, operation: Coroutine[Any, Any, OutcomeT], *, skips: bool = True
@@ -801,14 +815,14 @@ class SnapshotEngine:
         trace = Trace(kind, asyncio.get_running_loop().time)
         operation = Operation(kind, self.participants, trace)
         operation.lease_s = self.config.lease_s
-        operation.left_behind = self._leftovers.take
+        operation.left_behind = self._leftovers.track
         return operation
 
-    async def _go(self, execution: Execution, until: str | None = None) -> None:
+    async def _execute(self, execution: Execution, until: str | None = None) -> None:
         """Make this the engine's current execution, and run it to its end or to `until`."""
         self._execution, self._last_trace = execution, execution.operation.trace
         try:
-            await execution.go(until)
+            await execution.run(until)
         except BaseException:
             self._execution = None
             raise
@@ -818,7 +832,7 @@ def _should_retry(outcome: SaveOutcome, budget: SaveBudget) -> TypeGuard[Skipped
     """Return whether another try may succeed in the time that is left."""
     if (
         not isinstance(outcome, Skipped | Aborted)
-        or now_s() + 2 * SAVE_RETRY_DELAY_S >= budget.last_s
+        or now_s() + 2 * SAVE_RETRY_DELAY_S >= budget.work_deadline_s
     ):
         return False
     return outcome.reason in TRANSIENT or _is_server_failure(outcome)

@@ -1,9 +1,9 @@
 """Runs one operation through its table, and keeps its holds while the caller works.
 
-That task starts the step of the current state, then waits for an event: the step's result, its
-deadline, a lost hold or an outside cancellation. Each step has an epoch number, and events from an
-earlier epoch are dropped. The next step starts only after the previous one has ended, so an abort
-never runs concurrently with the work that it undoes.
+One task owns the operation. It starts the step of the current state, then waits for an event: the
+step's result, its deadline, a lost hold or an outside cancellation. Each step has an epoch number,
+and events from an earlier epoch are dropped. The next step starts only after the previous one has
+ended, so an abort never runs concurrently with the work that it undoes.
 """
 
 from __future__ import annotations
@@ -24,9 +24,6 @@ from quiesce.fsm.tables.save import CANCELLED, HOLD_LOST, LATE, OK
 from quiesce.fsm.tables.table import NO_DEADLINE, RUN, StateTable
 
 log = logger("quiesce.engine")
-
-# --------------------------------------------------------------------------------------------------
-# Runs one operation through its table, in a single task that owns both.
 
 
 UNSTOPPABLE = frozenset({"publish"})  # steps that are never cancelled, only left running (S2)
@@ -88,11 +85,11 @@ class Execution:
     def __init__(
         self,
         table: StateTable,
-        performing: OperationSteps,
+        steps: OperationSteps,
         left_s: Mapping[str, float] | None = None,
     ) -> None:
-        self.performing, self.operation = performing, performing.operation
-        self.machine, self.trace = Machine(table), performing.operation.trace
+        self.steps, self.operation = steps, steps.operation
+        self.machine, self.trace = Machine(table), steps.operation.trace
         self.cause: Cause | None = None
         self.cancelled = False
         self.pause_s = 0.0
@@ -110,9 +107,9 @@ class Execution:
         self._until_s: dict[str, float] = {}  # when each deadline that has started expires
         self._entered_s = self.trace.clock()
         self._epoch = 0
-        self._turned = False  # whether a failure has led to a different state than `ok` would
+        self._diverted = False  # whether a failure has led to a different state than `ok` would
         self._inbox: asyncio.Queue[QueuedEvent] = asyncio.Queue()
-        performing.post = self.post
+        steps.post = self.post
 
     def post(self, name: str, cause: Cause | None = None) -> None:
         """Queue an event that happened outside the running step."""
@@ -122,17 +119,17 @@ class Execution:
         """Abort with an outcome, unless the running step has ended by then (S15)."""
         self._inbox.put_nowait(QueuedEvent(CANCELLED, cause, self._epoch))
 
-    async def go(self, until: str | None = None) -> None:
+    async def run(self, until: str | None = None) -> None:
         """Run to a terminal state, or until the state `until` is entered.
 
-        In that case the state's step has not started, and calling `go` again continues from there.
+        In that case the state's step has not started, and calling `run` again continues from there.
         """
         try:
             while not self.machine.over and self.machine.state != until:
                 await self._run_current_state()
         finally:
             if self.machine.state != until:
-                await self.performing.renewal.stop()
+                await self.steps.renewal.stop()
 
     # -- status --------------------------------------------------------------------------------
 
@@ -170,9 +167,9 @@ class Execution:
         self._epoch += 1
         self._entered_s = self.trace.clock()
         task = asyncio.ensure_future(self._perform(step))
-        timer = self._arm(step)
+        timer = self._start_deadline_timer(step)
         try:
-            while not self._take(await self._next_event(), step):
+            while not self._handle_event(await self._next_event(), step):
                 pass
         finally:
             if timer is not None:
@@ -183,15 +180,15 @@ class Execution:
         """Run the step, and queue its success or failure as an event."""
         epoch = self._epoch
         try:
-            await getattr(self.performing, step)()
+            await getattr(self.steps, step)()
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and being_cancelled():
                 raise
-            self._inbox.put_nowait(QueuedEvent(*self._judge(step, error), epoch))
+            self._inbox.put_nowait(QueuedEvent(*self._classify_error(step, error), epoch))
         else:
             self._inbox.put_nowait(QueuedEvent(OK, None, epoch))
 
-    def _arm(self, step: str) -> asyncio.TimerHandle | None:
+    def _start_deadline_timer(self, step: str) -> asyncio.TimerHandle | None:
         """Start the timer for the step's deadline, and tell the hooks how much time is left.
 
         Steps that name the same deadline share its time.
@@ -210,7 +207,7 @@ class Execution:
 
     def _seconds(self, deadline: str) -> float:
         """Return the full time limit of the deadline with this configuration key."""
-        seconds: float = getattr(self.performing.setting.config, deadline)
+        seconds: float = getattr(self.steps.engine_context.config, deadline)
         return self._left_s.get(deadline, seconds)
 
     async def _next_event(self) -> QueuedEvent:
@@ -221,17 +218,17 @@ class Execution:
             self.cancelled = True
             return QueuedEvent(CANCELLED)
 
-    def _take(self, event: QueuedEvent, step: str) -> bool:
+    def _handle_event(self, event: QueuedEvent, step: str) -> bool:
         """Fire the event's transition, and return whether the state changed."""
         if event.epoch not in (None, self._epoch):
             self.trace.add("dropped", event.name, state=self.machine.state, epoch=event.epoch)
             return False
         row = self.machine.fire(event.name)
         moved = row.target != row.source
-        if moved and event.name != OK and not self._turned:
+        if moved and event.name != OK and not self._diverted:
             error = asyncio.CancelledError() if event.name == CANCELLED else TimeoutError()
-            self.cause = event.cause or self._judge(step, error)[1]
-            self._turned = row.target != self.machine.table.next(row.source, OK)
+            self.cause = event.cause or self._classify_error(step, error)[1]
+            self._diverted = row.target != self.machine.table.next(row.source, OK)
         took_s = self.trace.clock() - self._entered_s
         if moved and self._holds_rollouts and self.machine.table.states[row.source].rollouts != RUN:
             self.pause_s += took_s
@@ -257,20 +254,16 @@ class Execution:
 
     # -- classifying errors --------------------------------------------------------------------
 
-    def _judge(self, step: str, error: BaseException) -> tuple[str, Cause]:
+    def _classify_error(self, step: str, error: BaseException) -> tuple[str, Cause]:
         """Return the event and cause for a step's error, and record a bug or a rejection."""
         raised = error.__cause__ if isinstance(error, HookFailed) else error
         if isinstance(raised, SnapshotRejected):
             self.operation.rejected = raised
-        self.operation.note_bug(step, error)
+        self.operation.record_bug(step, error)
         event, cause = classify_error(step, error)
         if cause.reason is AbortReason.TIMEOUT and not str(error):
             cause = evolve(cause, detail=self.operation.waited_for())
         return event, cause
-
-
-# --------------------------------------------------------------------------------------------------
-# Keeps the holds of a pause, a save that stays paused, or a split restore in the background.
 
 
 class BackgroundHold:
@@ -278,7 +271,7 @@ class BackgroundHold:
 
     def __init__(self, execution: Execution) -> None:
         self.execution = execution
-        self._task = asyncio.ensure_future(self._keep_up())
+        self._task = asyncio.ensure_future(self._run_to_end())
 
     @property
     def over(self) -> bool:
@@ -291,7 +284,7 @@ class BackgroundHold:
         A save then releases all participants. The first half of a split restore only stops
         renewing.
         """
-        self.execution.performing.let_go.set()
+        self.execution.steps.let_go.set()
         await asyncio.wait({self._task})
         self._task.result()
 
@@ -312,20 +305,23 @@ class BackgroundHold:
                 cancelled = True
         return cancelled
 
-    async def leave(self) -> None:
+    async def abandon(self) -> None:
         """Stop without releasing anything, so that the holds end when their leases expire."""
         self.execution.post(CANCELLED)
         await asyncio.wait({self._task})
 
-    async def _keep_up(self) -> None:
+    async def _run_to_end(self) -> None:
         """Run the operation to its end, and log it if a lost hold ended it."""
         execution = self.execution
-        await execution.go()
+        await execution.run()
         if any(
             row.event == HOLD_LOST and row.source != row.target for row in execution.machine.fired
         ):
             # For a restore this is normal, because the other process's activation ends the holds.
             level = logging.WARNING if execution.operation.kind == "save" else logging.INFO
             log.log(
-                level, "%s is not held any more: %s", execution.operation.label, execution.cause
+                level,
+                "%s no longer holds its participants: %s",
+                execution.operation.label,
+                execution.cause,
             )

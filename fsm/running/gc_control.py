@@ -69,12 +69,12 @@ class _BlockHolder:
 @contextmanager
 def collections_deferred(*, held: bool = False) -> Iterator[None]:
     """Defer garbage collections during the block, as `defer_collections` does."""
-    stretch = _BlockHolder()
-    defer_collections(stretch, held=held)
+    holder = _BlockHolder()
+    defer_collections(holder, held=held)
     try:
         yield
     finally:
-        resume_collections(stretch)
+        resume_collections(holder)
 
 
 _bulk_lock = threading.Lock()

@@ -15,8 +15,8 @@ from quiesce.fsm.running.operation_steps import ParticipantRelease
 
 log = logger("quiesce.engine")
 
-# --------------------------------------------------------------------------------------------------
-# The locks that allow only one operation at a time (S8, U5).
+CLOSE_WAIT_S = 10.0
+PUBLISH, PARTICIPANT_THREAD = "publish", "a thread of a participant"
 
 
 class OperationLock:
@@ -87,16 +87,10 @@ class HoldLock:
 def deadlock_error(what: str, block: str) -> ValueError:
     """Return the error for calling `what` inside `block`, where it would deadlock."""
     nests = (what, block) == ("exclusive", "paused")
-    way_out = "put paused() inside of exclusive()" if nests else "call it after"
-    return ValueError(f"{what} inside of {block}() would wait for itself: {way_out}")
-
-
-# --------------------------------------------------------------------------------------------------
-# Tracks the unfinished work of earlier operations, which can block the next save.
-
-
-CLOSE_WAIT_S = 10.0
-PUBLISH, PARTICIPANT_THREAD = "publish", "a thread of a participant"
+    advice = "put paused() inside of exclusive()" if nests else "call it after the block"
+    return ValueError(
+        f"{what} inside of {block}() would wait for itself. To avoid this deadlock, {advice}"
+    )
 
 
 class Leftovers:
@@ -113,26 +107,26 @@ class Leftovers:
         self.running: dict[asyncio.Future[Any], str] = {}
         self._pending: ParticipantRelease | None = None
 
-    def take(self, step: str, future: asyncio.Future[Any]) -> None:
+    def track(self, step: str, future: asyncio.Future[Any]) -> None:
         """Track work that may keep running after its step has ended. `step` is "" for a thread."""
         if step:
-            log.warning("%r outlived its deadline and is left behind", step)
+            log.warning("%r missed its deadline and could not be stopped. It is left running", step)
         self.running[future] = step or PARTICIPANT_THREAD
         future.add_done_callback(self._untrack_finished)
 
     @property
     def waiting(self) -> Mapping[str, tuple[str, ...]]:
         """For each participant, the servers whose release has to be retried."""
-        silent = {} if self._pending is None else self._pending.silent()
-        return {name: tuple(sorted(servers)) for name, servers in silent.items()}
+        unconfirmed = {} if self._pending is None else self._pending.unconfirmed()
+        return {name: tuple(sorted(servers)) for name, servers in unconfirmed.items()}
 
-    def released(self, release: ParticipantRelease) -> Mapping[str, frozenset[str]]:
+    def record_release(self, release: ParticipantRelease) -> Mapping[str, frozenset[str]]:
         """Remember the release if it is incomplete, and return the unconfirmed servers."""
-        silent = release.silent()
-        self._pending = release if silent else None
-        return silent
+        unconfirmed = release.unconfirmed()
+        self._pending = release if unconfirmed else None
+        return unconfirmed
 
-    async def settle(self, attempt: Operation) -> None:
+    async def check_clear(self, attempt: Operation) -> None:
         """Retry a pending release, and raise `Skip` if any leftover still blocks a save (S7)."""
         running = sorted(set(self.running.values()))
         if PUBLISH in running:
@@ -141,7 +135,7 @@ class Leftovers:
             raise Skip(SkipReason.PREVIOUS_CUT_RUNNING, ", ".join(running))
         if (pending := self._pending) is not None:
             await pending.one_round(attempt)
-            if self.released(pending):
+            if self.record_release(pending):
                 raise Skip(SkipReason.RELEASE_PENDING, pending.failure().detail)
 
     async def end(self) -> None:
@@ -154,7 +148,7 @@ class Leftovers:
             await asyncio.wait(threads, timeout=CLOSE_WAIT_S)
         left = [what for future, what in self.running.items() if not future.done()]
         if left := sorted(what for what in left if what != PUBLISH):  # the store logs a publish
-            log.warning("closed; left running: %s", ", ".join(left))
+            log.warning("The engine closed while this work was still running: %s", ", ".join(left))
 
     def _untrack_finished(self, future: asyncio.Future[Any]) -> None:
         self.running.pop(future, None)

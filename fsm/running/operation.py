@@ -34,7 +34,7 @@ NAMES_SHOWN = 100
 GRACE_S = 0.5
 HOLDING_HOOKS = frozenset({"prepare", "fence"})
 IO_ERROR = "io_error"  # a server's code for an I/O error (specs/wire.md)
-SLOW_STORE = "the store: look whether its disk answers"
+SLOW_STORE = "the store (check that its disk responds)"
 
 
 class HoldLost(Exception):
@@ -94,8 +94,8 @@ def classify_error(step: str, error: BaseException) -> tuple[str, Cause]:
             why = AbortReason.IO_ERROR if code == IO_ERROR else reason
             cause = Cause(step, why, participant, str(error) or type(error).__name__, code)
             return (failed if event == FAILED else event), cause
-    lacking = any(kind.__name__ == _OUT_OF_MEMORY for kind in type(error).__mro__)
-    reason = AbortReason.EXHAUSTED if lacking else AbortReason.BUG
+    out_of_memory = any(kind.__name__ == _OUT_OF_MEMORY for kind in type(error).__mro__)
+    reason = AbortReason.EXHAUSTED if out_of_memory else AbortReason.BUG
     return failed, Cause(step, reason, participant, repr(error), code)
 
 
@@ -106,9 +106,9 @@ def representative_error(error: BaseException) -> BaseException:
     """
     if not isinstance(error, BaseExceptionGroup):
         return error
-    answers = [representative_error(raised) for raised in error.exceptions]
-    bugs = (answer for answer in answers if classify_error("", answer)[1].reason is AbortReason.BUG)
-    return next(bugs, answers[0])
+    results = [representative_error(raised) for raised in error.exceptions]
+    bugs = (result for result in results if classify_error("", result)[1].reason is AbortReason.BUG)
+    return next(bugs, results[0])
 
 
 class Operation:
@@ -117,8 +117,8 @@ class Operation:
     Attributes:
         kind: "save", "pause" or "restore".
         label: The operation's name in logs.
-        told: The participants that need a release, in the order in which they were called. Each is
-            added before its call is made (S6).
+        to_release: The participants that need a release, in the order in which they were called.
+            Each is added before its call is made (S6).
         holding: The participants that confirmed a hold, and so have a lease to renew.
         waiting: The names that each participant is waiting for in this step, shown in the status.
         budget: The time budget of a save with a deadline, until the save has its outcome.
@@ -137,7 +137,7 @@ class Operation:
         self.budget: SaveBudget | None = None
         self.facts: dict[str, dict[str, Any]] = {}
         self.unreleased: dict[str, frozenset[str]] = {}
-        self.told: dict[str, Participant] = {}
+        self.to_release: dict[str, Participant] = {}
         self.holding: dict[str, Participant] = {}
         self.waiting: dict[str, tuple[str, ...]] = {}
         self._renewing = set[str]()
@@ -195,19 +195,19 @@ class Operation:
     # -- calling participants ------------------------------------------------------------------
 
     async def call(
-        self, participant: Participant, name: str, seen: object, *, tell: bool = False
+        self, participant: Participant, name: str, argument: object, *, needs_release: bool = False
     ) -> Any:
         """Call one hook and trace it. Any failure is raised as `HookFailed`.
 
         Args:
-            seen: The hook's argument.
-            tell: Add the participant to `told` before the call.
+            argument: The hook's argument.
+            needs_release: Add the participant to `to_release` before the call.
         """
         hook = overridden_hook(participant, name)
         if hook is None:
             return None
-        if tell:
-            self.told.setdefault(participant.name, participant)
+        if needs_release:
+            self.to_release.setdefault(participant.name, participant)
         waited_for = name != "renew"  # a renewal runs concurrently with the step's own hook
         if waited_for:
             self.waiting[participant.name] = ()
@@ -216,12 +216,12 @@ class Operation:
         begun_s = self.trace.clock()
         outcome = "ok"
         try:
-            answer = await hook(seen)
+            result = await hook(argument)
             if name in HOLDING_HOOKS:
                 self.holding[participant.name] = participant
-            return answer
+            return result
         except BaseException as error:
-            failed = self._failed(participant, name, error)
+            failed = self._wrap_error(participant, name, error)
             outcome = "cancelled" if failed is None else repr(error)
             if failed is None:
                 raise
@@ -242,7 +242,7 @@ class Operation:
             try:
                 await stack.__aexit__(None if error is None else type(error), error, None)
             except BaseException as raised:
-                if (failed := self._failed(self.participants[name], "seal", raised)) is None:
+                if (failed := self._wrap_error(self.participants[name], "seal", raised)) is None:
                     raise
                 raise failed from failed.__cause__
             finally:
@@ -264,15 +264,15 @@ class Operation:
     async def _describe(self, participant: Participant) -> dict[str, Any]:
         """Return the participant's topology as the manifest stores it. Raises `HookFailed`."""
         try:
-            said = await participant.describe()
+            topology = await participant.describe()
         except BaseException as error:
-            failed = self._failed(participant, "describe", error)
+            failed = self._wrap_error(participant, "describe", error)
             if failed is None:
                 raise
             raise failed from failed.__cause__
-        return _json_copy(participant.name, "describe", said)
+        return _json_copy(participant.name, "describe", topology)
 
-    def _failed(
+    def _wrap_error(
         self, participant: Participant, hook: str, error: BaseException
     ) -> HookFailed | None:
         """Wrap a hook's error in `HookFailed`, or return None for a cancellation from outside.
@@ -282,11 +282,11 @@ class Operation:
         """
         if isinstance(error, asyncio.CancelledError) and being_cancelled():
             return None
-        answer = representative_error(error)
-        self.note_bug(hook, answer)
-        return HookFailed(participant.name, hook, answer)
+        result = representative_error(error)
+        self.record_bug(hook, result)
+        return HookFailed(participant.name, hook, result)
 
-    def note_bug(self, step: str, error: BaseException) -> None:
+    def record_bug(self, step: str, error: BaseException) -> None:
         """Remember the first bug, to raise it after all participants have been released (S9)."""
         if classify_error(step, error)[1].reason is AbortReason.BUG and self.bug is None:
             self.bug = error
@@ -309,9 +309,9 @@ class Operation:
         """
         if facts is None:
             return
-        said = self.facts.setdefault(participant, {})
-        said.update(_json_copy(participant, "facts", facts, but_for=_is_private_key))
-        said.update((key, facts[key]) for key in facts if _is_private_key(key))
+        stored = self.facts.setdefault(participant, {})
+        stored.update(_json_copy(participant, "facts", facts, skip_key=_is_private_key))
+        stored.update((key, facts[key]) for key in facts if _is_private_key(key))
 
     def public_facts(self) -> dict[str, dict[str, Any]]:
         """Return the facts for the manifest, without the temporary keys that start with `_`."""
@@ -326,7 +326,7 @@ def _is_private_key(key: Any) -> bool:
 
 
 def _json_copy(
-    participant: str, what: str, said: Any, but_for: Callable[[Any], bool] = lambda _: False
+    participant: str, what: str, facts: Any, skip_key: Callable[[Any], bool] = lambda _: False
 ) -> dict[str, Any]:
     """Return a JSON copy of a mapping, because its owner may change it before it is written.
 
@@ -334,9 +334,9 @@ def _json_copy(
         HookFailed: A snapshot cannot hold the mapping. The cause is a `BadValue` (S12).
     """
     try:
-        if not isinstance(said, Mapping):
-            raise BadValue(what, f"a value of type {type(said).__name__} instead of a mapping")
-        mapping = {key: value for key, value in said.items() if not but_for(key)}
+        if not isinstance(facts, Mapping):
+            raise BadValue(what, f"a value of type {type(facts).__name__} instead of a mapping")
+        mapping = {key: value for key, value in facts.items() if not skip_key(key)}
         text = encoded(mapping, what)
         if len(text) > MANIFEST_BYTES:  # fail now rather than in the seal, after a longer pause
             raise BadValue(what, f"{len(text)} bytes; {TOO_LONG}")
@@ -393,9 +393,9 @@ async def _cancel_or_abandon(
 
 async def gather_all(calls: Iterable[Coroutine[Any, Any, Any]]) -> None:
     """Run all calls concurrently to completion, even if some fail, then raise the first failure."""
-    for answer in await asyncio.gather(*calls, return_exceptions=True):
-        if isinstance(answer, BaseException):
-            raise answer
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
 
 
 async def gather_or_cancel(calls: Iterable[Coroutine[Any, Any, Any]]) -> None:

@@ -26,8 +26,10 @@ from quiesce.fsm.running.operation import (
 from quiesce.fsm.tables.save import HOLD_LOST
 from quiesce.fsm.tables.table import NO_DEADLINE, StateTable, TableError
 
-# --------------------------------------------------------------------------------------------------
-# Renews the leases during an operation, and reports lost holds (S4, H3).
+AnchorSource = Callable[[], Anchor | None]
+Barrier = Callable[[], AbstractAsyncContextManager[None]]
+
+RETRY_PAUSE_S = 1.0
 
 
 class Renewal:
@@ -41,21 +43,21 @@ class Renewal:
     and left running. Servers refuse whatever it still sends for a hold that has ended (H1).
 
     Attributes:
-        past_losses: Keep renewing the other holds after one is lost. `lost` may then be called more
-            than once.
+        continue_after_loss: Keep renewing the other holds after one is lost. `lost` may then be
+            called more than once.
     """
 
     def __init__(
         self,
         operation: Operation,
-        view: Callable[[Participant], Attempt | Restore],
+        hook_context: Callable[[Participant], Attempt | Restore],
         every_s: float,
         lost: Callable[[Cause], None],
     ) -> None:
-        self._operation, self._view = operation, view
+        self._operation, self._hook_context = operation, hook_context
         self._every_s, self._lost = every_s, lost
         self._task: asyncio.Task[None] | None = None
-        self.past_losses = False
+        self.continue_after_loss = False
 
     def start(self, *, at_once: bool = False) -> None:
         """Start renewing. With `at_once`, the first round runs now instead of after `every_s`."""
@@ -71,41 +73,41 @@ class Renewal:
     async def check(self) -> None:
         """Run one round now, and raise `HoldLost` if any hold has been lost."""
         limit_s, holding = self._operation.lease_s / 2, dict(self._operation.holding)
-        silent, running = set(holding), set(holding)
+        unconfirmed, running = set(holding), set(holding)
 
         async def renew(participant: Participant) -> None:
             try:
-                await self._operation.call(participant, "renew", self._view(participant))
-                silent.discard(participant.name)
+                await self._operation.call(participant, "renew", self._hook_context(participant))
+                unconfirmed.discard(participant.name)
             finally:
                 running.discard(participant.name)
 
         def left_behind(task: asyncio.Task[None]) -> None:
             self._operation.left_behind(f"renew of {', '.join(sorted(running))}", task)
 
-        everyone = gather_all if self.past_losses else gather_or_cancel
+        everyone = gather_all if self.continue_after_loss else gather_or_cancel
         try:
             await with_hard_timeout(everyone(map(renew, holding.values())), limit_s, left_behind)
         except HookFailed as failed:
             raise HoldLost(f"{failed.participant}: {failed.__cause__}") from failed
         except TimeoutError as late:
-            names = ", ".join(sorted(silent))
+            names = ", ".join(sorted(unconfirmed))
             raise HoldLost(f"not renewed within {limit_s:g} s: {names}") from late
 
     async def _loop(self, pause_s: float) -> None:
         """Renew the leases after `pause_s` and then periodically, and report any that is lost."""
         loop = asyncio.get_running_loop()
-        kept_s = loop.time()
+        renewed_s = loop.time()
         while True:
             await asyncio.sleep(pause_s)
             pause_s = self._every_s
             try:
                 await self.check()
-                kept_s = loop.time()
+                renewed_s = loop.time()
             except HoldLost as error:
-                if not _is_timeout(error) or loop.time() - kept_s >= self._operation.lease_s / 2:
+                if not _is_timeout(error) or loop.time() - renewed_s >= self._operation.lease_s / 2:
                     self._lost(Cause("renew", AbortReason.HOLD_LOST, None, str(error)))
-                    if not self.past_losses:
+                    if not self.continue_after_loss:
                         return
 
 
@@ -115,14 +117,6 @@ def _is_timeout(error: HoldLost) -> bool:
     if isinstance(cause, HookFailed):
         cause = cause.__cause__
     return isinstance(cause, (Unavailable, TimeoutError))
-
-
-# --------------------------------------------------------------------------------------------------
-# The base class for the steps of an operation, and the engine state that they share.
-
-
-AnchorSource = Callable[[], Anchor | None]
-Barrier = Callable[[], AbstractAsyncContextManager[None]]
 
 
 @define
@@ -159,34 +153,38 @@ class OperationSteps:
                 where = f"table {table.name!r}: step {step!r}"
                 if not inspect.iscoroutinefunction(getattr(cls, step, None)):
                     write = f"write `async def {step}` in {cls.__name__}"
-                    raise TableError(f"{where} does nothing: {write}")
+                    raise TableError(f"{where} is not implemented: {write}")
                 if deadline != NO_DEADLINE and not hasattr(EngineConfig, deadline):
                     raise TableError(f"{where} has a deadline that EngineConfig lacks: {deadline}")
 
-    def __init__(self, setting: EngineContext, operation: Operation) -> None:
-        self.setting, self.operation = setting, operation
+    def __init__(self, engine_context: EngineContext, operation: Operation) -> None:
+        self.engine_context, self.operation = engine_context, operation
         self.post: Callable[[str, Cause | None], None] = lambda *_: None
         self.let_go = asyncio.Event()
-        every_s = setting.config.renew_every_s
-        self.renewal = Renewal(operation, self.view, every_s, self._hold_lost)
+        every_s = engine_context.config.renew_every_s
+        self.renewal = Renewal(operation, self.hook_context, every_s, self._hold_lost)
 
-    def view(self, participant: Participant) -> Attempt | Restore:
+    def hook_context(self, participant: Participant) -> Attempt | Restore:
         """Return the context to pass to this participant's hooks."""
         raise NotImplementedError
 
     def call(
-        self, participant: Participant, hook: str, *, tell: bool = False
+        self, participant: Participant, hook: str, *, needs_release: bool = False
     ) -> Coroutine[Any, Any, Any]:
-        """Call a participant's hook. `tell` marks it as needing a release afterwards."""
-        return self.operation.call(participant, hook, self.view(participant), tell=tell)
+        """Call a participant's hook. `needs_release` marks it as needing a release afterwards."""
+        return self.operation.call(
+            participant, hook, self.hook_context(participant), needs_release=needs_release
+        )
 
-    def calling(self, hook: str, *, tell: bool = False) -> ParticipantCall:
+    def calling(self, hook: str, *, needs_release: bool = False) -> ParticipantCall:
         """Return a function that runs `call` with this hook for a given participant."""
-        return lambda participant: self.call(participant, hook, tell=tell)
+        return lambda participant: self.call(participant, hook, needs_release=needs_release)
 
-    async def collect(self, participant: Participant, hook: str, *, tell: bool = False) -> None:
+    async def collect(
+        self, participant: Participant, hook: str, *, needs_release: bool = False
+    ) -> None:
         """Call a hook, and keep the facts that it returns."""
-        facts = await self.call(participant, hook, tell=tell)
+        facts = await self.call(participant, hook, needs_release=needs_release)
         self.operation.add_facts(participant.name, facts)
 
     def _hold_lost(self, cause: Cause) -> None:
@@ -194,15 +192,8 @@ class OperationSteps:
         self.post(HOLD_LOST, cause)
 
 
-# --------------------------------------------------------------------------------------------------
-# Releases participants, in the same way after a save, an abort and a restore (S6).
-
-
-RETRY_PAUSE_S = 1.0
-
-
 class ParticipantRelease:
-    """Calls one hook on all participants in `operation.told`, callees first, despite failures.
+    """Calls one hook on everyone in `operation.to_release`, callees first, despite failures.
 
     It retries for a limited number of rounds. The ranks share the time of a round, so an
     unresponsive rank cannot use up the time of later ones. That matters because the last rank
@@ -213,21 +204,21 @@ class ParticipantRelease:
     dispatch opens first to the confirmed servers and later to the rest.
     """
 
-    def __init__(self, performing: OperationSteps, hook: str) -> None:
-        self.operation, self._config = performing.operation, performing.setting.config
-        self._call, self._hook = performing.call, hook
-        self._opened: dict[str, frozenset[str]] = {}
+    def __init__(self, steps: OperationSteps, hook: str) -> None:
+        self.operation, self._config = steps.operation, steps.engine_context.config
+        self._call, self._hook = steps.call, hook
+        self._released: dict[str, frozenset[str]] = {}
         self._stuck: set[str] = set()
         self._why: dict[str, str] = {}
-        self._patience_s: float | None = None
+        self._call_limit_s: float | None = None
         self._waits: dict[asyncio.Timeout, float] = {}  # the timeout and start of each open call
 
-    def hurry(self, patience_s: float) -> None:
+    def shorten(self, patience_s: float) -> None:
         """Limit each call to `patience_s`, and start no further round (S15).
 
         Cancelling the step instead would leave the later ranks held.
         """
-        self._patience_s = patience_s
+        self._call_limit_s = patience_s
         for wait, begun_s in self._waits.items():
             if not wait.expired():
                 wait.reschedule(begun_s + patience_s)
@@ -239,25 +230,25 @@ class ParticipantRelease:
                 await asyncio.sleep(RETRY_PAUSE_S)
             if await self.one_round(self.operation):
                 return
-            if self.operation.budget or self._patience_s:
+            if self.operation.budget or self._call_limit_s:
                 break
         raise self.failure()
 
-    def silent(self) -> dict[str, frozenset[str]]:
+    def unconfirmed(self) -> dict[str, frozenset[str]]:
         """Return each unconfirmed participant, with its unconfirmed servers or else its name."""
         unreleased = self.operation.unreleased
         return {
             name: unreleased.get(name, frozenset({name}))
-            for name in self.operation.told
-            if name in unreleased or name not in self._opened
+            for name in self.operation.to_release
+            if name in unreleased or name not in self._released
         }
 
     def failure(self) -> NotReleased:
         """Return an error that names the unconfirmed servers, and any reasons that were given."""
-        silent = frozenset[str]().union(*self.silent().values())
-        names = ", ".join(sorted(silent))
+        unconfirmed = frozenset[str]().union(*self.unconfirmed().values())
+        names = ", ".join(sorted(unconfirmed))
         why = "; ".join(filter(None, map(self._why.get, self.operation.unreleased)))
-        return NotReleased(silent, f"{names}: {why}" if why not in ("", names) else names)
+        return NotReleased(unconfirmed, f"{names}: {why}" if why not in ("", names) else names)
 
     async def one_round(self, waiting: Operation) -> bool:
         """Try once to release all participants, and return whether all confirmed.
@@ -268,35 +259,39 @@ class ParticipantRelease:
         """
         operation, now = self.operation, asyncio.get_running_loop().time
         if waiting is not operation:
-            self._patience_s = None  # otherwise a slow participant could never confirm
+            self._call_limit_s = None  # otherwise a slow participant could never confirm
         end_s = now() + waiting.within_budget_s(self._config.resume_timeout_s)
         step_until_s = operation.until_s
-        silent: frozenset[str] = frozenset()
+        unconfirmed: frozenset[str] = frozenset()
         for ranks_left, rank in zip(
             range(len(operation.ranks), 0, -1), reversed(operation.ranks), strict=True
         ):
             # Hooks see this as `remaining_s`, so they can report their silent servers in time.
             operation.until_s = now() + max(0.0, end_s - now()) / ranks_left
-            told = [participant for participant in rank if participant.name in operation.told]
-            await asyncio.gather(*(self._let_go(participant, silent) for participant in told))
-            silent = silent.union(*operation.unreleased.values())
+            to_release = [
+                participant for participant in rank if participant.name in operation.to_release
+            ]
+            await asyncio.gather(
+                *(self._release_one(participant, unconfirmed) for participant in to_release)
+            )
+            unconfirmed = unconfirmed.union(*operation.unreleased.values())
         operation.until_s = step_until_s
         return not operation.unreleased
 
-    async def _let_go(self, participant: Participant, silent: frozenset[str]) -> None:
-        """Release one participant. `silent` has the servers of earlier ranks still unconfirmed."""
-        if self._opened.get(participant.name) == silent:
+    async def _release_one(self, participant: Participant, unconfirmed: frozenset[str]) -> None:
+        """Release one participant. `unconfirmed` names the pending servers of earlier ranks."""
+        if self._released.get(participant.name) == unconfirmed:
             return
-        error = await self._try(participant)
+        error = await self._call_hook(participant)
         if error is None:
             self.operation.unreleased.pop(participant.name, None)
-            self._opened[participant.name] = silent
+            self._released[participant.name] = unconfirmed
         else:
             names = error.names if isinstance(error, NotReleased) else frozenset({participant.name})
             self.operation.unreleased[participant.name] = names
             self._why[participant.name] = error.detail if isinstance(error, Refused) else str(error)
 
-    async def _try(self, participant: Participant) -> BaseException | None:
+    async def _call_hook(self, participant: Participant) -> BaseException | None:
         """Call the hook, and return the error if it did not confirm.
 
         A stuck call does not delay the release of others, and is not repeated while it is running.
@@ -314,7 +309,7 @@ class ParticipantRelease:
         trace = self.operation.trace
         begun_s = trace.clock()
         call = self._call(participant, self._hook)
-        wait = asyncio.timeout(self._patience_s)
+        wait = asyncio.timeout(self._call_limit_s)
         self._waits[wait] = begun_s
         try:
             async with wait:

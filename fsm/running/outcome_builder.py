@@ -43,7 +43,7 @@ def save_outcome(execution: Execution, saving: SaveSteps) -> SaveOutcome:
         raise asyncio.CancelledError
     phases = execution.trace.phases()
     stays = execution.machine.state == STAYING
-    unreleased = {} if stays else saving.releasing.silent()
+    unreleased = {} if stays else saving.releasing.unconfirmed()
     if saving.publication is not None and saving.publication.published:
         assert saving.draft is not None
         facts, durable = execution.operation.public_facts(), saving.publication.durable
@@ -96,11 +96,11 @@ def restore_outcome(execution: Execution, restoring: RestoreSteps) -> Restored:
     raise_bug(execution)
     if execution.machine.state == "failed":
         aborted = any(row.target == "aborting" for row in execution.machine.fired)
-        release = restoring.dropping if aborted else restoring.activation
-        silent = sorted(name for names in release.silent().values() for name in names)
+        release = restoring.rollback_release if aborted else restoring.activation
+        unconfirmed = sorted(name for names in release.unconfirmed().values() for name in names)
         raise RestoreFailed(
-            f"{execution.cause or 'activation'}: not confirmed by {', '.join(silent)}; start these "
-            f"servers afresh and call {_retry_hint(execution)}, the snapshot is untouched"
+            f"{execution.cause or 'activation'}: not confirmed by {', '.join(unconfirmed)}. The "
+            f"snapshot is untouched. Restart these servers and call {_retry_hint(execution)}"
         )
     if execution.cancelled:
         raise asyncio.CancelledError
@@ -110,10 +110,10 @@ def restore_outcome(execution: Execution, restoring: RestoreSteps) -> Restored:
                 raise rejected
             raise rejected.of(restoring.snapshot.id) from rejected
         assert execution.cause is not None, "a restore that was rolled back has a cause"
-        first = "" if execution.cause.reason in RETRYABLE else "put that right, then "
+        first = "" if execution.cause.reason in RETRYABLE else "fix the cause, then "
         raise RestoreFailed(
-            f"{execution.cause}; everything was rolled back, the snapshot is untouched: "
-            f"{first}call {_retry_hint(execution)}"
+            f"{execution.cause}. Everything was rolled back, and the snapshot is untouched. To "
+            f"retry, {first}call {_retry_hint(execution)}"
         )
     snapshot = restoring.snapshot
     return Restored(

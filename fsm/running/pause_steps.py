@@ -26,22 +26,26 @@ class PauseSteps(SaveSteps, tables=[PAUSE]):
     """
 
     def __init__(
-        self, setting: EngineContext, operation: Operation, why: str, generations: Generations
+        self,
+        engine_context: EngineContext,
+        operation: Operation,
+        why: str,
+        generations: Generations,
     ) -> None:
-        super().__init__(setting, operation, None)
+        super().__init__(engine_context, operation, None)
         self.why, self.generations = why, generations
         self.policy_version: int | None = None
         self.lost: Cause | None = None
-        self.renewal.past_losses = True  # keep the other holds if one is lost (U3)
+        self.renewal.continue_after_loss = True  # keep the other holds if one is lost (U3)
 
-    def view(self, participant: Participant) -> Pause:
+    def hook_context(self, participant: Participant) -> Pause:
         """Return the context to pass to this participant's hooks."""
         return Pause(
             participant.name,
             self.operation,
             None,
             "calls" if self.generations == "finish" else "none",
-            self.setting.config.straggler,
+            self.engine_context.config.straggler,
             self.anchor,
             why=self.why,
             generations=self.generations,
@@ -63,7 +67,7 @@ class PauseSteps(SaveSteps, tables=[PAUSE]):
         This is not a step. The trainer calls it during `hold`.
         """
         self.policy_version, operation = policy_version, self.operation
-        self.anchor = self.setting.anchor()
+        self.anchor = self.engine_context.anchor()
         calls = gather_all(map(self.calling("new_weights"), operation.participants.values()))
 
         def too_late() -> TimeoutError:
@@ -117,7 +121,9 @@ class ActivePause:
         if type(version) is not int or not 0 <= version < 1 << 63:
             raise ValueError(f"the policy version must be an int >= 0, not {version!r:.80}")
         if self._pausing.let_go.is_set():
-            raise ValueError("this pause is over: call set_policy_version() inside of its block")
+            raise ValueError(
+                "this pause has ended. Call set_policy_version() inside the paused() block"
+            )
         await self._pausing.new_weights(version)
 
     async def forget_policy_version(self) -> None:
@@ -135,6 +141,6 @@ def check_pause_label(why: object) -> None:
     """Raise ValueError unless a pause's label is one short, printable line."""
     if not (isinstance(why, str) and 0 < len(why) <= MAX_LABEL_CHARS and why.isprintable()):
         raise ValueError(
-            f"paused() takes its reason as one line of at most {MAX_LABEL_CHARS} letters, such as "
-            f"'weights', not {why!r:.80}"
+            f"paused() takes its reason as one line of at most {MAX_LABEL_CHARS} characters, such "
+            f"as 'weights', not {why!r:.80}"
         )

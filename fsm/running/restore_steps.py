@@ -52,7 +52,7 @@ def snapshot_selector(snapshot: SnapshotWanted, anchor: AnchorWanted | None) -> 
     """Convert the arguments of `restore` to a selector. Raises ValueError for invalid ones."""
     if snapshot is not None and anchor is not None:
         raise ValueError(
-            "give snapshot= or anchor=, not both: each of them names what to go back to"
+            "pass snapshot= or anchor=, not both, because each selects the snapshot to restore"
         )
     if snapshot is not None:
         if not isinstance(snapshot, str | os.PathLike):
@@ -60,10 +60,10 @@ def snapshot_selector(snapshot: SnapshotWanted, anchor: AnchorWanted | None) -> 
             raise ValueError(f"snapshot must be an id or a path, not a {kind}: {snapshot!r}")
         return SnapshotSelector(snapshot=os.fspath(snapshot))
     if isinstance(anchor, Anchor):
-        return SnapshotSelector(anchor=anchor.__eq__, asked=str(anchor))
+        return SnapshotSelector(anchor=anchor.__eq__, description=str(anchor))
     if callable(anchor):
         return SnapshotSelector(
-            anchor=anchor, asked=f"anchor={getattr(anchor, '__name__', anchor)!s}"
+            anchor=anchor, description=f"anchor={getattr(anchor, '__name__', anchor)!s}"
         )
     if anchor is not None:
         raise ValueError(
@@ -72,15 +72,18 @@ def snapshot_selector(snapshot: SnapshotWanted, anchor: AnchorWanted | None) -> 
     return NEWEST
 
 
-def check_token(token: object, choices: RestoreOptions) -> None:
+def check_token(token: object, options: RestoreOptions) -> None:
     """Raise ValueError if the token is invalid, or is combined with a choice of snapshot."""
     if token is not None and not isinstance(token, RestoreToken):
         raise ValueError(
-            f"restore(...) takes the token of a restore that is handed over, not {token!r}; to go "
-            f"back to a snapshot write restore(snapshot=...)"
+            f"the first argument of restore() must be a RestoreToken, not {token!r}. To go back "
+            "to a snapshot, use restore(snapshot=...)"
         )
-    if token is not None and choices.wanted.chosen:
-        raise ValueError("the token's restore has its snapshot already: choose where it begins")
+    if token is not None and options.wanted.chosen:
+        raise ValueError(
+            "the token already determines the snapshot. Pass snapshot= or anchor= to the "
+            "restore() that creates the token"
+        )
 
 
 class RestoreSteps(OperationSteps, tables=RESTORES):
@@ -88,45 +91,45 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
 
     def __init__(
         self,
-        setting: EngineContext,
+        engine_context: EngineContext,
         operation: Operation,
-        choices: RestoreOptions | None = None,
+        options: RestoreOptions | None = None,
     ) -> None:
-        super().__init__(setting, operation)
-        self.choices = choices or RestoreOptions()
+        super().__init__(engine_context, operation)
+        self.options = options or RestoreOptions()
         self.snapshot: SavedSnapshot | None = None
         self._begun = False  # whether this process has called `Store.begin_restore`
         self.activation = ParticipantRelease(self, "resume")
-        self.dropping = ParticipantRelease(self, "rollback")
+        self.rollback_release = ParticipantRelease(self, "rollback")
 
-    def view(self, participant: Participant) -> Restore:
+    def hook_context(self, participant: Participant) -> Restore:
         """Return the context to pass to this participant's hooks."""
-        foreign = self.choices.if_foreign == "take_over"
-        going_back = self.choices.wanted.chosen
-        root = getattr(self.setting.store, "root", None)
+        foreign = self.options.if_foreign == "take_over"
+        going_back = self.options.wanted.chosen
+        root = getattr(self.engine_context.store, "root", None)
         return Restore(
             participant.name, self.operation, self.snapshot, foreign, going_back, root,
-            self.choices.if_diverged, getattr(self.setting.store, "log_access", None),
+            self.options.if_diverged, getattr(self.engine_context.store, "log_access", None),
         )  # fmt: skip
 
     async def discover(self) -> None:
         """Find and verify the snapshot to restore, or raise `SnapshotRejected`."""
-        topology, choices = await self.operation.topology(), self.choices
-        self.snapshot = await self.setting.store.newest(
-            topology, self.operation.formats, if_bad=choices.if_bad, wanted=choices.wanted
+        topology, options = await self.operation.topology(), self.options
+        self.snapshot = await self.engine_context.store.newest(
+            topology, self.operation.formats, if_bad=options.if_bad, wanted=options.wanted
         )
-        if self.snapshot is None and self.choices.if_none == "raise":
+        if self.snapshot is None and self.options.if_none == "raise":
             why = 'holds no snapshot; pass if_none="start"'
             raise SnapshotRejected("(none)", "the root", why, way_out="")
 
     async def fence(self) -> None:
         """Begin the restore in the store, start renewing leases, and pause all participants."""
         # The choice to go back must be durable before any participant is fenced (R9).
-        chosen = self.snapshot if self.choices.wanted.chosen else None
+        chosen = self.snapshot if self.options.wanted.chosen else None
         self._begun = True
-        self.operation.fence = await self.setting.store.begin_restore(chosen)
+        self.operation.fence = await self.engine_context.store.begin_restore(chosen)
         self.renewal.start()
-        await self.operation.callers_first(self.calling("fence", tell=True))
+        await self.operation.callers_first(self.calling("fence", needs_release=True))
 
     async def load_data_plane(self) -> None:
         """Have the participants that store rows stage their saved state."""
@@ -143,7 +146,7 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
 
         async def stage(participant: Participant) -> None:
             if participant.restore_step == step:
-                await self.collect(participant, "restore", tell=True)
+                await self.collect(participant, "restore", needs_release=True)
 
         await self.operation.callees_first(stage)
 
@@ -159,28 +162,28 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
             label=operation.label,
             snapshot=None if self.snapshot is None else self.snapshot.id,
             formats=operation.formats,
-            told=tuple(operation.told),
+            told=tuple(operation.to_release),
             holding=tuple(operation.holding),
             facts=_copy_facts(operation.facts),
             left_s=left_s,
         )
 
-    def go_on_from(self, token: RestoreToken, snapshot: SavedSnapshot | None) -> None:
+    def adopt_token(self, token: RestoreToken, snapshot: SavedSnapshot | None) -> None:
         """Adopt the state of the process that issued the token."""
         operation, self.snapshot = self.operation, snapshot
         operation.fence, operation.label = token.fence, token.label
         operation.facts = _copy_facts(token.facts)
         by_name = operation.participants
-        operation.told.update({name: by_name[name] for name in token.told})
+        operation.to_release.update({name: by_name[name] for name in token.told})
         operation.holding.update({name: by_name[name] for name in token.holding})
 
     async def take_over(self) -> None:
         """Call `take_over` on the participants that the first process held, and fence the rest."""
-        told = frozenset(self.operation.told)
+        to_release = frozenset(self.operation.to_release)
 
         async def take(participant: Participant) -> None:
-            hook = "take_over" if participant.name in told else "fence"
-            await self.call(participant, hook, tell=True)
+            hook = "take_over" if participant.name in to_release else "fence"
+            await self.call(participant, hook, needs_release=True)
 
         self.renewal.start()
         await self.operation.callers_first(take)
@@ -193,12 +196,12 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
             await self.operation.callers_first(self.calling("reconcile"))
         # This is the last point at which an expired lease can still roll the restore back (R1).
         await self.renewal.check()
-        await self.setting.store.restored(self.snapshot)
+        await self.engine_context.store.restored(self.snapshot)
 
     async def resume(self) -> None:
         """Stop renewing leases, and have all participants activate their staged state."""
         await self.renewal.stop()
-        self.operation.told |= self.operation.participants
+        self.operation.to_release |= self.operation.participants
         await self.activation.rounds()
 
     async def rollback(self) -> None:
@@ -208,15 +211,19 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         that. A crash in between leaves the choice in force (R9).
         """
         await self.renewal.stop()
-        await self.dropping.rounds()
+        await self.rollback_release.rounds()
         if not self._begun:
             return
         try:
-            async with asyncio.timeout(self.setting.config.seal_timeout_s):
-                await self.setting.store.withdraw()
+            async with asyncio.timeout(self.engine_context.config.seal_timeout_s):
+                await self.engine_context.store.withdraw()
         except (OSError, TimeoutError) as error:  # saves now have to wait for a restore
-            log.warning("going back was not withdrawn: %r; call restore() again", error)
+            log.warning(
+                "Could not undo the choice of snapshot after the rollback (%r). Call restore() "
+                "again before the next save",
+                error,
+            )
 
 
 def _copy_facts(facts: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
-    return {name: dict(said) for name, said in facts.items()}
+    return {name: dict(values) for name, values in facts.items()}

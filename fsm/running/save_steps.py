@@ -32,7 +32,7 @@ OUTDATED_S = 0.3  # A precopy that ended less than this long ago is not repeated
 
 
 async def call_before_pause(
-    operation: Operation, hook: str, asking: Coroutine[Any, Any, None], limit_s: float
+    operation: Operation, hook: str, calls: Coroutine[Any, Any, None], limit_s: float
 ) -> None:
     """Await the calls of a hook that runs before anything is paused.
 
@@ -46,7 +46,7 @@ async def call_before_pause(
         return Skip(SkipReason.PARTICIPANT, f"{hook} took longer than {limit_s:g} s: {who}")
 
     try:
-        await with_hard_timeout(asking, limit_s, partial(operation.left_behind, hook), too_late)
+        await with_hard_timeout(calls, limit_s, partial(operation.left_behind, hook), too_late)
     except HookFailed as failed:
         if isinstance(failed.__cause__, Skip):
             raise failed.__cause__ from None
@@ -61,20 +61,20 @@ class SaveSteps(OperationSteps, tables=SAVES):
 
     def __init__(
         self,
-        setting: EngineContext,
+        engine_context: EngineContext,
         operation: Operation,
         anchor: Anchor | None,
         last_saved: Fence | None = None,
     ) -> None:
-        super().__init__(setting, operation)
+        super().__init__(engine_context, operation)
         self.anchor, self.last_saved = anchor, last_saved
         self.draft: Draft | None = None
         self.publication: Publication | None = None
         self.releasing = ParticipantRelease(self, "resume")
 
-    def view(self, participant: Participant) -> Attempt:
+    def hook_context(self, participant: Participant) -> Attempt:
         """Return the context to pass to this participant's hooks."""
-        config, budget = self.setting.config, self.operation.budget
+        config, budget = self.engine_context.config, self.operation.budget
         return Attempt(
             participant.name,
             self.operation,
@@ -84,7 +84,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
             self.anchor,
             self.last_saved,
             releases_at_cut=config.release_at == "cut" and budget is None,
-            answer_timeout_s=None if budget is None else budget.answer_s,
+            answer_timeout_s=None if budget is None else budget.response_timeout_s,
         )
 
     async def preflight(self) -> None:
@@ -95,12 +95,12 @@ class SaveSteps(OperationSteps, tables=SAVES):
             InvariantError: A hook has a bug.
             ValueError: The store has a snapshot that has not been restored.
         """
-        limit_s = self.operation.within_budget_s(self.setting.config.prepare_timeout_s)
-        asking = self.operation.callers_first(self.calling("preflight"))
-        await call_before_pause(self.operation, "preflight", asking, limit_s)
+        limit_s = self.operation.within_budget_s(self.engine_context.config.prepare_timeout_s)
+        calls = self.operation.callers_first(self.calling("preflight"))
+        await call_before_pause(self.operation, "preflight", calls, limit_s)
         try:
             async with asyncio.timeout(limit_s):
-                self.draft = await self.setting.store.begin(self.operation.fence)
+                self.draft = await self.engine_context.store.begin(self.operation.fence)
         except TimeoutError as late:
             raise Skip(SkipReason.NO_ROOM, f"waited {limit_s:g} s for {SLOW_STORE}") from late
         except OSError as error:
@@ -127,12 +127,12 @@ class SaveSteps(OperationSteps, tables=SAVES):
 
     async def pause(self) -> None:
         """Have all participants stop sending new work."""
-        await self.operation.callers_first(self.calling("pause", tell=True))
+        await self.operation.callers_first(self.calling("pause", needs_release=True))
 
     async def prepare(self) -> None:
         """Start renewing leases, and have all participants stop accepting new work."""
         self.renewal.start()
-        await self.operation.callers_first(self.calling("prepare", tell=True))
+        await self.operation.callers_first(self.calling("prepare", needs_release=True))
 
     async def drain(self) -> None:
         """Wait until the state of every participant has stopped changing."""
@@ -144,26 +144,29 @@ class SaveSteps(OperationSteps, tables=SAVES):
 
     async def cut(self) -> None:
         """Call the `cut` hooks while rows cannot change, then check that all stayed paused."""
-        async with self.setting.cutting, self._barrier():
-            self._settle_anchor()
-            before = self.setting.hold_offs
+        async with self.engine_context.cutting, self._barrier():
+            self._fix_anchor()
+            before = self.engine_context.hold_offs
             await self.operation.callers_first(lambda participant: self.collect(participant, "cut"))
             # With a barrier, the trainer's changes already wait for the end of the cut.
-            if self.setting.barrier is None and self.setting.hold_offs != before:
-                raise TrainerMoved("snapshots were held off during the cut")
+            if self.engine_context.barrier is None and self.engine_context.hold_offs != before:
+                raise TrainerMoved("the trainer entered hold_off() during the cut")
         # The check waits for Gym, so it runs outside the barrier (S3), and after the cut (S4).
         await self.renewal.check()
 
     async def seal(self) -> None:
         """Close the parts that are still open, write the manifest and make the draft durable."""
         await self.operation.exit_deferred()
-        await self.setting.store.seal(self._draft(), await self._body())
+        await self.engine_context.store.seal(self._draft(), await self._manifest_body())
 
     async def publish(self) -> None:
         """Give the snapshot its final name, or raise `NotPublished`."""
-        self.publication = await self.setting.store.publish(self._draft())
+        self.publication = await self.engine_context.store.publish(self._draft())
         if not self.publication.published:
-            why = self.publication.why or "the folder was claimed before its rename happened"
+            why = (
+                self.publication.why
+                or "the unpublished folder was deleted before it could be renamed"
+            )
             raise NotPublished(why)
 
     async def stay(self) -> None:
@@ -195,32 +198,36 @@ class SaveSteps(OperationSteps, tables=SAVES):
         with suppress(HookFailed):  # The save has already failed, and any bug has been recorded.
             await self.operation.exit_deferred(NotPublished("the save was aborted"))
         try:
-            await self.setting.store.discard(draft)
+            await self.engine_context.store.discard(draft)
         except OSError as error:
             # The folder stays unpublished either way, and the next start deletes it.
             self.operation.trace.add("note", "discard failed", error=repr(error))
 
-    async def announce(self) -> None:
+    async def call_after_publish(self) -> None:
         """Call every `after_publish` hook. This is not a step, and failures are only logged."""
         for participant in self.operation.participants.values():
-            limit_s = self.operation.within_budget_s(self.setting.config.resume_timeout_s)
+            limit_s = self.operation.within_budget_s(self.engine_context.config.resume_timeout_s)
             try:
                 async with asyncio.timeout(limit_s):
-                    await participant.after_publish(self.view(participant))
+                    await participant.after_publish(self.hook_context(participant))
             except Exception as error:  # noqa: BLE001  a participant can raise anything
-                log.warning("%s was not told of the new snapshot: %r", participant.name, error)
+                log.warning(
+                    "The after_publish hook of %s failed: %r. The snapshot is valid",
+                    participant.name,
+                    error,
+                )
 
     # -- helpers -------------------------------------------------------------------------------
 
-    def _settle_anchor(self) -> None:
+    def _fix_anchor(self) -> None:
         """Make the trainer's current checkpoint the snapshot's anchor (R6).
 
         The rows and the controller's state are taken at this instant too, and the trainer may have
         written a new checkpoint during the drain.
         """
-        if self.setting.held_off:
-            raise TrainerMoved("the trainer held snapshots off when the cut was due")
-        anchor = self.setting.anchor()
+        if self.engine_context.held_off:
+            raise TrainerMoved("the trainer was inside hold_off() when the cut was due")
+        anchor = self.engine_context.anchor()
         if anchor is None and self.anchor is not None:
             raise TrainerMoved(f"{self.anchor} is gone, and there is no newer checkpoint yet")
         self.anchor = anchor
@@ -233,21 +240,21 @@ class SaveSteps(OperationSteps, tables=SAVES):
     @asynccontextmanager
     async def _barrier(self) -> AsyncIterator[None]:
         """Hold the lock that keeps rows from changing, if any, and trace the wait for it."""
-        if self.setting.barrier is None:
+        if self.engine_context.barrier is None:
             yield
             return
         begun_s = self.operation.trace.clock()
-        async with self.setting.barrier():
+        async with self.engine_context.barrier():
             waited_s = self.operation.trace.clock() - begun_s
             self.operation.trace.add("note", "barrier", waited_s=waited_s)
             yield
 
-    async def _body(self) -> dict[str, Any]:
+    async def _manifest_body(self) -> dict[str, Any]:
         """Return the manifest's fields that the engine supplies to `Store.seal`."""
         return {
             "anchor": self.anchor,
             "topology": await self.operation.topology(),
             "formats": self.operation.formats,
             "facts": self.operation.public_facts(),
-            "config": asdict(self.setting.config),
+            "config": asdict(self.engine_context.config),
         }

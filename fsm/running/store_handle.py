@@ -61,10 +61,12 @@ class StoreHandle:
         There is no deadline, because nothing is held yet and nothing can proceed without a store.
         """
         loop = asyncio.get_running_loop()
-        said = loop.call_later(WARN_AFTER_S, log.warning, "opening waits for %s", SLOW_STORE)
+        warning = loop.call_later(
+            WARN_AFTER_S, log.warning, "Opening is slow. Still waiting for %s", SLOW_STORE
+        )
         try:
             await self.store.open()
             self.is_open = True
         finally:
-            said.cancel()
+            warning.cancel()
             self._task = None

@@ -11,13 +11,13 @@ from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved, SaveOutcome, Skipped
 from quiesce.fsm.tables.save import RULES
 
-# --------------------------------------------------------------------------------------------------
-# Divides the time of a save with a deadline among its steps (S14).
-
-
 MAX_RESPONSE_S = 5.0
 RELEASE_S = 1.0  # a release gets this much even after the deadline (S6)
 PREEMPTED = "save_before() needed the time"
+
+MIN_INTERVAL_S = 1.0
+CREDIT_S = 60.0  # the longest stretch of cheap saves that pays for a later, expensive one
+GROWTH = 8.0  # relative to the longest recent interval
 
 
 def now_s() -> float:
@@ -43,12 +43,12 @@ class SaveBudget:
         return self.begun_s + self.total_s
 
     @property
-    def last_s(self) -> float:
+    def work_deadline_s(self) -> float:
         """The time by which everything except the release must be done."""
         return self.end_s - min(RELEASE_S, self.total_s / 20)
 
     @property
-    def answer_s(self) -> float:
+    def response_timeout_s(self) -> float:
         """How long a server may take to respond to a short message before it counts as silent."""
         return min(MAX_RESPONSE_S, self.total_s / 10)
 
@@ -63,14 +63,18 @@ class SaveBudget:
 
     def deadline_s(self, step: str) -> float:
         """Return the time at which the step is late."""
-        return max(self.end_s, now_s() + RELEASE_S) if step in RULES.releasing else self.last_s
+        return (
+            max(self.end_s, now_s() + RELEASE_S)
+            if step in RULES.releasing
+            else self.work_deadline_s
+        )
 
     def target_s(self, step: str) -> float:
         """Return the deadline that the step's hooks see. Overrunning it a little does not abort.
 
         Servers give up on stragglers at the target of `prepare`, so that of `drain` must be later.
         """
-        left_s = max(0.0, self.last_s - now_s())
+        left_s = max(0.0, self.work_deadline_s - now_s())
         patience_s = max(left_s - self.reserve_s, left_s / 10)
         shares_s = {
             "pause": left_s / 10,
@@ -78,15 +82,6 @@ class SaveBudget:
             "drain": patience_s + min(patience_s, (left_s - patience_s) / 4),
         }
         return now_s() + shares_s[step] if step in shares_s else self.deadline_s(step)
-
-
-# --------------------------------------------------------------------------------------------------
-# The automatic interval: save as often as the rollouts can afford (S18).
-
-
-MIN_INTERVAL_S = 1.0
-CREDIT_S = 60.0  # the longest stretch of cheap saves that pays for a later, expensive one
-GROWTH = 8.0  # relative to the longest recent interval
 
 
 class AutoInterval:

@@ -44,7 +44,7 @@ HOLD = StateTable("hold", OPEN, EVENTS, (
     _line(FENCED,    PARKED,   stage=STAGED,    rollback=OPEN,  **_LET_GO),
     # Only here does resume activate. Rollback, lapse and a newer fence drop the staged state (R1).
     _line(STAGED,    PARKED,   resume=OPEN,     rollback=OPEN,  **_LET_GO),
-), rules=Rules(unaided=frozenset({LAPSE})))
+), rules=Rules(spontaneous=frozenset({LAPSE})))
 # fmt: on
 CLOSED = frozenset(HOLD.states) - {OPEN}
 STOPPING = frozenset({CLOSING, FENCING})  # no new work, but work in flight continues

@@ -35,5 +35,5 @@ RECOVER = StateTable("recover", "playing", EVENTS, (
     end("over", EVENTS),
     end("recovered", EVENTS),
     end("started_over", EVENTS),
-), dict.fromkeys(STEPS, NO_DEADLINE), Rules(unaided=frozenset({OK, FAILED})))
+), dict.fromkeys(STEPS, NO_DEADLINE), Rules(spontaneous=frozenset({OK, FAILED})))
 # fmt: on

@@ -28,7 +28,7 @@ RULES = Rules(
     abort="aborting",
     failures=frozenset({FAILED, LATE, HOLD_LOST, CANCELLED}),
     releasing=frozenset({"resume", "rollback"}),
-    unaided=frozenset({FAILED, LATE}),
+    spontaneous=frozenset({FAILED, LATE}),
 )
 DEADLINES = {
     "discover": "restore_timeout_s",

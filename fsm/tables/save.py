@@ -45,7 +45,7 @@ RULES = Rules(
     abort="aborting",
     failures=frozenset({FAILED, LATE, HOLD_LOST, CANCELLED}),
     releasing=frozenset({"resume", "abort"}),
-    unaided=frozenset({FAILED, LATE, CLAIMED}),
+    spontaneous=frozenset({FAILED, LATE, CLAIMED}),
 )
 DEADLINES = {
     "precopy": "precopy_timeout_s",
@@ -131,12 +131,12 @@ def stay_paused(save: StateTable) -> StateTable:
     because the rollouts would run without a controller. The holds then end with their leases (S11).
     """
     publish = save.state_of("publish")
-    go_on = dict.fromkeys((OK, FAILED, LATE, HOLD_LOST), publish.moves[OK])
+    release = dict.fromkeys((OK, FAILED, LATE, HOLD_LOST), publish.moves[OK])
     before = save.before(publish)
     lines = (
         *before,
         evolve(publish, moves={**publish.moves, OK: STAYING}),
-        TableState(STAYING, {**go_on, CANCELLED: "left_paused"}, "stay", PARKED),
+        TableState(STAYING, {**release, CANCELLED: "left_paused"}, "stay", PARKED),
         *save.lines[len(before) + 1 :],
         end("left_paused", rollouts=PARKED),
     )

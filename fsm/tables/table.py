@@ -64,14 +64,14 @@ class Rules:
         abort: The state that every failure leads to before the first `IRREVOCABLE` step.
         failures: The events that report a failure. Every state before that step must handle each.
         releasing: The steps that release rollouts. Only these may lead from held to running.
-        unaided: The events that need no participant's cooperation, such as a failure or a deadline.
-            They alone must be enough to reach a terminal state from any state.
+        spontaneous: The events that need no participant's cooperation, such as a failure or a
+            deadline. They alone must be enough to reach a terminal state from any state.
     """
 
     abort: str | None = None
     failures: frozenset[str] = frozenset()
     releasing: frozenset[str] = frozenset()
-    unaided: frozenset[str] = frozenset()
+    spontaneous: frozenset[str] = frozenset()
 
 
 @frozen
@@ -218,13 +218,13 @@ def _reachability_problems(table: StateTable) -> Iterator[str]:
 
 def _termination_problems(table: StateTable) -> Iterator[str]:
     """Check that every state can reach a resting state without a participant's cooperation."""
-    if not table.rules.unaided:
+    if not table.rules.spontaneous:
         return
     resting = table.terminal or {table.initial}
-    alone = [row for row in table.rows() if row.event in table.rules.unaided]
+    alone = [row for row in table.rows() if row.event in table.rules.spontaneous]
     for line in table.lines:
         if not resting & reachable(alone, line.name):
-            events = ", ".join(sorted(table.rules.unaided))
+            events = ", ".join(sorted(table.rules.spontaneous))
             yield f"state {line.name!r} can wait for ever: no path of {events} leads to an end"
 
 
@@ -247,20 +247,20 @@ def _failure_problems(table: StateTable) -> Iterator[str]:
     before = revocable_states(table)
     if not before:
         steps = ", ".join(sorted(IRREVOCABLE))
-        yield f"no way leads to a step that nothing undoes ({steps}): give a state one of them"
+        yield f"no path leads to an irrevocable step. Give a state one of these steps: {steps}"
     for state in before:
         moves = table.states[state].moves
         optional = table.states[state].step in OPTIONAL
         for event in sorted(rules.failures):
             fine = {rules.abort, STAY}
-            if optional and event in rules.unaided:
+            if optional and event in rules.spontaneous:
                 fine.add(moves["ok"])
             if event not in moves:
                 yield f"state {state!r} has no row for {event!r}: every failure leads to an end"
             elif moves[event] not in fine:
                 row = Row(state, event, moves[event])
                 yield f"row {row}: nothing is irrevocable yet, so it has to lead to {rules.abort!r}"
-            elif moves[event] == STAY and event in rules.unaided:
+            elif moves[event] == STAY and event in rules.spontaneous:
                 yield f"row {Row(state, event, STAY)}: a failure may not be ignored here"
 
 
@@ -273,7 +273,10 @@ def _publish_problems(table: StateTable) -> Iterator[str]:
         if line.step != "publish":
             continue
         if "failed" in line.moves:
-            yield f"row {Row(line.name, 'failed', line.moves['failed'])}: only a won claim says so"
+            yield (
+                f"row {Row(line.name, 'failed', line.moves['failed'])}: publish may not handle "
+                "`failed`, because only `claimed` proves that nothing was published"
+            )
         for event in sorted(rules.failures & line.moves.keys()):
             if line.moves[event] == rules.abort:
                 yield f"row {Row(line.name, event, line.moves[event])}: only `claimed` may abort"

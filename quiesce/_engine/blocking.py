@@ -94,7 +94,7 @@ class BlockingEngine:
         self._loop = asyncio.new_event_loop()
         # A daemon thread, so that a trainer that dies without `close` does not hang. Its holds then
         # end when their leases expire.
-        self._thread = threading.Thread(target=self._own, name="quiesce", daemon=True)
+        self._thread = threading.Thread(target=self._run_loop, name="quiesce", daemon=True)
         self._thread.start()
 
     # -- the methods of Engine -------------------------------------------------------------------
@@ -106,12 +106,12 @@ class BlockingEngine:
 
     def save_before(self, seconds: Duration, then: Then = "resume") -> SaveOutcome:
         """Save within a deadline, even after a background error. See `Engine.save_before`."""
-        self._outside("save_before")
+        self._check_no_deadlock("save_before")
         return self.call(self._engine.save_before(seconds, then))
 
     def hand_over(self, *servers: str, seconds: Duration = 60.0) -> SaveOutcome:
         """Move the rollouts of these servers to other replicas. See `Engine.hand_over`."""
-        self._outside("hand_over")
+        self._check_no_deadlock("hand_over")
         return self.call(self._engine.hand_over(*servers, seconds=seconds))
 
     def estimate(self) -> Estimate | None:
@@ -124,9 +124,9 @@ class BlockingEngine:
 
         The block cannot be cancelled, so leave it yourself once `Preemption.noticed` is true.
         """
-        watcher = NoticePoller(notices, self._engine.save_before)
-        with watcher.catching(), self.entered(watcher.watching()):
-            yield watcher.preemption
+        poller = NoticePoller(notices, self._engine.save_before)
+        with poller.catching(), self.entered(poller.watching()):
+            yield poller.preemption
 
     def let_go(self) -> Mapping[str, frozenset[str]]:
         """End the hold that a save or a restore has kept. See `Engine.let_go`."""
@@ -170,7 +170,7 @@ class BlockingEngine:
         until: Until | None = None,
     ) -> Restored | RestoreToken:
         """Restore the newest snapshot, or go back to a chosen one. See `Engine.restore`."""
-        self._outside("restore")
+        self._check_no_deadlock("restore")
         # The type is widened because `Engine.restore` tells its overloads apart at run time.
         restore: Callable[..., Coroutine[Any, Any, Restored | RestoreToken]] = self._engine.restore
         return self.call(
@@ -218,7 +218,7 @@ class BlockingEngine:
     def exclusive(self, what: str) -> Iterator[list[SaveOutcome]]:
         """Keep other saves out of the block, and save when it ends. See `Engine.exclusive`."""
         self.check()
-        self._outside("exclusive")
+        self._check_no_deadlock("exclusive")
         with self.entered(self._engine.exclusive(what)) as outcomes, self._inside("exclusive"):
             yield outcomes
 
@@ -261,9 +261,9 @@ class BlockingEngine:
         """Close the engine and end its thread. Safe to repeat. See `Engine.close`."""
         if self._loop.is_closed():
             return
-        self._outside("close")
+        self._check_no_deadlock("close")
         try:
-            self.call(self._end())
+            self.call(self._cancel_calls_and_close())
         finally:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
@@ -281,8 +281,8 @@ class BlockingEngine:
         """
         if self._loop.is_closed():
             coroutine.close()
-            raise ValueError("this engine is closed: make another one")
-        future = asyncio.run_coroutine_threadsafe(self._counted(coroutine), self._loop)
+            raise ValueError("this engine is closed. Create a new BlockingEngine")
+        future = asyncio.run_coroutine_threadsafe(self._tracked(coroutine), self._loop)
         try:
             while not wait({future}, timeout=SIGNALS_EVERY_S).done:
                 pass
@@ -306,13 +306,13 @@ class BlockingEngine:
 
     # -- internals -------------------------------------------------------------------------------
 
-    def _own(self) -> None:
+    def _run_loop(self) -> None:
         """Run the event loop. This is the body of the engine's thread."""
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
             runner.get_loop().run_forever()
 
-    async def _counted(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Await the coroutine, and track its task so that `_end` can cancel it."""
+    async def _tracked(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Await the coroutine, and track its task so that `close` can cancel it."""
         task = asyncio.current_task()
         assert task is not None, "a coroutine always runs in a task"
         self._calls.add(task)
@@ -321,7 +321,7 @@ class BlockingEngine:
         finally:
             self._calls.discard(task)
 
-    async def _end(self) -> None:
+    async def _cancel_calls_and_close(self) -> None:
         """Cancel leftover calls, then close the engine.
 
         The trainer is waiting only for this call. Any other one was interrupted by Ctrl-C at a
@@ -359,7 +359,7 @@ class BlockingEngine:
         finally:
             self._blocks.remove(block)
 
-    def _outside(self, what: str) -> None:
+    def _check_no_deadlock(self, what: str) -> None:
         """Raise if the trainer is inside `exclusive` or `paused`, where `what` would deadlock."""
         if self._blocks:
             raise deadlock_error(what, self._blocks[0])

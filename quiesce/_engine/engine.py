@@ -65,8 +65,8 @@ class Engine(SnapshotEngine):
         self._failures = FailureCounter(config.max_consecutive_failures)
         self.observer = self._watch = StatusReporter(self)
         self._estimator = Estimator(getattr(store, "root", None))
-        self.listen(self._failures.note)
-        self.listen(self._estimator.note)
+        self.listen(self._failures.record)
+        self.listen(self._estimator.record)
         self._timer_runs = False
 
     @asynccontextmanager
@@ -89,7 +89,7 @@ class Engine(SnapshotEngine):
         self._timer_runs = True
         try:
             async with asyncio.TaskGroup() as group:
-                timer = group.create_task(self._attempts())
+                timer = group.create_task(self._save_periodically())
                 try:
                     yield
                 finally:
@@ -121,7 +121,7 @@ class Engine(SnapshotEngine):
     ) -> SaveOutcome:
         """Save within `seconds`, reserving the estimated time for writing. Warn if skipped."""
         budget = SaveBudget(seconds)
-        if estimate := await self._estimator.estimate(budget.answer_s / 5):
+        if estimate := await self._estimator.estimate(budget.response_timeout_s / 5):
             budget = evolve(budget, write_s=estimate.write_s)
         outcome = await self._save_within(budget, then, finish)
         warn_if_skipped(outcome, budget.total_s)
@@ -150,7 +150,7 @@ class Engine(SnapshotEngine):
         gym = next((each for each in self.participants if isinstance(each, Gym)), None)
         if gym is None or not servers or not all(isinstance(name, str) for name in servers):
             raise ValueError(
-                'hand_over needs a Gym, and names of its servers: hand_over("tools/1")'
+                'hand_over needs a Gym participant and server names, as in hand_over("tools/1")'
             )
 
         async def leave(outcome: SaveOutcome) -> None:
@@ -161,8 +161,8 @@ class Engine(SnapshotEngine):
                 if isinstance(outcome, Saved):
                     await self.let_go()
 
-        async with gym.handing_over(servers, budget.answer_s):
-            left_s = max(budget.end_s - now_s(), budget.answer_s)
+        async with gym.handing_over(servers, budget.response_timeout_s):
+            left_s = max(budget.end_s - now_s(), budget.response_timeout_s)
             return await self._save_before(left_s, "stay_paused", leave)
 
     async def estimate(self) -> Estimate | None:
@@ -181,14 +181,14 @@ class Engine(SnapshotEngine):
             *notices: Each is a `Signal`, a `ray_drain()`, or a function that returns the seconds
                 left, or None if there is no notice. The default is SIGTERM with 30 s of grace.
         """
-        watcher = NoticePoller(notices, self.save_before)
-        with watcher.catching():
+        poller = NoticePoller(notices, self.save_before)
+        with poller.catching():
             try:
                 async with (
                     asyncio.timeout(None) as block,
-                    watcher.watching(lambda: block.reschedule(0)),
+                    poller.watching(lambda: block.reschedule(0)),
                 ):
-                    yield watcher.preemption
+                    yield poller.preemption
             except TimeoutError:
                 if not block.expired():
                     raise
@@ -218,20 +218,20 @@ class Engine(SnapshotEngine):
                 'Config(snapshot_attempt_interval_s="auto"), or the interval from `quiesce plan`'
             )
 
-    async def _attempts(self) -> None:
+    async def _save_periodically(self) -> None:
         """Save at the configured interval until cancelled."""
-        given = self.config.snapshot_attempt_interval_s
-        if given is None:
+        configured = self.config.snapshot_attempt_interval_s
+        if configured is None:
             return
         auto = AutoInterval(self.config, now_s())
         try:
             while True:
-                interval_s = auto.interval_s if given == "auto" else given
+                interval_s = auto.interval_s if configured == "auto" else configured
                 self._watch.set_interval(interval_s)
                 await asyncio.sleep(interval_s)
                 outcome = await self._save_when_due()
                 self._failures.check()
-                if given == "auto":
+                if configured == "auto":
                     auto.update(outcome, now_s())
         finally:
             self._watch.set_interval(None)
@@ -246,12 +246,14 @@ def _check_arguments(
     if isinstance(store, str | os.PathLike):
         raise ValueError(f"store is a path: use FolderStore({os.fspath(store)!r})")
     if missing := [name for name in _STORE_MEMBERS if not hasattr(store, name)]:
-        raise ValueError(f"{type(store).__name__} is no store: it has no {', '.join(missing)}")
+        raise ValueError(
+            f"{type(store).__name__} is not a store, because it lacks {', '.join(missing)}"
+        )
     if barrier is not None and not callable(getattr(barrier, "cut", None)):
         raise ValueError(f"barrier is a {type(barrier).__name__} without cut(): use AsyncBarrier()")
     for name, source in sources.items():
         if source is not None and not callable(source):
-            raise ValueError(f"{name} must be a function: it is asked anew for each snapshot")
+            raise ValueError(f"{name} must be a function, because it is called for each snapshot")
 
 
 _STORE_MEMBERS = tuple(name for name in vars(Store) if not name.startswith("_"))

@@ -89,10 +89,10 @@ class FailureCounter:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._ours = self._theirs = 0
+        self._trainer_failures = self._other_failures = 0
         self._last = ""
 
-    def note(self, outcome: Outcome) -> None:
+    def record(self, outcome: Outcome) -> None:
         """Log an outcome, and count it if it is a failed save, periodic or not.
 
         Restores and pauses are not counted. A failure is logged as a warning with advice. A skip
@@ -106,34 +106,34 @@ class FailureCounter:
                 logging.WARNING if outcome.lost else logging.INFO, "%s", _paused_message(outcome)
             )
         elif isinstance(outcome, Saved):
-            self._ours = self._theirs = 0
+            self._trainer_failures = self._other_failures = 0
             log.log(
                 logging.WARNING if outcome.left_out else logging.INFO, "%s", _saved_message(outcome)
             )
         elif isinstance(outcome, Skipped) and outcome.reason in HARMLESS_SKIPS:
             log.info("no snapshot: %s", _failure_reason(outcome))
         elif _is_trainer_failure(outcome):
-            self._ours += 1
+            self._trainer_failures += 1
             self._last = _failure_reason(outcome)
             self._warn(
-                self._ours,
+                self._trainer_failures,
                 outcome,
                 f" The trainer stops after {self._limit} such failures in a row.",
             )
         else:
-            self._theirs += 1
+            self._other_failures += 1
             # A trainer that was busy is usually ready the next time, so the user need not act.
             busy = AbortReason.TRAINER_MOVED
             failed = isinstance(outcome, Aborted) and outcome.reason is not busy
-            if failed or self._theirs >= self._limit:
-                self._warn(self._theirs, outcome)
+            if failed or self._other_failures >= self._limit:
+                self._warn(self._other_failures, outcome)
             else:
                 log.info("no snapshot: %s", _failure_reason(outcome))
 
     def check(self) -> None:
         """Raise TooManyFailures if the failures on the trainer's side have reached the limit."""
-        if self._ours >= self._limit:
-            raise TooManyFailures(f"{self._ours} saves failed in a row: {self._last}")
+        if self._trainer_failures >= self._limit:
+            raise TooManyFailures(f"{self._trainer_failures} saves failed in a row: {self._last}")
 
     def _warn(self, times: int, outcome: SaveOutcome, more: str = "") -> None:
         """Log that `times` saves in a row failed, with the cause, advice and the text `more`."""
@@ -164,23 +164,23 @@ def _is_trainer_failure(outcome: SaveOutcome) -> bool:
 def _saved_message(outcome: Saved) -> str:
     """Return the log message for a successful save, naming any rollouts that it left out."""
     waited = describe_hold(outcome.pause_s, outcome.not_held, f"{outcome.pause_s:.1f} s")
-    said = f"saved {outcome.snapshot}: {waited}"
+    message = f"saved {outcome.snapshot}: {waited}"
     if not outcome.left_out:
-        return said
+        return message
     by_reason = dict[str, list[str]]()
     for rollout, reason in sorted(outcome.left_out.items()):
         by_reason.setdefault(reason, []).append(rollout)
     reasons = " ".join(starmap(_left_out_message, by_reason.items()))
-    return f"{said}. Rollouts that were left out start over after a restore. {reasons}"
+    return f"{message}. Rollouts that were left out start over after a restore. {reasons}"
 
 
 def _paused_message(outcome: Paused) -> str:
     """Return the log message for a finished pause."""
-    said = f"paused for {outcome.why}: rollouts were held for {outcome.pause_s:.1f} s"
+    message = f"paused for {outcome.why}: rollouts were held for {outcome.pause_s:.1f} s"
     if outcome.lost is None:
-        return said
+        return message
     return (
-        f"{said}, but some rollouts may have run meanwhile: {outcome.lost.detail}; see "
+        f"{message}, but some rollouts may have run meanwhile: {outcome.lost.detail}; see "
         '"When a hold is lost" in docs/reference/weights.md'
     )
 

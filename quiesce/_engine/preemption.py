@@ -63,7 +63,7 @@ class Signal:
 
     def __init__(self, number: int = signal.SIGTERM, *, grace_s: Duration = 30.0) -> None:
         if number not in set(signal.Signals) - {signal.SIGKILL, signal.SIGSTOP}:
-            raise ValueError(f"{number!r} is no signal that can be caught: try signal.SIGTERM")
+            raise ValueError(f"{number!r} is not a signal that can be caught. Try signal.SIGTERM")
         self.number, self.grace_s = signal.Signals(number), seconds("grace_s", grace_s)
         self._end_s: float | None = None
 
@@ -158,19 +158,20 @@ class NoticePoller:
         for notice in notices:
             if isinstance(notice, type) or not callable(notice):
                 raise ValueError(
-                    f"{notice!r} is no notice: pass Signal(signal.SIGTERM, grace_s=30), "
-                    "ray_drain(), or a function that returns the seconds left or None"
+                    f"{notice!r} is not a preemption notice. Pass Signal(signal.SIGTERM, "
+                    "grace_s=30), ray_drain(), or a function that returns the seconds left or "
+                    "None"
                 )
         self.preemption = Preemption(self._noticed)
         self._notices, self._save = notices or [Signal()], save
         self._signals = [notice for notice in self._notices if isinstance(notice, Signal)]
         if len({each.number for each in self._signals}) < len(self._signals):
-            raise ValueError(f"a signal has one handler: name each once, not {self._signals}")
-        self._heard = False
+            raise ValueError(f"each signal may be passed only once, got {self._signals}")
+        self._fired = False
 
     def _noticed(self) -> bool:
         """Return whether any preemption notice has arrived."""
-        return self._heard or any(each() is not None for each in self._signals)
+        return self._fired or any(each() is not None for each in self._signals)
 
     @contextlib.contextmanager
     def catching(self) -> Iterator[None]:
@@ -181,19 +182,19 @@ class NoticePoller:
             yield
 
     @contextlib.asynccontextmanager
-    async def watching(self, over: Callable[[], object] = lambda: None) -> AsyncIterator[None]:
+    async def watching(self, on_saved: Callable[[], object] = lambda: None) -> AsyncIterator[None]:
         """Poll the notices while the block runs.
 
         A block that ends after a notice waits for the final save, because the process would
         otherwise exit without it.
 
         Args:
-            over: Called if the final save ends while the block is still running.
+            on_saved: Called if the final save ends while the block is still running.
         """
         first = asyncio.Future[SaveOutcome]()
         inside = True
 
-        async def answer(notice: Notice) -> None:
+        async def save_on_notice(notice: Notice) -> None:
             """Wait for the notice, save, and report the result if it is the first."""
             try:
                 outcome = await self._save(await self._wait_for(notice), "stay_paused")
@@ -205,8 +206,8 @@ class NoticePoller:
                     self.preemption.outcome = outcome
                     first.set_result(outcome)
 
-        first.add_done_callback(lambda _: inside and over())
-        tasks = [asyncio.create_task(answer(notice)) for notice in self._notices]
+        first.add_done_callback(lambda _: inside and on_saved())
+        tasks = [asyncio.create_task(save_on_notice(notice)) for notice in self._notices]
         try:
             yield
         finally:
@@ -227,19 +228,21 @@ class NoticePoller:
                 left_s, failing = await _poll(notice), False
             except Exception as error:  # noqa: BLE001  an unreachable service must not end the job
                 if not failing:
-                    log.warning("cannot ask %s for a notice, and will keep trying: %r", name, error)
+                    log.warning(
+                        "Could not poll %s for a preemption notice (%r). Retrying", name, error
+                    )
                 left_s, failing = None, True
             if left_s is not None:
                 break
             await asyncio.sleep(SIGNAL_EVERY_S if isinstance(notice, Signal) else POLL_EVERY_S)
         if isinstance(left_s, bool) or not isinstance(left_s, int | float):
             raise ValueError(f"{name} must return the seconds left or None, not {left_s!r:.80}")
-        self._heard = True
+        self._fired = True
         log.warning("notice from %s: %.0f s are left for a last snapshot", name, left_s)
         return min(max(left_s, MIN_NOTICE_S), MAX_NOTICE_S)
 
 
 async def _poll(notice: Notice) -> Any:
     """Poll a notice once. All but a `Signal` run in a thread, because most use the network."""
-    said = notice() if isinstance(notice, Signal) else await to_daemon(notice)
-    return await said if inspect.isawaitable(said) else said
+    result = notice() if isinstance(notice, Signal) else await to_daemon(notice)
+    return await result if inspect.isawaitable(result) else result

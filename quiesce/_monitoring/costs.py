@@ -49,14 +49,14 @@ class CostTracker:
     def __init__(self, participants: Iterable[Participant], write: Callable[[], None]) -> None:
         participants = tuple(participants)
         states = (each.rl for each in participants if isinstance(each, Controller))
-        self._books = next((rl for rl in states if isinstance(rl, RlController)), None)
-        self.costs = Costs() if self._books is None else self._books.costs
+        self._controller = next((rl for rl in states if isinstance(rl, RlController)), None)
+        self.costs = Costs() if self._controller is None else self._controller.costs
         self._local = [each for each in participants if isinstance(each, LocalRollouts)]
         for local in self._local:
             local.accounts.on_redone = partial(self.costs.redone, tokens=0)
             local.accounts.on_start_over = self._count_local_start_over
         self._write = write
-        self._following: asyncio.Task[None] | None = None
+        self._progress_task: asyncio.Task[None] | None = None
         self._snapshot: str | None = None  # the last snapshot that was saved or restored
         # The previous process's note, until this process has restored or saved.
         self._inherited: LocalProgress | None = None
@@ -65,17 +65,17 @@ class CostTracker:
 
     def status(self) -> dict[str, object]:
         """Return the status file's entries for costs, waiting rollouts and unsaved progress."""
-        self.count_stay()
+        self.count_extended_hold()
         return {
             "costs": self.costs.totals(),
             "waiting": strict.write(self.waiting()),
             NOTE: strict.write(self.costs.to_record()),
-            LOCAL_NOTE: strict.write(self._local_note()),
+            LOCAL_NOTE: strict.write(self._local_progress()),
         }
 
     def waiting(self) -> Waiting:
         """Return the rollouts that a lost or unreachable server is holding up."""
-        return Waiting() if self._books is None else self._books.waiting()
+        return Waiting() if self._controller is None else self._controller.waiting()
 
     def take_over(self, note: CostRecord, local: LocalProgress) -> None:
         """Continue counting from the notes in the previous process's status file."""
@@ -88,7 +88,7 @@ class CostTracker:
         Args:
             staying: The trace of the outcome's operation, if it still holds its participants.
         """
-        self.count_stay()
+        self.count_extended_hold()
         self.costs.count("held_s", *_hold_cost(outcome))
         if isinstance(outcome, Saved) and outcome.pause_s and staying is not None:
             self._staying = staying, 0.0
@@ -96,11 +96,11 @@ class CostTracker:
             self._count_local_loss(outcome.snapshot)
         if isinstance(outcome, Saved | Restored):
             self._snapshot, self._inherited = outcome.snapshot, None
-        has_rollouts = self._books is not None or self._local
-        if has_rollouts and (self._following is None or self._following.done()):
-            self._following = asyncio.create_task(self._write_progress_periodically())
+        has_rollouts = self._controller is not None or self._local
+        if has_rollouts and (self._progress_task is None or self._progress_task.done()):
+            self._progress_task = asyncio.create_task(self._write_progress_periodically())
 
-    def count_stay(self) -> None:
+    def count_extended_hold(self) -> None:
         """Count the time for which rollouts have stayed paused since a save returned."""
         if self._staying is not None:
             trace, counted_s = self._staying
@@ -111,11 +111,11 @@ class CostTracker:
 
     def close(self) -> None:
         """Stop the background task that writes progress to the status file."""
-        if self._following is not None:
-            self._following.cancel()
-            self._following = None
+        if self._progress_task is not None:
+            self._progress_task.cancel()
+            self._progress_task = None
 
-    def _local_note(self) -> LocalProgress:
+    def _local_progress(self) -> LocalProgress:
         """Return how many recorded calls of local rollouts the last snapshot lacks."""
         calls = sum(each.unsaved_calls() for each in self._local)
         return self._inherited or LocalProgress(self._snapshot, calls)
@@ -141,22 +141,23 @@ class CostTracker:
 
         A crash leaves no record of how far the job had come, so it is recorded in advance (W52).
         """
-        clock, interval_s, books = asyncio.get_running_loop().time, MIN_INTERVAL_S, self._books
+        clock, controller = asyncio.get_running_loop().time, self._controller
+        interval_s = MIN_INTERVAL_S
         written = self.status()
         while True:
-            heard = None if books is None else books.bell.next_event()
+            changed = None if controller is None else controller.bell.next_event()
             await asyncio.sleep(interval_s)
             begun_s = clock()
-            if books is not None:
+            if controller is not None:
                 # The rollout pump already reports errors of the data plane.
                 with contextlib.suppress(OSError, TimeoutError):
-                    await books.see_progress()
+                    await controller.see_progress()
             if (status := self.status()) != written:
                 written = status
                 self._write()
             interval_s = min(max(MIN_INTERVAL_S, (clock() - begun_s) / SHARE), MAX_INTERVAL_S)
-            if books and heard and not (books.ledger.sent() or self._local):
-                await heard.wait()
+            if controller and changed and not (controller.ledger.sent() or self._local):
+                await changed.wait()
 
 
 def read_progress(status: Path) -> tuple[CostRecord, LocalProgress] | None:

@@ -91,6 +91,6 @@ def status_lines(status: Mapping[str, Any]) -> Iterator[str]:
         yield f"the latest attempt raised {raised}: see the trainer's log"
     if last is not None:
         why = f": {last['detail']}" if last.get("detail") else ""
-        told = {k: v for k, v in last.items() if k not in ("phases", "outcome", "detail") and v}
-        facts = ", ".join(f"{name} {fact}" for name, fact in told.items())
+        details = {k: v for k, v in last.items() if k not in ("phases", "outcome", "detail") and v}
+        facts = ", ".join(f"{name} {fact}" for name, fact in details.items())
         yield f"last: {last['outcome']}{why}" + (f" ({facts})" if facts else "")

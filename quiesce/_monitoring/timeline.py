@@ -91,7 +91,7 @@ class MedianTimings:
         """Return this span's median duration in other saves, or None if they do not have it."""
         return self.took_s.get((span.by, span.who, span.what))
 
-    def slower(self, spans: Sequence[TimelineSpan]) -> tuple[TimelineSpan, float] | None:
+    def main_delay(self, spans: Sequence[TimelineSpan]) -> tuple[TimelineSpan, float] | None:
         """Return the span that made the pause longer than usual, and its extra seconds.
 
         Of the spans with more than half of the largest delay, it picks the deepest, because the
@@ -135,9 +135,9 @@ def _span(event: TraceEvent) -> TimelineSpan | None:
         problem = "" if outcome == "ok" else outcome
         return TimelineSpan(who, hook, begun_s, took_s, problem)
     if event.kind == "request":
-        said = event.data
-        at_s = event.at_s - said["ago_s"]
-        return TimelineSpan(said["server"], event.what, at_s, took_s, said["problem"], said["by"])
+        data = event.data
+        at_s = event.at_s - data["ago_s"]
+        return TimelineSpan(data["server"], event.what, at_s, took_s, data["problem"], data["by"])
     return None
 
 
@@ -146,7 +146,7 @@ def spans_from_json(records: Iterable[Any]) -> list[TimelineSpan]:
     spans = [strict.read(TimelineSpan, record, WHERE) for record in records]
     for span in spans:
         if not (0 <= span.at_s < math.inf and 0 <= span.took_s < math.inf):
-            raise strict.BadInput(WHERE, ["at_s and took_s must be times since its begin"])
+            raise strict.BadInput(WHERE, ["at_s and took_s must be finite and not negative"])
     return spans
 
 
@@ -154,10 +154,10 @@ def lines(spans: list[TimelineSpan], usual: MedianTimings | None = None) -> Iter
     """Yield a line for each span, with a bar that shows when it ran."""
     if usual is not None:
         yield f"{'':<28} {'began':>9} {'took':>9} {'usually':>12}"
-    whole_s = max((span.end_s for span in spans), default=0.0) or 1.0
+    total_s = max((span.end_s for span in spans), default=0.0) or 1.0
     for span in spans:
-        begin = int(span.at_s / whole_s * (BAR - 1))
-        length = max(1, round(span.took_s / whole_s * BAR))
+        begin = int(span.at_s / total_s * (BAR - 1))
+        length = max(1, round(span.took_s / total_s * BAR))
         bar = (" " * begin + ("=" if span.is_step else "-") * length)[:BAR]
         problem = f"  {span.problem}" if span.problem else ""
         times = f"{span.at_s * 1e3:9.1f} {span.took_s * 1e3:9.1f} ms"
@@ -181,8 +181,8 @@ def headline(
     waited = "" if pause is None else f": {describe_hold(pause, not_held, f'{pause * 1e3:.0f} ms')}"
     if usual is not None and pause:
         waited += f", usually {usual.pause_s * 1e3:.0f} ms"
-        if pause > LONGER * usual.pause_s and (slower := usual.slower(spans)):
-            span, more_s = slower
+        if pause > LONGER * usual.pause_s and (main_delay := usual.main_delay(spans)):
+            span, more_s = main_delay
             waited += f"; {span.who} took {milliseconds(more_s)} more to {span.what}"
     return f"{attempt['outcome']} {attempt.get('snapshot') or ''}{waited}".rstrip()
 

@@ -40,16 +40,34 @@ from quiesce.storage.folder.access import modes_for
 
 log = logger("quiesce")
 
-# --------------------------------------------------------------------------------------------------
-# Checks whether the trainer that wrote a status file is still running.
-#
+Liveness = Literal["running", "stopped", "closed", "exited", "unknown"]
+PROC = Path("/proc")
+
+Outcome = participant.Outcome
+
+HANGS_S = 1.0
+REFRESH_EVERY_S = 1.0
+LOG_EVERY_S = 10.0
+BLOCKED_S = 5.0  # a timer this late means that the event loop was blocked
+STATUS = "status.json"
+# Steps that only the trainer can end, with the text that the log adds for each.
+WAITS_FOR_TRAINER = {
+    "stay": ", everyone is paused until Engine.let_go()",
+    "hold": ", everyone is paused until the block of Engine.paused() ends",
+    "hand_over": ", until the process with the token has taken over, then Engine.let_go()",
+}
+
+BLOCKED = (
+    "something blocked the event loop for {:.0f} s: no lease was renewed and no deadline kept. "
+    "Move blocking code to a thread (attempt.in_thread, asyncio.to_thread); "
+    "PYTHONASYNCIODEBUG=1 names it"
+)
+
+
+# -- whether the trainer that wrote a status file is running ---------------------------------------
 # The check reads /proc and never tries the root's lock, because a trainer that started at that
 # moment would be refused. Pids are reused, and every container has its own, so a status also
 # records the pid namespace and the start time of the process.
-
-
-Liveness = Literal["running", "stopped", "closed", "exited", "unknown"]
-PROC = Path("/proc")
 
 
 def this_process() -> dict[str, object]:
@@ -99,30 +117,7 @@ def _stat(pid: int) -> tuple[str, int]:
     return fields[0].decode(), int(fields[19])
 
 
-# --------------------------------------------------------------------------------------------------
-# Reports an engine's activity to its operator.
-
-
-Outcome = participant.Outcome
-
-
-HANGS_S = 1.0
-REFRESH_EVERY_S = 1.0
-LOG_EVERY_S = 10.0
-BLOCKED_S = 5.0  # a timer this late means that the event loop was blocked
-STATUS = "status.json"
-# Steps that only the trainer can end, with the text that the log adds for each.
-WAITS_FOR_TRAINER = {
-    "stay": ", everyone is paused until Engine.let_go()",
-    "hold": ", everyone is paused until the block of Engine.paused() ends",
-    "hand_over": ", until the process with the token has taken over, then Engine.let_go()",
-}
-
-BLOCKED = (
-    "something blocked the event loop for {:.0f} s: no lease was renewed and no deadline kept. "
-    "Move blocking code to a thread (attempt.in_thread, asyncio.to_thread); "
-    "PYTHONASYNCIODEBUG=1 names it"
-)
+# -- reporting -------------------------------------------------------------------------------------
 
 
 class StatusReporter(participant.Observer):
@@ -138,13 +133,13 @@ class StatusReporter(participant.Observer):
         self._root = Path(root) if root is not None else None
         self._mode = modes_for(getattr(engine.store, "access", "private")).file
         self._last: dict[str, Any] | None = None
-        self._looking: asyncio.Task[None] | None = None
+        self._monitor_task: asyncio.Task[None] | None = None
         self._inside = False
         self._has_root = False
         self._raised: str | None = None
         self._blocked_s = 0.0
         self._disk = _DiskWorker()
-        self.accounts = CostTracker(engine.participants, self._write)
+        self.cost_tracker = CostTracker(engine.participants, self._write)
         self.interval_s: float | None = None  # between periodic saves; None if they are off
         self.listeners: list[Callable[[Outcome], None]] = []  # called with each outcome
 
@@ -154,7 +149,7 @@ class StatusReporter(participant.Observer):
         now = None if activity is None else asdict(activity)
         doing: dict[str, object] = {"now": now, "last": self._last, "raised": self._raised}
         doing |= {"interval_s": self.interval_s}
-        return {**this_process(), **doing, **self.accounts.status(), "written_at": time.time()}
+        return {**this_process(), **doing, **self.cost_tracker.status(), "written_at": time.time()}
 
     def set_interval(self, interval_s: float | None) -> None:
         """Record the interval between periodic saves, and rewrite the status if it changed."""
@@ -164,7 +159,7 @@ class StatusReporter(participant.Observer):
 
     def closing(self) -> None:
         """Record a clean shutdown, which a reader on another host could not otherwise detect."""
-        self.accounts.close()
+        self.cost_tracker.close()
         self._write(now=None, closed=True)
         self._has_root = False
 
@@ -173,35 +168,45 @@ class StatusReporter(participant.Observer):
         self._has_root = True
         self._last = outcome_to_json(outcome)
         staying = None if self._engine.activity() is None else self._engine.last_trace
-        self.accounts.ended(outcome, staying)
+        self.cost_tracker.ended(outcome, staying)
         if self._blocked_s:
             self._last["event_loop_blocked_s"] = round(self._blocked_s, 1)
             self._blocked_s = 0.0
         for listener in self.listeners:
             listener(outcome)
         if self._root is not None:
-            said = self._last | {"at": time.time()}
+            entry = self._last | {"at": time.time()}
             if isinstance(outcome, Restored):
-                self._disk.does(partial(_warn_if_latest_deleted, self._root, outcome.snapshot))
-            if not self._disk.does(partial(self._enter, self._root, said, self._trace_of(outcome))):
-                why = "its disk hangs, or there can be no more threads"
-                told = json.dumps(said)
-                log.warning("%s gets no %s: %s; the outcome was %s", self._root, HISTORY, why, told)
+                self._disk.run(partial(_warn_if_latest_deleted, self._root, outcome.snapshot))
+            if not self._disk.run(
+                partial(self._append_outcome, self._root, entry, self._trace_entry(outcome))
+            ):
+                why = "the disk hangs, or no thread can be started"
+                entry_json = json.dumps(entry)
+                log.warning(
+                    "Could not append to %s/%s, because %s. The outcome was %s",
+                    self._root,
+                    HISTORY,
+                    why,
+                    entry_json,
+                )
         self._write()
 
-    def _enter(self, root: Path, said: dict[str, Any], trace: dict[str, Any]) -> None:
+    def _append_outcome(self, root: Path, entry: dict[str, Any], trace: dict[str, Any]) -> None:
         """Append an outcome and its trace to the history file."""
         if not root.is_dir():
             return
         try:
             rotate(root)
-            _append(root / HISTORY, json.dumps(said | trace).encode() + b"\n", self._mode)
+            _append(root / HISTORY, json.dumps(entry | trace).encode() + b"\n", self._mode)
         # Log the outcome instead, so that an attempt that failed on a full disk is still recorded
         # (S9).
         except OSError as error:
-            log.warning("cannot write %s: %s; the outcome was %s", HISTORY, error, json.dumps(said))
+            log.warning(
+                "cannot write %s: %s; the outcome was %s", HISTORY, error, json.dumps(entry)
+            )
 
-    def _trace_of(self, outcome: Outcome) -> dict[str, Any]:
+    def _trace_entry(self, outcome: Outcome) -> dict[str, Any]:
         """Return the `trace` key of a history entry. A skipped save has none."""
         return (
             {}
@@ -215,8 +220,8 @@ class StatusReporter(participant.Observer):
         self._inside, self._raised, trace = True, None, self._engine.last_trace
         if self._root is not None and not self._has_root:
             self._take_over_costs(self._root)
-        if self._looking is None:
-            self._looking = asyncio.ensure_future(self._look())
+        if self._monitor_task is None:
+            self._monitor_task = asyncio.ensure_future(self._monitor())
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:
@@ -227,22 +232,22 @@ class StatusReporter(participant.Observer):
         finally:
             self._inside = False
             if self._engine.activity() is None:
-                self._looking.cancel()
-                await asyncio.wait({self._looking})
-                self._looking = None
+                self._monitor_task.cancel()
+                await asyncio.wait({self._monitor_task})
+                self._monitor_task = None
 
     def _take_over_costs(self, root: Path) -> None:
         """Load the previous process's costs before this one overwrites its status file (W52)."""
         notes = list[tuple[CostRecord, LocalProgress] | None]()
         if (
-            self._disk.does(lambda: notes.append(read_progress(root / STATUS)))
+            self._disk.run(lambda: notes.append(read_progress(root / STATUS)))
             and notes[0] is not None
         ):
-            self.accounts.take_over(*notes[0])
+            self.cost_tracker.take_over(*notes[0])
 
-    async def _look(self) -> None:
+    async def _monitor(self) -> None:
         """Until the engine is idle, rewrite the status and log slow steps and event loop stalls."""
-        said_s = 0.0
+        logged_s = 0.0
         while True:
             self._write()
             late_s = await _sleep_and_measure_delay(REFRESH_EVERY_S)
@@ -253,18 +258,18 @@ class StatusReporter(participant.Observer):
             if activity is None and not self._inside:
                 break
             if activity is None or activity.since_s < LOG_EVERY_S:
-                said_s = 0.0
-            elif activity.since_s - said_s >= LOG_EVERY_S:
-                said_s = activity.since_s
+                logged_s = 0.0
+            elif activity.since_s - logged_s >= LOG_EVERY_S:
+                logged_s = activity.since_s
                 # A long hold is normal while weights load. One that outlasts the drain's timeout
                 # may be stuck.
-                usual = activity.step == "hold" and said_s < self._engine.config.prepare_timeout_s
+                usual = activity.step == "hold" and logged_s < self._engine.config.prepare_timeout_s
                 log.log(
                     logging.INFO if usual else logging.WARNING, "%s", describe_activity(activity)
                 )
-        self.accounts.count_stay()
+        self.cost_tracker.count_extended_hold()
         self._write()
-        self._looking = None
+        self._monitor_task = None
 
     def _write(self, **changes: object) -> None:
         """Write the status file if this engine owns the root (F6.1).
@@ -276,7 +281,7 @@ class StatusReporter(participant.Observer):
         begun = self._has_root or self._engine.activity() is not None
         self._has_root = begun and not self._engine.handed_over
         if self._root is not None and self._has_root:
-            self._disk.does(partial(self._replace, self._root, json.dumps(self.status() | changes)))
+            self._disk.run(partial(self._replace, self._root, json.dumps(self.status() | changes)))
 
     def _replace(self, root: Path, status: str) -> None:
         """Replace the status file atomically. A write error is only logged."""
@@ -309,7 +314,7 @@ class _DiskWorker:
     def __init__(self) -> None:
         self._last: threading.Thread | None = None
 
-    def does(self, work: Callable[[], None]) -> bool:
+    def run(self, work: Callable[[], None]) -> bool:
         """Run `work`. Return False if the disk hangs or no thread can be started."""
         if self._last is not None and self._last.is_alive():
             return False
@@ -331,7 +336,8 @@ def _warn_if_latest_deleted(root: Path, restored: str | None) -> None:
     try:
         if missing := deleted_latest_snapshot(root):
             log.warning(
-                "%s: %s was saved last, and somebody deleted it: this restore went back to %s",
+                "%s: the latest snapshot, %s, was deleted from outside, so this restore went "
+                "back to %s",
                 *(root, missing, restored or "nothing"),
             )
     except OSError as error:
@@ -432,37 +438,37 @@ def _at_deadline(activity: Activity) -> str:
 
 def outcome_to_json(outcome: Outcome) -> dict[str, Any]:
     """Return an outcome as JSON-serializable data, for files and for `--json`."""
-    said: dict[str, Any] = {"outcome": type(outcome).__name__.lower()}
+    entry: dict[str, Any] = {"outcome": type(outcome).__name__.lower()}
     if isinstance(outcome, RestoreToken):
         return {"outcome": "handed_over", "snapshot": outcome.snapshot, "label": outcome.label}
     if isinstance(outcome, Skipped):
-        return said | {"reason": outcome.reason.name.lower(), "detail": outcome.detail}
-    said |= {"phases": {step: round(seconds, 6) for step, seconds in outcome.phases.items()}}
+        return entry | {"reason": outcome.reason.name.lower(), "detail": outcome.detail}
+    entry |= {"phases": {step: round(seconds, 6) for step, seconds in outcome.phases.items()}}
     if isinstance(outcome, Restored):
         anchor = None if outcome.anchor is None else asdict(outcome.anchor)
-        return said | {"snapshot": outcome.snapshot, "anchor": anchor}
+        return entry | {"snapshot": outcome.snapshot, "anchor": anchor}
     unreleased = {name: sorted(names) for name, names in outcome.unreleased.items()}
     pause = {"pause_s": round(outcome.pause_s, 6)}
     if isinstance(outcome, Aborted):
-        return said | _cause_to_json(outcome.cause) | pause | {"unreleased": unreleased}
+        return entry | _cause_to_json(outcome.cause) | pause | {"unreleased": unreleased}
     if isinstance(outcome, Paused | NotPaused):
-        return said | _pause_to_json(outcome) | {"unreleased": unreleased}
-    said |= {"snapshot": outcome.snapshot, "unreleased": unreleased}
+        return entry | _pause_to_json(outcome) | {"unreleased": unreleased}
+    entry |= {"snapshot": outcome.snapshot, "unreleased": unreleased}
     if isinstance(outcome, Saved):
-        said |= {"durable": outcome.durable, **pause, "size_bytes": outcome.size_bytes}
-        said["waited_s"] = round(outcome.waited_s, 6)
-        said["not_held"] = list(outcome.not_held)
-        said["left_out"] = dict(Counter(outcome.left_out.values()))  # by reason
-    return said | pause
+        entry |= {"durable": outcome.durable, **pause, "size_bytes": outcome.size_bytes}
+        entry["waited_s"] = round(outcome.waited_s, 6)
+        entry["not_held"] = list(outcome.not_held)
+        entry["left_out"] = dict(Counter(outcome.left_out.values()))  # by reason
+    return entry | pause
 
 
 def _pause_to_json(outcome: Paused | NotPaused) -> dict[str, Any]:
     """Return the fields of a pause's outcome as JSON data."""
-    said = {"why": outcome.why, "pause_s": round(outcome.pause_s, 6)}
+    entry = {"why": outcome.why, "pause_s": round(outcome.pause_s, 6)}
     if isinstance(outcome, NotPaused):
-        return said | {"outcome": "not_paused"} | _cause_to_json(outcome.cause)
+        return entry | {"outcome": "not_paused"} | _cause_to_json(outcome.cause)
     lost = {} if outcome.lost is None else _cause_to_json(outcome.lost)
-    return said | {"policy_version": outcome.policy_version} | lost
+    return entry | {"policy_version": outcome.policy_version} | lost
 
 
 def _cause_to_json(cause: Cause) -> dict[str, Any]:

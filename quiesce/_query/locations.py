@@ -240,7 +240,7 @@ def opened_root(given: str, snapshot: str | None = None) -> Iterator[tuple[Root,
         raise Failed(str(error)) from None
     with tempfile.TemporaryDirectory(prefix="quiesce-") as folder:
         root = BucketRoot(Path(folder), "private", bucket)
-        root.look()
+        root.refresh()
         yield root, None if snapshot is None else chosen(root.path, snapshot, root.name)
 
 

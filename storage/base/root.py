@@ -31,7 +31,7 @@ class RootBackend(Protocol):
     def taken(self) -> bool:
         """Whether this process holds the writer's lock."""
 
-    def _take_lock(self) -> None:
+    def _acquire_lock(self) -> None:
         """Take the writer's lock, or raise BlockingIOError naming its holder."""
 
     def release(self) -> None:
@@ -43,7 +43,7 @@ class RootBackend(Protocol):
     def _begin_incarnation(self) -> None:
         """Increment the incarnation, and delete unpublished folders."""
 
-    def raise_incarnation(self) -> None:
+    def increment_incarnation(self) -> None:
         """Take and record the next incarnation, the number that counts trainer starts."""
 
     def newest_incarnation(self) -> int:
@@ -61,7 +61,7 @@ class RootBackend(Protocol):
     def manifest(self, snapshot: str) -> Manifest:
         """Read a snapshot's manifest, or raise `SnapshotRejected`."""
 
-    def _wrote(self, snapshot: str) -> bool:
+    def _is_from_this_root(self, snapshot: str) -> bool:
         """Return whether the snapshot claims to be from this root, ignoring its signature."""
 
     def check(self, manifest: Manifest) -> None:
@@ -70,10 +70,10 @@ class RootBackend(Protocol):
     def saved(self, manifest: Manifest) -> SavedSnapshot:
         """Return a reader for the verified snapshot that has this manifest."""
 
-    def put_aside(self, rejected: Sequence[SnapshotRejected]) -> None:
+    def quarantine(self, rejected: Sequence[SnapshotRejected]) -> None:
         """Log the rejected snapshots, and exclude them from later restores."""
 
-    def claim(self, name: str, *, durably: bool = False) -> bool:
+    def delete_folder(self, name: str, *, durably: bool = False) -> bool:
         """Delete a folder, so that it can no longer be published (S2).
 
         Returns False if it was already moved or deleted. With `durably`, a crash cannot leave a
@@ -88,14 +88,14 @@ class BaseRoot(RootBackend):
         path: The root's location, also used in messages.
         key: The key that signs its manifests.
         uuid: The root's identity.
-        doubtful: Snapshots that this process published but could not make durable. A later fsync
+        not_durable: Snapshots that this process published but could not make durable. A later fsync
             cannot prove that they are (F1.4).
     """
 
     def __init__(self, path: Path, key: bytes | None = None) -> None:
         self.path, self.key = path, key
         self.uuid, self.incarnation = "", 0
-        self.doubtful: set[str] = set()
+        self.not_durable: set[str] = set()
 
     # -- ownership -----------------------------------------------------------------------------
 
@@ -105,7 +105,7 @@ class BaseRoot(RootBackend):
         Returns `eligible()`, or `unrecorded()` if that is empty. Raises BlockingIOError naming the
         lock's holder, or OSError naming the failed step and path.
         """
-        return self._own(self._begin_incarnation)
+        return self._lock_and_begin(self._begin_incarnation)
 
     def take_over(self, fence: Fence) -> list[str]:
         """Lock the root and continue the incarnation of `fence`.
@@ -113,18 +113,18 @@ class BaseRoot(RootBackend):
         Returns and raises like `take`. Also raises ValueError if another controller has started, or
         anything was recorded or published, since `fence` was issued.
         """
-        return self._own(lambda: self._go_on_in(fence))
+        return self._lock_and_begin(lambda: self._continue_incarnation(fence))
 
-    def _own(self, then: Callable[[], None]) -> list[str]:
+    def _lock_and_begin(self, then: Callable[[], None]) -> list[str]:
         """Lock and prepare the root, call `then`, and return the ids that `take` returns."""
-        self._take_lock()
-        with self.or_released():
+        self._acquire_lock()
+        with self.release_on_error():
             self._prepare()
             then()
             return self.eligible() or self.unrecorded()
 
     @contextlib.contextmanager
-    def or_released(self) -> Iterator[None]:
+    def release_on_error(self) -> Iterator[None]:
         """Release the root if the block raises, so that a retry does not find it locked."""
         try:
             yield
@@ -132,7 +132,7 @@ class BaseRoot(RootBackend):
             self.release()
             raise
 
-    def _go_on_in(self, fence: Fence) -> None:
+    def _continue_incarnation(self, fence: Fence) -> None:
         """Adopt the incarnation of `fence`, or raise ValueError if its restore is outdated."""
         done = [record.at for record in self.records()]
         done += [names.order_of(snapshot) for snapshot in self.snapshots()]
@@ -147,7 +147,9 @@ class BaseRoot(RootBackend):
         newest = self.newest_incarnation()
         if newest > self.incarnation:
             raise BlockingIOError(
-                errno.EAGAIN, f"controller {newest} has taken this root over", str(self.path)
+                errno.EAGAIN,
+                f"a newer controller (incarnation {newest}) has taken this root over",
+                str(self.path),
             )
 
     # -- lineage -------------------------------------------------------------------------------
@@ -160,7 +162,7 @@ class BaseRoot(RootBackend):
         try:
             return eligible(self.snapshots(), self.records())
         except ValueError as error:
-            why = f"{error}: put this folder back from a copy"
+            why = f"the lineage records are corrupt: {error}. Restore this folder from a backup"
             raise OSError(errno.EINVAL, why, str(self.path / "lineage")) from error
 
     def left(self) -> list[AbandonedSnapshot]:
@@ -187,6 +189,6 @@ class BaseRoot(RootBackend):
             log.warning("%s: %d snapshots are not on the current line", self.path, len(left))
         newest = names.order_of(eligible[0]) if eligible else (0, 0)
         for snapshot in (entry.snapshot for entry in left if entry.by is None):
-            if names.order_of(snapshot) > newest and self._wrote(snapshot):
-                way_out = f"put it back from a copy, or say restore(snapshot={snapshot!r})"
+            if names.order_of(snapshot) > newest and self._is_from_this_root(snapshot):
+                way_out = f"copy it back from a backup, or call restore(snapshot={snapshot!r})"
                 raise SnapshotRejected(snapshot, "lineage", "its record is missing", way_out)

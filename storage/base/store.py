@@ -55,8 +55,7 @@ from quiesce.storage.format.manifest import (
 log = logger("quiesce.storage")
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# Tracks the files of an unpublished snapshot, and whether it may still be sealed.
+LIST_TIMEOUT_S = 1.0
 
 
 class BaseDraft(ABC):
@@ -86,7 +85,7 @@ class BaseDraft(ABC):
         """Return a writer for records that are written ahead, before rollouts pause."""
 
     @abstractmethod
-    def found(self) -> dict[str, int]:
+    def file_sizes(self) -> dict[str, int]:
         """Return the size in bytes of each file that actually exists, by path."""
 
     @abstractmethod
@@ -116,7 +115,7 @@ class BaseDraft(ABC):
         """
         for entry in files:
             if self._files.setdefault(entry.path, entry) != entry:
-                raise ValueError(f"{self.id}: two different files are entered as {entry.path!r}")
+                raise ValueError(f"{self.id}: two different files are registered as {entry.path!r}")
 
     def begin_part(self, folder: str) -> None:
         """Mark a part as open. Raises OSError once sealing has begun.
@@ -143,44 +142,45 @@ class BaseDraft(ABC):
         """Prevent sealing permanently, because a failed fsync cannot be retried safely (F1)."""
         self.failed = self.failed or why
 
-    def check_whole(self) -> None:
+    def raise_if_failed(self) -> None:
         """Raise OSError if the draft was marked as failed."""
         if self.failed is not None:
             raise OSError(errno.EIO, f"this snapshot cannot be sealed: {self.failed}", self.id)
 
-    def check_found(self) -> None:
+    def check_files_match(self) -> None:
         """Raise OSError unless the existing files match the registered ones in path and size."""
-        found, entered = self.found(), {entry.path: entry.size_bytes for entry in self.files}
-        for path in sorted(found.keys() | entered.keys()):
-            if found.get(path) != entered.get(path):
+        found, registered = (
+            self.file_sizes(),
+            {entry.path: entry.size_bytes for entry in self.files},
+        )
+        for path in sorted(found.keys() | registered.keys()):
+            if found.get(path) != registered.get(path):
                 on_disk = f"{found[path]} bytes" if path in found else "missing"
-                said = f"{entered[path]} bytes" if path in entered else "not entered by its writer"
-                why = f"on disk: {on_disk}; entered: {said} (use adopt or note)"
+                registered_size = (
+                    f"{registered[path]} bytes"
+                    if path in registered
+                    else "not registered by its writer"
+                )
+                why = f"on disk: {on_disk}; registered: {registered_size} (use adopt or note)"
                 raise OSError(errno.EIO, f"{why}, so the snapshot cannot be sealed", path)
 
     def manifest(self, body: Mapping[str, Any], parent: str | None) -> Manifest:
         """Build the manifest. Raises `BadInput` unless `body` has the keys of `Store.seal`."""
-        given = parse_body(body)
+        parsed = parse_body(body)
         return Manifest(
             schema_version=SCHEMA_VERSION,
             id=self.id,
             fence=self.fence,
             parent=parent,
             created_at=datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
-            fingerprint=fingerprint(given.topology),
+            fingerprint=fingerprint(parsed.topology),
             files=self.files,
             counts=file_counts(self.files),
-            **asdict(given, recurse=False),
+            **asdict(parsed, recurse=False),
         )
 
 
-# --------------------------------------------------------------------------------------------------
-# The logic of a store, which issues ids and decides what to save, restore and delete.
-
-
 D = TypeVar("D", bound=BaseDraft)
-
-LIST_TIMEOUT_S = 1.0
 
 
 class BaseStore(Store, Generic[D]):
@@ -194,7 +194,9 @@ class BaseStore(Store, Generic[D]):
         self._keep_latest, self._sequence = keep_latest, 0
         self._parent: str | None = None
         self._last_publish: str | None = None  # id of the newest draft whose rename was begun
-        self._goes_on = False  # whether this incarnation has recorded what it continues from
+        self._lineage_recorded = (
+            False  # whether this incarnation has recorded what it continues from
+        )
         self._before: StateBeforeRestore | None = None  # the state before the restore in progress
         self._durable: str | None = None  # newest snapshot known to be intact and durable
         self._at_open: list[str] = []
@@ -220,7 +222,11 @@ class BaseStore(Store, Generic[D]):
     @property
     def unrestored(self) -> Path | None:
         """The snapshot that has to be restored before this store accepts a save (R2)."""
-        return self._root.path / self._at_open[0] if self._at_open and not self._goes_on else None
+        return (
+            self._root.path / self._at_open[0]
+            if self._at_open and not self._lineage_recorded
+            else None
+        )
 
     # -- open ----------------------------------------------------------------------------------
 
@@ -259,7 +265,7 @@ class BaseStore(Store, Generic[D]):
         self._begin_after(fence.sequence, self._root.take_over(fence))
         if snapshot is None:
             return None
-        with self._root.or_released():
+        with self._root.release_on_error():
             return self._root.saved(
                 self._root.manifest(names.resolve_id(snapshot, self._root.path))
             )
@@ -269,7 +275,7 @@ class BaseStore(Store, Generic[D]):
         # The root was fsynced after these snapshots appeared, so they are durable.
         self._at_open = at_open
         self._sequence, self._parent = sequence, None
-        self._goes_on, self._durable = False, None
+        self._lineage_recorded, self._durable = False, None
 
     async def fence(self) -> Fence:
         """Return the fence for a new operation, with the next sequence of this incarnation.
@@ -280,12 +286,12 @@ class BaseStore(Store, Generic[D]):
         self._check_open()
         with contextlib.suppress(OSError):  # includes TimeoutError
             async with asyncio.timeout(LIST_TIMEOUT_S):
-                taken = await self._run(self._taken)
+                taken = await self._run(self._highest_foreign_sequence)
                 self._sequence = max(self._sequence, taken)
         self._sequence += 1
         return Fence(self._root.uuid, self.incarnation, self._sequence)
 
-    def _taken(self) -> int:
+    def _highest_foreign_sequence(self) -> int:
         """Return the highest upcoming sequence that a foreign folder already uses, or 0."""
         found = names.foreign_ids(self._root.snapshots(), self.incarnation, self._sequence)
         if not found:
@@ -319,13 +325,13 @@ class BaseStore(Store, Generic[D]):
         self._check_open()
         if (fence.root, fence.incarnation) != (self._root.uuid, self.incarnation):
             raise ValueError(
-                f"{fence} is not of this incarnation ({self.incarnation}) of this root"
+                f"{fence} does not belong to this root's current incarnation ({self.incarnation})"
             )
         return await self._run(self._begin, fence)
 
     def _begin(self, fence: Fence) -> D:
         """Create a draft, or raise ValueError if an existing snapshot was not restored."""
-        if not self._goes_on:
+        if not self._lineage_recorded:
             if self._at_open:
                 raise ValueError(
                     f"{self._root.path} holds {self._at_open[0]}: call Engine.restore() before the "
@@ -345,8 +351,8 @@ class BaseStore(Store, Generic[D]):
             OSError: A write failed, or the files on disk differ from the registered ones.
             BadInput: `body` does not have exactly those keys.
         """
-        own = self._own(draft)
-        own.check_whole()
+        own = self._checked_draft(draft)
+        own.raise_if_failed()
         try:
             own.close()
             await self._run(self._seal, own, body)
@@ -356,7 +362,7 @@ class BaseStore(Store, Generic[D]):
 
     def _seal(self, draft: D, body: Mapping[str, Any]) -> None:
         """Check the draft's files, write its manifest, and record the manifest's digest."""
-        draft.check_found()
+        draft.check_files_match()
         data = encode_checked(draft.manifest(body, self._parent), self._root.key)
         draft.write_manifest(data)
         draft.digest = hashlib.sha256(data).hexdigest()
@@ -374,10 +380,10 @@ class BaseStore(Store, Generic[D]):
             ValueError: The draft is not sealed.
             OSError: Writing or sealing the draft had failed.
         """
-        own = self._own(draft)
-        own.check_whole()
+        own = self._checked_draft(draft)
+        own.raise_if_failed()
         if own.digest is None:
-            raise ValueError(f"{own.id} is not sealed")
+            raise ValueError(f"cannot publish {own.id}, because it is not sealed")
         if own.publishing is None:
             own.publishing = asyncio.ensure_future(self._publish(own))
             self._publishing.add(own.publishing)
@@ -399,11 +405,11 @@ class BaseStore(Store, Generic[D]):
 
     async def discard(self, draft: Draft) -> None:
         """Delete an unpublished snapshot. Safe to repeat."""
-        await self._run(self._discard, self._own(draft))
+        await self._run(self._discard, self._checked_draft(draft))
 
     def _discard(self, draft: D) -> None:
         """Delete the draft's folder, so that it can no longer be published."""
-        self._root.claim(draft.name)
+        self._root.delete_folder(draft.name)
 
     # -- restore -------------------------------------------------------------------------------
 
@@ -433,10 +439,10 @@ class BaseStore(Store, Generic[D]):
         self._check_open()
         self._before = None  # a new restore: its rollback must not withdraw the previous one
         if wanted.snapshot is not None:
-            wanted = evolve(wanted, snapshot=self._id_of(wanted.snapshot))
+            wanted = evolve(wanted, snapshot=self._resolve_id(wanted.snapshot))
         return await self._run(self._newest, topology, formats, if_bad, wanted)
 
-    def _id_of(self, snapshot: str) -> str:
+    def _resolve_id(self, snapshot: str) -> str:
         """Return the full id for an id or a path, or raise `SnapshotRejected`."""
         try:
             return names.resolve_id(snapshot, self._root.path)
@@ -465,7 +471,7 @@ class BaseStore(Store, Generic[D]):
             self._root.check_lineage(eligible)
         found = candidates(wanted, eligible, self._root.snapshots(), self._anchor)
         saved, rejected = newest_intact(found, verified, if_bad)
-        self._root.put_aside(rejected)
+        self._root.quarantine(rejected)
         return saved
 
     async def begin_restore(self, chosen: SavedSnapshot | None) -> Fence:
@@ -488,11 +494,13 @@ class BaseStore(Store, Generic[D]):
         newest, parent = next(iter(self._root.eligible()), None), self._parent
         if newest is not None and newest == self._last_publish:
             parent = newest  # Its rename happened, even if `publish` has not returned yet (S2).
-        self._before = StateBeforeRestore(self._goes_on, parent, newest, chosen is not None)
+        self._before = StateBeforeRestore(
+            self._lineage_recorded, parent, newest, chosen is not None
+        )
         if self._sequence:
             known_durable = self._durable
             self._root.check_newest()
-            self._root.raise_incarnation()
+            self._root.increment_incarnation()
             self._begin_after(0, self._root.eligible())
             self._durable = known_durable
         if chosen is not None:
@@ -511,9 +519,9 @@ class BaseStore(Store, Generic[D]):
     def _withdraw(self, before: StateBeforeRestore) -> None:
         """Return to the state `before` a restore that was rolled back."""
         # `restored` may have taken effect although its caller was cancelled, so undo that too.
-        recorded, self._goes_on = self._goes_on, before.goes_on
+        recorded, self._lineage_recorded = self._lineage_recorded, before.lineage_recorded
         self._sequence += 1
-        if before.goes_on:
+        if before.lineage_recorded:
             self._restored(before.parent, self._sequence)
         elif before.chosen or recorded:  # Nothing was restored before, so saves stay refused.
             self._root.record(self._sequence, before.newest)
@@ -532,7 +540,7 @@ class BaseStore(Store, Generic[D]):
     def _restored(self, snapshot: str | None, sequence: int) -> None:
         """Record which snapshot this incarnation continues from, and allow saves."""
         self._root.record(sequence, snapshot)
-        self._parent, self._goes_on = snapshot, True
+        self._parent, self._lineage_recorded = snapshot, True
 
     # -- retention -----------------------------------------------------------------------------
 
@@ -572,7 +580,7 @@ class BaseStore(Store, Generic[D]):
 
     def _prune(self, kept_anchors: frozenset[int], keep: int) -> None:
         """Delete old snapshots, except the latest `keep` and the newest of each kept step."""
-        newest = self._durable or self._whole_at_open()
+        newest = self._durable or self._verified_at_open()
         eligible = self._root.eligible()
         old = prunable(eligible, newest, keep, kept_anchors, self._anchor_step)
         if newest in eligible:
@@ -580,14 +588,14 @@ class BaseStore(Store, Generic[D]):
         for snapshot in old:
             self._root.check_newest()
             log.info("pruning %s", snapshot)
-            self._root.claim(snapshot, durably=True)
+            self._root.delete_folder(snapshot, durably=True)
 
-    def _whole_at_open(self) -> str | None:
+    def _verified_at_open(self) -> str | None:
         """Verify and return the newest snapshot found at open, unless it may not be durable.
 
         Retention counts from this one until the incarnation has a durable snapshot of its own.
         """
-        if self._at_open and self._at_open[0] not in self._root.doubtful:
+        if self._at_open and self._at_open[0] not in self._root.not_durable:
             self._root.check(self._root.manifest(self._at_open[0]))
             self._durable = self._at_open[0]
         return self._durable
@@ -605,7 +613,7 @@ class BaseStore(Store, Generic[D]):
         if not self._root.taken:
             raise ValueError(f"the store of {self._root.path} is not open: call open() first")
 
-    def _own(self, draft: Draft) -> D:
+    def _checked_draft(self, draft: Draft) -> D:
         """Return the draft as this store's draft type, or raise TypeError."""
         if isinstance(draft, self._drafts):
             return draft

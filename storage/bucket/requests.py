@@ -51,19 +51,36 @@ if TYPE_CHECKING:
 
 log = logger("quiesce.storage")
 
-# --------------------------------------------------------------------------------------------------
-# Creates the obstore client for a URL.
-#
-# obstore reads only environment variables, so botocore is used to read the AWS profiles in ~/.aws,
-# including SSO, roles and credential processes (F9.9).
-
-
 # botocore renews credentials at least ten minutes before they expire, and obstore requests new ones
 # five minutes before the expiry given here. obstore's Boto3CredentialProvider would cache them for
 # 25 minutes, which is too long.
 _CREDENTIALS_LIFETIME = timedelta(minutes=6)
 _FILES = {"AWS_CONFIG_FILE": "~/.aws/config", "AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials"}
 _ENDPOINT = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+
+_CREDENTIALS = {
+    S3Store: "a URL takes credentials from AWS_ACCESS_KEY_ID, from AWS_PROFILE and ~/.aws (for "
+    "SSO: aws sso login), or from the machine's role; an S3Store of your own reads ~/.aws only "
+    "with credential_provider=obstore.auth.boto3.Boto3CredentialProvider()",
+    GCSStore: "set GOOGLE_APPLICATION_CREDENTIALS, or give a GCSStore with "
+    "credential_provider=obstore.auth.google.GoogleCredentialProvider()",
+    AzureStore: "set AZURE_STORAGE_ACCOUNT_KEY, or AZURE_USE_AZURE_CLI=true after az login, or "
+    "give an AzureStore with credential_provider=obstore.auth.azure.AzureCredentialProvider()",
+}
+# A client without credentials requests them from its machine, at one of these paths.
+_NO_CREDENTIALS = re.compile("/latest/api/token|/computeMetadata/|/oauth2/token|ExpiredToken")
+_WRONG_REGION = re.compile("configured region|AuthorizationHeaderMalformed|IllegalLocation")
+_NO_BUCKET = re.compile("NoSuchBucket|ContainerNotFound")
+
+PIECE_BYTES = 8 << 20
+CONFLICT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
+_MAX_PIECES = 10_000  # S3's limit per object
+_WINDOW = 4  # pieces of one object in flight at a time
+
+
+# -- creating a client -----------------------------------------------------------------------------
+# obstore reads only environment variables, so botocore is used to read the AWS profiles in ~/.aws,
+# including SSO, roles and credential processes (F9.9).
 
 
 def create_client(url: str) -> ObjectStore:
@@ -178,25 +195,8 @@ def _credentials(session: Session) -> S3Credential:
     }
 
 
-# --------------------------------------------------------------------------------------------------
-# Converts obstore's errors to OSError, with the store's response and advice for the user.
-#
+# -- converting obstore's errors to OSError --------------------------------------------------------
 # obstore has exception classes for only a few statuses, so the rest are parsed from its messages.
-
-
-_CREDENTIALS = {
-    S3Store: "a URL takes credentials from AWS_ACCESS_KEY_ID, from AWS_PROFILE and ~/.aws (for "
-    "SSO: aws sso login), or from the machine's role; an S3Store of your own reads ~/.aws only "
-    "with credential_provider=obstore.auth.boto3.Boto3CredentialProvider()",
-    GCSStore: "set GOOGLE_APPLICATION_CREDENTIALS, or give a GCSStore with "
-    "credential_provider=obstore.auth.google.GoogleCredentialProvider()",
-    AzureStore: "set AZURE_STORAGE_ACCOUNT_KEY, or AZURE_USE_AZURE_CLI=true after az login, or "
-    "give an AzureStore with credential_provider=obstore.auth.azure.AzureCredentialProvider()",
-}
-# A client without credentials requests them from its machine, at one of these paths.
-_NO_CREDENTIALS = re.compile("/latest/api/token|/computeMetadata/|/oauth2/token|ExpiredToken")
-_WRONG_REGION = re.compile("configured region|AuthorizationHeaderMalformed|IllegalLocation")
-_NO_BUCKET = re.compile("NoSuchBucket|ContainerNotFound")
 
 
 def http_status(error: BaseException) -> int | None:
@@ -246,14 +246,7 @@ def as_os_error(error: BaseException, store: ObjectStore, step: str, where: str)
     return OSError(code, f"{step}: {why}", where)
 
 
-# --------------------------------------------------------------------------------------------------
-# All requests that quiesce sends to an object store.
-
-
-PIECE_BYTES = 8 << 20
-CONFLICT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
-_MAX_PIECES = 10_000  # S3's limit per object
-_WINDOW = 4  # pieces of one object in flight at a time
+# -- requests --------------------------------------------------------------------------------------
 
 
 @frozen
@@ -281,7 +274,7 @@ class Bucket:
             # Create this client now, because the environment may name another store later.
             self._no_bulk = without_bulk_delete(self._store)
         except (BaseError, ValueError) as error:
-            why = f"{self.name} names no bucket that can be used: {summarize_error(error)}"
+            why = f"cannot use {self.name} as a bucket: {summarize_error(error)}"
             raise ValueError(why) from None
 
     @property
@@ -291,7 +284,7 @@ class Bucket:
 
     def replace(self, name: str, data: bytes) -> None:
         """Overwrite an object. If the store supports If-Match, a deleted one is not recreated."""
-        with self._step("replace", name):
+        with self._translating_errors("replace", name):
             found = obstore.get(self._store, name).meta
             version: UpdateVersion = {"e_tag": found["e_tag"]}
             if found["version"]:  # GCS compares this instead
@@ -308,7 +301,7 @@ class Bucket:
 
     def children(self, folder: str) -> tuple[list[str], list[str]]:
         """Return the names of the folders and of the objects directly in `folder`."""
-        with self._step("list", folder):
+        with self._translating_errors("list", folder):
             found = obstore.list_with_delimiter(self._store, folder or None)
         files = [os.path.basename(entry["path"]) for entry in found["objects"]]
         return [os.path.basename(prefix) for prefix in found["common_prefixes"]], files
@@ -325,7 +318,9 @@ class Bucket:
                 return True
             if (found := self.read(name)) is not None:
                 return found == data  # It is ours if the put was retried after a lost response.
-        why = "create: another put of this object is still under way (409): try again later"
+        why = (
+            "cannot create this object while another put of it is in flight (409). Try again later"
+        )
         raise OSError(errno.EBUSY, why, f"{self.name}/{name}")
 
     def check_conditions(self, name: str, data: bytes) -> None:
@@ -334,25 +329,25 @@ class Bucket:
         `data` must be the object's current content, so that such a store loses nothing (F9.7).
         """
         if self._put_if_absent(name, data):
-            raise self._no_conditions("it took a second put of the same object")
+            raise self._conditions_error("it accepted a second create-only put of the same object")
 
     def _put_if_absent(self, name: str, data: bytes, *, retry: bool = True) -> bool:
         """Send a create-only put, and return False if the store reports a conflict."""
-        with self._step("create", name):
+        with self._translating_errors("create", name):
             try:
                 obstore.put(self._store, name, data, mode="create")
             except (AlreadyExistsError, PreconditionError):
                 return False
             except (GenericError, NotImplementedError) as error:
                 if is_unsupported(error):
-                    raise self._no_conditions(summarize_error(error)) from None
+                    raise self._conditions_error(summarize_error(error)) from None
                 if http_status(error) or not retry:
                     raise
                 # obstore does not repeat a conditional put after a reset or a timeout.
                 return self._put_if_absent(name, data, retry=False)
         return True
 
-    def _no_conditions(self, evidence: str) -> OSError:
+    def _conditions_error(self, evidence: str) -> OSError:
         """Return the error for a store that does not honour conditional puts."""
         why = (
             f"this store does not honour conditional puts (If-None-Match), on which the safety of "
@@ -367,8 +362,8 @@ class Bucket:
         Reading stops once the content exceeds the size limit of a manifest.
         """
         try:
-            with self._step("read", name):
-                return self._begin(name, LIMIT_BYTES)
+            with self._translating_errors("read", name):
+                return self._read_limited(name, LIMIT_BYTES)
         except FileNotFoundError:
             return None
         except PermissionError:
@@ -379,7 +374,7 @@ class Bucket:
                     return None
             raise
 
-    def _begin(self, name: str, limit_bytes: int) -> bytes:
+    def _read_limited(self, name: str, limit_bytes: int) -> bytes:
         """Read an object, but stop after exceeding `limit_bytes`, since it may not fit in memory.
 
         A truncated result is longer than the limit, so the code that uses it rejects it.
@@ -393,7 +388,7 @@ class Bucket:
 
     def names(self, folder: str) -> dict[str, Object]:
         """Return all objects below `folder`, by relative name."""
-        with self._step("list", folder):
+        with self._translating_errors("list", folder):
             return {
                 entry["path"].removeprefix(f"{folder}/"): Object(
                     entry["size"], entry["last_modified"].timestamp()
@@ -404,7 +399,7 @@ class Bucket:
 
     def upload(self, name: str, size_bytes: int, content: Iterator[bytes]) -> None:
         """Upload an object atomically. An error from `content` aborts the upload and is raised."""
-        with self._step("upload", name):
+        with self._translating_errors("upload", name):
             if size_bytes <= PIECE_BYTES:  # One request, where a multipart upload takes three.
                 data = b"".join(content)
                 try:
@@ -418,9 +413,9 @@ class Bucket:
 
     def download(self, name: str, size_bytes: int) -> Iterator[bytes]:
         """Yield an object's content, fetching pieces in parallel. Raises FileNotFoundError."""
-        with self._step("download", name):
+        with self._translating_errors("download", name):
             if size_bytes <= PIECE_BYTES:
-                yield self._begin(name, size_bytes)
+                yield self._read_limited(name, size_bytes)
                 return
             pieces = [
                 partial(self._read_range, name, begin, min(begin + PIECE_BYTES, size_bytes))
@@ -450,7 +445,10 @@ class Bucket:
 
         def delete(name: str) -> bool:
             try:
-                with contextlib.suppress(FileNotFoundError), self._step("delete", name):
+                with (
+                    contextlib.suppress(FileNotFoundError),
+                    self._translating_errors("delete", name),
+                ):
                     obstore.delete(self._no_bulk, name)
             except OSError as error:
                 errors.append(error)
@@ -469,7 +467,7 @@ class Bucket:
             raise OSError(errors[0].errno, why, errors[0].filename)
 
     @contextlib.contextmanager
-    def _step(self, what: str, name: str) -> Iterator[None]:
+    def _translating_errors(self, what: str, name: str) -> Iterator[None]:
         """Convert obstore's errors to an OSError that names the step and the object.
 
         The cause is suppressed, because it quotes the whole response, which may echo a token.

@@ -60,9 +60,9 @@ class BucketRoot(Root):
         super().__init__(path, access, key)
         self.bucket = bucket
         # A unique token, so that two controllers cannot both create the same incarnation.
-        self._me = os.urandom(16).hex().encode()
+        self._writer_token = os.urandom(16).hex().encode()
         self._uploaded: set[str] = set()
-        self._let_go = False
+        self._closed = False
 
     @property
     def name(self) -> str:
@@ -99,7 +99,7 @@ class BucketRoot(Root):
     # -- signing (F10.5) -----------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def locked_as_it_is(self) -> Iterator[None]:
+    def maintenance_lock(self) -> Iterator[None]:
         """Run the block, then raise BlockingIOError if a trainer wrote to the bucket meanwhile.
 
         A bucket has no lock, so a running trainer can only be detected afterwards.
@@ -127,10 +127,10 @@ class BucketRoot(Root):
 
     # -- the copy ------------------------------------------------------------------------------
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Bring the copy up to date, without writing to the bucket. Raises FileNotFoundError."""
         self._identity()
-        self._furnish()
+        self._ensure_lineage_folder()
         self._identify()
 
     def _identity(self) -> bytes:
@@ -150,11 +150,11 @@ class BucketRoot(Root):
         new = [
             snapshot
             for snapshot in found
-            if names.is_snapshot(snapshot) and not self._has(snapshot)
+            if names.is_snapshot(snapshot) and not self._has_local_copy(snapshot)
         ]
         run_parallel([partial(self._pull_manifest, snapshot) for snapshot in new])
 
-    def _has(self, snapshot: str) -> bool:
+    def _has_local_copy(self, snapshot: str) -> bool:
         """Return whether the local copy has a folder for this snapshot."""
         return durable.exists(self.path / snapshot)
 
@@ -210,14 +210,17 @@ class BucketRoot(Root):
 
     def _identify(self) -> None:
         """Check that the local folder is this bucket's copy, and bring its metadata up to date."""
-        self._let_go = False
+        self._closed = False
         file = self.path / "root.json"
         if durable.exists(file) and not (durable.stat_path(file).st_size or self.snapshots()):
             # An empty file in a copy without snapshots is safe to replace.
             durable.remove_file(file)
         super()._identify()
         if self.bucket.read("root.json") != durable.read_file(file, LIMIT_BYTES):
-            why = f"this folder is the copy of another root than {self.bucket.name}: name a new one"
+            why = (
+                f"this folder is the local copy of a root other than {self.bucket.name}. Use a "
+                "new staging folder"
+            )
             raise OSError(errno.EEXIST, why, str(self.path))
         self._pull_lineage()
         for snapshot in self.snapshots():
@@ -236,32 +239,34 @@ class BucketRoot(Root):
         self.bucket.create("root.json", super()._new_identity())
         return self._identity()
 
-    def _enter(self, name: str, data: bytes = b"") -> None:
+    def _add_lineage_file(self, name: str, data: bytes = b"") -> None:
         """Add a file to `lineage` in the bucket, then locally. A lost race is BlockingIOError."""
-        if not self.bucket.create(f"lineage/{name}", data or self._me):
-            why = "another controller begins at the same time: start one of them again"
+        if not self.bucket.create(f"lineage/{name}", data or self._writer_token):
+            why = (
+                "another controller is starting on this root at the same time. Restart one of them"
+            )
             raise BlockingIOError(errno.EAGAIN, why, self.bucket.name)
-        super()._enter(name, data)
+        super()._add_lineage_file(name, data)
 
     def newest_incarnation(self) -> int:
         """Return the highest incarnation that any process has recorded in the bucket."""
         self._pull_lineage()
         return super().newest_incarnation()
 
-    def claim(self, name: str, *, durably: bool = False) -> bool:
+    def delete_folder(self, name: str, *, durably: bool = False) -> bool:
         """Delete a folder and, for a snapshot, its commit object. `sweep` deletes its data."""
         if names.is_snapshot(name):
             self.bucket.delete([commit_name(name)])
-        return super().claim(name, durably=durably)
+        return super().delete_folder(name, durably=durably)
 
-    def put_aside(self, rejected: Sequence[SnapshotRejected]) -> None:
+    def quarantine(self, rejected: Sequence[SnapshotRejected]) -> None:
         """Only log the rejections. The restore's lineage record takes them off the line."""
         for error in rejected:
             log.warning("%s", error)
 
     def release(self) -> None:
         """Stop the downloads in flight, and release the local folder's lock."""
-        self._let_go = True  # Downloads in flight stop at their next piece.
+        self._closed = True  # Downloads in flight stop at their next piece.
         super().release()
 
     # -- files ---------------------------------------------------------------------------------
@@ -284,10 +289,10 @@ class BucketRoot(Root):
             data = durable.read_file(old / names.MANIFEST, LIMIT_BYTES)
             durable.write_file(folder / names.MANIFEST, data)
             tree.fsync_tree(folder)
-            super().claim(manifest.id)
+            super().delete_folder(manifest.id)
             durable.rename_noreplace(folder, old)
         except BaseException:
-            super().claim(folder.name)
+            super().delete_folder(folder.name)
             raise
 
     def _fetch(self, folder: str, manifest: Manifest, entry: FileEntry) -> None:
@@ -305,8 +310,12 @@ class BucketRoot(Root):
         try:
             source = _data_name(manifest.fence.incarnation, entry)
             for piece in self.bucket.download(source, entry.size_bytes):
-                if self._let_go:
-                    raise OSError(errno.ECANCELED, "given up: its store is closed", entry.path)
+                if self._closed:
+                    raise OSError(
+                        errno.ECANCELED,
+                        "the download was cancelled, because the store is closed",
+                        entry.path,
+                    )
                 file.write(piece)
             found = file.finish()
         except FileNotFoundError as error:
@@ -342,15 +351,15 @@ class BucketRoot(Root):
         """Yield a draft file's bytes. Raises OSError for a wrong digest or a failed draft."""
         try:
             for piece in verified_chunks(self.path, draft.name, entry):
-                draft.check_whole()  # Stop once the draft has failed.
+                draft.raise_if_failed()  # Stop once the draft has failed.
                 yield piece
         except SnapshotRejected as error:
-            why = f"the disk does not have what was written to it: {error.why}"
+            why = f"the file changed on disk after it was written: {error.why}"
             raise OSError(errno.EIO, why, entry.path) from error
 
     def sweep(self) -> None:
         """Delete unreferenced data of this incarnation and older ones (F9.5)."""
-        named, spared = self._named()
+        named, spared = self._referenced()
         gone = {
             f"data/{match[0]}"
             for match in filter(None, map(_DATA.fullmatch, self.bucket.names("data")))
@@ -359,7 +368,7 @@ class BucketRoot(Root):
         self._uploaded -= gone
         self.bucket.delete(sorted(gone))
 
-    def _named(self) -> tuple[set[str], set[int]]:
+    def _referenced(self) -> tuple[set[str], set[int]]:
         """Return the objects that manifests reference, and the incarnations to leave alone.
 
         Sealed but unpublished snapshots count too. An incarnation is left alone if one of its

@@ -44,17 +44,19 @@ class BucketPublisher(Publisher):
         """Publish the snapshot by putting its manifest into the bucket, unless one is there."""
         manifest = durable.read_file(draft.path / names.MANIFEST, LIMIT_BYTES)
         if hashlib.sha256(manifest).hexdigest() != draft.digest:
-            raise OSError(errno.EIO, "not the manifest that was written", str(draft.path))
+            raise OSError(
+                errno.EIO, "the manifest changed on disk after it was written", str(draft.path)
+            )
         self.bucket.create(commit_name(draft.id), manifest)
 
     def _claim(self, draft: FolderDraft) -> bool:
         """Block publishing with an empty commit object, or return False if that is too late."""
         won = self.bucket.create(commit_name(draft.id), b"")
         if won:
-            self.root.claim(draft.name)
+            self.root.delete_folder(draft.name)
         return won
 
-    def _is_there(self, draft: FolderDraft) -> bool:
+    def _is_published(self, draft: FolderDraft) -> bool:
         """Return whether the bucket holds this draft's manifest as its commit object."""
         data = self.bucket.read(commit_name(draft.id))
         return data is not None and hashlib.sha256(data).hexdigest() == draft.digest
@@ -64,7 +66,9 @@ class BucketPublisher(Publisher):
         try:
             super()._move(draft)
         except OSError as error:
-            log.warning("%s is published; there is no copy of it here: %s", draft.id, error)
+            log.warning(
+                "%s is published, but its local copy could not be stored: %s", draft.id, error
+            )
         return True
 
 
@@ -115,9 +119,9 @@ class BucketStore(FolderStore):
             OSError: Sealing or an upload failed. The draft can then only be discarded.
         """
         await super().seal(draft, body)
-        own = self._own(draft)
+        own = self._checked_draft(draft)
         try:
-            new = await self._executor.beside("upload", partial(self._root.upload, own))
+            new = await self._executor.run_concurrently("upload", partial(self._root.upload, own))
         except BaseException as error:
             own.fail(f"uploading ended with {error!r}")
             raise
@@ -128,7 +132,7 @@ class BucketStore(FolderStore):
         saved = super()._take_over(fence, snapshot)
         if saved is not None:
             # The process that began the restore may have used another disk.
-            with self._root.or_released():
+            with self._root.release_on_error():
                 self._root.check(self._root.manifest(saved.id))
         return saved
 
@@ -138,5 +142,5 @@ class BucketStore(FolderStore):
         self._root.pull()
         super()._prune(kept_anchors, keep)
         # Anything that an older controller still publishes is off the current line by now.
-        if self._goes_on:
+        if self._lineage_recorded:
             self._root.sweep()

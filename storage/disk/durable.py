@@ -25,27 +25,9 @@ from quiesce.fsm.ports.logs import logger
 
 log = logger("quiesce.storage")
 
-# --------------------------------------------------------------------------------------------------
-# Wraps the renameat2 system call, because Python has no rename that refuses to overwrite.
-
 
 _RENAME_NOREPLACE, _AT_FDCWD = 1, -100
 _libc = ctypes.CDLL(None, use_errno=True)
-
-
-def renameat2(source: str, target: str) -> int:
-    """Rename with RENAME_NOREPLACE, and return 0 or the errno."""
-    if not hasattr(_libc, "renameat2"):  # glibc before 2.28, older musl
-        return errno.ENOSYS
-    done: int = _libc.renameat2(
-        _AT_FDCWD, os.fsencode(source), _AT_FDCWD, os.fsencode(target), _RENAME_NOREPLACE
-    )
-    return ctypes.get_errno() if done else 0
-
-
-# --------------------------------------------------------------------------------------------------
-# The low-level file operations of the storage package.
-
 
 _ENOTSUPP = 524  # a kernel-internal errno that network file systems leak
 _UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, _ENOTSUPP)
@@ -67,14 +49,26 @@ _HOW_TO_LOCK = (
 )
 SHARED = 0o660  # the bits of a folder's mode that its files inherit
 
+_RETRY_PAUSES_S = (0.01, 0.05, 0.25)
+
+
+def renameat2(source: str, target: str) -> int:
+    """Rename with RENAME_NOREPLACE, and return 0 or the errno.
+
+    Python has no rename that refuses to overwrite.
+    """
+    if not hasattr(_libc, "renameat2"):  # glibc before 2.28, older musl
+        return errno.ENOSYS
+    done: int = _libc.renameat2(
+        _AT_FDCWD, os.fsencode(source), _AT_FDCWD, os.fsencode(target), _RENAME_NOREPLACE
+    )
+    return ctypes.get_errno() if done else 0
+
 
 def crash_point(name: str) -> None:
     """Kill this process if QUIESCE_CRASH_AT equals `name`. Crash tests use these points."""
     if os.environ.get("QUIESCE_CRASH_AT") == name:
         os.kill(os.getpid(), signal.SIGKILL)
-
-
-_RETRY_PAUSES_S = (0.01, 0.05, 0.25)
 
 
 @contextlib.contextmanager
@@ -177,8 +171,8 @@ def _fsync_entries(fd: int) -> None:
         os.fsync(fd)
         return
     _warn_once(
-        "the file system of the snapshot root cannot fsync directories: whether a snapshot "
-        "survives a power cut is up to its server"
+        "the file system of the snapshot root cannot fsync directories, so whether a snapshot "
+        "survives a power cut depends on the file server"
     )
 
 
@@ -426,7 +420,10 @@ def rename_noreplace(source: Path, target: Path) -> None:
     with error_context("rename", f"{source} -> {target}"):
         code = renameat2(os.fspath(source), os.fspath(target))
         if code in _NO_NOREPLACE:
-            _warn_once(f"{target.parent}: no RENAME_NOREPLACE here; looking first instead")
+            _warn_once(
+                f"{target.parent} does not support RENAME_NOREPLACE. Checking for the target "
+                "before each rename instead"
+            )
             if exists(target):
                 raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
             os.rename(source, target)
@@ -478,10 +475,6 @@ def closing(fd: int) -> Iterator[int]:
         close(fd)
 
 
-# --------------------------------------------------------------------------------------------------
-# Starts flushing written data early, so that a later fsync has less to wait for.
-
-
 def begin_writeback(fd: int, offset: int, size_bytes: int) -> None:
     """Hint that the kernel should start writing this range to disk. Nothing is guaranteed.
 
@@ -491,9 +484,7 @@ def begin_writeback(fd: int, offset: int, size_bytes: int) -> None:
         os.posix_fadvise(fd, offset, size_bytes, os.POSIX_FADV_DONTNEED)
 
 
-# --------------------------------------------------------------------------------------------------
-# A lock that lets one thread cancel another's writes without closing a file under them.
-#
+# -- cancelling writes -----------------------------------------------------------------------------
 # A closed descriptor's number is soon reused, so a write in flight could go to the wrong file.
 
 
@@ -501,19 +492,22 @@ class CancellableLock:
     """A lock to hold around each operation, which any thread can cancel without blocking.
 
     Args:
-        let_go: Releases the resources. It is called after `cancel`, as soon as the lock is free,
+        cleanup: Releases the resources. It is called after `cancel`, as soon as the lock is free,
             and may be called more than once.
     """
 
-    def __init__(self, let_go: Callable[[], None]) -> None:
-        self._let_go = let_go
+    def __init__(self, cleanup: Callable[[], None]) -> None:
+        self._cleanup = cleanup
         self._work = threading.Lock()
         self._cancelled = False
 
     def check(self) -> None:
         """Raise OSError(ECANCELED) if the lock was cancelled."""
         if self._cancelled:
-            raise OSError(errno.ECANCELED, "given up: its attempt is over, or its store is closed")
+            raise OSError(
+                errno.ECANCELED,
+                "the write was cancelled, because its save has ended or its store is closed",
+            )
 
     def cancel(self) -> None:
         """Let the operation in flight finish, and refuse all later ones."""
@@ -541,9 +535,9 @@ class CancellableLock:
 
     def _clean_up_if_cancelled_and_idle(self) -> None:
         # `cancel` sets the flag before it tries the lock, and a worker checks the flag after it
-        # releases the lock. So at least one of them calls `let_go`.
+        # releases the lock. So at least one of them calls `cleanup`.
         if self._cancelled and self._work.acquire(blocking=False):
             try:
-                self._let_go()
+                self._cleanup()
             finally:
                 self._work.release()

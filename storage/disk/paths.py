@@ -15,12 +15,12 @@ _URL = re.compile(r"\s*[A-Za-z][A-Za-z0-9+]+:/")  # `Path` collapses "//" to "/"
 _VARIABLE = re.compile(r"\$[A-Za-z_]\w*|\$\{[^}]*\}|\$\([^)]*\)|%[A-Z_]{3,}%")
 
 
-def resolve_user_path(given: os.PathLike[str] | str) -> Path:
+def resolve_user_path(user_path: os.PathLike[str] | str) -> Path:
     """Return the absolute path with `~` expanded, or raise ValueError for an obvious mistake.
 
     A suspicious path that exists is used as is, with a warning, because it may hold snapshots.
     """
-    text = os.fspath(given)
+    text = os.fspath(user_path)
     if not text.strip():
         raise ValueError("the path is empty: is a variable unset? The current folder is '.'")
     if text.startswith("~") and (os.path.isfile(text) or is_root(text)):

@@ -20,59 +20,55 @@ from quiesce.storage.disk import durable
 
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# Runs fsyncs and other blocking calls in parallel.
-#
+MAX_THREADS = 16
+QUICK_S = 0.01  # about one fsync on a slow disk, or all of a part's fsyncs on a fast one
+
+MAX_LEVELS = 100  # the maximum nesting depth, since a walk holds one descriptor per level
+NOT_A_FILE = -1  # the size reported for a symlink, FIFO or other special file
+
+
+# -- parallel calls --------------------------------------------------------------------------------
 # A journaling file system merges concurrent fsyncs into one commit, whereas sequential ones each
 # wait for their own. On a fast disk that wait is negligible, and the threads cost more.
 
 
-MAX_THREADS = 16
-QUICK_S = 0.01  # about one fsync on a slow disk, or all of a part's fsyncs on a fast one
-
-
-def run_all(syncs: Sequence[Callable[[], T]]) -> list[T]:
+def run_all(calls: Sequence[Callable[[], T]]) -> list[T]:
     """Run the calls in sequence for up to `QUICK_S`, and then the rest in parallel.
 
     Returns their results in order, or raises the first error.
     """
-    answers, end_s = list[T](), time.monotonic() + QUICK_S
-    while len(answers) < len(syncs) and time.monotonic() < end_s:
-        answers.append(syncs[len(answers)]())
-    return answers + run_parallel(syncs[len(answers) :])
+    results, end_s = list[T](), time.monotonic() + QUICK_S
+    while len(results) < len(calls) and time.monotonic() < end_s:
+        results.append(calls[len(results)]())
+    return results + run_parallel(calls[len(results) :])
 
 
-def run_parallel(syncs: Sequence[Callable[[], T]]) -> list[T]:
+def run_parallel(calls: Sequence[Callable[[], T]]) -> list[T]:
     """Run the calls in threads and return their results in order.
 
     If one fails, its error is raised only after all have finished.
     """
-    places = threading.Semaphore(MAX_THREADS)
+    slots = threading.Semaphore(MAX_THREADS)
 
-    def in_its_place(sync: Callable[[], T]) -> T:
+    def run_in_slot(call: Callable[[], T]) -> T:
         """Run the call, then free its slot for the next thread."""
         try:
-            return sync()
+            return call()
         finally:
-            places.release()
+            slots.release()
 
-    answers = []
+    results = []
     try:
-        for sync in syncs[1:]:
-            places.acquire()
-            answers.append(DAEMONS.submit(in_its_place, sync))
-        mine = [sync() for sync in syncs[:1]]  # This thread would otherwise be idle.
-        return mine + [answer.result() for answer in answers]
+        for call in calls[1:]:
+            slots.acquire()
+            results.append(DAEMONS.submit(run_in_slot, call))
+        mine = [call() for call in calls[:1]]  # This thread would otherwise be idle.
+        return mine + [future.result() for future in results]
     finally:
-        wait(answers)
+        wait(results)
 
 
-# --------------------------------------------------------------------------------------------------
-# Operations on directory trees.
-
-
-MAX_LEVELS = 100  # the maximum nesting depth, since a walk holds one descriptor per level
-NOT_A_FILE = -1  # the size reported for a symlink, FIFO or other special file
+# -- directory trees -------------------------------------------------------------------------------
 
 
 def set_modes(path: Path, mode: int, opened_fd: int | None = None) -> None:
@@ -188,4 +184,6 @@ def remove_tree(path: Path) -> None:
             if durable.exists(path):
                 shutil.rmtree(path)  # raises the reason
         except RecursionError:
-            raise OSError(errno.ELOOP, "folders are nested too deep: rm -rf it") from None
+            raise OSError(
+                errno.ELOOP, "the folders are nested too deep. Delete them with rm -rf"
+            ) from None

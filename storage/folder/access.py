@@ -47,8 +47,8 @@ def describe_owner(root: os.stat_result, uid: int) -> str:
         return ""
     mode = stat.S_IMODE(root.st_mode)
     return (
-        f"of {_describe_user(root.st_uid)}, mode {mode:04o}, "
-        f"and this process is of {_describe_user(uid)}"
+        f"owned by {_describe_user(root.st_uid)} with mode {mode:04o}, but this process runs as "
+        f"{_describe_user(uid)}"
     )
 
 
@@ -57,14 +57,14 @@ def access_warnings(root: os.stat_result, access: Access, uid: int) -> list[str]
 
     The root's own owner, group and mode are up to the operator, and are never changed.
     """
-    said = []
+    warnings = []
     if access == "private":
         if root.st_uid != uid:
-            said.append(
-                f"the root is {describe_owner(root, uid)}, who alone can read what is written "
-                f"here now; for a root that is shared use access='group' or 'group_write'"
+            warnings.append(
+                f"the root is {describe_owner(root, uid)}. Only that user can read what is written "
+                f"here now. For a shared root, use access='group' or 'group_write'"
             )
-        return said
+        return warnings
     wanted = modes_for(access).directory & (stat.S_ISGID | 0o070)
     if missing := wanted & ~root.st_mode:
         bits = "".join(
@@ -72,18 +72,18 @@ def access_warnings(root: os.stat_result, access: Access, uid: int) -> list[str]
             for letter, bit in (("r", 0o040), ("w", 0o020), ("x", 0o010), ("s", stat.S_ISGID))
             if missing & bit
         )
-        said.append(
+        warnings.append(
             f"access={access!r}, but the root itself is mode {stat.S_IMODE(root.st_mode):04o}, "
             f"group {_describe_group(root.st_gid)}: chmod g+{bits} it, if that is the team's group"
         )
-    return said
+    return warnings
 
 
 def infer_access(root: Path) -> Access:
     """Infer a root's access setting from the mode of `root.json`, defaulting to "private"."""
     identity = root / "root.json"
     mode = durable.stat_path(identity).st_mode if durable.exists(identity) else 0
-    return next((access for access, its in MODES.items() if its.file == mode & 0o660), "private")
+    return next((access for access, info in MODES.items() if info.file == mode & 0o660), "private")
 
 
 def sign_command(root: Path | str) -> str:
@@ -117,8 +117,8 @@ def exposure_warning(root: Path, access: Access, *, signed: bool, name: str = ""
 
 def _exposed_folders(root: Path, access: Access) -> Iterator[tuple[str, str]]:
     """Yield each folder that unintended users can write to, with the command that fixes it."""
-    its = durable.stat_path(root)
-    team = its.st_gid if access == "group_write" else None
+    info = durable.stat_path(root)
+    team = info.st_gid if access == "group_write" else None
     if (mode := _exposed_mode(root, team)) is not None:
         yield f"{root} (mode {mode:04o})", f"chmod {modes_for(access).directory:o} {root}"
     for path in dict.fromkeys((*root.parents, *root.resolve().parents)):

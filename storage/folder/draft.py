@@ -26,11 +26,14 @@ from quiesce.storage.parts.part import PartFolder
 
 log = logger("quiesce.storage")
 
-# --------------------------------------------------------------------------------------------------
-# An unpublished snapshot folder, and the writers of its parts.
-
-
 MAX_LOGS = 32  # per part, because each log holds files open
+
+POLL_EVERY_S = 1.0
+# These errors mean that the final name holds nothing, or something that is not our snapshot.
+_NOT_OUR_SNAPSHOT = {errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EINVAL, errno.EFBIG}
+
+
+# -- writing ---------------------------------------------------------------------------------------
 
 
 class FolderDraft(BaseDraft):
@@ -39,7 +42,7 @@ class FolderDraft(BaseDraft):
     Attributes:
         parts: The store's set of parts that may still be written, which it drops when it closes.
         logs: The store's logs, shared by all snapshots, by "<part>/<name>".
-        carried: The keys in `logs` that this snapshot uses.
+        used_logs: The keys in `logs` that this snapshot uses.
         compacted: The keys in `logs` that were already considered for compaction in this save.
     """
 
@@ -52,7 +55,7 @@ class FolderDraft(BaseDraft):
     ) -> None:
         super().__init__(fence)
         self.root, self.parts, self.logs = root, parts, logs
-        self.carried: set[str] = set()
+        self.used_logs: set[str] = set()
         self.compacted: set[str] = set()
 
     @property
@@ -67,7 +70,7 @@ class FolderDraft(BaseDraft):
         """Return a writer for records that are written ahead, before rollouts pause."""
         return _FolderPrecopy(self, folder)
 
-    def found(self) -> dict[str, int]:
+    def file_sizes(self) -> dict[str, int]:
         """Return the size in bytes of each file that is on disk, by path."""
         return tree.files_below(self.path)
 
@@ -91,7 +94,7 @@ class FolderPart(PartFolder):
         self._draft = draft
         self._logs: list[SegmentedRecords] = []
         self._writing: dict[SegmentedRecords, SegmentWriter] = {}
-        self._given_up = False
+        self._cancelled = False
 
     def keyed(
         self, name: str, versions: Mapping[str, Any], restored: RestoredRecords | None = None
@@ -99,10 +102,10 @@ class FolderPart(PartFolder):
         """Return the keys of the records that need writing, and a function that writes one."""
         if len(self._logs) == MAX_LOGS:
             return self._unshared(name, versions)
-        self._draft.carried.add(place := f"{self._part}/{name}")
+        self._draft.used_logs.add(place := f"{self._part}/{name}")
         self._logs.append(log := self._draft.logs.setdefault(place, SegmentedRecords(name)))
-        if self._given_up:  # The log may belong to the next writer by now.
-            raise OSError(errno.ECANCELED, "this part was given up", place)
+        if self._cancelled:  # The log may belong to the next writer by now.
+            raise OSError(errno.ECANCELED, "writing this part was cancelled", place)
         if restored is not None:
             log.continue_from(restored)
 
@@ -125,7 +128,7 @@ class FolderPart(PartFolder):
     def _begin_segment(self, log: SegmentedRecords) -> SegmentWriter:
         """Start a new file for the log's changed records, and return its writer."""
         self._writing[log] = writing = log.writing(self.unnamed())
-        if self._given_up:  # `_abandon` may have run meanwhile and missed this segment.
+        if self._cancelled:  # `_abandon` may have run meanwhile and missed this segment.
             writing.drop()
         return writing
 
@@ -149,12 +152,12 @@ class FolderPart(PartFolder):
     async def _end(self, error: BaseException | None) -> None:
         """Fsync and register the part's files, or fail the draft after an error."""
         if error is not None:
-            self._give_up(f"writing {self.path.name} ended with {error!r}")
+            self._fail_part(f"writing {self.path.name} ended with {error!r}")
             return
         try:
             self._draft.note(await to_daemon(self.finish))
         except BaseException as problem:
-            self._give_up(f"closing {self.path.name} ended with {problem!r}")
+            self._fail_part(f"closing {self.path.name} ended with {problem!r}")
             raise
 
     def finish(self) -> tuple[FileEntry, ...]:
@@ -173,14 +176,14 @@ class FolderPart(PartFolder):
         run_all([writing.end for writing in self._writing.values()])
         self._writing.clear()  # Dropping the last reference closes the files.
 
-    def _give_up(self, why: str) -> None:
+    def _fail_part(self, why: str) -> None:
         """Mark the whole draft as failed, and stop writing this part."""
         self._draft.fail(why)
         self._abandon()
 
     def _abandon(self) -> None:
         """Stop sharing these logs. A thread that still writes to one fails at its next record."""
-        self._given_up = True
+        self._cancelled = True
         abandoned = self._logs[:]
         for log in abandoned:
             self._draft.logs.pop(f"{self._part}/{log.name}", None)
@@ -211,22 +214,15 @@ class _FolderPrecopy(FolderPart):
         self.drop()
         return ()
 
-    def _give_up(self, _: str) -> None:
+    def _fail_part(self, _: str) -> None:
         """Stop writing ahead, without marking the draft as failed."""
         self._abandon()
 
 
-# --------------------------------------------------------------------------------------------------
-# Publishes a snapshot with one rename, and determines the outcome (S2, F1).
-#
+# -- publishing (S2, F1) ---------------------------------------------------------------------------
 # A rename can report an error and still have happened, so the outcome is read from the disk. The
 # snapshot is published if its manifest is under the final name. It is known to be unpublished only
 # once its folder has moved to the trash, where a late rename cannot find it.
-
-
-POLL_EVERY_S = 1.0
-# These errors mean that the final name holds nothing, or something that is not our snapshot.
-_NOT_OUR_SNAPSHOT = {errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EINVAL, errno.EFBIG}
 
 
 @frozen
@@ -239,11 +235,11 @@ class Publisher:
     async def publish(self, draft: FolderDraft) -> Publication:
         """Publish the draft, and poll until the outcome is known. Disk errors are not raised."""
         why = await self.off_loop(self._rename, draft)
-        published = await self._until_known(draft)
+        published = await self._wait_for_outcome(draft)
         is_durable = published and await self.off_loop(self._make_durable, draft)
         return Publication(published, is_durable, "" if published else why)
 
-    async def _until_known(self, draft: FolderDraft) -> bool:
+    async def _wait_for_outcome(self, draft: FolderDraft) -> bool:
         """Poll until it is certain whether the draft was published, and return that."""
         while True:
             published: bool | None = await self.off_loop(self._outcome, draft)
@@ -260,25 +256,32 @@ class Publisher:
         try:
             newest = self.root.newest_incarnation()
             if newest > draft.fence.incarnation:
-                why = f"controller {newest} took {self.root.path} over: this one is to be ended"
+                why = (
+                    f"a newer controller (incarnation {newest}) took {self.root.path} over. Stop "
+                    "this trainer"
+                )
                 log.error("%s is not published: %s", draft.id, why)
                 return why
             self._move(draft)
             durable.crash_point("renamed")
         except OSError as error:
-            log.warning("%s: looking what became of the rename: %s", draft.id, error)
+            log.warning(
+                "%s: the rename reported an error (%s). Checking whether it happened anyway",
+                draft.id,
+                error,
+            )
             return str(error)
         return ""
 
     def _outcome(self, draft: FolderDraft) -> bool | None:
         """Return True if published, False if it never will be, or None if that is unknown."""
         try:
-            if self._is_there(draft):
+            if self._is_published(draft):
                 return True
             if self._claim(draft):
                 return False
             # The folder has already moved, by a late rename or by a newer controller's sweep.
-            there = self._is_there(draft)
+            there = self._is_published(draft)
             self.root.newest_incarnation()  # raises if the root is gone, as with a lost mount
             return there
         except OSError as error:
@@ -291,9 +294,9 @@ class Publisher:
 
     def _claim(self, draft: FolderDraft) -> bool:
         """Make publishing impossible, or return False if the draft has already moved."""
-        return self.root.claim(draft.name)
+        return self.root.delete_folder(draft.name)
 
-    def _is_there(self, draft: FolderDraft) -> bool:
+    def _is_published(self, draft: FolderDraft) -> bool:
         """Return whether our manifest is under the final name. Raises OSError if unknown."""
         try:
             data = manifest_bytes(self.root.path / draft.id)
@@ -309,7 +312,7 @@ class Publisher:
             durable.fsync_root(self.root.path)
         except OSError as error:
             log.warning("%s is published, but not known to be durable: %s", draft.id, error)
-            self.root.doubtful.add(draft.id)
+            self.root.not_durable.add(draft.id)
             return False
         durable.crash_point("parent_synced")
         return True

@@ -26,17 +26,17 @@ _LIMIT_BYTES = 4096
 _LOOKS_LIKE_A_KEY = re.compile(r"\W*([0-9a-fA-F]{32,}|[\w+/-]{20,}=)\W*")
 
 
-def load_key(given: bytes | Path | str | None, root: Path | None = None) -> bytes | None:
+def load_key(key_or_path: bytes | Path | str | None, root: Path | None = None) -> bytes | None:
     """Return the signing key, or None if none is configured.
 
-    `given` is the key or the path of its file. If it is None, QUIESCE_KEY is used, or else
+    `key_or_path` is the key or the path of its file. If it is None, QUIESCE_KEY is used, or else
     QUIESCE_KEY_FILE. Raises OSError for an unusable key, and ValueError for a key file inside
     `root`, where a forger could read it.
     """
-    if isinstance(given, bytes):
-        return _validated_key(given, "key")
-    if given is not None:
-        return _read_key_file(given, "key file", root)
+    if isinstance(key_or_path, bytes):
+        return _validated_key(key_or_path, "key")
+    if key_or_path is not None:
+        return _read_key_file(key_or_path, "key file", root)
     variables = environment()
     if variables.get(KEY):
         key = _validated_key(os.fsencode(variables[KEY]), KEY)
@@ -67,7 +67,7 @@ def _read_key_file(file: Path | str, source: str, root: Path | None = None) -> b
     except ValueError as error:
         raise FileNotFoundError(errno.ENOENT, str(error), source) from None
     if root is not None and path.resolve().is_relative_to(root.resolve()):
-        raise ValueError(f"the key {path} lies in the snapshot root {root}: keep it elsewhere")
+        raise ValueError(f"the key {path} is inside the snapshot root {root}. Keep it elsewhere")
     if not durable.exists(path):
         raise FileNotFoundError(errno.ENOENT, f"No such file; {MAKE_ONE}", str(path))
     mode = durable.stat_path(path).st_mode

@@ -20,14 +20,14 @@ Listing = tuple[list[str], list[str]]  # (folder names, file names)
 _MAX_LEVELS, _MAX_FOLDERS, _MAX_ENTRIES = 3, 200, 1000
 
 
-def root_path(given: Path | str) -> Path:
+def root_path(user_path: Path | str) -> Path:
     """Return the absolute path of a store's folder, or raise ValueError if it is unsuitable.
 
     An unsuitable root that already holds snapshots is accepted with a warning.
     """
-    path = Path(given).absolute()
+    path = Path(user_path).absolute()
     try:
-        path = resolve_user_path(given)
+        path = resolve_user_path(user_path)
         _check_outside_snapshots(Path(os.path.realpath(path)))
     except ValueError as error:
         if not (is_root(path) and any(map(names.is_snapshot, durable.names_in(path)))):

@@ -28,9 +28,7 @@ from quiesce.storage.format import names
 from quiesce.storage.format.lineage import LineageRecord, abandoned_snapshots, eligible, prunable
 from quiesce.storage.format.manifest import Manifest, check_root, encode, is_signed
 
-# --------------------------------------------------------------------------------------------------
-# Lists a root's snapshots for display, and says which are on the current line (F6.4).
-#
+# -- listing (F6.4) --------------------------------------------------------------------------------
 # This only reads and takes no lock, so it works while a controller is running. The current line is
 # the set of snapshots that `restore()` chooses from. For any other snapshot, the lineage records
 # tell why it was abandoned.
@@ -42,7 +40,7 @@ class AbandonReason(enum.Enum):
     WENT_BACK = "left by going back to {to} on {on}"
     FROM_NOTHING = "left by a start from nothing on {on}"
     REPLACED = "taken by a controller that another one had replaced on {on}"
-    UNKNOWN = "no controller of this root says that it took it; was it copied here?"
+    UNKNOWN = "no controller of this root has recorded it; was it copied here?"
 
 
 @frozen
@@ -143,8 +141,7 @@ def _abandonment(by: LineageRecord | None) -> Abandonment:
     return Abandonment(AbandonReason.REPLACED, by.made_s, by.restored)
 
 
-# --------------------------------------------------------------------------------------------------
-# Manual pruning of a root on which no controller is running (F4.5, F4.6).
+# -- manual pruning (F4.5, F4.6) -------------------------------------------------------------------
 
 
 @frozen
@@ -166,7 +163,7 @@ class PruneRule:
         if self.keep is not None and self.keep < 1:
             raise ValueError(f"keep must be at least 1, not {self.keep!r}")
 
-    def lets_go(self, found: Catalog, now_s: float) -> list[CatalogEntry]:
+    def select(self, found: Catalog, now_s: float) -> list[CatalogEntry]:
         """Return the snapshots that may be deleted, oldest first.
 
         The newest of the current line is never included, and nothing is if that line is empty. A
@@ -217,7 +214,7 @@ def prune(path: Path, rule: PruneRule, now_s: float, *, key: bytes | None = None
             because a restore may need an older one.
     """
     root = Root(path)
-    with root.locked_as_it_is():
+    with root.maintenance_lock():
         chosen = would_prune(path, rule, now_s, key=key)
         if chosen:
             durable.fsync_root(path)  # Make the newest durable before deleting older ones (F4).
@@ -232,7 +229,7 @@ def would_prune(
     Raises like `prune`.
     """
     found = read_catalog(path, key)
-    chosen = rule.lets_go(found, now_s)
+    chosen = rule.select(found, now_s)
     if chosen:
         verify_snapshot(path / str(found.newest), key)
     return [Pruned(entry, _size_bytes(path / entry.id)) for entry in chosen]
@@ -246,19 +243,16 @@ def _size_bytes(folder: Path) -> int:
 def _delete(root: Root, pruned: Pruned) -> Pruned:
     """Delete the snapshot, and return its entry, with `problem` set if that failed."""
     try:
-        root.claim(pruned.seen.id, durably=True)
+        root.delete_folder(pruned.seen.id, durably=True)
     except OSError as error:
         return Pruned(pruned.seen, 0, str(error))
     rest = [n for n in durable.names_in(root.path) if n.startswith(f"trash_{pruned.seen.id}_")]
     if any(names.is_trash(name) for name in rest):
-        return Pruned(
-            pruned.seen, 0, f"not all of it could be deleted: the next start sweeps {rest}"
-        )
+        return Pruned(pruned.seen, 0, f"it was only partly deleted. The next start deletes {rest}")
     return pruned
 
 
-# --------------------------------------------------------------------------------------------------
-# Gives a renamed or copied snapshot folder its original name back (F6.9).
+# -- renaming a snapshot back (F6.9) ---------------------------------------------------------------
 
 
 @frozen
@@ -301,7 +295,7 @@ def rename_back(root: Path | str, folder: Path | str, key: bytes | None = None) 
     if not durable.exists(path / name):
         raise FileNotFoundError(errno.ENOENT, "no such folder in the root", str(path / name))
     identity = read_identity(path)
-    with Root(path).locked_as_it_is():
+    with Root(path).maintenance_lock():
         return _rename_back(path, name, identity, key)
 
 
@@ -334,8 +328,7 @@ def _is_intact(snapshot: Path, key: bytes | None) -> bool:
     return True
 
 
-# --------------------------------------------------------------------------------------------------
-# Signs the snapshots that a root already has (F10.3 to F10.5).
+# -- signing (F10.3 to F10.5) ----------------------------------------------------------------------
 
 
 @frozen
@@ -361,7 +354,7 @@ def sign(
     back to an older one. `only` selects a single snapshot, which the caller vouches for.
     """
     identity = read_identity(root.path)
-    with root.locked_as_it_is():
+    with root.maintenance_lock():
         found = [only] if only else sorted(root.snapshots(), key=names.order_of, reverse=True)
         signed = {snapshot for snapshot in found if _has_signature(root, snapshot)}
         for index, snapshot in enumerate(found):

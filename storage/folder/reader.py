@@ -22,6 +22,9 @@ from quiesce.storage.parts.part import SavedFolder, check_bytes, reject
 
 log = logger("quiesce.storage")
 
+ASIDE = ".strays"  # no part's name starts with a dot
+_MAX_NAMED = 5
+
 
 @frozen
 class SnapshotSummary:
@@ -62,8 +65,8 @@ def read_manifest(path: Path | str, key: bytes | None = None) -> Manifest:
     manifest, folder = manifest_in(path, key), Path(path)
     if manifest.id != folder.name:
         why = (
-            f"it is that of {manifest.id!r}: the folder was copied or renamed. This gives it its "
-            f"name back, or puts the copy aside: quiesce adopt {folder.parent} {folder.name}"
+            f"it belongs to {manifest.id!r}, so the folder was copied or renamed. To rename it "
+            f"back, or to quarantine the copy, run: quiesce adopt {folder.parent} {folder.name}"
         )
         raise SnapshotRejected(folder.name, names.MANIFEST, why, way_out="")
     return manifest
@@ -79,7 +82,7 @@ def manifest_in(path: Path | str, key: bytes | None = None) -> Manifest:
     except BadManifest as error:
         raise SnapshotRejected(folder.name, names.MANIFEST, str(error), error.way_out) from error
     if manifest.id != (own := names.snapshot_name(manifest.fence)):
-        why = f"it says that it is {manifest.id!r}, and its fence is that of {own!r}"
+        why = f"its id is {manifest.id!r}, but its fence belongs to {own!r}"
         raise SnapshotRejected(folder.name, names.MANIFEST, why)
     return manifest
 
@@ -153,12 +156,7 @@ def _summary(folder: Path, key: bytes | None) -> SnapshotSummary:
     )
 
 
-# --------------------------------------------------------------------------------------------------
-# Files in a published snapshot that its manifest does not list (F3.10).
-
-
-ASIDE = ".strays"  # no part's name starts with a dot
-_MAX_NAMED = 5
+# -- stray files, which the manifest does not list (F3.10) -----------------------------------------
 
 
 def strays_in(folder: Path, manifest: Manifest) -> list[str]:

@@ -55,16 +55,23 @@ from quiesce.storage.format.manifest import SIGN_COMMAND, Manifest, claims_to_be
 
 log = logger("quiesce.storage")
 
-# --------------------------------------------------------------------------------------------------
-# The writer's lock on a root, and diagnostics about who holds it (F6.1).
-#
-# The lock belongs to an open file, which a forked child inherits. A data-loader worker could thus
-# keep the root locked after its trainer has died, so children close their copy.
-
-
 _LOCK_LIMIT_BYTES = 4096
 # The lock file's content is untrusted, so messages quote it only if it matches this.
 _TEXT = re.compile(r"pid ([0-9]{1,10}) on ([\w.-]{1,255}) since [0-9 :+-]{1,40}")
+
+_INCARNATION = re.compile("incarnation_([0-9]{6,12})")
+_RESTORED = re.compile("restored_([0-9]{6,12})-([0-9]{6,12})_([0-9]{6,12}-[0-9]{6,12}|nothing)")
+# Restricted, because it appears in messages and is sent to servers.
+_UUID = re.compile("[0-9A-Za-z_.-]{1,128}")
+_LIMIT_BYTES = 4096
+_NOT_WRITABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOENT, errno.ENOTDIR)
+_STILL_OPEN = (errno.EBUSY, errno.ENOTEMPTY)
+_ON_PURPOSE = b"chosen\n"  # marks an explicit choice; the line depends only on the file's name
+
+
+# -- the writer's lock (F6.1) ----------------------------------------------------------------------
+# The lock belongs to an open file, which a forked child inherits. A data-loader worker could thus
+# keep the root locked after its trainer has died, so children close their copy.
 
 
 class RootLock:
@@ -87,8 +94,10 @@ class RootLock:
             fd = durable.lock_file(self._path, mode)
         except BlockingIOError as error:
             text = durable.read_file(self._path, _LOCK_LIMIT_BYTES).decode(errors="replace").strip()
-            said = describe_holder(text, holders(self._path), socket.gethostname(), self._path)
-            raise BlockingIOError(errno.EAGAIN, f"in use by {said}") from error
+            description = describe_holder(
+                text, holders(self._path), socket.gethostname(), self._path
+            )
+            raise BlockingIOError(errno.EAGAIN, f"in use by {description}") from error
         self._fd = fd
         _inheritable.add(self)
         since = time.strftime("%Y-%m-%d %H:%M:%S %z")
@@ -96,7 +105,7 @@ class RootLock:
         try:
             durable.replace_content(fd, holder.encode(), self._path)
         except OSError as error:  # The lock is still held, even if the disk is full.
-            log.warning("nobody will read who has this root: %s", error)
+            log.warning("Could not write this process's id to the root's lock file: %s", error)
 
     def release(self) -> None:
         """Release the lock. Safe to repeat."""
@@ -152,31 +161,22 @@ def describe_holder(text: str, found: Mapping[int, str], here: str, path: Path) 
     match = _TEXT.fullmatch(text)
     writer = text if match else "another process"
     if match and match[2] != here:
-        return f"{writer}; look there: ps -fp {match[1]}"
+        return f"{writer}; on that host, run: ps -fp {match[1]}"
     if match and int(match[1]) in found:
-        return f"{writer} ({found[int(match[1])]}); look: ps -fp {match[1]}"
+        return f"{writer} ({found[int(match[1])]}); inspect it: ps -fp {match[1]}"
     if found:
         who = ", ".join(f"pid {pid} ({command})" for pid, command in found.items())
         listed = ",".join(map(str, found))
-        return f"{who}, a child that has the lock of {writer}; look: ps -fp {listed}, and end it"
+        return (
+            f"{who}, a child that has the lock of {writer}; inspect it: ps -fp {listed}, and end it"
+        )
     return (
         f"{writer}, which is not seen here: it is another user's, or in another container that has "
-        f"this root; look there, as root: fuser -v {path}"
+        f"this root; there, run as root: fuser -v {path}"
     )
 
 
-# --------------------------------------------------------------------------------------------------
-# A snapshot root on disk, with its lock, identity, lineage and trash (F4, F6).
-
-
-_INCARNATION = re.compile("incarnation_([0-9]{6,12})")
-_RESTORED = re.compile("restored_([0-9]{6,12})-([0-9]{6,12})_([0-9]{6,12}-[0-9]{6,12}|nothing)")
-# Restricted, because it appears in messages and is sent to servers.
-_UUID = re.compile("[0-9A-Za-z_.-]{1,128}")
-_LIMIT_BYTES = 4096
-_NOT_WRITABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOENT, errno.ENOTDIR)
-_STILL_OPEN = (errno.EBUSY, errno.ENOTEMPTY)
-_ON_PURPOSE = b"chosen\n"  # marks an explicit choice; the line depends only on the file's name
+# -- the root --------------------------------------------------------------------------------------
 
 
 @frozen
@@ -205,7 +205,7 @@ class Root(BaseRoot):
         return str(self.path)
 
     @contextlib.contextmanager
-    def locked_as_it_is(self) -> Iterator[None]:
+    def maintenance_lock(self) -> Iterator[None]:
         """Hold the lock of an existing root without beginning an incarnation.
 
         A restore that is moving to another process can therefore still continue afterwards (F6.6).
@@ -217,7 +217,7 @@ class Root(BaseRoot):
         finally:
             self.release()
 
-    def _take_lock(self) -> None:
+    def _acquire_lock(self) -> None:
         """Create the root if needed and lock it, or raise OSError with advice."""
         self._locked(self._make_and_lock)
 
@@ -258,13 +258,16 @@ class Root(BaseRoot):
             return ""
         for path in (self.path / "lock", self.path):
             with contextlib.suppress(OSError):
-                if said := describe_owner(durable.stat_path(path), os.geteuid()):
-                    return f". {path} is {said}: its user lets a group in by access='group_write'"
+                if description := describe_owner(durable.stat_path(path), os.geteuid()):
+                    return (
+                        f". {path} is {description}. Its owner can give a group access with "
+                        "access='group_write'"
+                    )
         return ""
 
     def _prepare(self) -> None:
         """Create the root's metadata, read its uuid, and warn about likely mistakes."""
-        self._furnish()
+        self._ensure_lineage_folder()
         self._warn_of_access()
         self._identify()
         if not self.snapshots() and (other := self._root_near()):
@@ -277,7 +280,7 @@ class Root(BaseRoot):
         """Return a root above or below this folder, which the user may have meant, or None."""
         return root_near(self.path)
 
-    def _furnish(self) -> None:
+    def _ensure_lineage_folder(self) -> None:
         """Create the `lineage` folder, and update the modes if `access` has changed (F7)."""
         mode = self.modes.directory
         if not durable.exists(self._lineage):
@@ -299,9 +302,9 @@ class Root(BaseRoot):
                 f"snapshots are not signed, so {writers} can run code where one is restored: "
                 f"{how_to_sign(self.name)}"
             )
-        said = access_warnings(durable.stat_path(self.path), self.access, os.geteuid())
-        said.append(others)
-        for why in filter(None, said):
+        warnings = access_warnings(durable.stat_path(self.path), self.access, os.geteuid())
+        warnings.append(others)
+        for why in filter(None, warnings):
             log.warning("%s: %s", self.path, why)
 
     def _other_writers(self) -> str | None:
@@ -310,7 +313,7 @@ class Root(BaseRoot):
 
     def _begin_incarnation(self) -> None:
         """Take the next incarnation, delete unpublished folders, and test that renames work."""
-        self.raise_incarnation()
+        self.increment_incarnation()
         self._sweep()
         self._try_rename()
         durable.fsync_root(self.path)
@@ -336,11 +339,11 @@ class Root(BaseRoot):
         """Durably record that, from `sequence` on, this incarnation continues from `restored`."""
         what = restored.removeprefix("snapshot_") if restored else "nothing"
         name = f"restored_{self.incarnation:06}-{sequence:06}_{what}"
-        self._enter(name, _ON_PURPOSE if on_purpose else b"")
+        self._add_lineage_file(name, _ON_PURPOSE if on_purpose else b"")
         if on_purpose:
             durable.crash_point("going_back")
 
-    def _enter(self, name: str, data: bytes = b"") -> None:
+    def _add_lineage_file(self, name: str, data: bytes = b"") -> None:
         """Durably add a file to `lineage`. Raises FileExistsError."""
         durable.write_file(self._lineage / name, data)
         durable.fsync_directory(self._lineage)
@@ -364,7 +367,7 @@ class Root(BaseRoot):
     def is_published(self, snapshot: str) -> bool:
         return durable.exists(self.path / snapshot)
 
-    def _wrote(self, snapshot: str) -> bool:
+    def _is_from_this_root(self, snapshot: str) -> bool:
         """Return whether the snapshot claims to be from this root, ignoring its signature."""
         with contextlib.suppress(OSError):
             return claims_to_be(manifest_bytes(self.path / snapshot), snapshot, self.uuid)
@@ -379,7 +382,7 @@ class Root(BaseRoot):
         move_strays_out_of_parts(self.path / manifest.id, manifest)
         return open_snapshot(manifest, self.path)
 
-    def put_aside(self, rejected: Sequence[SnapshotRejected]) -> None:
+    def quarantine(self, rejected: Sequence[SnapshotRejected]) -> None:
         """Rename rejected snapshots to `quarantine_<id>`, which is never deleted (F4.3)."""
         for error in rejected:
             log.warning("%s; put aside as quarantine_%s", error, error.snapshot)
@@ -388,7 +391,7 @@ class Root(BaseRoot):
         if rejected:
             durable.fsync_root(self.path)
 
-    def claim(self, name: str, *, durably: bool = False) -> bool:
+    def delete_folder(self, name: str, *, durably: bool = False) -> bool:
         """Rename a folder to trash and delete it, or return False if it is already gone.
 
         With `durably`, the rename is fsynced first. Anything that cannot be deleted now is left for
@@ -419,8 +422,8 @@ class Root(BaseRoot):
             tree.remove_tree(trash)
         except OSError as error:
             self._undeleted.add(trash)
-            say = log.debug if error.errno in _STILL_OPEN else log.warning
-            say("%s will be deleted later: %s", trash, error)
+            emit = log.debug if error.errno in _STILL_OPEN else log.warning
+            emit("%s will be deleted later: %s", trash, error)
 
     def empty_trash(self) -> None:
         """Retry failed deletions. On NFS, an open file blocks deleting its folder (F8.6)."""
@@ -443,22 +446,22 @@ class Root(BaseRoot):
         """Return the content of a new `root.json`, with a random uuid."""
         return json.dumps({"schema_version": 1, "root": uuid.uuid4().hex}).encode()
 
-    def raise_incarnation(self) -> None:
+    def increment_incarnation(self) -> None:
         """Take and durably record an incarnation number above all that the root has seen."""
         known = max(self.snapshots(), key=names.order_of, default=None)
         begun, found = self.newest_incarnation(), names.order_of(known)[0] if known else 0
         if max(begun, found) >= names.LARGEST:
             whose = str(known) if found >= begun else f"{self._lineage.name}/incarnation_{begun}"
-            why = "nothing can come after such a number: move this out of the root"
+            why = "its incarnation number is the largest possible. Move it out of the root"
             raise OSError(errno.EOVERFLOW, why, str(self.path / whose))
         if found > begun:
             log.warning(
-                "%s: %s is of a controller that never began here (a copy, another tool's, or "
-                "%s was lost); controllers go on at number %d",
+                "%s: %s is from a controller that never started here. It is a copy or another "
+                "tool's, or %s was lost. Incarnations continue at %d",
                 *(self.path, known, self._lineage.name, found + 1),
             )
         self.incarnation = 1 + max(begun, found)
-        self._enter(incarnation_name(self.incarnation))
+        self._add_lineage_file(incarnation_name(self.incarnation))
 
     def _try_rename(self) -> None:
         """Fail at startup if folders cannot be renamed here, since publishing needs that (F1)."""
@@ -485,7 +488,7 @@ class Root(BaseRoot):
         could leave half a snapshot under its original name (F4).
         """
         for name in filter(names.is_draft, durable.names_in(self.path)):
-            log.info("sweeping %s: never published", name)
+            log.info("deleting %s, which was never published", name)
             self._to_trash(name)
         if trash := list(filter(names.is_trash, durable.names_in(self.path))):
             durable.fsync_root(self.path)
@@ -503,32 +506,35 @@ def is_lineage(name: str) -> bool:
     return bool(_INCARNATION.fullmatch(name) or _RESTORED.fullmatch(name))
 
 
-def read_records(root: Path, known: dict[str, LineageRecord] | None = None) -> list[LineageRecord]:
+def read_records(root: Path, cache: dict[str, LineageRecord] | None = None) -> list[LineageRecord]:
     """Read a root's lineage records. This needs no lock, so commands can use it too.
 
-    `known` caches records by file name, which is safe because the files never change.
+    `cache` caches records by file name, which is safe because the files never change.
     """
-    known = {} if known is None else known
+    cache = {} if cache is None else cache
     lineage = root / "lineage"
     there = durable.names_in(lineage)
     for name in there:
-        if name not in known and (match := _RESTORED.fullmatch(name)):
+        if name not in cache and (match := _RESTORED.fullmatch(name)):
             restored = None if match[3] == "nothing" else f"snapshot_{match[3]}"
             on_purpose = durable.read_file(lineage / name, _LIMIT_BYTES) == _ON_PURPOSE
             made_s = durable.stat_path(lineage / name).st_mtime
             record = LineageRecord((int(match[1]), int(match[2])), restored, on_purpose, made_s)
-            known[name] = record
-    return [known[name] for name in there if name in known]
+            cache[name] = record
+    return [cache[name] for name in there if name in cache]
 
 
 def read_identity(root: Path) -> str:
     """Return the root's uuid. Raises OSError if `root.json` is unreadable or damaged."""
     path = root / "root.json"
     try:
-        said = read(_Identity, strict_loads(durable.read_file(path, _LIMIT_BYTES)), path.name)
-        if not _UUID.fullmatch(said.root):
-            raise ValueError("`root` is no id")
-        return said.root
+        identity = read(_Identity, strict_loads(durable.read_file(path, _LIMIT_BYTES)), path.name)
+        if not _UUID.fullmatch(identity.root):
+            raise ValueError("`root` is not a valid id")
+        return identity.root
     except ValueError as error:
-        why = f"damaged ({error}): put it back from a copy, or with the `fence.root` of a manifest"
+        why = (
+            f"damaged ({error}). Restore it from a backup, or recreate it with the `fence.root` "
+            "of a manifest"
+        )
         raise OSError(errno.EINVAL, why, str(path)) from error

@@ -36,8 +36,7 @@ from quiesce.storage.parts.part import PartFolder
 log = logger("quiesce.storage")
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# Runs a store's disk work off the event loop, and waits for it when the store closes.
+CLOSE_WAIT_S = 10.0
 
 
 class DiskExecutor:
@@ -59,9 +58,9 @@ class DiskExecutor:
             with self._disk:
                 return function(*arguments)
 
-        return await self.beside(function.__name__, one_at_a_time)
+        return await self.run_concurrently(function.__name__, one_at_a_time)
 
-    async def beside(self, name: str, function: Callable[[], T]) -> T:
+    async def run_concurrently(self, name: str, function: Callable[[], T]) -> T:
         """Run a long operation like `run`, but concurrently with other disk work."""
         task = asyncio.create_task(to_daemon(function))
         task.set_name(name.strip("_"))
@@ -94,13 +93,6 @@ class DiskExecutor:
         self._running.discard(task)
         if not task.cancelled() and (error := task.exception()):
             log.debug("%r", error)  # The caller also gets the error, unless it was cancelled.
-
-
-# --------------------------------------------------------------------------------------------------
-# The store that keeps snapshots as folders below one root (specs/folder.md).
-
-
-CLOSE_WAIT_S = 10.0
 
 
 class FolderStore(BaseStore[FolderDraft]):
@@ -174,7 +166,9 @@ class FolderStore(BaseStore[FolderDraft]):
         for task in self._publishing:
             task.cancel()
         if left := await self._executor.end(self._publishing, CLOSE_WAIT_S):
-            log.warning("%s is let go; left running: %s", self.root, ", ".join(left))
+            log.warning(
+                "Released %s while this work was still running: %s", self.root, ", ".join(left)
+            )
         self._logs.clear()  # Open files would prevent unmounting the volume.
         self._root.release()
 
@@ -192,7 +186,7 @@ class FolderStore(BaseStore[FolderDraft]):
     def _seal(self, draft: FolderDraft, body: Mapping[str, Any]) -> None:
         """Write the manifest, and drop shared record logs that two saves in a row did not use."""
         super()._seal(draft, body)
-        unused = self._logs.keys() - draft.carried
+        unused = self._logs.keys() - draft.used_logs
         for name in unused & self._unused:
             self._logs.pop(name, None)  # Two snapshots in a row did not use this log.
         self._unused = unused

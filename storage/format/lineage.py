@@ -21,11 +21,12 @@ from quiesce.storage.format.names import Order, order_of
 
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# Computes the current line, the snapshots that a plain restore may choose from (F6).
-
-
 _RETRY_HINT = "call restore() without the token, which is used up"
+
+_at = attrgetter("at")
+
+
+# -- the current line (F6) -------------------------------------------------------------------------
 
 
 @frozen(order=True)
@@ -83,7 +84,8 @@ def eligible(snapshots: Iterable[str], records: Iterable[LineageRecord]) -> list
         limit = order_of(record.restored)
         if limit >= record.at:
             raise ValueError(
-                f"record {record.at} says that it restored {record.restored}, a later one"
+                f"record {record.at} claims to have restored {record.restored}, which is newer "
+                "than the record"
             )
         record = _governing_record(limit, in_order)
         # A restored snapshot is on the line even if it has no record of its own.
@@ -139,18 +141,16 @@ def check_take_over(fence: Fence, root: str, incarnation: int, done: Iterable[Or
     """
     if fence.root != root:
         raise ValueError(
-            f"the restore was begun in root {fence.root}, this is {root}: give both processes the "
-            f"same root"
+            f"the restore began in root {fence.root}, but this is root {root}. Give both "
+            "processes the same root"
         )
     if fence.incarnation != incarnation:
         raise ValueError(
-            f"controller {incarnation} began after the restore of controller {fence.incarnation}: "
-            f"{_RETRY_HINT}"
+            f"the token is outdated, because controller {incarnation} started after the restore "
+            f"of controller {fence.incarnation}; {_RETRY_HINT}"
         )
     if any(order > (fence.incarnation, fence.sequence) for order in done):
-        raise ValueError(
-            f"this restore was taken over, and activated or finished already: {_RETRY_HINT}"
-        )
+        raise ValueError(f"another process has already finished this restore; {_RETRY_HINT}")
 
 
 def _governing_record(order: Order, in_order: list[LineageRecord]) -> LineageRecord | None:
@@ -165,11 +165,7 @@ def _governing_index(order: Order, in_order: list[LineageRecord]) -> int | None:
     return number if number >= 0 and in_order[number].at[0] == order[0] else None
 
 
-_at = attrgetter("at")
-
-
-# --------------------------------------------------------------------------------------------------
-# Decides, without I/O, which snapshot to restore and which ones retention may delete.
+# -- choosing snapshots to restore and to delete ---------------------------------------------------
 
 
 @frozen
@@ -177,13 +173,13 @@ class StateBeforeRestore:
     """The store's state before a restore, which is reinstated if the restore is rolled back.
 
     Attributes:
-        goes_on: Whether this incarnation had recorded which snapshot it continues from.
+        lineage_recorded: Whether this incarnation had recorded which snapshot it continues from.
         parent: This incarnation's newest snapshot, or else the one that it restored.
         newest: The newest snapshot of the current line.
         chosen: Whether the restore goes back to an explicitly chosen snapshot, and records that.
     """
 
-    goes_on: bool
+    lineage_recorded: bool
     parent: str | None
     newest: str | None
     chosen: bool
@@ -239,7 +235,7 @@ def candidates(
             found.append(snapshot)
     if not found:
         raise SnapshotRejected(
-            f"({wanted.asked})",
+            f"({wanted.description})",
             "the current line",
             f"no snapshot has such an anchor; there are: {', '.join(seen) or 'none at all'}",
             way_out="",

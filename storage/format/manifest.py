@@ -31,11 +31,47 @@ from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import canonical, round_trip, strict_loads
 from quiesce.storage.format.names import MANIFEST
 
-# --------------------------------------------------------------------------------------------------
-# Hashes and compares topologies, which must be equal at save and at restore.
-
-
 _MAX_DIFFERENCES = 5  # differences to list; the rest are only counted
+
+# UTF-32 comes first: its little-endian mark starts with UTF-16's.
+_ENCODINGS = {
+    rb"\xff\xfe\0\0|\0\0\xfe\xff": "utf-32",
+    rb"\xff\xfe|\xfe\xff": "utf-16",
+    rb"([^\0]\0)+\Z": "utf-16-le",
+    rb"(\0[^\0])+\0?\Z": "utf-16-be",
+}
+_INVISIBLE = re.compile("[\ufeff\u200b]|\x1a\\Z")
+_QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019")
+_KEY_MISTAKES = {
+    r"\A\Z": "has only blanks or quotes",
+    r"\A\{\\rtf": "was saved as rich text",
+    r"\n": "has several lines",
+    r"\A(export )?\w+ ?[=:] ?[^=]": "starts with a name, as in NAME=value",
+    r"\A\$[{(A-Za-z_]": "looks like an unexpanded variable",
+    r"\A[~.]{0,2}/[^+=]*\Z": "looks like a path (a file goes in QUIESCE_KEY_FILE)",
+    r"\A[\"']|[\"']\Z": "has an unmatched quote",
+    r"\s": "has a blank inside",
+}
+
+SCHEMA_VERSION = 1
+LIMIT_BYTES = MANIFEST_BYTES
+FIRST_BYTES = b'{\n "anchor": '
+GIVE_KEY = "give the key that it was signed with: QUIESCE_KEY_FILE, key=... or --key-file"
+SIGN_COMMAND = "quiesce sign ROOT"
+NOT_SIGNED = f"if you trust everyone who could write to the root, run: {SIGN_COMMAND}"
+# Only top-level keys follow a newline and exactly one space, because nested keys are indented
+# further and JSON strings contain no raw newlines.
+_DIGEST = re.compile(rb'\n "digest": "([a-z0-9:-]{1,100})",')
+_LINE = re.compile(rb'\n *+("(?:[^"\\]++|\\.)*+":)? ?')  # A line's indentation and key.
+_VERSION = re.compile(rb'\n "schema_version": ([0-9]{1,9}),')
+
+OTHER_ROOT = (
+    "restore it with a FolderStore on its own root, or put back the root.json that was lost"
+)
+OTHER_TOPOLOGY = "start the job as it was, or start from the trainer's checkpoint"
+
+
+# -- topologies, which must be equal at save and at restore ----------------------------------------
 
 
 def fingerprint(topology: Mapping[str, Any]) -> str:
@@ -70,29 +106,7 @@ def _differences(saved: Any, now: Any, path: str) -> Iterator[str]:
         yield f"{path} was {saved!r}, is now {now!r}"
 
 
-# --------------------------------------------------------------------------------------------------
-# Normalizes a text key, so that it is the same however an editor or shell saved it (F10.2).
-
-
-# UTF-32 comes first: its little-endian mark starts with UTF-16's.
-_ENCODINGS = {
-    rb"\xff\xfe\0\0|\0\0\xfe\xff": "utf-32",
-    rb"\xff\xfe|\xfe\xff": "utf-16",
-    rb"([^\0]\0)+\Z": "utf-16-le",
-    rb"(\0[^\0])+\0?\Z": "utf-16-be",
-}
-_INVISIBLE = re.compile("[\ufeff\u200b]|\x1a\\Z")
-_QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019")
-_KEY_MISTAKES = {
-    r"\A\Z": "has only blanks or quotes",
-    r"\A\{\\rtf": "was saved as rich text",
-    r"\n": "has several lines",
-    r"\A(export )?\w+ ?[=:] ?[^=]": "starts with a name, as in NAME=value",
-    r"\A\$[{(A-Za-z_]": "looks like an unexpanded variable",
-    r"\A[~.]{0,2}/[^+=]*\Z": "looks like a path (a file goes in QUIESCE_KEY_FILE)",
-    r"\A[\"']|[\"']\Z": "has an unmatched quote",
-    r"\s": "has a blank inside",
-}
+# -- text keys, which must sign alike however an editor saved them (F10.2) -------------------------
 
 
 def normalized(key: bytes) -> bytes:
@@ -130,21 +144,7 @@ def _key_text(key: bytes) -> str | None:
     return "\n".join(filter(None, map(str.strip, text.splitlines())))
 
 
-# --------------------------------------------------------------------------------------------------
-# Encodes, signs and decodes the manifest, which lists what a snapshot holds.
-
-
-SCHEMA_VERSION = 1
-LIMIT_BYTES = MANIFEST_BYTES
-FIRST_BYTES = b'{\n "anchor": '
-GIVE_KEY = "give the key that it was signed with: QUIESCE_KEY_FILE, key=... or --key-file"
-SIGN_COMMAND = "quiesce sign ROOT"
-NOT_SIGNED = f"if you trust everyone who could write to the root, run: {SIGN_COMMAND}"
-# Only top-level keys follow a newline and exactly one space, because nested keys are indented
-# further and JSON strings contain no raw newlines.
-_DIGEST = re.compile(rb'\n "digest": "([a-z0-9:-]{1,100})",')
-_LINE = re.compile(rb'\n *+("(?:[^"\\]++|\\.)*+":)? ?')  # A line's indentation and key.
-_VERSION = re.compile(rb'\n "schema_version": ([0-9]{1,9}),')
+# -- encoding and decoding -------------------------------------------------------------------------
 
 
 class BadManifest(ValueError):
@@ -208,12 +208,12 @@ def encode(manifest: Manifest, key: bytes | None = None) -> bytes:
 def _encode(manifest: Manifest, key: bytes | None) -> bytes:
     """Encode the manifest like `encode`, but sign with the key exactly as given."""
     body = round_trip(write(manifest))
-    whole = {**body, "digest": _digest(canonical(body), key)}
+    signed = {**body, "digest": _digest(canonical(body), key)}
     try:  # This gives the same bytes as the fallback below, ten times as fast.
-        plain = json.dumps(whole, sort_keys=True, allow_nan=False).encode()
+        plain = json.dumps(signed, sort_keys=True, allow_nan=False).encode()
         return msgspec.json.format(plain, indent=1) + b"\n"
     except msgspec.DecodeError:  # a lone surrogate, as in a path that is not UTF-8
-        return json.dumps(whole, indent=1, sort_keys=True, allow_nan=False).encode() + b"\n"
+        return json.dumps(signed, indent=1, sort_keys=True, allow_nan=False).encode() + b"\n"
 
 
 def encode_checked(manifest: Manifest, key: bytes | None = None) -> bytes:
@@ -226,7 +226,7 @@ def encode_checked(manifest: Manifest, key: bytes | None = None) -> bytes:
     if len(data) > LIMIT_BYTES:
         shares = _bytes_by_participant(manifest)
         most = max(shares, key=shares.__getitem__, default=None)
-        whose = f"most of it is {most}'s facts, topology and names of files"
+        whose = f"most of it is {most}'s facts, topology and file names"
         raise BadValue(MANIFEST, f"{len(data)} bytes, and {whose}; {TOO_LONG}", most)
     decode(data, key)
     return data
@@ -235,8 +235,8 @@ def encode_checked(manifest: Manifest, key: bytes | None = None) -> bytes:
 def _bytes_by_participant(manifest: Manifest) -> Counter[str]:
     """Estimate how many bytes of the manifest each participant accounts for."""
     shares = Counter[str]()
-    for said in (manifest.facts, manifest.topology):
-        shares.update({name: len(canonical(value)) for name, value in said.items()})
+    for section in (manifest.facts, manifest.topology):
+        shares.update({name: len(canonical(value)) for name, value in section.items()})
     for entry in manifest.files:
         shares[entry.path.partition("/")[0]] += len(entry.path) + len(entry.sha256)
     return shares
@@ -246,17 +246,17 @@ def decode(data: bytes, key: bytes | None = None) -> Manifest:
     """Parse a manifest. Raises `BadManifest` for anything that `encode` did not write."""
     try:
         manifest = read(Manifest, strict_loads(_authenticated(data, key)), MANIFEST)
-        whole = any(_encode(manifest, form) == data for form in _key_variants(key))
+        is_exact = any(_encode(manifest, form) == data for form in _key_variants(key))
     except BadManifest:
         raise
     except (ValueError, TypeError, RecursionError) as error:
         raise BadManifest(str(error)) from error
-    if not whole:
-        raise BadManifest("not byte for byte what this program writes")
+    if not is_exact:
+        raise BadManifest("its formatting is not exactly what quiesce writes")
     if manifest.fingerprint != fingerprint(manifest.topology):
-        raise BadManifest("the fingerprint in it is not that of its topology")
+        raise BadManifest("its fingerprint does not match its topology")
     if manifest.counts != file_counts(manifest.files):
-        raise BadManifest("its counts are not those of the files that it names")
+        raise BadManifest("its counts do not match the files that it lists")
     return manifest
 
 
@@ -290,7 +290,9 @@ def _authenticated(data: bytes, key: bytes | None) -> bytes:
         why = f"schema version {int(version[1])}; this program reads version {SCHEMA_VERSION}"
         raise BadManifest(why, OTHER_RELEASE)
     if not (version and digest):
-        raise BadManifest("no schema version or no digest in it: cut off, or another program's")
+        raise BadManifest(
+            "it has no schema version or no digest, so it is truncated or is not a quiesce manifest"
+        )
     body = _without_spaces(data, digest)
     if not any(
         hmac.compare_digest(digest[1], _digest(body, k).encode()) for k in _key_variants(key)
@@ -336,14 +338,7 @@ def _explain_digest_mismatch(digest: bytes, key: bytes | None) -> tuple[str, str
     )
 
 
-# --------------------------------------------------------------------------------------------------
-# Checks that a snapshot matches this root, topology and set of participants.
-
-
-OTHER_ROOT = (
-    "restore it with a FolderStore on its own root, or put back the root.json that was lost"
-)
-OTHER_TOPOLOGY = "start the job as it was, or start from the trainer's checkpoint"
+# -- compatibility with this job -------------------------------------------------------------------
 
 
 def check_compatible(

@@ -15,7 +15,7 @@ from pathlib import Path
 from quiesce.fsm.ports.store import Fence
 
 MANIFEST = "manifest.json"
-SEALED = "the snapshot is sealed: nothing more goes into it"
+SEALED = "the snapshot is sealed, so no files can be added"
 
 _NUMBERS = r"([0-9]{6,12})-([0-9]{6,12})"
 _SNAPSHOT = re.compile(f"snapshot_{_NUMBERS}")
@@ -107,9 +107,9 @@ def foreign_ids_message(found: list[str]) -> str:
     """Return a message that names the foreign snapshots in `found` and says what to do."""
     more = f" and {len(found) - 1} more" if len(found) > 1 else ""
     return (
-        f"{found[-1]}{more} stands where this controller's own snapshots are to go, and is not of "
-        f"its making: another tool's, or a copy. Later ids are used. Move it out of the root; if "
-        f"it is a snapshot under a wrong name: quiesce adopt"
+        f"{found[-1]}{more} has an id that this controller was about to use, so later ids are "
+        "used. It is a copy or another tool's. Move it out of the root or, if it is a misnamed "
+        "snapshot, run: quiesce adopt"
     )
 
 
@@ -150,7 +150,7 @@ def check_draft(name: str) -> str:
     """
     if not is_draft(name):
         raise ValueError(
-            f"{name!r} is not the name of an unpublished folder; ask for an id, not a path"
+            f"{name!r} is not the name of an unpublished folder. Pass a name, not a path"
         )
     return name
 

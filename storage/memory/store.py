@@ -29,10 +29,6 @@ from quiesce.storage.parts.part import SavedFolder
 
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# Fault injection for `MemoryStore`, which fails an operation, or delays or alters a publish.
-
-
 Operation = Literal[
     "open",
     "begin",
@@ -47,6 +43,11 @@ Operation = Literal[
     "withdraw",
 ]
 OPERATIONS = get_args(Operation)
+
+Files = dict[str, bytes]
+
+
+# -- fault injection -------------------------------------------------------------------------------
 
 
 @define
@@ -153,11 +154,7 @@ class Faults:
         return self._publishes.pop(0) if self._publishes else PublishFault()
 
 
-# --------------------------------------------------------------------------------------------------
-# Writes and reads the parts of an in-memory snapshot.
-
-
-Files = dict[str, bytes]
+# -- parts -----------------------------------------------------------------------------------------
 
 
 class MemoryDraft(BaseDraft):
@@ -180,7 +177,7 @@ class MemoryDraft(BaseDraft):
         """Return a writer for writing ahead, which in memory stores nothing."""
         return _MemoryPrecopy(folder, self, self._faults)
 
-    def found(self) -> dict[str, int]:
+    def file_sizes(self) -> dict[str, int]:
         """Return each file's size by path. Raises FileNotFoundError if the draft was deleted."""
         if self.name not in self._drafts:
             raise FileNotFoundError(ENOENT, "the unpublished folder is gone", self.name)
@@ -296,8 +293,7 @@ def file_entry(path: str, content: bytes) -> FileEntry:
     return FileEntry(path, len(content), hashlib.sha256(content).hexdigest())
 
 
-# --------------------------------------------------------------------------------------------------
-# A store that follows the rules of `FolderStore` in memory, with fault injection.
+# -- the store -------------------------------------------------------------------------------------
 
 
 @define
@@ -334,7 +330,7 @@ class MemoryRoot(BaseRoot):
         """Whether the store was ever opened, even if it has lost the root without noticing."""
         return self.incarnation > 0
 
-    def _take_lock(self) -> None:
+    def _acquire_lock(self) -> None:
         """Become the disk's only writer, or raise BlockingIOError if it has one."""
         if self._disk.holder is not None:
             raise BlockingIOError(EAGAIN, "in use by another MemoryStore", self._disk.root)
@@ -352,9 +348,9 @@ class MemoryRoot(BaseRoot):
     def _begin_incarnation(self) -> None:
         """Delete unpublished snapshots, and take the next incarnation."""
         self._disk.drafts.clear()
-        self.raise_incarnation()
+        self.increment_incarnation()
 
-    def raise_incarnation(self) -> None:
+    def increment_incarnation(self) -> None:
         """Take the next incarnation, the number that counts trainer starts."""
         self._disk.incarnation += 1
         self.incarnation = self._disk.incarnation
@@ -382,7 +378,7 @@ class MemoryRoot(BaseRoot):
         except BadManifest as error:
             raise SnapshotRejected(snapshot, names.MANIFEST, str(error), error.way_out) from error
 
-    def _wrote(self, snapshot: str) -> bool:
+    def _is_from_this_root(self, snapshot: str) -> bool:
         """Return whether the snapshot has a manifest, which here means that it is this root's."""
         return names.MANIFEST in self._disk.snapshots[snapshot]
 
@@ -398,12 +394,12 @@ class MemoryRoot(BaseRoot):
         content = self._disk.snapshots[manifest.id]
         return manifest.verified(partial(MemorySavedPart, manifest, content))
 
-    def put_aside(self, rejected: Sequence[SnapshotRejected]) -> None:
+    def quarantine(self, rejected: Sequence[SnapshotRejected]) -> None:
         """Move the rejected snapshots to the disk's quarantine."""
         for error in rejected:
             self._disk.quarantine[error.snapshot] = self._disk.snapshots.pop(error.snapshot)
 
-    def claim(self, name: str, *, durably: bool = False) -> bool:  # noqa: ARG002
+    def delete_folder(self, name: str, *, durably: bool = False) -> bool:  # noqa: ARG002
         """Delete a snapshot or a draft, or return False if it is already gone."""
         place = self._disk.snapshots if names.is_snapshot(name) else self._disk.drafts
         return place.pop(name, None) is not None
@@ -451,17 +447,17 @@ class MemoryStore(BaseStore[MemoryDraft]):
         """Publish the draft, with the delay or failure that `faults` has scripted."""
         fault = self.faults.take_publish()
         if fault.renamed_early:
-            self._appear(draft)
+            self._make_visible(draft)
         await fault.wait()
         if fault.published and draft.fence.incarnation == self.disk.incarnation:
-            self._appear(draft)
+            self._make_visible(draft)
         self.disk.drafts.pop(draft.name, None)
         published = draft.id in self.disk.snapshots
         if not fault.durable:
-            self._root.doubtful.add(draft.id)
+            self._root.not_durable.add(draft.id)
         return Publication(published, published and fault.durable)
 
-    def _appear(self, draft: MemoryDraft) -> None:
+    def _make_visible(self, draft: MemoryDraft) -> None:
         """Move the draft to the published snapshots, unless it was deleted."""
         if self.disk.drafts.pop(draft.name, None) is not None:
             self.disk.snapshots[draft.id] = draft.content

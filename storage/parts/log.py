@@ -110,7 +110,7 @@ class SegmentedRecords:
     def stale(
         self,
         versions: Mapping[str, Any],
-        news: dict[str, None] | None = None,
+        dirty_keys: dict[str, None] | None = None,
         *,
         compact: bool = False,
     ) -> list[str]:
@@ -118,25 +118,29 @@ class SegmentedRecords:
 
         Args:
             versions: The current version of every record. Keys that it lacks are dropped.
-            news: The keys that may be new, changed or deleted, or None to check all. It is updated
-                in place to hold only the keys that are still stale.
+            dirty_keys: The keys that may be new, changed or deleted, or None to check all. It is
+                updated in place to hold only the keys that are still stale.
             compact: Also return the keys in segments that are due for compaction.
         """
-        if news is None:
-            news = dict.fromkeys(self._changed(versions))
+        if dirty_keys is None:
+            dirty_keys = dict.fromkeys(self._changed(versions))
         elif not self._at:  # Nothing was written yet, or the log was reset.
-            news.update(dict.fromkeys(versions))
+            dirty_keys.update(dict.fromkeys(versions))
         # Avoid a Python-level loop, because there may be hundreds of thousands of keys.
-        known = map(self._versions.get, news, repeat(_UNKNOWN))
-        differ = list(compress(news, map(ne, known, map(versions.get, news, repeat(_GONE)))))
+        known = map(self._versions.get, dirty_keys, repeat(_UNKNOWN))
+        differ = list(
+            compress(dirty_keys, map(ne, known, map(versions.get, dirty_keys, repeat(_GONE))))
+        )
         stale = dict.fromkeys(key for key in differ if key in versions)
         for key in differ:
             if key not in versions and key in self._at:
                 self._drop(key)
-        news.clear()
-        news.update(stale)
-        if compact and (going := self._going()):
-            stale |= dict.fromkeys(key for key, at in self._at.items() if at[0].number in going)
+        dirty_keys.clear()
+        dirty_keys.update(stale)
+        if compact and (to_compact := self._segments_to_compact()):
+            stale |= dict.fromkeys(
+                key for key, at in self._at.items() if at[0].number in to_compact
+            )
         return list(stale)
 
     def _changed(self, versions: Mapping[str, Any]) -> list[str]:
@@ -148,23 +152,23 @@ class SegmentedRecords:
             changed += filterfalse(versions.__contains__, self._versions)
         return changed
 
-    def _going(self) -> frozenset[int]:
+    def _segments_to_compact(self) -> frozenset[int]:
         """Return the numbers of the segments to compact.
 
         These are the wasteful ones. If there are too many segments, they also include the two
         smallest, and each next one that is no larger than the smaller ones combined. This way an
         unchanged record is rewritten only a few times, however many saves there are.
         """
-        going = {segment.number for segment in self._segments if segment.wasteful}
+        to_compact = {segment.number for segment in self._segments if segment.wasteful}
         if len(self._segments) >= MAX_SEGMENTS:
             by_size = sorted(self._segments, key=lambda segment: segment.entry.size_bytes)
             smaller_bytes = by_size[1].entry.size_bytes
             for segment in by_size:
                 if segment.entry.size_bytes > smaller_bytes:
                     break
-                going.add(segment.number)
+                to_compact.add(segment.number)
                 smaller_bytes += segment.entry.size_bytes
-        return frozenset(going)
+        return frozenset(to_compact)
 
     def continue_from(self, restored: RestoredRecords) -> None:
         """Let an empty log share the segments of the restored snapshot (F8.7).
@@ -184,7 +188,9 @@ class SegmentedRecords:
                 segments[entry.path] = segment
         except (OSError, SnapshotRejected):
             return
-        live_bytes = {path: one.entry.size_bytes - one.dead_bytes for path, one in segments.items()}
+        live_bytes = {
+            path: loaded.entry.size_bytes - loaded.dead_bytes for path, loaded in segments.items()
+        }
         used = [segment for path, segment in segments.items() if live_bytes[path]]
         for _, location in restored.records.values():
             live_bytes[location.path] -= location.length
@@ -199,7 +205,7 @@ class SegmentedRecords:
         self._number += 1
         return SegmentWriter(self, self._number, fd)
 
-    def _take(self, segment: _Segment, written: RecordBatch) -> None:
+    def _add_segment(self, segment: _Segment, written: RecordBatch) -> None:
         """Add a finished segment. `written` lists all of its records, without their bytes."""
         if written.keys:
             self._segments.append(segment)
@@ -279,11 +285,11 @@ class SegmentWriter:
     def end(self) -> None:
         """Fsync the segment and add it to the log. If this raises OSError, it is never added."""
         with self._lock:
-            kept_fd = self._file.keep()
+            fd = self._file.duplicate_fd()
             # Close it now, since a later close might block the event loop.
-            with durable.close_on_error(kept_fd):
-                segment = _Segment(self._number, kept_fd, self._file.finish())
-            self._log._take(segment, self._written)
+            with durable.close_on_error(fd):
+                segment = _Segment(self._number, fd, self._file.finish())
+            self._log._add_segment(segment, self._written)
 
     def drop(self) -> None:
         """Cancel the writing. Safe to repeat, from any thread, and after `end`."""

@@ -25,12 +25,15 @@ from quiesce.storage.disk.tree import run_all, run_parallel
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import appender, line, loads, strict_loads
 
-# --------------------------------------------------------------------------------------------------
-# Writes a file and computes its digest at the same time (F2.2).
-
-
 Data = bytes | bytearray | memoryview
 BUFFER_BYTES = 1 << 20
+
+MAX_OPEN = 128  # open files per part; a process is often limited to 1,024 in total
+LARGE_BYTES = 1 << 22  # files at least this large are hashed in parallel
+# These errors mean that the file is bad. Others, such as EMFILE, are the process's problem.
+_BAD_FILE_ERRNOS = {
+    errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EINVAL, errno.EFBIG, errno.EIO,
+}  # fmt: skip
 
 
 class HashingWriter:
@@ -75,7 +78,7 @@ class HashingWriter:
         self.close()
         return FileEntry(self._path, self._size_bytes, self._hash.hexdigest())
 
-    def keep(self) -> int:
+    def duplicate_fd(self) -> int:
         """Return a duplicate descriptor, which the caller must close."""
         self.open()
         return durable.duplicate(self._fd, self._path)
@@ -92,18 +95,6 @@ class HashingWriter:
         self._hash.update(data)
         self._size_bytes += len(data)
         self._buffer.clear()
-
-
-# --------------------------------------------------------------------------------------------------
-# Writes and reads one participant's folder in a snapshot, with checksums (F2, F5).
-
-
-MAX_OPEN = 128  # open files per part; a process is often limited to 1,024 in total
-LARGE_BYTES = 1 << 22  # files at least this large are hashed in parallel
-# These errors mean that the file is bad. Others, such as EMFILE, are the process's problem.
-_BAD_FILE_ERRNOS = {
-    errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EINVAL, errno.EFBIG, errno.EIO,
-}  # fmt: skip
 
 
 @frozen
@@ -127,12 +118,12 @@ class _PartFile(HashingWriter):
     def write(self, data: Data) -> None:
         """Append data, then close the part's files if too many are open."""
         super().write(data)
-        self._part.keep_few_open()
+        self._part.limit_open_files()
 
     def open(self) -> None:
         """Create the file, or reopen it for appending, unless it is open."""
         if self._fd < 0:
-            self._fd = self._part.descriptor_of(self, self._path, new=not self._made)
+            self._fd = self._part.open_descriptor(self, self._path, new=not self._made)
             self._made = True
 
 
@@ -157,7 +148,7 @@ class PartFolder:
         self._root, self._part = Path(root), part
         self._parts = (names.check_draft(folder), *names.split_path(part))
         self._fd = -1
-        self._lock = CancellableLock(self._let_go)
+        self._lock = CancellableLock(self._cleanup)
         self._files: dict[str, _PartFile] = {}
         self._open: list[_PartFile] = []
         self._entries: dict[str, FileEntry] = {}
@@ -209,7 +200,7 @@ class PartFolder:
         `written` gives its size and digest. Returns a descriptor of the copy, or None if it was
         linked.
         """
-        path = self._path_of(name)
+        path = self._checked_path(name)
         with self._lock:
             if durable.link(fd, name, self._fd):
                 self._entries[path] = evolve(written, path=path)
@@ -218,7 +209,7 @@ class PartFolder:
         for chunk in durable.read_open_file(fd, path):
             copy.write(chunk)
         with self._lock:
-            return copy.keep()
+            return copy.duplicate_fd()
 
     def adopt(self) -> None:
         """Hash, fsync and register files that other code wrote below `path`. Refuses symlinks."""
@@ -227,7 +218,7 @@ class PartFolder:
             for name in tree.files_below(self.path, self._fd):
                 path = f"{self._part}/{name}"
                 if path not in self._files and path not in self._entries:
-                    self._entries[path] = self._digested(path, self.path / name)
+                    self._entries[path] = self._hash_and_fsync(path, self.path / name)
 
     def finish(self) -> tuple[FileEntry, ...]:
         """Fsync the files and directories, close the part, and return its entries."""
@@ -262,7 +253,7 @@ class PartFolder:
         """Wait until no thread is working on the part, and return False on a timeout."""
         return self._lock.idle(within_s)
 
-    def _let_go(self) -> None:
+    def _cleanup(self) -> None:
         """Close the part's files and its directory, without flushing or fsyncing them."""
         for file in self._files.values():
             file.drop()
@@ -284,20 +275,22 @@ class PartFolder:
 
     def create(self, name: str) -> HashingWriter:
         """Return a new file of this part, which is registered when the part finishes."""
-        path = self._path_of(name)
+        path = self._checked_path(name)
         with self._lock:
             if path in self._files or path in self._entries:
-                raise FileExistsError(errno.EEXIST, "this part has it already", path)
+                raise FileExistsError(
+                    errno.EEXIST, "this part already has a file of that name", path
+                )
             self._files[path] = file = _PartFile(self, path, self._lock)
         return file
 
-    def descriptor_of(self, file: _PartFile, path: str, *, new: bool) -> int:
+    def open_descriptor(self, file: _PartFile, path: str, *, new: bool) -> int:
         """Create or reopen a file, count it as open, and return its descriptor."""
         fd = (durable.create_file if new else durable.append_to)(path, self._fd)
         self._open.append(file)
         return fd
 
-    def keep_few_open(self) -> None:
+    def limit_open_files(self) -> None:
         """Close all files if too many are open. Each one is reopened when it is needed."""
         if len(self._open) > MAX_OPEN:
             try:
@@ -308,7 +301,7 @@ class PartFolder:
                 self.drop()  # whoever catches the error must not be able to finish the part (F1.4)
                 raise
 
-    def _path_of(self, name: str) -> str:
+    def _checked_path(self, name: str) -> str:
         """Validate a file name for this open part, and return its path in the snapshot."""
         if self._fd < 0:
             raise ValueError(f"part {self._part!r} is not open: use it as a context manager")
@@ -316,7 +309,7 @@ class PartFolder:
             raise ValueError(f"{name!r} must be a file name, not a path")
         return f"{self._part}/{name}"
 
-    def _digested(self, path: str, file: Path) -> FileEntry:
+    def _hash_and_fsync(self, path: str, file: Path) -> FileEntry:
         """Hash and fsync `file`, and return its manifest entry under `path`."""
         digest, size_bytes = hashlib.sha256(), 0
         for chunk in durable.read_chunks(str(file)):
@@ -339,7 +332,7 @@ class SavedFolder:
         self, root: Path | str, snapshot: str, part: str, files: Iterable[FileEntry]
     ) -> None:
         if not names.is_snapshot(snapshot):
-            raise ValueError(f"{snapshot!r} is not a snapshot id; ask for an id, not a path")
+            raise ValueError(f"{snapshot!r} is not a snapshot id. Pass an id, not a path")
         self._root, self._snapshot, self._part = Path(root), snapshot, part
         self._parts = (snapshot, *names.split_path(part))
         self._entries = {e.path: e for e in files if e.path.startswith(f"{part}/")}

@@ -43,7 +43,7 @@ def test_a_save(
                 assert now_s() < until_s - HANGS_S / 2
                 trainer.check_released()
                 if isinstance(outcome, Aborted | Skipped):
-                    hints = ("Check that it is running", "its disk answers", "waited for")
+                    hints = ("Check that it is running", "its disk responds", "waited for")
                     assert any(hint in str(outcome) for hint in hints), outcome
                 await asyncio.sleep(until_s + 100.0 - now_s())
             if not disk.reached:

@@ -432,7 +432,7 @@ def test_servers_with_runs_of_another_job_are_taken_over_only_on_purpose(tmp_pat
 
             world.root = tmp_path / "another"
             world.start_trainer()
-            with pytest.raises(RestoreFailed, match=r"foreign_root.*everything was rolled back"):
+            with pytest.raises(RestoreFailed, match=r"foreign_root.*rolled back"):
                 await world.engine.restore(if_none="start")
             assert not world.agent.gate.closed
             assert world.agent.live_runs() == 1

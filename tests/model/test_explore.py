@@ -60,7 +60,7 @@ def test_a_sound_graph_holds_and_is_counted() -> None:
 def test_a_counterexample_is_a_shortest_story() -> None:
     result = explore(Graph({0: [1, 3], 1: [2], 2: [4], 3: [4]}, {4}, bad=4))
     assert result.problem == "bad"
-    assert result.story == ("0 to 3", "3 to 4")
+    assert result.path == ("0 to 3", "3 to 4")
     assert result.counterexample() == "graph: bad\n1. 0 to 3\n2. 3 to 4"
     assert "BROKEN: bad" in str(result)
 
@@ -68,7 +68,7 @@ def test_a_counterexample_is_a_shortest_story() -> None:
 def test_a_world_in_which_nothing_can_happen_is_no_end() -> None:
     result = explore(Graph({0: [1, 2]}, {2}))
     assert "this is no end" in result.problem
-    assert result.story == ("0 to 1",)
+    assert result.path == ("0 to 1",)
 
 
 def test_a_world_that_only_stays_itself_is_stuck() -> None:
@@ -78,7 +78,7 @@ def test_a_world_that_only_stays_itself_is_stuck() -> None:
 def test_a_circle_without_a_way_out_is_found() -> None:
     result = explore(Graph({0: [1, 3], 1: [2], 2: [1]}, {3}))
     assert result.problem == "no end can be reached from here"
-    assert result.story == ("0 to 1",)
+    assert result.path == ("0 to 1",)
 
 
 # -- the tables ------------------------------------------------------------------------------------
@@ -206,10 +206,10 @@ def test_a_story_keeps_its_names_and_reads_as_one() -> None:
     """Without the fence of an ended hold, a late prepare closes a server for ever after."""
     result = explore(ProtocolModel(SAVE, 4, 1, guards=ALL_GUARDS - {ProtocolGuard.ENDED_FENCE}))
     assert result.problem == "H1: a server is closed by a hold that has ended"
-    story = "\n".join(result.story)
+    story = "\n".join(result.path)
     assert re.search(rf"save: {SAVE.state_of('prepare').name} --\w+--> aborting", story)
     late = re.findall(r"(\S+) answers resume: yes", story)
-    assert f"{late[-1]} answers prepare: yes" in result.story[-1]
+    assert f"{late[-1]} answers prepare: yes" in result.path[-1]
 
 
 def test_worlds_are_counted_the_same_way_each_time() -> None:

@@ -172,7 +172,7 @@ async def test_a_token_is_good_for_one_process() -> None:
     with pytest.raises(BlockingIOError, match="in use"):
         await servers.new_actor().restore(token)
     await servers.actor.close()
-    with pytest.raises(ValueError, match="finished already"):
+    with pytest.raises(ValueError, match="already finished"):
         await servers.new_actor().restore(token)
     assert items(servers) == RESTORED
     assert servers.held() == []
@@ -219,7 +219,7 @@ async def test_a_token_outlives_a_second_process_that_activated_nothing(after_s:
 @pytest.mark.parametrize("after_s", DURING_ACTIVATION_S)
 async def test_a_token_of_a_restore_that_began_to_activate_names_the_call(after_s: float) -> None:
     servers, token = await second_dies(after_s)
-    with pytest.raises(ValueError, match=f"activated or finished already: {CALL}"):
+    with pytest.raises(ValueError, match=f"already finished.*{CALL}"):
         await servers.engine.restore(token)
     assert (await servers.engine.restore()).snapshot == token.snapshot
     assert all_restored(servers)
@@ -228,7 +228,7 @@ async def test_a_token_of_a_restore_that_began_to_activate_names_the_call(after_
 @pytest.mark.parametrize("after_s", BEFORE_ACTIVATION_S)
 async def test_a_token_whose_holds_have_lapsed_names_the_call(after_s: float) -> None:
     servers, token = await second_dies(after_s, pause_s=2 * CONFIG.lease_s)
-    with pytest.raises(RestoreFailed, match=f"everything was rolled back.*: {CALL}"):
+    with pytest.raises(RestoreFailed, match=f"rolled back.*{CALL}"):
         await servers.engine.restore(token)
     assert (await servers.engine.restore()).snapshot == token.snapshot
     assert all_restored(servers)
@@ -240,7 +240,7 @@ async def test_a_token_that_nobody_confirms_names_the_servers_and_the_call() -> 
     gym = servers.stations["gym"]
     gym.fault("renew", *[Fault.refuse("away")] * 9)
     gym.fault("rollback", *[Fault.refuse("away")] * CONFIG.resume_attempts)
-    with pytest.raises(RestoreFailed, match=f"not confirmed by gym; start these.*{CALL}"):
+    with pytest.raises(RestoreFailed, match=f"not confirmed by gym.*Restart.*{CALL}"):
         await servers.engine.restore(token)
     servers.crash("gym")  # and a new one takes its place
     assert (await servers.engine.restore()).snapshot == token.snapshot
@@ -253,7 +253,7 @@ async def test_a_controller_that_began_in_between_wins() -> None:
     other = servers.new_actor()
     await other.restore()
     await other.close()
-    with pytest.raises(ValueError, match=f"controller 3 began after the restore.*{CALL}"):
+    with pytest.raises(ValueError, match=f"controller 3 started after the restore.*{CALL}"):
         await servers.actor.restore(token)
     assert items(servers) == RESTORED
     assert servers.held() == []
@@ -262,7 +262,7 @@ async def test_a_controller_that_began_in_between_wins() -> None:
 async def test_the_first_process_may_begin_anew_but_not_save() -> None:
     servers, _ = await saved()
     token = await servers.driver.restore(until="gym_restored")
-    with pytest.raises(ValueError, match="handed its restore over"):
+    with pytest.raises(ValueError, match="another process"):
         await servers.driver.save()
     again = await servers.driver.restore(until="gym_restored")
     assert again.fence > token.fence
@@ -333,7 +333,7 @@ async def test_other_participants_are_refused_before_anybody_is_told() -> None:
     servers, _ = await saved()
     token = await servers.driver.restore(until="gym_restored")
     other = SnapshotEngine(CONFIG, MemoryStore(servers.disk), [servers.gym])
-    with pytest.raises(ValueError, match="give both the same ones"):
+    with pytest.raises(ValueError, match="the same ones"):
         await other.restore(token)
     await servers.actor.restore(token)
     assert items(servers) == RESTORED
@@ -341,7 +341,7 @@ async def test_other_participants_are_refused_before_anybody_is_told() -> None:
 
 async def test_a_stand_in_cannot_save() -> None:
     engine = SnapshotEngine(CONFIG, MemoryStore(), [Elsewhere("controller")])
-    with pytest.raises(InvariantError, match="lives in another process"):
+    with pytest.raises(InvariantError, match="in another process"):
         await engine.save()
 
 

@@ -95,8 +95,8 @@ async def test_the_save_aborts_and_the_trainer_goes_on(
 @pytest.mark.parametrize(
     ("letters", "at", "step", "said"),
     [
-        (5000, "commit", "commit", "facts: 5022 bytes; at most"),
-        (5000, "describe", "seal", "describe: 5011 bytes; at most"),
+        (5000, "commit", "commit", "facts: 5022 bytes; the limit"),
+        (5000, "describe", "seal", "describe: 5011 bytes; the limit"),
         (3000, "cut", "seal", "most of it is loader's facts"),  # together with everything else
     ],
 )

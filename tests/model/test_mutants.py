@@ -184,7 +184,7 @@ def test_the_trap_of_publish_is_told_as_a_story() -> None:
     trap = _with_row(SAVE, Row(publish.name, "late", publish.moves["late"]), "aborting")
     result = explore(ProtocolModel(trap, 2, 0))
     assert result.problem.startswith("S2: an attempt is undone whose folder is, or may become")
-    assert result.story[-1] == (
+    assert result.path[-1] == (
         f"the deadline of 'publish' passes\n    save: {publish.name} --late--> aborting"
     )
 

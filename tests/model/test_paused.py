@@ -244,7 +244,7 @@ async def test_the_new_version_reaches_everyone_who_is_there(away: bool) -> None
             await pause.set_policy_version(7)
         assert second.heard == [("weights", 7)]
     assert pause.outcome.policy_version == 7
-    with pytest.raises(ValueError, match="this pause is over"):
+    with pytest.raises(ValueError, match="has ended"):
         await pause.set_policy_version(8)
 
 

@@ -54,7 +54,7 @@ def barrier_kept_during_release(patch: pytest.MonkeyPatch) -> None:
         try:
             await cut(self)
         except BaseException:
-            self.kept = self.setting.barrier()  # type: ignore[attr-defined,misc]
+            self.kept = self.engine_context.barrier()  # type: ignore[attr-defined,misc]
             await self.kept.__aenter__()  # type: ignore[attr-defined]
             raise
 
@@ -82,23 +82,23 @@ def told_after_sent(patch: pytest.MonkeyPatch) -> None:
     call = Operation.call
 
     async def late(
-        self: Operation, participant: Any, name: str, seen: Any, *, tell: bool = False
+        self: Operation, participant: Any, name: str, seen: Any, *, needs_release: bool = False
     ) -> Any:
         answer = await call(self, participant, name, seen)
-        if tell and overridden_hook(participant, name) is not None:
-            self.told.setdefault(participant.name, participant)
+        if needs_release and overridden_hook(participant, name) is not None:
+            self.to_release.setdefault(participant.name, participant)
         return answer
 
     patch.setattr(Operation, "call", late)
 
 
 def epoch_not_checked(patch: pytest.MonkeyPatch) -> None:
-    take = Execution._take
+    take = Execution._handle_event
 
     def takes(self: Execution, event: Any, step: str) -> bool:
         return take(self, evolve(event, epoch=None), step)
 
-    patch.setattr(Execution, "_take", takes)
+    patch.setattr(Execution, "_handle_event", takes)
 
 
 def resume_order_reversed(patch: pytest.MonkeyPatch) -> None:
@@ -116,8 +116,8 @@ def resume_order_reversed(patch: pytest.MonkeyPatch) -> None:
 
 def dispatch_opened_before_gym_confirms(patch: pytest.MonkeyPatch) -> None:
     async def at_once(self: ParticipantRelease, _: Any) -> bool:
-        told = self.operation.told.values()
-        await asyncio.gather(*(self._let_go(participant, frozenset()) for participant in told))
+        told = self.operation.to_release.values()
+        await asyncio.gather(*(self._release_one(participant, frozenset()) for participant in told))
         return not self.operation.unreleased
 
     patch.setattr(ParticipantRelease, "one_round", at_once)

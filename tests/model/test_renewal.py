@@ -117,7 +117,7 @@ async def test_letting_go_at_once_does_not_wait_for_it(caplog: pytest.LogCapture
     async with asyncio.timeout(SHORT.release_timeout_s):
         assert await servers.engine.let_go() == {}
     servers.assert_all_run()
-    assert "'renew of stubborn' outlived its deadline" in caplog.text
+    assert "'renew of stubborn'" in caplog.text
     await servers.assert_the_next_save_waits_for_the_renewal()
 
 

@@ -67,7 +67,7 @@ BROKEN = {
         lambda: table(
             go(ok="z", failed="x"), TableState("x", {"ok": "z"}, "work"), end(), rules=RULES
         ),
-        "table 't': no way leads to a step that nothing undoes (hand_over, publish, resume)",
+        "table 't': no path leads to an irrevocable step",
     ),
     "terminal state with a step": (
         lambda: table(go(ok="z"), TableState("z", OVER, "work", terminal=True)),
@@ -86,7 +86,7 @@ BROKEN = {
         "state 'b' is reached by no row",
     ),
     "state that can wait for ever": (
-        lambda: table(go(ok="z"), end(), rules=Rules(unaided=frozenset({"failed"}))),
+        lambda: table(go(ok="z"), end(), rules=Rules(spontaneous=frozenset({"failed"}))),
         "state 'a' can wait for ever",
     ),
     "failure without a row": (
@@ -111,7 +111,7 @@ BROKEN = {
     ),
     "publish that fails by opinion": (
         lambda: evolve(SAVE, lines=_with(SAVE, "publish", failed="aborting")),
-        " --failed--> aborting: only a won claim says so",
+        " --failed--> aborting: publish may not handle `failed`",
     ),
     "publish that a cancellation aborts": (
         lambda: evolve(SAVE, lines=_with(SAVE, "publish", cancelled="aborting")),

@@ -18,7 +18,7 @@ ROWS = (
     Safeguard(OPERATION, "for rank in self.ranks:", "for rank in reversed(self.ranks):",
               "S5: callers stop before their callees",
               f"{OF_ENGINE}::test_order_is_callers_first_to_stop_and_callees_first_to_open"),
-    Safeguard(ENGINE, "if self._setting.held_off:", "if False:",
+    Safeguard(ENGINE, "if self._context.held_off:", "if False:",
               "S7: a save is skipped before any participant is paused",
               f"{OF_ENGINE}::test_skips_are_decided_before_anybody_is_told"),
     Safeguard(ENGINE, 'async with self._lock.take("exclusive"):', "if True:",

@@ -51,7 +51,7 @@ ROWS = (
     Safeguard(ROOT, '("root.json")) is not None:', '("root.json")) and False:',
               "F9.7: an identity that is there is never replaced",
               f"{OF_REQUESTS}::test_a_root_on_a_store_that_ignores_conditions_stays_whole"),
-    Safeguard(ROOT, "data or self._me", "data",
+    Safeguard(ROOT, "data or self._writer_token", "data",
               "F9.4: no two starts have one incarnation",
               f"{OF_BUCKET}::test_of_two_that_begin_at_once_one_is_refused"),
     Safeguard(ROOT, '{"", ".", ".."} & {*above, name}', "set()",

@@ -29,7 +29,7 @@ ROWS = (
     Safeguard(ENGINE, "dict.fromkeys(WRITING, budget.reserve_s)", "dict.fromkeys(WRITING, 0.0)",
               "S15: a snapshot that is being written is not thrown away at once",
               f"{OF_SAVE}::test_a_save_that_is_writing_may_finish"),
-    Safeguard(ENGINE, "self._hurrying.end_s > budget.end_s", "self._hurrying is not budget",
+    Safeguard(ENGINE, "self._deadline_budget.end_s > budget.end_s", "self._deadline_budget is not budget",
               "S15: a later deadline does not spoil an earlier one",
               f"{OF_SAVE}::test_a_later_deadline_waits_for_an_earlier_one"),
     Safeguard("fsm/running/operation_steps.py", "wait.reschedule(begun_s + patience_s)", "pass",
@@ -38,7 +38,7 @@ ROWS = (
     Safeguard(ENGINE, "found = await self._leave_out_silent(budget)", "found = ()",
               "S16: a silent server that is needed is named early",
               f"{OF_SAVE}::test_one_that_cannot_be_left_out_fails_early_and_disturbs_nobody"),
-    Safeguard(ENGINE, "budget.answer_s if wait else 0.0", "0.0",
+    Safeguard(ENGINE, "budget.response_timeout_s if wait else 0.0", "0.0",
               "S16: the rollouts of a silent replica move before the snapshot replaces theirs",
               f"{OF_SAVE}::test_silent_servers_are_left_out_and_named"),
 )

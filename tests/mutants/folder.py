@@ -55,7 +55,7 @@ ROWS = (
     Safeguard(ROOT, "filter(names.is_draft,", 'filter(lambda name: name.startswith("tmp_"),',
               "F4.3: folders with unknown names are never deleted",
               f"{OF_ROOT}::test_unpublished_folders_are_swept_and_unknown_ones_never"),
-    Safeguard("storage/folder/maintenance.py", "(path)\n    with root.locked_as_it_is():", "(path)\n    if True:",
+    Safeguard("storage/folder/maintenance.py", "(path)\n    with root.maintenance_lock():", "(path)\n    if True:",
               "F4.5: `quiesce prune` takes the root's lock",
               f"{OF_PRUNING}::test_prune_is_refused_while_a_trainer_has_the_root"),
     Safeguard("storage/folder/maintenance.py", "max(since_s, entry.created_s or 0.0)", "(entry.created_s or 0.0)",

@@ -422,7 +422,7 @@ async def test_a_server_that_has_handed_over_takes_part_again_once_it_is_started
     [
         (("tools/0", "tools/1"), "rollouts of tools/0, tools/1"),
         (("tools/7",), "no Gym server tools/7"),
-        ((["tools/0"],), "names of its servers"),
+        ((["tools/0"],), "server names"),
     ],
 )
 @simulated

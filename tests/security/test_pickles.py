@@ -160,7 +160,7 @@ def test_a_key_is_a_file_of_its_owner_or_in_the_environment(
     assert key.load_key(None) == key.load_key(file) == key.load_key(KEY.encode()) == KEY.encode()
     monkeypatch.setenv(key.KEY, "another")
     assert key.load_key(None) == b"another"
-    with pytest.raises(ValueError, match="lies in the snapshot root"):
+    with pytest.raises(ValueError, match="inside the snapshot root"):
         FolderStore(tmp_path, key=file)
     for wrong, said in ((tmp_path / "none", "make one"), (b"\n", "an empty key")):
         with pytest.raises(OSError, match=said):

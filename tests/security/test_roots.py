@@ -168,7 +168,7 @@ async def test_what_a_root_says_of_itself_is_no_text_for_a_terminal(
         tried()
     await store.close()
     (tmp_path / "root.json").write_text(json.dumps({"schema_version": 1, "root": clear}))
-    with pytest.raises(OSError, match="`root` is no id") as refused:
+    with pytest.raises(OSError, match="`root`") as refused:
         await FolderStore(tmp_path).open()
     assert clear not in str(refused.value)
     tried()

@@ -218,7 +218,7 @@ def test_what_is_no_url_is_refused_without_its_password(made, tried):
 @pytest.mark.parametrize("url", [f"s3://ID:{SECRET}/{SECRET}@bucket/run7", f"ftp://me:{SECRET}@b"])
 @pytest.mark.parametrize("command", ["list", "show", "verify", "status", "trace"])
 def test_the_url_of_a_bucket_is_told_without_its_secret(tmp_path, url, command, capsys, tried):
-    with pytest.raises(ValueError, match="names no bucket") as bad:
+    with pytest.raises(ValueError, match="as a bucket") as bad:
         BucketStore(url, tmp_path)
     assert main([command, url]) == 1
     said = capsys.readouterr()

@@ -260,7 +260,7 @@ def test_odd_values_are_one_sentence_at_most(
         assert err.count("\n") <= 1
         tried()
     history(root, {"at_s": 1e12, "took_s": -1e12})  # a bar that begins a year to the right
-    assert "must be times since its begin" in run(["trace", str(root)], capsys)[1]
+    assert "at_s and took_s" in run(["trace", str(root)], capsys)[1]
     for key in ("outcome", "snapshot", "pause_s", "trace", "at", "durable"):
         for kind in ("saved", "restored"):
             history(root, {}, {"outcome": kind, key: value})

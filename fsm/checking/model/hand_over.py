@@ -65,20 +65,20 @@ class SplitRestoreModel(ProtocolModel):
         """Yield the next moves of both processes, the servers and the restore token."""
         if not world.first:
             for label, after in super()._moves(world):
-                yield label, self._given(after) if after.state == HANDED_OVER else after
+                yield label, self._token_issued(after) if after.state == HANDED_OVER else after
             return
         if world.token in (ISSUED, REISSUED):
-            yield from self._second.surroundings(world)
+            yield from self._second.environment_moves(world)
             yield from self._token_moves(world)
         else:
             yield from self._second._moves(world)
-            yield from self._again(world)
+            yield from self._token_reuse_moves(world)
         if world.first == ON:
             yield from self._first_moves(world)
 
     # -- the token -----------------------------------------------------------------------------
 
-    def _given(self, world: ProtocolWorld) -> ProtocolWorld:
+    def _token_issued(self, world: ProtocolWorld) -> ProtocolWorld:
         """Return the world once the token is issued, in which the first process only renews."""
         return self._waiting(world)._replace(first=ON, token=ISSUED)
 
@@ -106,7 +106,7 @@ class SplitRestoreModel(ProtocolModel):
         if world.faults:
             yield "the token is lost", without_controller(world)
 
-    def _again(self, world: ProtocolWorld) -> Iterator[Move]:
+    def _token_reuse_moves(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield a crash of the second process, after which a third one reuses the token.
 
         That is possible only until the restore is recorded as finished.
@@ -132,20 +132,20 @@ class SplitRestoreModel(ProtocolModel):
         """
         begun = world.token in (TAKEN, TAKEN_AGAIN) or world.state == OVER
         if begun:
-            yield self._first_hears(world, OK, "the first process is told to stop")
+            yield self._deliver_to_first(world, OK, "the first process is told to stop")
         if any(server.fence != OURS or not server.closed for server in world.servers):
-            yield self._first_hears(world, HOLD_LOST, "the first process notices a lost hold")
+            yield self._deliver_to_first(world, HOLD_LOST, "the first process notices a lost hold")
         if world.state == OVER:
-            yield self._first_hears(world, LATE, "the first process has waited too long")
+            yield self._deliver_to_first(world, LATE, "the first process has waited too long")
         if world.faults:
             after = use_fault(world)
-            yield self._first_hears(after, OK, "the first process is told to stop too early")
-            yield self._first_hears(after, LATE, "the deadline of 'hand_over' passes")
-            yield self._first_hears(after, CANCELLED, "the first process is closed")
-            yield self._first_hears(after, FAILED, "'wait' fails in the first process")
+            yield self._deliver_to_first(after, OK, "the first process is told to stop too early")
+            yield self._deliver_to_first(after, LATE, "the deadline of 'hand_over' passes")
+            yield self._deliver_to_first(after, CANCELLED, "the first process is closed")
+            yield self._deliver_to_first(after, FAILED, "'wait' fails in the first process")
             yield "the first process crashes", after._replace(first=OVER)
 
-    def _first_hears(self, world: ProtocolWorld, event: str, why: str) -> Move:
+    def _deliver_to_first(self, world: ProtocolWorld, event: str, why: str) -> Move:
         """Deliver an event to the first process, and check that it ends the process."""
         row = self.fire(HANDED_OVER, event)
         broken = rules.token_issuer_violation(row) or self.late_events(rules.TOKEN_ISSUED)

@@ -1,4 +1,7 @@
-"""A model of the engine, and every move that may follow a state."""
+"""A model of the engine, in which events fire rows of the real table and steps run programs.
+
+It generates every possible next move: responses, deadlines, and each fault at any moment.
+"""
 
 from __future__ import annotations
 
@@ -48,22 +51,35 @@ from quiesce.fsm.tables.hold import HOLD
 from quiesce.fsm.tables.save import CANCELLED, CLAIMED, FAILED, HOLD_LOST, LATE, OK
 from quiesce.fsm.tables.table import Row, StateTable
 
-# --------------------------------------------------------------------------------------------------
-# A model of the engine, in which events fire rows of the real table and steps run programs.
-
-
 Move = tuple[str, ProtocolWorld]
 
+ALL_GUARDS = frozenset(ProtocolGuard)
 
-class Coordinator(RowCoverage):
-    """Models how the engine runs one table."""
+
+def without_pending_reply(server: ServerState) -> ServerState:
+    """Return the server as it is once the controller has stopped waiting for its response.
+
+    Pending hold checks are dropped, because they change nothing on a server.
+    """
+    inbox = tuple(message for message in server.inbox if message != "check")
+    return server._replace(reply="", inbox=inbox)
+
+
+class ProtocolModel(RowCoverage):
+    """Models one table against HOLD, with the given numbers of servers and faults.
+
+    Half of the servers are callers (agent servers), and half are callees (policy servers).
+    """
 
     def __init__(
         self,
         table: StateTable,
+        servers: int,
         faults: int,
-        programs: Programs | None,
-        guards: frozenset[ProtocolGuard],
+        *,
+        hold_table: StateTable = HOLD,
+        programs: Programs | None = None,
+        guards: frozenset[ProtocolGuard] = ALL_GUARDS,
     ) -> None:
         super().__init__(table)
         self.name, self.terminal, self.faults = table.name, table.terminal, faults
@@ -72,6 +88,13 @@ class Coordinator(RowCoverage):
         self.steps = {line.name: line.step for line in table.lines}
         self._programs = programs or (RESTORE_PROGRAMS if self.restoring else SAVE_PROGRAMS)
         self._guards = guards
+        self.participants = servers
+        callers = servers - servers // 2
+        self._names = [f"agent-{number + 1}" for number in range(callers)]
+        self._names += [f"policy-{number + 1}" for number in range(servers - callers)]
+        self._gate = GateModel(hold_table, guards, self.fired)
+        if self.pausing:
+            self._gate.finished = {hold.HELD}
 
     # -- the current action --------------------------------------------------------------------
 
@@ -169,7 +192,7 @@ class Coordinator(RowCoverage):
         return [
             number
             for number, server in enumerate(world.servers)
-            if server.callee in RANKS[whom] and (server.told or verb not in RELEASES)
+            if server.callee in RANKS[whom] and (server.contacted or verb not in RELEASES)
         ]
 
     def finish(self, world: ProtocolWorld) -> ProtocolWorld:
@@ -187,7 +210,7 @@ class Coordinator(RowCoverage):
             return world._replace(broken="H3: two renewals run at once")
         if verb == "tell":
             servers = (
-                server._replace(told=server.told or server.callee == (whom == "callees"))
+                server._replace(contacted=server.contacted or server.callee == (whom == "callees"))
                 for server in world.servers
             )
             return world._replace(servers=tuple(servers))
@@ -218,48 +241,6 @@ class Coordinator(RowCoverage):
             return world._replace(renaming=False, folder=folder)
         return rules.check_publish(world)._replace(folder=PUBLISHED)
 
-
-def without_pending_reply(server: ServerState) -> ServerState:
-    """Return the server as it is once the controller has stopped waiting for its response.
-
-    Pending hold checks are dropped, because they change nothing on a server.
-    """
-    box = tuple(message for message in server.box if message != "check")
-    return server._replace(reply="", box=box)
-
-
-# --------------------------------------------------------------------------------------------------
-# Generates every possible next move: responses, deadlines, and each fault at any moment.
-
-
-ALL_GUARDS = frozenset(ProtocolGuard)
-
-
-class ProtocolModel(Coordinator):
-    """Models one table against HOLD, with the given numbers of servers and faults.
-
-    Half of the servers are callers (agent servers), and half are callees (policy servers).
-    """
-
-    def __init__(
-        self,
-        table: StateTable,
-        servers: int,
-        faults: int,
-        *,
-        hold_table: StateTable = HOLD,
-        programs: Programs | None = None,
-        guards: frozenset[ProtocolGuard] = ALL_GUARDS,
-    ) -> None:
-        super().__init__(table, faults, programs, guards)
-        self.participants = servers
-        callers = servers - servers // 2
-        self._names = [f"agent-{number + 1}" for number in range(callers)]
-        self._names += [f"policy-{number + 1}" for number in range(servers - callers)]
-        self._gate = GateModel(hold_table, guards, self.fired)
-        if self.pausing:
-            self._gate.finished = {hold.HELD}
-
     # -- the Model interface -------------------------------------------------------------------
 
     def start(self) -> ProtocolWorld:
@@ -278,14 +259,14 @@ class ProtocolModel(Coordinator):
         """
         servers = world.servers
         if rules.WENT_WRONG in world.facts and not world.token:  # a token may be used again
-            servers = tuple(server._replace(part=False, still=False) for server in servers)
+            servers = tuple(server._replace(part=False, quiet=False) for server in servers)
         ordered = tuple(sorted(servers))
         return world if ordered == world.servers else world._replace(servers=ordered)
 
     def ended(self, world: ProtocolWorld) -> bool:
         """Return whether the operation is over, with no server paused or message in flight."""
         return world.state == OVER and not any(
-            server.box or server.closed for server in world.servers
+            server.inbox or server.closed for server in world.servers
         )
 
     def problem(self, world: ProtocolWorld) -> str:
@@ -304,12 +285,12 @@ class ProtocolModel(Coordinator):
 
     def _moves(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield every next move of the servers and the controller."""
-        yield from self.surroundings(world)
+        yield from self.environment_moves(world)
         if world.state != OVER:
             yield from self._step_moves(world)
             yield from self._outside_moves(world)
 
-    def surroundings(self, world: ProtocolWorld) -> Iterator[Move]:
+    def environment_moves(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield the moves that can happen with or without a controller."""
         for number, server in enumerate(world.servers):
             if number == 0 or world.servers[number - 1] != server:
@@ -324,22 +305,22 @@ class ProtocolModel(Coordinator):
     def _server_moves(self, world: ProtocolWorld, number: int) -> Iterator[Move]:
         """Yield one server's moves, such as handling a message, a lease expiry or a crash."""
         name, server = self._name(world, number), world.servers[number]
-        for message in sorted(set(server.box)):
-            yield from self._handled(world, number, message)
+        for message in sorted(set(server.inbox)):
+            yield from self._message_moves(world, number, message)
         if server.phase == DOWN:
             again = server._replace(phase=hold.OPEN)
             yield f"{name} is started again", with_server(world, number, again)
             return
-        kept = self._kept(world, server)
-        if server.closed and not kept:
+        maintained = self._is_lease_maintained(world, server)
+        if server.closed and not maintained:
             yield f"the lease of {name} ends", self._lapse(world, number)
         if not world.faults:
             return
         faulty = use_fault(world)
-        if server.closed and kept:
+        if server.closed and maintained:
             yield f"the lease of {name} ends", self._lapse(faulty, number)
-        if server.still and (server.part or WRITING in server.box):
-            moved = server._replace(still=False)
+        if server.quiet and (server.part or WRITING in server.inbox):
+            moved = server._replace(quiet=False)
             yield f"something moves on {name}", with_server(faulty, number, moved)
         yield f"{name} crashes", with_server(faulty, number, _crashed(server))
 
@@ -350,7 +331,7 @@ class ProtocolModel(Coordinator):
         except RuleViolation as broken:
             return world._replace(broken=str(broken))
 
-    def _kept(self, world: ProtocolWorld, server: ServerState) -> bool:
+    def _is_lease_maintained(self, world: ProtocolWorld, server: ServerState) -> bool:
         """Return whether a controller is still renewing or releasing this server's lease.
 
         If so, an expiry costs a fault. Otherwise it is the normal way for the server to reopen
@@ -360,9 +341,9 @@ class ProtocolModel(Coordinator):
             return True  # the first process renews it until that process ends (R8)
         if world.state == OVER or server.fence != OURS:
             return False
-        return world.renewal == ON or (self.releasing(world) and not world.hurt)
+        return world.renewal == ON or (self.releasing(world) and not world.server_faulted)
 
-    def _handled(self, world: ProtocolWorld, number: int, message: str) -> Iterator[Move]:
+    def _message_moves(self, world: ProtocolWorld, number: int, message: str) -> Iterator[Move]:
         """Yield the ways in which a server handles a message, and what happens to its response."""
         name, server = self._name(world, number), world.servers[number].without(message)
         try:
@@ -371,24 +352,26 @@ class ProtocolModel(Coordinator):
             yield f"{name} handles {message}", world._replace(broken=str(broken))
             return
         verb = "commit" if message == WRITING else message
-        asked = server.reply == PENDING and self.verb(world) == verb
-        reply = server.reply if ok is None or not asked else YES if ok else NO
-        told = f"begins to {verb}" if ok is None else f"answers {verb}: {'yes' if ok else 'no'}"
-        yield f"{name} {told}", with_server(world, number, after._replace(reply=reply))
-        if not asked or ok is None:
+        awaited = server.reply == PENDING and self.verb(world) == verb
+        reply = server.reply if ok is None or not awaited else YES if ok else NO
+        action_text = (
+            f"begins to {verb}" if ok is None else f"answers {verb}: {'yes' if ok else 'no'}"
+        )
+        yield f"{name} {action_text}", with_server(world, number, after._replace(reply=reply))
+        if not awaited or ok is None:
             return
         if server.phase == DOWN:
             silent = server._replace(reply=LOST)
             yield f"{name} does not answer {verb}", with_server(world, number, silent)
         if world.faults:
-            yield from self._mishandled(world, number, (server, after), verb)
+            yield from self._message_fault_moves(world, number, (server, after), verb)
 
-    def _mishandled(
+    def _message_fault_moves(
         self, world: ProtocolWorld, number: int, around: tuple[ServerState, ServerState], verb: str
     ) -> Iterator[Move]:
         """Yield the faults of one message. `around` is the server before and after handling it."""
         name = self._name(world, number)
-        refusing, silent = use_fault(world, hurt=self.releasing(world)), use_fault(world)
+        refusing, silent = use_fault(world, server_faulted=self.releasing(world)), use_fault(world)
         before, after = (server._replace(reply=NO) for server in around)
         yield f"{name} refuses {verb}", with_server(refusing, number, before)
         yield f"{name} does {verb}, then fails", with_server(refusing, number, after)
@@ -405,19 +388,21 @@ class ProtocolModel(Coordinator):
             event = FAILED if world.incomplete and self.releasing(world) else OK
             yield self.event(world, event, "the step ends")
         elif any(server.reply for server in world.servers):
-            yield from self._answers(world)
+            yield from self._response_moves(world)
         else:
             yield from self._work(world, action)
         yield from self._deadline(world, action)
 
-    def _answers(self, world: ProtocolWorld) -> Iterator[Move]:
+    def _response_moves(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield the controller's reaction once all responses have arrived, or one is a refusal."""
         verb, releasing = self.verb(world), self.releasing(world)
         replies = {server.reply for server in world.servers} - {""}
         if replies == {YES} or (releasing and PENDING not in replies):
             servers = tuple(server._replace(reply="") for server in world.servers)
-            heard = world._replace(servers=servers, incomplete=world.incomplete or replies != {YES})
-            yield f"everyone has answered {verb}", self.finish(heard)
+            received = world._replace(
+                servers=servers, incomplete=world.incomplete or replies != {YES}
+            )
+            yield f"everyone has answered {verb}", self.finish(received)
         elif NO in replies and not releasing:
             event = HOLD_LOST if verb == "check" else FAILED
             yield self.event(world, event, f"the controller hears a no to {verb}")
@@ -436,7 +421,7 @@ class ProtocolModel(Coordinator):
         if world.bad_disk and action in ON_DISK:
             yield self.event(world, FAILED, f"the disk fails in {action!r}")
         elif world.faults:
-            after = use_fault(world, hurt=False)._replace(bad_disk=action in ON_DISK)
+            after = use_fault(world, server_faulted=False)._replace(bad_disk=action in ON_DISK)
             yield self.event(after, FAILED, f"{action!r} fails")
 
     def _renames(self, world: ProtocolWorld) -> Iterator[Move]:
@@ -450,7 +435,9 @@ class ProtocolModel(Coordinator):
         yield "the folder is renamed", self.finish(self.rename(world))
         if world.bad_disk or world.faults:
             after = (
-                world if world.bad_disk else use_fault(world, hurt=False)._replace(bad_disk=True)
+                world
+                if world.bad_disk
+                else use_fault(world, server_faulted=False)._replace(bad_disk=True)
             )
             after = after._replace(folder=TRASH)
             yield self.event(after, CLAIMED, "the rename fails and the folder is claimed")
@@ -482,7 +469,9 @@ class ProtocolModel(Coordinator):
             yield self.event(after, world.stale, "the late answer of an earlier step arrives")
         if world.cancelled or world.faults:
             after = (
-                world if world.cancelled else use_fault(world, hurt=False)._replace(cancelled=True)
+                world
+                if world.cancelled
+                else use_fault(world, server_faulted=False)._replace(cancelled=True)
             )
             yield self.event(after, CANCELLED, "somebody cancels")
         if world.faults:
@@ -495,7 +484,7 @@ class ProtocolModel(Coordinator):
         rank = "callees" if server.callee else "callers"
         if not world.facts & {f"prepare {rank}", f"fence {rank}"}:
             return False
-        moved = server.part and not server.still
+        moved = server.part and not server.quiet
         return server.fence != OURS or bool(server.ended) or not server.closed or moved
 
     def _crash(self, world: ProtocolWorld) -> ProtocolWorld:
@@ -516,6 +505,8 @@ class ProtocolModel(Coordinator):
 
 def _crashed(server: ServerState) -> ServerState:
     """Return the server without its memory and running handlers. Its part on disk survives."""
-    box = tuple(message for message in server.box if message != WRITING)
-    reply = LOST if server.reply == PENDING and WRITING in server.box else server.reply
-    return server._replace(phase=DOWN, fence=UNKNOWN, ended="", still=False, box=box, reply=reply)
+    inbox = tuple(message for message in server.inbox if message != WRITING)
+    reply = LOST if server.reply == PENDING and WRITING in server.inbox else server.reply
+    return server._replace(
+        phase=DOWN, fence=UNKNOWN, ended="", quiet=False, inbox=inbox, reply=reply
+    )

@@ -22,8 +22,7 @@ from quiesce.fsm.tables.recover import AWAY, LOST, RECOVER, SILENT
 from quiesce.fsm.tables.save import FAILED, OK
 from quiesce.fsm.tables.table import StateTable
 
-# --------------------------------------------------------------------------------------------------
-# The recovery model's state: what the trainer and three servers know of one rollout.
+# -- state -----------------------------------------------------------------------------------------
 
 
 AGENT, POLICY, TOOLS = "the agent server", "the policy server", "the resource server"
@@ -62,8 +61,8 @@ class RecordedCall(NamedTuple):
             knows it.
     """
 
-    asked: int
-    answer: int
+    request: int
+    response: int
     row: int = -1
     on: SessionHistory = ()
 
@@ -74,7 +73,7 @@ Journal = tuple[RecordedCall, ...]
 def required_session(journal: Journal) -> SessionHistory:
     """Return the session state that this journal depends on."""
     calls = zip(LOOP, journal, strict=False)
-    return tuple([(call.asked, call.answer) for callee, call in calls if callee == TOOLS])
+    return tuple([(call.request, call.response) for callee, call in calls if callee == TOOLS])
 
 
 class AgentRun(NamedTuple):
@@ -110,15 +109,15 @@ class CalleeState(NamedTuple):
 
     Attributes:
         run: The last run that called it.
-        kept: A policy server's cached response.
-        spare: The snapshot that a resource server has read, or None before its first recall.
+        cached: A policy server's cached response.
+        recalled: The snapshot that a resource server has read, or None before its first recall.
     """
 
     run: int = 0
     lineage: int = 0
-    kept: RecordedCall | None = None
+    cached: RecordedCall | None = None
     session: SessionHistory = ()
-    spare: RecoverySnapshot | None = None
+    recalled: RecoverySnapshot | None = None
 
 
 class RecoveryWorld(NamedTuple):
@@ -126,15 +125,15 @@ class RecoveryWorld(NamedTuple):
 
     Attributes:
         state: The state in RECOVER.
-        faults: How many faults may still happen. `whims` and `saves` count down likewise.
+        faults: How many faults may still happen. `divergences` and `saves` count down likewise.
         number: The number of the ledger's current run, whose lineage is `lineage`.
         sent: Whether that run was sent to the agent server.
         why: Why that run returned no result.
         trained: The run number of each training row.
-        spare: The snapshot that the agent server has read.
-        away: The unreachable servers.
+        recalled: The snapshot that the agent server has read.
+        unreachable: The unreachable servers.
         waited: The unreachable servers because of which a run has already ended.
-        given_up: Whether the run's agent server has been declared lost.
+        declared_lost: Whether the run's agent server has been declared lost.
         zombie: The run on an agent server that was declared lost.
         zombie_is_back: Whether that server has rejoined the job.
         late_row: The run for which a policy server that was declared lost is still generating.
@@ -144,7 +143,7 @@ class RecoveryWorld(NamedTuple):
 
     state: str
     faults: int
-    whims: int
+    divergences: int
     saves: int
     number: int = 0
     lineage: int = 0
@@ -154,12 +153,12 @@ class RecoveryWorld(NamedTuple):
     trained: tuple[int, ...] = ()
     dropped: bool = False
     run: AgentRun | None = None
-    spare: RecoverySnapshot = NO_SNAPSHOT
+    recalled: RecoverySnapshot = NO_SNAPSHOT
     policy: CalleeState = CalleeState()
     tools: CalleeState = CalleeState()
-    away: frozenset[str] = frozenset()
+    unreachable: frozenset[str] = frozenset()
     waited: frozenset[str] = frozenset()
-    given_up: bool = False
+    declared_lost: bool = False
     zombie: AgentRun | None = None
     zombie_is_back: bool = False
     late_row: int | None = None
@@ -168,11 +167,11 @@ class RecoveryWorld(NamedTuple):
     work: tuple[str, ...] | None = ()
     broken: str = ""
 
-    def tidied(self) -> RecoveryWorld:
+    def without_stale_data(self) -> RecoveryWorld:
         """Drop unreferenced capture rows, and run numbers that can no longer cause a refusal."""
         runs = [run for run in (self.run, self.zombie) if run]
-        journals = [self.snapshot.journal, self.spare.journal, *(run.journal for run in runs)]
-        calls = [self.policy.kept, *(call for journal in journals for call in journal)]
+        journals = [self.snapshot.journal, self.recalled.journal, *(run.journal for run in runs)]
+        calls = [self.policy.cached, *(call for journal in journals for call in journal)]
         named = {call.row for call in calls if call} | {run.number for run in runs if not run.ended}
         stale = self.zombie.number if self.zombie else self.number
         policy, tools = (
@@ -182,16 +181,16 @@ class RecoveryWorld(NamedTuple):
         late_row = self.late_row if self.late_row in named else None
         return self._replace(policy=policy, tools=tools, rows=rows, late_row=late_row)
 
-    def whim(self) -> RecoveryWorld:
+    def use_divergence(self) -> RecoveryWorld:
         """Return the world with one of its allowed nondeterministic choices used up."""
-        return self._replace(whims=self.whims - 1, work=None)
+        return self._replace(divergences=self.divergences - 1, work=None)
 
-    def worked(self, server: str) -> RecoveryWorld:
+    def with_work(self, server: str) -> RecoveryWorld:
         """Return the world with one more generation or tool effect counted for `server`."""
         work = None if self.work is None else tuple(sorted([*self.work, server]))
         return self._replace(work=work)
 
-    def captured(self, run: int) -> RecoveryWorld:
+    def with_token_row(self, run: int) -> RecoveryWorld:
         """Return the world with one more token row written under this run number."""
         return self._replace(rows=tuple(sorted([*self.rows, run])))
 
@@ -199,8 +198,7 @@ class RecoveryWorld(NamedTuple):
 Move = tuple[str, RecoveryWorld]
 
 
-# --------------------------------------------------------------------------------------------------
-# Models a run's next call, and how the policy or resource server handles it (L4, L5).
+# -- model and tool calls (L4, L5) -----------------------------------------------------------------
 
 
 Outcome = tuple[
@@ -216,69 +214,69 @@ class CallModel:
         """Yield each way in which the run's next model or tool call can go."""
         if (callee := run.callee) is None:
             return
-        if callee in world.away:
+        if callee in world.unreachable:
             if callee not in world.waited:  # waiting again would only increase the run number
                 waited = world._replace(waited=world.waited | {callee})
                 yield f"waits a minute for {callee}", waited, run._replace(ended=SERVER_AWAY)
             return
-        known = world.policy if callee == POLICY else world.tools
-        if run.number < known.run:
+        callee_state = world.policy if callee == POLICY else world.tools
+        if run.number < callee_state.run:
             if RecoveryGuard.STALE_REFUSAL in self.guards:
                 yield f"is stale for {callee}", world, run._replace(ended=REFUSED)
                 return
             world = world._replace(broken=f"L6: the run number goes back on {callee}")
-        if run.lineage > known.lineage:
-            known = CalleeState(lineage=run.lineage, spare=known.spare)
-        known = known._replace(run=run.number)
+        if run.lineage > callee_state.lineage:
+            callee_state = CalleeState(lineage=run.lineage, recalled=callee_state.recalled)
+        callee_state = callee_state._replace(run=run.number)
         call = self._model_call if callee == POLICY else self._tool_call
-        yield from call(world, run, known, 0)
-        if run.recovering and world.whims:
-            for label, after, its in call(world.whim(), run, known, 1):
-                yield f"asks something else, and {label}", after, its
+        yield from call(world, run, callee_state, 0)
+        if run.recovering and world.divergences:
+            for label, after, next_run in call(world.use_divergence(), run, callee_state, 1):
+                yield f"asks something else, and {label}", after, next_run
 
-    def _has_kept(self, run: AgentRun) -> bool:
+    def _may_use_cache(self, run: AgentRun) -> bool:
         """Return whether a repeated call of this run can get the server's cached response."""
         return run.recovering and RecoveryGuard.KEPT_REPLIES in self.guards
 
     def _model_call(
-        self, world: RecoveryWorld, run: AgentRun, policy: CalleeState, asked: int
+        self, world: RecoveryWorld, run: AgentRun, policy: CalleeState, request: int
     ) -> Iterator[Outcome]:
-        """Yield the cached or a newly generated response to the request `asked`."""
-        label, call = "gets the kept reply of the model", policy.kept
-        if call is None or call.asked != asked or not self._has_kept(run):
-            world = world.captured(run.number).worked(POLICY)
+        """Yield the cached or a newly generated response to the request `request`."""
+        label, call = "gets the kept reply of the model", policy.cached
+        if call is None or call.request != request or not self._may_use_cache(run):
+            world = world.with_token_row(run.number).with_work(POLICY)
             # The model samples, so each generation has different tokens.
             label, call = (
                 "gets a generation",
-                RecordedCall(asked, world.rows.count(run.number), run.number),
+                RecordedCall(request, world.rows.count(run.number), run.number),
             )
-        yield label, world._replace(policy=policy._replace(kept=call)), _with_call(run, call)
+        yield label, world._replace(policy=policy._replace(cached=call)), _with_call(run, call)
 
     # -- sessions ------------------------------------------------------------------------------
 
     def _tool_call(
-        self, world: RecoveryWorld, run: AgentRun, tools: CalleeState, asked: int
+        self, world: RecoveryWorld, run: AgentRun, tools: CalleeState, request: int
     ) -> Iterator[Outcome]:
-        """Yield how the tool request `asked` is applied, or why its session does not fit."""
+        """Yield how the tool request `request` is applied, or why its session does not fit."""
         world, history = world._replace(tools=tools), required_session(run.journal)
         before, later = tools.session[: len(history)], tools.session[len(history) :]
-        fits = len(before) == len(history) and self._is_on(before, run)
+        fits = len(before) == len(history) and self._passed_through(before, run)
         if fits and not later:
-            for label, after, answer in _tool_results(world, asked, 0):
-                yield label, after, _with_call(run, RecordedCall(asked, answer, on=before))
-        elif fits and later[0][0] == asked and self._has_kept(run):
+            for label, after, response in _tool_results(world, request, 0):
+                yield label, after, _with_call(run, RecordedCall(request, response, on=before))
+        elif fits and later[0][0] == request and self._may_use_cache(run):
             yield (
                 "gets the kept reply of a tool",
                 world,
                 _with_call(run, RecordedCall(*later[0], on=before)),
             )
-        elif run.recovering and tools.spare is not None:
-            saved = tools.spare.session if tools.spare.lineage == run.lineage else ()
+        elif run.recovering and tools.recalled is not None:
+            saved = tools.recalled.session if tools.recalled.lineage == run.lineage else ()
             yield from self._rebuilding(world, run, saved)
         else:
             yield "finds another session", world, run._replace(ended=SERVER_LOST)
 
-    def _is_on(self, session: SessionHistory, run: AgentRun) -> bool:
+    def _passed_through(self, session: SessionHistory, run: AgentRun) -> bool:
         """Return whether the run's history passed through this state, as the server can tell."""
         passed = required_session(run.journal)[: len(session)]
         by_chain = run.recovering and RecoveryGuard.CHAIN in self.guards
@@ -289,15 +287,17 @@ class CallModel:
     ) -> Iterator[Outcome]:
         """Yield one step of rebuilding the session that the journal depends on."""
         session = world.tools.session
-        start = max((state for state in (session, saved, ()) if self._is_on(state, run)), key=len)
+        start = max(
+            (state for state in (session, saved, ()) if self._passed_through(state, run)), key=len
+        )
         if start != session:
             rewound = world._replace(tools=world.tools._replace(session=start))
             yield f"has its session rewound to revision {len(start)}", rewound, run
             return
         index = [at for at, callee in enumerate(LOOP) if callee == TOOLS][len(session)]
         then = run.journal[index]
-        for label, after, answer in _tool_results(world, then.asked, then.answer):
-            if answer == then.answer:
+        for label, after, response in _tool_results(world, then.request, then.response):
+            if response == then.response:
                 yield f"asks again, and {label}", after, run
             else:
                 back = run._replace(journal=run.journal[:index], ended=SERVER_LOST)
@@ -305,17 +305,21 @@ class CallModel:
 
 
 def _tool_results(
-    world: RecoveryWorld, asked: int, usual: int
+    world: RecoveryWorld, request: int, usual: int
 ) -> Iterator[tuple[str, RecoveryWorld, int]]:
     """Yield the results of running a tool request: its `usual` response, or the other one."""
 
-    def answering(world: RecoveryWorld, answer: int) -> RecoveryWorld:
-        session = (*world.tools.session, (asked, answer))
-        return world._replace(tools=world.tools._replace(session=session)).worked(TOOLS)
+    def answering(world: RecoveryWorld, response: int) -> RecoveryWorld:
+        session = (*world.tools.session, (request, response))
+        return world._replace(tools=world.tools._replace(session=session)).with_work(TOOLS)
 
     yield "has a tool applied", answering(world, usual), usual
-    if world.whims and world.number:  # before any recovery, the two responses are equivalent
-        yield "gets another answer of a tool", answering(world.whim(), 1 - usual), 1 - usual
+    if world.divergences and world.number:  # before any recovery, the two responses are equivalent
+        yield (
+            "gets another answer of a tool",
+            answering(world.use_divergence(), 1 - usual),
+            1 - usual,
+        )
 
 
 def _with_call(run: AgentRun, call: RecordedCall) -> AgentRun:
@@ -323,8 +327,7 @@ def _with_call(run: AgentRun, call: RecordedCall) -> AgentRun:
     return run._replace(journal=(*run.journal, call))
 
 
-# --------------------------------------------------------------------------------------------------
-# A model of one rollout whose servers are lost, using the RECOVER table (specs/recover.md).
+# -- the model -------------------------------------------------------------------------------------
 
 
 FAULTS, DIVERGENCES, SAVES, MAX_START_OVERS = 2, 1, 1, 1
@@ -365,7 +368,7 @@ class RecoveryModel(RowCoverage):
             zombie.ended or (zombie.finished and RecoveryGuard.PRESENT_RUN in self._guards)
         ):
             return self.canonical(world._replace(zombie=None))
-        return world.tidied()
+        return world.without_stale_data()
 
     def ended(self, world: RecoveryWorld) -> bool:
         """Return whether the rollout has a training row or was dropped."""
@@ -393,12 +396,12 @@ class RecoveryModel(RowCoverage):
         if step == self._play:
             yield from _run_starts(world)
         # Skip a run's moves while its server is unreachable, as it could have made them earlier.
-        if world.run is not None and AGENT not in world.away:
+        if world.run is not None and AGENT not in world.unreachable:
             for label, after, run in self._calls.outcomes(world, world.run):
                 yield f"run {run.number} {label}", after._replace(run=run)
-        yield from self._left_behind(world)
+        yield from self._zombie_moves(world)
         yield from self._outages(world)
-        if world.saves and world.faults and not (world.away or world.given_up):
+        if world.saves and world.faults and not (world.unreachable or world.declared_lost):
             yield from _saves(world)
 
     # -- RECOVER -------------------------------------------------------------------------------
@@ -421,9 +424,9 @@ class RecoveryModel(RowCoverage):
     def _play(self, world: RecoveryWorld) -> Iterator[Step]:
         """Yield how the request that runs the rollout ends, if it can end now."""
         run = world.run if world.run and world.run.number == world.number else None
-        if world.given_up:
+        if world.declared_lost:
             yield "/run is cut off", LOST, world._replace(why=SERVER_LOST)
-        elif AGENT in world.away:
+        elif AGENT in world.unreachable:
             yield "/run gets no answer", SILENT, world._replace(why=NO_ANSWER)
         elif run is None and world.sent:
             yield "a repeat of /run is refused", LOST, world._replace(why=SERVER_LOST)
@@ -444,39 +447,47 @@ class RecoveryModel(RowCoverage):
         earlier beginning would look the same.
         """
         for server in (AGENT, POLICY, TOOLS):
-            if server in world.away:
+            if server in world.unreachable:
                 yield from self._ends_of_outage(world, server)
-            elif world.faults and not (server == AGENT and world.given_up):
+            elif world.faults and not (server == AGENT and world.declared_lost):
                 hit = world._replace(faults=world.faults - 1)
                 if server == AGENT or (world.run and world.run.callee == server):
-                    yield f"{server} stops answering", hit._replace(away=hit.away | {server})
+                    yield (
+                        f"{server} stops answering",
+                        hit._replace(unreachable=hit.unreachable | {server}),
+                    )
                 else:
                     yield f"{server} is started anew", _after_restart(hit, server)
 
     def _ends_of_outage(self, world: RecoveryWorld, server: str) -> Iterator[Move]:
-        back = world._replace(away=world.away - {server}, waited=world.waited - {server})
+        back = world._replace(
+            unreachable=world.unreachable - {server}, waited=world.waited - {server}
+        )
         if server == AGENT and world.why == NO_ANSWER:
             back = back._replace(why=BUSY)  # a health check can no longer tell the two apart
         yield f"{server} answers again", back
         yield f"{server} is started anew", _after_restart(back, server)
         if server == AGENT:
-            yield f"{server} is given up", _after_failover(world)._replace(given_up=True)
+            yield f"{server} is given up", _after_failover(world)._replace(declared_lost=True)
         elif server == POLICY and (run := world.run) and run.callee == POLICY:
             if RecoveryGuard.ONE_WRITER in self._guards:
                 run = run._replace(ended=SERVER_LOST)
-            given_up = _after_restart(back, server)._replace(run=run, late_row=run.number)
-            yield f"{server} is given up while it generates", given_up
+            declared_lost = _after_restart(back, server)._replace(run=run, late_row=run.number)
+            yield f"{server} is given up while it generates", declared_lost
 
-    def _left_behind(self, world: RecoveryWorld) -> Iterator[Move]:
+    def _zombie_moves(self, world: RecoveryWorld) -> Iterator[Move]:
         """Yield the moves of servers that were declared lost but are still running."""
         if world.late_row is not None:
-            written = world.captured(world.late_row)._replace(late_row=None)
+            written = world.with_token_row(world.late_row)._replace(late_row=None)
             yield "the given-up policy server writes its capture row", written
         if world.zombie is None:
             return
         # Save the whim for the current run, since the two runs differ whichever of them uses it.
-        for label, after, run in self._calls.outcomes(world._replace(whims=0), world.zombie):
-            yield f"zombie run {run.number} {label}", after._replace(zombie=run, whims=world.whims)
+        for label, after, run in self._calls.outcomes(world._replace(divergences=0), world.zombie):
+            yield (
+                f"zombie run {run.number} {label}",
+                after._replace(zombie=run, divergences=world.divergences),
+            )
         if world.zombie.finished and RecoveryGuard.PRESENT_RUN not in self._guards:
             yield "the zombie's result is sealed", _sealed(world, world.zombie)
         if RecoveryGuard.FORGETTING not in self._guards:  # otherwise the zombie just stops moving
@@ -486,7 +497,7 @@ class RecoveryModel(RowCoverage):
 def _after_restart(world: RecoveryWorld, server: str) -> RecoveryWorld:
     """Return the world after the server has lost its memory."""
     if server == AGENT:
-        return world._replace(run=None, spare=NO_SNAPSHOT)
+        return world._replace(run=None, recalled=NO_SNAPSHOT)
     if server == POLICY:
         return world._replace(policy=CalleeState(), work=None)
     return world._replace(tools=CalleeState(), work=None)
@@ -495,20 +506,26 @@ def _after_restart(world: RecoveryWorld, server: str) -> RecoveryWorld:
 def _after_failover(world: RecoveryWorld) -> RecoveryWorld:
     """Return the world after the job has moved to another agent server."""
     zombie = world.run or world.zombie
-    return _after_restart(world, AGENT)._replace(away=world.away - {AGENT}, zombie=zombie)
+    return _after_restart(world, AGENT)._replace(
+        unreachable=world.unreachable - {AGENT}, zombie=zombie
+    )
 
 
 def _run_starts(world: RecoveryWorld) -> Iterator[Move]:
     """Yield a run's start from its server's journal, else the snapshot, else from scratch (L6)."""
-    if world.sent or world.given_up or AGENT in world.away:
+    if world.sent or world.declared_lost or AGENT in world.unreachable:
         return
-    found = [it.journal for it in (world.run, world.spare) if it and it.lineage == world.lineage]
+    found = [
+        source.journal
+        for source in (world.run, world.recalled)
+        if source and source.lineage == world.lineage
+    ]
     run = AgentRun(world.number, world.lineage, world.number > world.lineage, next(iter(found), ()))
-    begun = world._replace(sent=True, why="", run=run, spare=NO_SNAPSHOT)
+    begun = world._replace(sent=True, why="", run=run, recalled=NO_SNAPSHOT)
     yield f"run {run.number} begins after call {len(run.journal)}", begun
-    if run.journal and not run.finished and world.whims:
-        astray = begun.whim()._replace(run=run._replace(ended=REFUSED))
-        yield f"run {run.number} asks something else in its replay", astray
+    if run.journal and not run.finished and world.divergences:
+        diverged = begun.use_divergence()._replace(run=run._replace(ended=REFUSED))
+        yield f"run {run.number} asks something else in its replay", diverged
 
 
 def _sealed(world: RecoveryWorld, run: AgentRun) -> RecoveryWorld:
@@ -517,7 +534,7 @@ def _sealed(world: RecoveryWorld, run: AgentRun) -> RecoveryWorld:
     for index, (callee, call) in enumerate(zip(LOOP, run.journal, strict=True)):
         if callee == TOOLS and call.on != required_session(run.journal[:index]):
             return sealed._replace(broken="L5: a sealed answer is of another history's session")
-        if callee == POLICY and world.rows.count(call.row) != call.answer:
+        if callee == POLICY and world.rows.count(call.row) != call.response:
             return sealed._replace(broken="L6: a sealed capture row is not what the loop heard")
     return sealed
 
@@ -541,26 +558,30 @@ def _saves(world: RecoveryWorld) -> Iterator[Move]:
 
 def _recall(world: RecoveryWorld) -> Iterator[Step]:
     """Yield the outcomes of having the servers read the latest snapshot."""
-    if AGENT in world.away:
+    if AGENT in world.unreachable:
         yield "the agent server is silent", AWAY, world
         stranded = _after_failover(world)._replace(why=STRANDED)
         yield "the agent server is silent, and another agent may run the task", FAILED, stranded
         return
-    event = LOST if world.given_up else OK
+    event = LOST if world.declared_lost else OK
     yield "servers read the snapshot", event, _after_recall(world, world.snapshot)
-    if world.whims and world.snapshot != NO_SNAPSHOT:
-        yield "the snapshot cannot be read", event, _after_recall(world.whim(), NO_SNAPSHOT)
+    if world.divergences and world.snapshot != NO_SNAPSHOT:
+        yield (
+            "the snapshot cannot be read",
+            event,
+            _after_recall(world.use_divergence(), NO_SNAPSHOT),
+        )
 
 
 def _after_recall(world: RecoveryWorld, snapshot: RecoverySnapshot) -> RecoveryWorld:
     """Return the world after the reachable servers have read the snapshot in a recall."""
-    tools = world.tools if TOOLS in world.away else world.tools._replace(spare=snapshot)
-    return world._replace(spare=snapshot, tools=tools)
+    tools = world.tools if TOOLS in world.unreachable else world.tools._replace(recalled=snapshot)
+    return world._replace(recalled=snapshot, tools=tools)
 
 
 def _next_run(world: RecoveryWorld) -> RecoveryWorld:
     """Return the world with the run number increased, and that run not sent yet."""
-    return world._replace(number=world.number + 1, sent=False, why="", given_up=False)
+    return world._replace(number=world.number + 1, sent=False, why="", declared_lost=False)
 
 
 def _move(world: RecoveryWorld) -> Iterator[Step]:
@@ -578,6 +599,8 @@ def _start_over(world: RecoveryWorld) -> Iterator[Step]:
     if start_overs > MAX_START_OVERS:
         yield "its group is dropped", OK, world._replace(dropped=True)
     else:
-        anew = _next_run(world)._replace(lineage=world.number + 1, start_overs=start_overs)
-        anew = anew._replace(snapshot=NO_SNAPSHOT)  # no later run shares the snapshot's lineage
-        yield "it starts over", OK, anew
+        restarted = _next_run(world)._replace(lineage=world.number + 1, start_overs=start_overs)
+        restarted = restarted._replace(
+            snapshot=NO_SNAPSHOT
+        )  # no later run shares the snapshot's lineage
+        yield "it starts over", OK, restarted

@@ -53,7 +53,7 @@ class Data(NamedTuple):
         rows: The token rows in the data plane.
         effects: How often the tool has changed the session.
         tool_answered: Whether the session has recorded the tool's response.
-        astray: The session was lost with its server, but the journal still depends on it.
+        session_lost: The session was lost with its server, but the journal still depends on it.
     """
 
     journal: tuple[tuple[str, int], ...] = ()
@@ -62,7 +62,7 @@ class Data(NamedTuple):
     rows: frozenset[tuple[str, int]] = frozenset()
     effects: int = 0
     tool_answered: bool = False
-    astray: bool = False
+    session_lost: bool = False
     sealed: bool = False
     owed: bool = False
     row: str = NO_ROW
@@ -73,8 +73,8 @@ class RolloutWorld(NamedTuple):
     """The live data, the snapshots, and the messages in flight.
 
     Attributes:
-        asked: The call in flight.
-        answer: Its response, if that is in flight.
+        request: The call in flight.
+        response: Its response, if that is in flight.
         checkpoint: How often the trainer's durable weights have trained on the row.
         late: A tool call of a closed run may still arrive or be running.
         older: The snapshot before `saved`.
@@ -87,8 +87,8 @@ class RolloutWorld(NamedTuple):
     faults: int
     up: str = UP
     saved: Data | None = None
-    asked: str = ""
-    answer: tuple[str, int] | None = None
+    request: str = ""
+    response: tuple[str, int] | None = None
     samples: int = 0
     checkpoint: int = 0
     late: bool = False
@@ -106,8 +106,8 @@ class RolloutModel:
 
     name, participants = "one rollout", 1
 
-    def __init__(self, faults: int, care: frozenset[RolloutGuard] = ALL_ROLLOUT_GUARDS) -> None:
-        self.faults, self._care = faults, care
+    def __init__(self, faults: int, guards: frozenset[RolloutGuard] = ALL_ROLLOUT_GUARDS) -> None:
+        self.faults, self._guards = faults, guards
         self.outcomes = Counter[str]()
 
     def start(self) -> RolloutWorld:
@@ -136,7 +136,7 @@ class RolloutModel:
             return "the next restore finds another snapshot than the one that was gone back to"
         if world.saved is not None and _is_torn(world.saved):
             return "a snapshot is published that no restore takes"
-        if (TOOL, 0) in data.journal and not data.effects and not data.astray:
+        if (TOOL, 0) in data.journal and not data.effects and not data.session_lost:
             return "the tool's effect is lost"
         if data.effects and (TOOL, 0) not in data.journal and not _effect_is_accounted_for(world):
             return "a tool's effect that nobody knows of"
@@ -170,41 +170,41 @@ class RolloutModel:
     def _agent_moves(self, world: RolloutWorld) -> Iterator[Move]:
         data = world.data
         done = len(data.journal)
-        if world.answer is not None:
-            journal = (*data.journal, world.answer)
-            kept = data._replace(journal=journal, result=len(journal) == len(CALLS))
+        if world.response is not None:
+            journal = (*data.journal, world.response)
+            recorded = data._replace(journal=journal, result=len(journal) == len(CALLS))
             yield (
-                f"the agent records {world.asked}",
-                world._replace(data=kept, asked="", answer=None),
+                f"the agent records {world.request}",
+                world._replace(data=recorded, request="", response=None),
             )
             if world.faults:
                 yield (
-                    f"the reply of {world.asked} is lost, the client asks again",
-                    world._replace(answer=None, faults=world.faults - 1),
+                    f"the reply of {world.request} is lost, the client asks again",
+                    world._replace(response=None, faults=world.faults - 1),
                 )
-        elif world.asked == TOOL:
-            yield "the tool runs", self._tool(world)._replace(answer=(TOOL, 0))
-        elif world.asked:
-            yield f"the policy server answers {world.asked}", self._model(world)
+        elif world.request == TOOL:
+            yield "the tool runs", self._tool(world)._replace(response=(TOOL, 0))
+        elif world.request:
+            yield f"the policy server answers {world.request}", self._model(world)
         elif done < len(CALLS):
-            yield f"the agent asks {CALLS[done]}", world._replace(asked=CALLS[done])
+            yield f"the agent asks {CALLS[done]}", world._replace(request=CALLS[done])
 
     def _tool(self, world: RolloutWorld) -> RolloutWorld:
         """Return the world after a tool call, which has no effect if it is a known repeat."""
         data = world.data
-        if data.tool_answered and RolloutGuard.REQUEST_ID in self._care:
+        if data.tool_answered and RolloutGuard.REQUEST_ID in self._guards:
             return world
         return world._replace(data=data._replace(effects=data.effects + 1, tool_answered=True))
 
     def _model(self, world: RolloutWorld) -> RolloutWorld:
         """Return the world after a model call, with a recorded or a newly sampled response."""
-        known = [reply for reply in world.data.replies if reply[0] == world.asked]
-        if known and RolloutGuard.NAMED_CALL in self._care:
-            return world._replace(answer=known[0])
-        reply, data = (world.asked, world.samples), world.data
-        rows = data.rows | {reply} if RolloutGuard.ROW_FIRST in self._care else data.rows
+        known = [reply for reply in world.data.replies if reply[0] == world.request]
+        if known and RolloutGuard.NAMED_CALL in self._guards:
+            return world._replace(response=known[0])
+        reply, data = (world.request, world.samples), world.data
+        rows = data.rows | {reply} if RolloutGuard.ROW_FIRST in self._guards else data.rows
         data = data._replace(replies=data.replies | {reply}, rows=rows)
-        return world._replace(data=data, answer=reply, samples=world.samples + 1)
+        return world._replace(data=data, response=reply, samples=world.samples + 1)
 
     # -- controller and trainer ----------------------------------------------------------------
 
@@ -213,10 +213,10 @@ class RolloutModel:
         data = world.data
         if data.result and not data.sealed:
             sealed = data._replace(sealed=True, owed=True, row=BUFFERED, rows=frozenset())
-            if RolloutGuard.ONE_MUTATION not in self._care:
+            if RolloutGuard.ONE_MUTATION not in self._guards:
                 sealed = sealed._replace(row=NO_ROW)
             yield "the controller seals the result", world._replace(data=sealed)
-            if RolloutGuard.ACK_AFTER_SEAL not in self._care:
+            if RolloutGuard.ACK_AFTER_SEAL not in self._guards:
                 yield "the result is acknowledged", world._replace(data=data._replace(result=False))
         if data.owed and data.result:
             yield (
@@ -242,8 +242,8 @@ class RolloutModel:
         """Yield a restart of the tool server after the rollout's only call to it."""
         data = world.data
         if world.faults and data.effects and _is_unfinished(data):
-            anew = data._replace(effects=0, tool_answered=False, astray=True)
-            after = world._replace(data=anew, faults=world.faults - 1)
+            restarted = data._replace(effects=0, tool_answered=False, session_lost=True)
+            after = world._replace(data=restarted, faults=world.faults - 1)
             yield "the tool server is started anew", after
 
     # -- save, crash, restore ------------------------------------------------------------------
@@ -256,11 +256,11 @@ class RolloutModel:
         left out and starts over (S13). The anchor is the latest checkpoint, even if it was written
         after the save began.
         """
-        moves = world.asked == TOOL and RolloutGuard.PARKED in self._care
-        if moves or (_is_torn(world.data) and RolloutGuard.FITS in self._care):
+        moves = world.request == TOOL and RolloutGuard.PARKED in self._guards
+        if moves or (_is_torn(world.data) and RolloutGuard.FITS in self._guards):
             saved, outcome = Data(), "saved without it"
         else:
-            checkpoint = world.checkpoint if RolloutGuard.OF_THE_CUT in self._care else 0
+            checkpoint = world.checkpoint if RolloutGuard.OF_THE_CUT in self._guards else 0
             saved, outcome = world.data._replace(trained=checkpoint), "saved"
         if saved != world.saved:
             self.outcomes[outcome] += 1
@@ -270,9 +270,9 @@ class RolloutModel:
     def _restore(self, world: RolloutWorld) -> RolloutWorld:
         """Start run n+1 from the snapshot or from nothing, on servers that may have survived."""
         data = world.saved or Data()
-        if data.row == USED and not data.trained and RolloutGuard.ANCHOR in self._care:
+        if data.row == USED and not data.trained and RolloutGuard.ANCHOR in self._guards:
             data = data._replace(row=BUFFERED)
-        if world.up == TRAINER_DOWN and RolloutGuard.REPLACED not in self._care:
+        if world.up == TRAINER_DOWN and RolloutGuard.REPLACED not in self._guards:
             data = data._replace(tool_answered=world.data.tool_answered)
         return RolloutWorld(
             data,
@@ -282,7 +282,7 @@ class RolloutModel:
             checkpoint=data.trained,
             chosen=world.chosen,
             late_ack=world.late_ack,
-            late=world.late or (world.asked == TOOL and world.answer is None),
+            late=world.late or (world.request == TOOL and world.response is None),
         )
 
     def _go_back(self, world: RolloutWorld, older: Data) -> RolloutWorld:
@@ -293,12 +293,12 @@ class RolloutModel:
         left = world.data
         restored = self._restore(world._replace(saved=older, up=TRAINER_DOWN))
         data = restored.data
-        if RolloutGuard.ASIDE not in self._care and left.row == BUFFERED:
+        if RolloutGuard.ASIDE not in self._guards and left.row == BUFFERED:
             data = data._replace(row=left.row)
         return restored._replace(
             data=data,
             faults=world.faults - 1,
-            saved=older if RolloutGuard.CHOICE in self._care else world.saved,
+            saved=older if RolloutGuard.CHOICE in self._guards else world.saved,
             chosen=older,
             late_ack=left.owed and left.result,
         )
@@ -306,14 +306,14 @@ class RolloutModel:
     def _late_ack(self, world: RolloutWorld) -> RolloutWorld:
         """Deliver an acknowledgement that was sent before going back to an older snapshot."""
         world = world._replace(late_ack=False)
-        if RolloutGuard.LATE_ACK in self._care:
+        if RolloutGuard.LATE_ACK in self._guards:
             return world
         return world._replace(data=world.data._replace(result=False))
 
-    def _late(self, world: RolloutWorld, care: RolloutGuard) -> RolloutWorld:
-        """Deliver a closed run's tool call, which takes effect only if `care` is disabled."""
+    def _late(self, world: RolloutWorld, guard: RolloutGuard) -> RolloutWorld:
+        """Deliver a closed run's tool call, which takes effect only if `guard` is disabled."""
         world = world._replace(late=False)
-        return world if care in self._care else self._tool(world)
+        return world if guard in self._guards else self._tool(world)
 
 
 def _is_unfinished(data: Data) -> bool:
@@ -323,12 +323,12 @@ def _is_unfinished(data: Data) -> bool:
 
 def _is_torn(data: Data) -> bool:
     """Return whether an unfinished rollout has lost its session (R2). A finished one needs none."""
-    return data.astray and _is_unfinished(data)
+    return data.session_lost and _is_unfinished(data)
 
 
 def _effect_is_accounted_for(world: RolloutWorld) -> bool:
     """Return whether the agent awaits the tool's response, or is dead and will be replaced."""
-    return world.asked == TOOL or world.up == ALL_DOWN
+    return world.request == TOOL or world.up == ALL_DOWN
 
 
 def _crash(world: RolloutWorld, up: str) -> RolloutWorld:
@@ -336,7 +336,7 @@ def _crash(world: RolloutWorld, up: str) -> RolloutWorld:
     down = world._replace(up=up, faults=world.faults - 1)
     if up == TRAINER_DOWN:
         return down
-    return down._replace(data=Data(), asked="", answer=None, late=False)
+    return down._replace(data=Data(), request="", response=None, late=False)
 
 
 def _trainer_problem(data: Data) -> str:

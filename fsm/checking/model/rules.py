@@ -72,16 +72,16 @@ def _fence_violation(world: ProtocolWorld) -> str:
 
 def _message_violation(world: ProtocolWorld) -> str:
     """Return the broken rule if a message is in flight when it must not be, or ""."""
-    asked = any(server.reply for server in world.servers)
-    if world.barrier and asked:
+    awaited = any(server.reply for server in world.servers)
+    if world.barrier and awaited:
         return "S3: Gym is asked while the data-plane barrier is held"
     for server in world.servers:
-        if not server.told and (
-            (server.closed and server.fence == OURS) or set(server.box) - {TAKE}
+        if not server.contacted and (
+            (server.closed and server.fence == OURS) or set(server.inbox) - {TAKE}
         ):
             return "S6: a message went to a server that does not count as told"
         own = "again" not in world.token  # fencing refuses what a dead process sent (H1)
-        if own and world.renewal == "on" and RELEASES.intersection(server.box):
+        if own and world.renewal == "on" and RELEASES.intersection(server.inbox):
             return "H3: a renewal under way may re-arm a lease that is let go"
     return ""
 
@@ -91,7 +91,7 @@ def _order_violation(world: ProtocolWorld) -> str:
 
     A crash reopens a server regardless of any order.
     """
-    if world.hurt:
+    if world.server_faulted:
         return ""
     callers, callees = _split_by_rank(world.servers)
     if world.dispatch and any(server.closed for server in callers):
@@ -112,8 +112,8 @@ def _order_violation(world: ProtocolWorld) -> str:
 def _going_back_violation(world: ProtocolWorld) -> str:
     """Check that a crash at any instant leaves it clear which line is current (R9)."""
     restoring = not world.folder and world.state != OVER
-    told = any(server.told for server in world.servers)
-    if restoring and told and not world.facts & {"begin anew", WENT_WRONG}:
+    contacted = any(server.contacted for server in world.servers)
+    if restoring and contacted and not world.facts & {"begin anew", WENT_WRONG}:
         return "R9: somebody is told before it is durable what is gone back to"
     if "withdraw" in world.facts and "rollback callers" not in world.facts:
         return "R9: the choice is withdrawn while servers still stand at what was chosen"
@@ -176,17 +176,17 @@ def record_event(world: ProtocolWorld, step: str | None, event: str) -> Protocol
 def record_instant(world: ProtocolWorld, *, staged: bool) -> ProtocolWorld:
     """Record whether all servers are quiet at the cut, or when the controller loads (S4, R1)."""
     if staged:
-        still = all(server.phase == hold.STAGED and server.still for server in world.servers)
+        quiet = all(server.phase == hold.STAGED and server.quiet for server in world.servers)
     else:
-        still = world.barrier and all(server.part and server.still for server in world.servers)
-    return world._replace(facts=world.facts | {ONE_INSTANT}) if still else world
+        quiet = world.barrier and all(server.part and server.quiet for server in world.servers)
+    return world._replace(facts=world.facts | {ONE_INSTANT}) if quiet else world
 
 
 def check_block_start(world: ProtocolWorld) -> ProtocolWorld:
     """Mark the world as broken if a pause's block begins before all servers are paused."""
     if missing := [action for action in BEFORE_BLOCK if action not in world.facts]:
         return world._replace(broken=f"U1: the block begins without {missing[0]!r}")
-    if not world.hurt and not _all_held(world):
+    if not world.server_faulted and not _all_held(world):
         return world._replace(broken="U1: the block begins while a server is not held")
     return world
 
@@ -343,10 +343,12 @@ def _release_violation(world: ProtocolWorld) -> str:
     """Check that every server that was told is released, and that dispatch has resumed (S6)."""
     if world.state == "left_paused":
         return ""  # rollouts would have no controller, so the leases end the holds (S11)
-    told = any(server.told for server in world.servers)
-    if told and not world.facts & (RELEASE_SENT | {RAN_ON}) and not world.incomplete:
+    contacted = any(server.contacted for server in world.servers)
+    if contacted and not world.facts & (RELEASE_SENT | {RAN_ON}) and not world.incomplete:
         return "S6: the attempt is over, and nobody was released"
-    if not world.hurt and any(server.closed and server.fence == OURS for server in world.servers):
+    if not world.server_faulted and any(
+        server.closed and server.fence == OURS for server in world.servers
+    ):
         return "S6: the attempt is over, and a server is held"
     rolled_back = "rollback callers" in world.facts
     if not world.dispatch and not rolled_back and not world.incomplete:

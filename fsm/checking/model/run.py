@@ -22,12 +22,12 @@ class RunWorld(NamedTuple):
 
     Attributes:
         recorded: The number of events in its journal.
-        heard: How many of them this run has received.
+        received: How many of them this run has received.
         ready: One of its tasks can run.
-        looking: A check of the event loop for ready tasks is pending.
+        check_pending: A check of the event loop for ready tasks is pending.
         caught_up: It has reached the point at which the saved run was.
         arrived: A new event is waiting for it.
-        still: The gate is closed.
+        gate_closed: The gate is closed.
         saved: The number of events in the snapshot's journal.
         answer: What the run's caller received.
     """
@@ -35,12 +35,12 @@ class RunWorld(NamedTuple):
     state: str
     faults: int
     recorded: int = 0
-    heard: int = 0
+    received: int = 0
     ready: bool = True
-    looking: bool = True
+    check_pending: bool = True
     caught_up: bool = False
     arrived: bool = False
-    still: bool = False
+    gate_closed: bool = False
     returned: bool = False
     saved: int | None = None
     answer: str = ""
@@ -84,7 +84,7 @@ class RunModel(RowCoverage):
             return f"it is {world.state}, and has {'' if world.caught_up else 'not '}caught up"
         if world.ready and world.state in (run.AWAITING, run.IDLE):
             return f"it is {world.state}, and a task of it is ready"
-        if not (world.ready or world.looking) and world.state in (run.REPLAYING, run.BUSY):
+        if not (world.ready or world.check_pending) and world.state in (run.REPLAYING, run.BUSY):
             return f"it is {world.state}, and nothing of it moves"
         return ""
 
@@ -95,8 +95,8 @@ class RunModel(RowCoverage):
                 yield f"{event} comes late", self._fire(world, event)
             return
         yield from self._tasks(world)
-        yield from self._surroundings(world)
-        if world.returned and not world.still:
+        yield from self._environment_moves(world)
+        if world.returned and not world.gate_closed:
             finished = self._fire(world, run.FINISH)._replace(answer=RESULT)
             yield "the loop's result is recorded", finished
         if world.faults:
@@ -115,53 +115,55 @@ class RunModel(RowCoverage):
     def _tasks(self, world: RunWorld) -> Iterator[Move]:
         """Yield the moves in which the run's asyncio tasks execute or become idle."""
         if world.ready:
-            yield "a task of it makes another one ready", self._stir(world)
-            returned = world.heard >= MAY_RETURN_AFTER
+            yield "a task of it makes another one ready", self._wake(world)
+            returned = world.received >= MAY_RETURN_AFTER
             yield "its tasks run, and wait", world._replace(ready=False, returned=returned)
-        elif world.looking:
-            rests = self._fire(world._replace(looking=False), run.REST)
-            if rests.heard < rests.recorded:
+        elif world.check_pending:
+            rests = self._fire(world._replace(check_pending=False), run.REST)
+            if rests.received < rests.recorded:
                 yield "it rests, and what came next is not there yet", rests
-                yield "it rests, and hears again what came next", self._hears(rests)
+                yield "it rests, and hears again what came next", self._deliver(rests)
                 return
             live = rests if rests.caught_up else self._caught_up(rests)
-            hears = live.arrived and not live.still
-            yield "it rests", self._hears(live, new=True) if hears else live
+            delivers = live.arrived and not live.gate_closed
+            yield "it rests", self._deliver(live, new=True) if delivers else live
 
     def _caught_up(self, world: RunWorld) -> RunWorld:
         """Return the world after the run has finished replaying its journal."""
         return self._fire(world, run.CATCH_UP)._replace(caught_up=True)
 
-    def _hears(self, world: RunWorld, *, new: bool = False) -> RunWorld:
+    def _deliver(self, world: RunWorld, *, new: bool = False) -> RunWorld:
         """Deliver the next recorded event to the run, or a `new` one that is recorded now."""
-        recorded, heard = world.recorded + new, world.heard + 1
-        told = world._replace(recorded=recorded, heard=heard, arrived=world.arrived and not new)
-        return self._stir(told)._replace(ready=True)
+        recorded, received = world.recorded + new, world.received + 1
+        delivered = world._replace(
+            recorded=recorded, received=received, arrived=world.arrived and not new
+        )
+        return self._wake(delivered)._replace(ready=True)
 
     # -- outside events ------------------------------------------------------------------------
 
-    def _surroundings(self, world: RunWorld) -> Iterator[Move]:
+    def _environment_moves(self, world: RunWorld) -> Iterator[Move]:
         """Yield the outside moves: an event arrives, or the server pauses, resumes or saves."""
-        if world.heard < world.recorded:
-            if not world.looking:
-                yield "what came next is there", self._stir(world)
+        if world.received < world.recorded:
+            if not world.check_pending:
+                yield "what came next is there", self._wake(world)
         elif world.recorded < EVENT_COUNT and not world.arrived:
-            yield "something arrives for it", self._stir(world._replace(arrived=True))
-        if not world.still:
-            yield "the gate closes", world._replace(still=True)
+            yield "something arrives for it", self._wake(world._replace(arrived=True))
+        if not world.gate_closed:
+            yield "the gate closes", world._replace(gate_closed=True)
             return
-        opened = world._replace(still=False)
-        yield "the gate opens", self._stir(opened) if world.arrived else opened
+        opened = world._replace(gate_closed=False)
+        yield "the gate opens", self._wake(opened) if world.arrived else opened
         if self.table.states[world.state].rollouts == PARKED:
             broken = "it is saved while it moves" if world.ready or not world.caught_up else ""
             yield "it is saved", world._replace(saved=world.recorded or None, broken=broken)
 
     # -- RUN -----------------------------------------------------------------------------------
 
-    def _stir(self, world: RunWorld) -> RunWorld:
+    def _wake(self, world: RunWorld) -> RunWorld:
         """Fire `stir`. If the state changes, schedule a check of the event loop for ready tasks."""
-        stirred = self._fire(world, run.STIR)
-        return stirred._replace(looking=world.looking or stirred.state != world.state)
+        woken = self._fire(world, run.STIR)
+        return woken._replace(check_pending=world.check_pending or woken.state != world.state)
 
     def _fire(self, world: RunWorld, event: str) -> RunWorld:
         """Take the event's transition, or mark the world as broken if there is none."""

@@ -13,8 +13,7 @@ from quiesce.fsm.tables.restore import RESTORES
 from quiesce.fsm.tables.save import SAVES
 from quiesce.fsm.tables.table import Row, StateTable, TableError
 
-# --------------------------------------------------------------------------------------------------
-# Records which rows of a table a model has fired.
+# -- row coverage ----------------------------------------------------------------------------------
 
 
 class RowCoverage:
@@ -44,9 +43,7 @@ class RowCoverage:
         return row
 
 
-# --------------------------------------------------------------------------------------------------
-# The actions of each step, called its program, in the order in which the engine performs them.
-#
+# -- the actions of each step, called its program, in the engine's order ---------------------------
 # They mirror save_steps.py, pause_steps.py and restore_steps.py in fsm/running, and for the order
 # among Gym servers, participants/gym/client/actor.py.
 #
@@ -155,9 +152,7 @@ AT_ONCE = frozenset(
 )
 
 
-# --------------------------------------------------------------------------------------------------
-# A model of one Gym server: its HOLD phase, its newest fence and the messages in flight to it.
-#
+# -- one Gym server --------------------------------------------------------------------------------
 # `GateModel` handles those messages as participants/gym/servers/hold/gate.py does.
 
 
@@ -193,9 +188,9 @@ class ServerState(NamedTuple):
     Attributes:
         callee: Whether it is a callee rather than a caller.
         ended: How the hold of `fence` ended, if it has.
-        box: The messages in flight to it.
+        inbox: The messages in flight to it.
         reply: The state of its response to the latest message.
-        still: It has drained, and nothing has changed since.
+        quiet: It has drained, and nothing has changed since.
         part: Its part in the draft is complete.
         active: This restore has activated it.
     """
@@ -204,10 +199,10 @@ class ServerState(NamedTuple):
     phase: str = hold.OPEN
     fence: int = UNKNOWN
     ended: str = ""
-    box: tuple[str, ...] = ()
+    inbox: tuple[str, ...] = ()
     reply: str = ""
-    told: bool = False
-    still: bool = False
+    contacted: bool = False
+    quiet: bool = False
     part: bool = False
     active: bool = False
 
@@ -218,13 +213,13 @@ class ServerState(NamedTuple):
 
     def without(self, message: str) -> ServerState:
         """Return the server with one copy of this message no longer in flight."""
-        box = list(self.box)
-        box.remove(message)
-        return self._replace(box=tuple(box))
+        inbox = list(self.inbox)
+        inbox.remove(message)
+        return self._replace(inbox=tuple(inbox))
 
     def sent(self, message: str) -> ServerState:
         """Return the server with this message in flight to it."""
-        return self._replace(box=tuple(sorted((*self.box, message))))
+        return self._replace(inbox=tuple(sorted((*self.inbox, message))))
 
 
 class GateModel(RowCoverage):
@@ -242,7 +237,7 @@ class GateModel(RowCoverage):
         if server.phase == DOWN:
             return server, False
         if message == WRITING:
-            return self._written(server)
+            return self._finish_commit(server)
         admitted = self._admit(server, message)
         if admitted is None:
             # For a release, a stale fence counts as success, because the hold has ended (H1).
@@ -250,7 +245,7 @@ class GateModel(RowCoverage):
         if message == "drain":
             return self._drain(admitted)
         if message == "check":
-            return admitted, self._stands(admitted)
+            return admitted, self._is_still_held(admitted)
         return self._perform(admitted, message)
 
     def lapse(self, server: ServerState) -> ServerState:
@@ -308,20 +303,20 @@ class GateModel(RowCoverage):
     def _drain(self, server: ServerState) -> tuple[ServerState, bool]:
         """Finish the work in flight, and return the server and whether it accepts the drain."""
         if server.phase in hold.STOPPING:
-            return self._fire(server, hold.QUIET)._replace(still=True), True
+            return self._fire(server, hold.QUIET)._replace(quiet=True), True
         return server, server.phase in self._messages["drain"].accepted_in
 
-    def _written(self, server: ServerState) -> tuple[ServerState, bool]:
+    def _finish_commit(self, server: ServerState) -> tuple[ServerState, bool]:
         """Finish a commit, and return the server and whether the commit succeeded."""
         stands = server.fence == OURS and not server.ended and server.closed
         if ProtocolGuard.MUST_STAND in self._guards and not stands:
             return server, False
         return self._fire(server, hold.COMMIT)._replace(part=True), True
 
-    def _stands(self, server: ServerState) -> bool:
+    def _is_still_held(self, server: ServerState) -> bool:
         """Return whether the server is still paused in the expected phase, and unchanged."""
         finished = server.phase in self.finished
-        moved = not server.still and server.closed and ProtocolGuard.CHECK_MOVED in self._guards
+        moved = not server.quiet and server.closed and ProtocolGuard.CHECK_MOVED in self._guards
         return (finished or ProtocolGuard.CHECK_PHASE not in self._guards) and not moved
 
     def _fire(self, server: ServerState, event: str) -> ServerState:
@@ -329,7 +324,7 @@ class GateModel(RowCoverage):
         row = self.fire(server.phase, event)
         if row is None:
             raise RuleViolation(f"HOLD has no row for {event!r} in {server.phase!r}")
-        return server._replace(phase=row.target, still=server.still and row.target != hold.OPEN)
+        return server._replace(phase=row.target, quiet=server.quiet and row.target != hold.OPEN)
 
 
 def _is_refused(server: ServerState, message: str) -> bool:
@@ -340,8 +335,7 @@ def _is_refused(server: ServerState, message: str) -> bool:
     return bool(hold.refusal_after(server.ended, event, restoring=message != "resume"))
 
 
-# --------------------------------------------------------------------------------------------------
-# The model's state at one moment of a save, a pause or a restore.
+# -- the whole state -------------------------------------------------------------------------------
 
 
 OVER = "over"  # the operation has ended or its controller has crashed; not a table state
@@ -361,7 +355,7 @@ class ProtocolWorld(NamedTuple):
         renaming: A rename was left running (S2).
         incomplete: A release or a clean-up did not reach everything.
         newer: Another controller has taken over.
-        hurt: A fault has affected a server or a message.
+        server_faulted: A fault has affected a server or a message.
         stale: An earlier step's result that is still to arrive.
         broken: The rule that the last move broke.
         first: In a split restore, whether the process that issued the token is `ON` or `OVER` (R8).
@@ -380,7 +374,7 @@ class ProtocolWorld(NamedTuple):
     renaming: bool = False
     incomplete: bool = False
     newer: bool = False
-    hurt: bool = False
+    server_faulted: bool = False
     bad_disk: bool = False
     cancelled: bool = False
     stale: str = ""
@@ -395,17 +389,28 @@ def with_server(world: ProtocolWorld, number: int, server: ServerState) -> Proto
     return world._replace(servers=(*servers[:number], server, *servers[number + 1 :]))
 
 
-def use_fault(world: ProtocolWorld, *, hurt: bool = True) -> ProtocolWorld:
-    """Use up one fault. `hurt` says whether it affects a server or a message."""
-    return world._replace(faults=world.faults - 1, hurt=world.hurt or hurt)
+def use_fault(world: ProtocolWorld, *, server_faulted: bool = True) -> ProtocolWorld:
+    """Use up one fault. `server_faulted` says whether it affects a server or a message."""
+    return world._replace(
+        faults=world.faults - 1, server_faulted=world.server_faulted or server_faulted
+    )
 
 
 def without_controller(world: ProtocolWorld) -> ProtocolWorld:
     """Return the world without its controller, in which only servers and their messages remain."""
     servers = tuple(
-        ServerState(server.callee, server.phase, server.fence, server.ended, server.box, told=True)
+        ServerState(
+            server.callee, server.phase, server.fence, server.ended, server.inbox, contacted=True
+        )
         for server in world.servers
     )
     return ProtocolWorld(
-        OVER, servers, "", 0, dispatch=False, newer=world.newer, hurt=True, first=world.first
+        OVER,
+        servers,
+        "",
+        0,
+        dispatch=False,
+        newer=world.newer,
+        server_faulted=True,
+        first=world.first,
     )

@@ -131,7 +131,7 @@ async def test_fences_rise_with_every_start(start: Start) -> None:
     fences.append(await store.fence())
     assert [(fence.incarnation, fence.sequence) for fence in fences] == [(1, 1), (1, 2), (2, 1)]
     assert len({fence.root for fence in fences}) == 1
-    with pytest.raises(ValueError, match="not of this incarnation"):
+    with pytest.raises(ValueError, match="current incarnation"):
         await store.begin(fences[0])
 
 
@@ -251,7 +251,7 @@ async def test_nothing_goes_into_a_snapshot_after_its_seal(start: Start) -> None
 
     store = await opened(start)
     draft = await sealed(store)
-    with pytest.raises(FileExistsError, match="sealed: nothing more goes into it"):
+    with pytest.raises(FileExistsError, match="is sealed"):
         await late(draft)
     assert (await store.publish(draft)).published
     with pytest.raises(FileExistsError, match="sealed"):
@@ -334,9 +334,9 @@ async def test_ids_that_others_have_cost_no_attempt_and_are_named_once(
     put(store, "snapshot_000004-000001")  # nobody goes on from there
     assert await save(store) == "snapshot_000001-000010"
     assert await save(store) == "snapshot_000001-000011"
-    (said,) = [r.getMessage() for r in caplog.records if "stands where" in r.getMessage()]
-    assert "snapshot_000001-000009 and 2 more stands where" in said
-    assert "Move it out of the root; if it is a snapshot under a wrong name: quiesce" in said
+    (said,) = [r.getMessage() for r in caplog.records if "has an id" in r.getMessage()]
+    assert "snapshot_000001-000009 and 2 more has an id" in said
+    assert "quiesce adopt" in said
     saved = await newest(store)
     assert saved is not None
     assert saved.id == "snapshot_000001-000011", "ours are newer than theirs"
@@ -387,16 +387,16 @@ async def test_only_one_process_goes_on(start: Start) -> None:
         await start().take_over(fence, snapshot)
     await second.restored(saved)
     await second.close()
-    with pytest.raises(ValueError, match="finished already"):
+    with pytest.raises(ValueError, match="already finished"):
         await start().take_over(fence, snapshot)
 
 
 async def test_a_controller_that_began_since_is_not_overtaken(start: Start) -> None:
     fence, snapshot = await handed_over(start)
     await (await opened(start)).close()
-    with pytest.raises(ValueError, match="controller 3 began after the restore of"):
+    with pytest.raises(ValueError, match="controller 3 started after the restore of"):
         await start().take_over(fence, snapshot)
-    with pytest.raises(ValueError, match="begun in root"):
+    with pytest.raises(ValueError, match="same root"):
         await start().take_over(evolve(fence, root="another"), snapshot)
     store = await opened(start)
     assert store.incarnation == 4, "a refusal lets the root go again"

@@ -45,7 +45,7 @@ def circle() -> list[Any]:
         ({"seen": {1, 2}}, "seen", "set"),
         ({"at": datetime.datetime(2020, 1, 1)}, "at", "datetime"),
         ({"place": (1, math.nan)}, "place[1]", "nan"),
-        ({"turns": {1: 2, "1": 3}}, "turns", "the keys 1 and '1' would be one"),
+        ({"turns": {1: 2, "1": 3}}, "turns", "the keys 1 and '1' become the same string in JSON"),
         ({"turns": {(1, 2): 3}}, "turns", "the key (1, 2) is of type tuple"),
         ({"turns": {math.nan: 2}}, "turns", "the key nan is of type float"),
         ({"turns": {7: {b"1"}}}, "turns[7]", "set"),

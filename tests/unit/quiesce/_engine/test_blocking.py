@@ -185,7 +185,7 @@ def test_closing_ends_the_thread_and_later_words_are_refused() -> None:
         made.save()
     assert quiesce_threads() == before
     made.close()
-    with pytest.raises(ValueError, match="closed: make another one"):
+    with pytest.raises(ValueError, match="closed"):
         made.save()
 
 

@@ -489,7 +489,7 @@ def test_an_anchor_needs_a_step(step: Any) -> None:
 def test_a_source_that_gives_no_anchor_is_a_wrong_call() -> None:
     async def main() -> None:
         engine, participant, _ = new(anchor=lambda: {"step": 3})
-        with pytest.raises(ValueError, match=r"anchor must give an Anchor\(step, fingerprint\)"):
+        with pytest.raises(ValueError, match=r"anchor must return an Anchor\(step, fingerprint\)"):
             await engine.save()
         assert participant.hooks() == []
 
@@ -517,13 +517,13 @@ def named(name: str, **more: Any) -> MemoryParticipant:
 def wrong_parts() -> Iterator[tuple[str, dict[str, Any], str]]:
     yield "no config", {"config": {"lease_s": 3}}, r"use Config\.from_mapping"
     yield "a path", {"store": "/tmp/root"}, r"use FolderStore\('/tmp/root'\)"
-    yield "no store", {"store": object()}, "object is no store: it has no"
+    yield "no store", {"store": object()}, "object is not a store"
     yield "no barrier", {"barrier": object()}, r"without cut\(\)"
     yield "an anchor", {"anchor": Anchor(1, "w")}, "anchor must be a function"
     yield "a list of anchors", {"kept_anchors": [1]}, "kept_anchors must be a function"
-    yield "a class", {"participants": [MemoryParticipant]}, "give an instance"
+    yield "a class", {"participants": [MemoryParticipant]}, "instance of a Participant"
     yield "no name", {"participants": [Nameless()]}, r"Nameless\.name is None"
-    yield "a bad name", {"participants": [named("a/b")]}, "it names a folder"
+    yield "a bad name", {"participants": [named("a/b")]}, "name is 'a/b'"
     yield "a bad step", {"participants": [named("a", restore_step="x")]}, "restore_step is 'x'"
     yield "not async", {"participants": [Sync()]}, "write `async def commit`"
     yield "two of a name", {"participants": [named("one"), named("one")]}, "give one another name"

@@ -126,7 +126,7 @@ def test_what_is_not_there_is_refused_with_what_is(tmp_path: Path) -> None:
         ({"snapshot": 7}, "snapshot must be an id or a path, not a int"),
         ({"anchor": "7"}, "anchor must be an Anchor, or a function"),
         ({"snapshot": "snapshot_000001-000003", "anchor": Anchor(1, "w")}, "not both"),
-        ({"token": "snapshot_000001-000003"}, r"write restore\(snapshot=\.\.\.\)"),
+        ({"token": "snapshot_000001-000003"}, r"restore\(snapshot=\.\.\.\)"),
     ],
 )
 def test_what_is_no_choice_says_so(tmp_path: Path, words: dict[str, Any], says: str) -> None:
@@ -188,7 +188,7 @@ def test_left_snapshots_can_be_gone_back_to_by_name(tmp_path: Path) -> None:
 def test_going_back_that_is_rolled_back_is_withdrawn(tmp_path: Path) -> None:
     async def main(trainer: Trainer, ids: list[str]) -> None:
         trainer.box.fault("restore", Fault.refuse())
-        with pytest.raises(RestoreFailed, match="everything was rolled back"):
+        with pytest.raises(RestoreFailed, match="rolled back"):
             await trainer.engine.restore(snapshot=ids[0])
         (new,) = await trainer.saves(3)
         manifest = trainer.store.root / new / names.MANIFEST
@@ -239,7 +239,7 @@ def test_a_controller_that_lost_its_root_begins_no_restore(tmp_path: Path) -> No
     async def main() -> None:
         old = await folders.root_with(tmp_path / "root", 1)
         (tmp_path / "root" / "lineage" / "incarnation_000002").touch()
-        with pytest.raises(BlockingIOError, match="controller 2 has taken this root over"):
+        with pytest.raises(BlockingIOError, match=r"2\) has taken this root over"):
             await old.begin_restore(None)
         await old.close()
 

@@ -160,11 +160,11 @@ def test_a_blocking_trainer_is_saved_while_it_computes() -> None:
 @pytest.mark.parametrize(
     ("notices", "said"),
     [
-        (lambda: [signal.SIGTERM], "is no notice: pass Signal"),
-        (lambda: [Signal], "is no notice"),
-        (lambda: [Signal(signal.SIGKILL)], "no signal that can be caught"),
+        (lambda: [signal.SIGTERM], "Pass Signal"),
+        (lambda: [Signal], "not a preemption notice"),
+        (lambda: [Signal(signal.SIGKILL)], "can be caught"),
         (lambda: [Signal(grace_s=0)], "grace_s must be between"),
-        (lambda: [Signal(), Signal(grace_s=5)], "name each once"),
+        (lambda: [Signal(), Signal(grace_s=5)], "only once"),
         (lambda: [ray_drain("abc")], r"write \['abc'\]"),
         (lambda: [lambda: False], "must return the seconds left or None, not False"),
         (lambda: [lambda: float("nan")], "seconds must be .* not nan"),

@@ -14,6 +14,7 @@ from quiesce.cli import main
 from quiesce.participants.testing.memory import MemoryParticipant
 from quiesce.storage.disk import durable
 
+LOGGED = "was deleted from outside, so this restore went back to"
 SAID = "was saved last, and somebody deleted it"
 
 
@@ -39,10 +40,10 @@ def test_a_restore_that_goes_further_back_names_what_is_missing_once(
     _, older, newest = lived(tmp_path, saves=2)
     shutil.rmtree(tmp_path / newest)
     assert lived(tmp_path) == [older]
-    assert f"{newest} {SAID}: this restore went back to {older}" in caplog.text
+    assert f"{newest}, {LOGGED} {older}" in caplog.text
     caplog.clear()
     assert lived(tmp_path) == [older]
-    assert SAID not in caplog.text
+    assert LOGGED not in caplog.text
 
 
 def test_a_start_from_nothing_names_it_too(
@@ -51,7 +52,7 @@ def test_a_start_from_nothing_names_it_too(
     _, only = lived(tmp_path, saves=1)
     shutil.rmtree(tmp_path / only)
     assert lived(tmp_path) == ["None"]
-    assert f"{only} {SAID}: this restore went back to nothing" in caplog.text
+    assert f"{only}, {LOGGED} nothing" in caplog.text
 
 
 @pytest.mark.parametrize(("command", "code"), [("verify", 1), ("show", 0), ("list", 0)])
@@ -97,4 +98,4 @@ def test_nothing_else_is_taken_for_it(
     assert main(["verify", str(tmp_path)]) == 0
     assert capsys.readouterr().err == ""
     lived(tmp_path)
-    assert SAID not in caplog.text
+    assert LOGGED not in caplog.text

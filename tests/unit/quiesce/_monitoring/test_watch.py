@@ -355,7 +355,7 @@ def test_a_disk_that_hangs_stops_neither_saves_nor_the_event_loop(
         assert isinstance(await made.save(), Saved)
 
     run(main())
-    assert caplog.text.count("its disk hangs") == 2
+    assert caplog.text.count("disk hangs") == 2
     # The write that hung completes; the one that came during it is only in the log.
     assert [line["snapshot"][-1] for line in history.save_entries(tmp_path)] == ["3", "1"]
 
@@ -374,4 +374,4 @@ def test_a_store_that_does_not_open_is_said(
         assert isinstance(await engine(tmp_path)[0].save(), Saved)
 
     run(main())
-    assert "opening waits for the store: look whether its disk answers" in caplog.text
+    assert "waiting for the store" in caplog.text

@@ -272,7 +272,7 @@ FOUND = Catalog(
     ],
 )
 def test_what_a_rule_lets_go(rule: PruneRule, gone: list[CatalogEntry]) -> None:
-    assert rule.lets_go(FOUND, NOW_S) == gone
+    assert rule.select(FOUND, NOW_S) == gone
 
 
 def test_a_rule_keeps_at_least_one() -> None:

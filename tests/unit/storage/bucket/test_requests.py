@@ -41,7 +41,7 @@ async def test_a_put_is_sent_again_after_a_conflict(served, tmp_path, name):
 
 async def test_a_start_that_conflicts_to_its_end_does_not_spoil_the_next(served, tmp_path):
     refuse(served, "PUT", CONFLICT, times=3)
-    with pytest.raises(OSError, match=r"still under way \(409\): try again.*root.json"):
+    with pytest.raises(OSError, match=r"\(409\).*root.json"):
         await life(served.store(), tmp_path / "one", 1)
     assert await life(served.store(), tmp_path / "one", 1) == 0
 
@@ -82,7 +82,9 @@ def test_a_conditional_put_without_an_answer_is_sent_again(monkeypatch, fault):
 async def test_a_store_that_ignores_conditions_is_refused_from_the_first_start(served, tmp_path):
     served.conditions = False
     for disk in ("one", "one", "two"):
-        with pytest.raises(OSError, match=r"conditional puts \(If-None-Match\).*a second put"):
+        with pytest.raises(
+            OSError, match=r"conditional puts \(If-None-Match\).*second create-only put"
+        ):
             await life(served.store(), tmp_path / disk, 1)
     assert list(served.objects) == ["run7/root.json"]
 
@@ -162,7 +164,7 @@ async def test_looking_only_reads(served, tmp_path):
     await life(served.store(), tmp_path / "one", 1)
     served.requests.clear()
     root = BucketRoot(tmp_path, "private", Bucket(served.store()))
-    root.look()
+    root.refresh()
     root.check(root.manifest(*root.snapshots()))
     assert {request.split()[0] for request in served.requests} == {"GET"}
 

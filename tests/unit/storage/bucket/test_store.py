@@ -278,9 +278,9 @@ async def test_a_controller_that_starts_elsewhere_takes_over(
     late = await sealed(old)
     new = await started(objects, tmp_path / "two")
     assert await old.publish(late) == Publication(published=False)
-    with pytest.raises(BlockingIOError, match="controller 2 has taken this root over"):
+    with pytest.raises(BlockingIOError, match=r"2\) has taken this root over"):
         await old.begin(await old.fence())
-    with pytest.raises(BlockingIOError, match="controller 2 has taken this root over"):
+    with pytest.raises(BlockingIOError, match=r"2\) has taken this root over"):
         await old.prune()
     await save(new)
     await old.close()
@@ -316,7 +316,7 @@ async def test_of_two_that_begin_at_once_one_is_refused(
     first, second = BucketStore(objects, tmp_path / "one"), BucketStore(objects, tmp_path / "two")
     await first.open()
     monkeypatch.setattr(second._root, "newest_incarnation", lambda: 0)
-    with pytest.raises(BlockingIOError, match="another controller begins at the same time"):
+    with pytest.raises(BlockingIOError, match="another controller"):
         await second.open()
     await save(first)
     await first.close()
@@ -390,7 +390,7 @@ async def test_a_folder_of_another_root_is_refused(objects: Objects, tmp_path: P
     await store.open()
     await save(store)
     await store.close()
-    with pytest.raises(OSError, match=r"the copy of another root than .*: name a new one"):
+    with pytest.raises(OSError, match=r"copy of a root other than .*new staging folder"):
         await BucketStore(objects, tmp_path / "one").open()
     assert names(objects, "") == []
 

@@ -68,7 +68,7 @@ def test_rename_without_kernel_support_is_not_silent(
     with caplog.at_level(logging.WARNING, "quiesce.storage"):
         durable.rename_noreplace(tmp_path / "source", tmp_path / "target")
     assert (tmp_path / "target").is_dir()
-    assert "no RENAME_NOREPLACE" in caplog.text
+    assert "support RENAME_NOREPLACE" in caplog.text
 
 
 def test_open_below_follows_no_link(tmp_path: Path) -> None:

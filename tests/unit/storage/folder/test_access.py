@@ -189,7 +189,7 @@ def root_of(mode: int, uid: int = ALICE) -> os.stat_result:
     ("mode", "access", "uid", "said"),
     [
         (0o700, "private", ALICE, None),
-        (0o2770, "private", BOB, f"of uid {ALICE}, mode 2770, .* of uid {BOB}, who alone can read"),
+        (0o2770, "private", BOB, f"uid {ALICE} .*mode 2770, .* uid {BOB}.*access='group'"),
         (0o2750, "group", ALICE, None),
         (0o2770, "group_write", BOB, None),
         (0o700, "group", ALICE, rf"mode 0700, group gid {TEAM}: chmod g\+rxs"),
@@ -344,7 +344,7 @@ def test_a_group_that_may_read_reads_and_no_more(shared: Path) -> None:
     assert as_user(BOB, looks) == ""
     said = as_user(BOB, opens)
     assert said.startswith("PermissionError")
-    assert f"lock is of uid {ALICE}, mode 0640, and this process is of uid {BOB}" in said
+    assert f"owned by uid {ALICE} with mode 0640, but this process runs as uid {BOB}" in said
     assert "access='group_write'" in said
 
 

@@ -124,7 +124,7 @@ def test_what_retention_takes_meanwhile_is_gone_and_not_refused(
 def test_contradicting_records_are_refused(tmp_path: Path) -> None:
     lived(tmp_path, 1)
     (tmp_path / "lineage" / "restored_000001-000002_000001-000005").touch()
-    with pytest.raises(ValueError, match="a later one"):
+    with pytest.raises(ValueError, match="newer than the record"):
         read_catalog(tmp_path)
 
 

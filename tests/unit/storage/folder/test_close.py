@@ -116,7 +116,7 @@ def test_close_names_what_it_left_running_and_lets_the_root_go(
             writer = await writing(made)
             await asyncio.to_thread(disk.reached.wait)
             await made.close()
-        assert f"left running: writing {tmp_path}/tmp_" in caplog.text
+        assert f"still running: writing {tmp_path}/tmp_" in caplog.text
         other = FolderStore(tmp_path)
         await other.open()  # and sweeps the folder
         await other.close()
@@ -148,7 +148,7 @@ def test_a_stuck_disk_does_not_keep_close(
         await made.close()
         go.set()
         await discarding
-        assert "left running: discard" in caplog.text
+        assert "still running: discard" in caplog.text
 
     with caplog.at_level(logging.WARNING, "quiesce.storage"):
         asyncio.run(main())
@@ -167,7 +167,7 @@ def test_work_that_ends_in_time_is_not_named(
         await asyncio.sleep(0)
         await made.close()
         await again
-        assert "left running" not in caplog.text
+        assert "still running" not in caplog.text
 
     with caplog.at_level(logging.WARNING, "quiesce.storage"):
         asyncio.run(main())
@@ -269,7 +269,7 @@ def test_an_engine_waits_for_threads_of_attempts_that_are_over(
             writer.go.set()
         await closing
         assert writer.ended.is_set() == in_time
-        left = "closed; left running: a thread of a participant"
+        left = "still running: a thread of a participant"
         assert (left in caplog.text) == (not in_time)
         writer.go.set()
         await asyncio.to_thread(writer.ended.wait)

@@ -53,7 +53,7 @@ async def test_a_denied_lock_keeps_its_cause_and_says_what_smb_means(tmp_path, m
 async def test_a_libc_without_renameat2_saves_and_warns_once(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(durable, "_libc", object())
     await saves_and_prunes(tmp_path)
-    assert caplog.text.count("no RENAME_NOREPLACE") == 1
+    assert caplog.text.count("support RENAME_NOREPLACE") == 1
 
 
 @pytest.mark.parametrize("code", [errno.EPERM, *UNSUPPORTED])

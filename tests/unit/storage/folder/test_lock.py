@@ -118,7 +118,7 @@ def test_who_really_has_the_lock_is_named_and_how_to_look(tmp_path: Path) -> Non
         assert re.search(
             rf"in use by pid {child} \(.*sys\.stdin\.read\(\)\), a child that has the lock of "
             rf"pid {trainer} on {re.escape(socket.gethostname())} since 20..-.*; "
-            rf"look: ps -fp {child}, and end it",
+            rf"inspect it: ps -fp {child}, and end it",
             said,
         ), said
         assert "must be writable" not in said
@@ -128,22 +128,22 @@ HELD = "pid 12 on here since 2026-01-02 03:04:05 +0000"
 THERE = HELD.replace("here", "there")
 UNSEEN = (
     "which is not seen here: it is another user's, or in another container that has this root; "
-    "look there, as root: fuser -v /root/lock"
+    "there, run as root: fuser -v /root/lock"
 )
 
 
 @pytest.mark.parametrize(
     ("text", "found", "said"),
     [
-        (HELD, {12: "python train.py"}, f"{HELD} (python train.py); look: ps -fp 12"),
+        (HELD, {12: "python train.py"}, f"{HELD} (python train.py); inspect it: ps -fp 12"),
         (
             HELD,
             {34: "worker", 35: "worker"},
             f"pid 34 (worker), pid 35 (worker), a child that has the lock of {HELD}; "
-            f"look: ps -fp 34,35, and end it",
+            f"inspect it: ps -fp 34,35, and end it",
         ),
-        (THERE, {}, f"{THERE}; look there: ps -fp 12"),
-        (THERE, {12: "somebody else's"}, f"{THERE}; look there: ps -fp 12"),
+        (THERE, {}, f"{THERE}; on that host, run: ps -fp 12"),
+        (THERE, {12: "somebody else's"}, f"{THERE}; on that host, run: ps -fp 12"),
         (HELD, {}, f"{HELD}, {UNSEEN}"),
         ("", {}, f"another process, {UNSEEN}"),
     ],

@@ -31,7 +31,7 @@ async def test_a_controller_that_was_replaced_deletes_nothing(tmp_path: Path) ->
     """F4.2: stopped between a publish and its pruning, it wakes after its successor has begun."""
     store = await root_with(tmp_path, 3, keep_latest=1)
     (tmp_path / "lineage/incarnation_000002").touch()
-    with pytest.raises(BlockingIOError, match="controller 2 has taken this root over"):
+    with pytest.raises(BlockingIOError, match=r"2\) has taken this root over"):
         await store.prune()
     assert len(folders(tmp_path, "snapshot")) == 3
     await store.close()
@@ -116,7 +116,7 @@ async def test_while_the_root_is_gone_nothing_is_known(
     """S2: its volume is lost after the rename, and comes back: that is no "not published"."""
     root, away = tmp_path / "root", tmp_path / "away"
     monkeypatch.setattr(publish, "POLL_EVERY_S", 0.0)
-    rename, look = durable.rename_noreplace, publish.Publisher._outcome
+    rename, outcome = durable.rename_noreplace, publish.Publisher._outcome
     answers: list[bool | None] = []
 
     def renamed(source: Path, target: Path) -> None:
@@ -125,7 +125,7 @@ async def test_while_the_root_is_gone_nothing_is_known(
             root.rename(away)
 
     def looked(publisher: publish.Publisher, draft: Any) -> bool | None:
-        answers.append(look(publisher, draft))
+        answers.append(outcome(publisher, draft))
         if away.exists():
             away.rename(root)
         return answers[-1]

@@ -35,8 +35,8 @@ def test_a_renamed_folder_is_refused_with_the_way_out(root: Path) -> None:
     (root / NEWER).rename(root / WRONG)
     with pytest.raises(SnapshotRejected) as caught:
         asyncio.run(newest_id(root))
-    assert f"it is that of '{NEWER}': the folder was copied or renamed" in str(caught.value)
-    _, _, command = str(caught.value).partition("puts the copy aside: quiesce ")
+    assert f"it belongs to '{NEWER}'" in str(caught.value)
+    _, _, command = str(caught.value).partition("run: quiesce ")
     assert cli(command.split()) == 0
     assert asyncio.run(newest_id(root)) == NEWER
 
@@ -130,4 +130,4 @@ def test_a_manifest_of_two_minds_is_refused_by_any_name(root: Path) -> None:
     forged = evolve(manifest, fence=evolve(manifest.fence, sequence=9))
     (root / NEWER / "manifest.json").write_bytes(encode(forged))
     (root / NEWER).rename(root / WRONG)
-    refused(root, WRONG, "its fence is that of 'snapshot_000001-000009'")
+    refused(root, WRONG, "fence .* 'snapshot_000001-000009'")

@@ -56,8 +56,8 @@ def test_incarnations_that_never_began_here_are_passed_over_and_named_once(
         asyncio.run(main())
     texts = [record.getMessage() for record in caplog.records]
     (said,) = [text for text in texts if "not signed" not in text]
-    assert "snapshot_000004-000002 is of a controller that never began here" in said
-    assert "controllers go on at number 5" in said
+    assert "snapshot_000004-000002 is from a controller" in said
+    assert "continue at 5" in said
 
 
 @pytest.mark.parametrize("name", ["snapshot_{}-000001", "lineage/incarnation_{}"])
@@ -65,7 +65,7 @@ def test_a_number_that_nothing_can_follow_is_named(tmp_path: Path, name: str) ->
     """Snapshots of the next one would have names that nobody knows for such."""
     name = name.format(10**12 - 1)
     (tmp_path / name).mkdir(parents=True)
-    with pytest.raises(OSError, match=rf"move this out of the root: .*{name}"):
+    with pytest.raises(OSError, match=rf"out of the root: .*{name}"):
         asyncio.run(FolderStore(tmp_path).open())
 
 
@@ -76,7 +76,7 @@ async def test_an_id_taken_since_its_fence_stops_the_attempt_before_anybody_is_p
     await store.open()
     fence = await store.fence()
     (tmp_path / "snapshot_000001-000001").mkdir()
-    with pytest.raises(FileExistsError, match="snapshot_000001-000001 stands where"):
+    with pytest.raises(FileExistsError, match="snapshot_000001-000001 has an id"):
         await store.begin(fence)
     draft = await store.begin(await store.fence())
     assert draft.id == "snapshot_000001-000002"

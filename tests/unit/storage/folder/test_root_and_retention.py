@@ -207,7 +207,7 @@ async def test_trouble_of_the_process_rejects_nothing(
 async def test_a_folder_under_another_name_is_refused(tmp_path: Path) -> None:
     _, newer = await two_saved(tmp_path)
     newer.rename(tmp_path / "snapshot_000001-000007")
-    with pytest.raises(SnapshotRejected, match="it is that of 'snapshot_000001-000002'"):
+    with pytest.raises(SnapshotRejected, match="it belongs to 'snapshot_000001-000002'"):
         await newest_id(tmp_path)
 
 
@@ -238,7 +238,7 @@ async def test_a_file_that_nobody_entered_stops_the_seal(tmp_path: Path) -> None
     draft = await store.begin(await store.fence())
     async with draft.part("tq") as part:
         (part.path / "rows.pkl").write_bytes(b"x")
-    with pytest.raises(OSError, match="not entered by its writer") as caught:
+    with pytest.raises(OSError, match="not registered") as caught:
         await store.seal(draft, {})
     assert caught.value.filename == "tq/rows.pkl"
     await store.discard(draft)

@@ -82,7 +82,7 @@ def forged(find: bytes, put: bytes) -> bytes:
     return data.replace(digest[1], _digest(_without_spaces(data, digest), None).encode())
 
 
-NO_MANIFEST = "no schema version or no digest in it"
+NO_MANIFEST = "no schema version or no digest"
 BAD = {
     "not JSON": (b"{", NO_MANIFEST),
     "empty": (b"", NO_MANIFEST),
@@ -110,7 +110,7 @@ BAD = {
     ),
     "an unknown key": (forged(b'\n "id"', b'\n "hello": 1,\n "id"'), "unknown key 'hello'"),
     "another value": (changed(b"weights", b"others"), "changed after it was written"),
-    "other spaces": (encode(MANIFEST) + b"\n", "not byte for byte"),
+    "other spaces": (encode(MANIFEST) + b"\n", "formatting"),
 }
 
 

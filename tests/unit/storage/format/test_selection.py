@@ -72,7 +72,7 @@ def test_a_chosen_one_is_in_force_whatever_is_known_of_its_past() -> None:
 
 
 def test_a_record_that_names_the_future_is_refused() -> None:
-    with pytest.raises(ValueError, match="a later one"):
+    with pytest.raises(ValueError, match="newer than the record"):
         eligible([], [LineageRecord((1, 0), snapshot(1, 5))])
 
 

@@ -143,7 +143,7 @@ async def test_servers_of_a_test_write_by_put_and_note() -> None:
     draft = await store.begin(await store.fence())
     assert isinstance(draft, MemoryDraft)
     entry = draft.put("gym/agent/agent0/x.json", b"{}")
-    with pytest.raises(OSError, match="not entered by its writer"):
+    with pytest.raises(OSError, match="not registered"):
         await store.seal(draft, {})
     assert entry.size_bytes == 2
     with pytest.raises(io.UnsupportedOperation, match="needs a FolderStore"):

@@ -27,7 +27,7 @@ def root(tmp_path: Path) -> Path:
     return tmp_path / "root"
 
 
-REFUSED = "ask for an id|folder or file"
+REFUSED = "not a path|folder or file"
 TRAVERSAL = [
     "",
     ".",
