@@ -107,8 +107,8 @@ class Metrics:
         # Bypass status(), which would make a scrape wait for the engine's thread.
         inner = engine._engine if isinstance(engine, BlockingEngine) else engine
         if (watch := getattr(inner, "_watch", None)) is not None:
-            registry.register(_RunCosts(watch.cost_tracker.costs))
-            waiting.set_function(lambda: watch.cost_tracker.waiting().rollouts)
+            registry.register(_RunCosts(watch.accounts.costs))
+            waiting.set_function(lambda: watch.accounts.waiting().rollouts)
             interval.set_function(lambda: watch.interval_s or 0.0)
         engine.listen(self._ended)
 

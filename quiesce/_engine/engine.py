@@ -65,8 +65,8 @@ class Engine(SnapshotEngine):
         self._failures = FailureCounter(config.max_consecutive_failures)
         self.observer = self._watch = StatusReporter(self)
         self._estimator = Estimator(getattr(store, "root", None))
-        self.listen(self._failures.record)
-        self.listen(self._estimator.record)
+        self.listen(self._failures.note)
+        self.listen(self._estimator.note)
         self._timer_runs = False
 
     @asynccontextmanager

@@ -60,7 +60,7 @@ class Estimator:
         self._saves = deque[Phases](maxlen=RECENT)
         self._restore: list[Phases] = []
 
-    def record(self, outcome: Outcome) -> None:
+    def note(self, outcome: Outcome) -> None:
         """Remember the step timings of a successful save or restore."""
         if isinstance(outcome, Saved):
             self._saves.append(outcome.phases)

@@ -92,7 +92,7 @@ class FailureCounter:
         self._trainer_failures = self._other_failures = 0
         self._last = ""
 
-    def record(self, outcome: Outcome) -> None:
+    def note(self, outcome: Outcome) -> None:
         """Log an outcome, and count it if it is a failed save, periodic or not.
 
         Restores and pauses are not counted. A failure is logged as a warning with advice. A skip
@@ -210,3 +210,14 @@ def _failure_reason(outcome: SaveOutcome) -> str:
             f"{outcome.reason.value}: {outcome.detail}" if outcome.detail else outcome.reason.value
         )
     return "it is not known yet whether the snapshot was published"
+
+
+# Former names, which released programs may import.
+OUR_REASONS = TRAINER_REASONS
+OUR_STEPS = TRAINER_STEPS
+OUR_SKIPS = TRAINER_SKIPS
+GOOD_SKIPS = HARMLESS_SKIPS
+WAYS_OUT = ADVICE
+Failures = FailureCounter
+note_last_save = warn_if_skipped
+MOST_NAMED = MAX_NAMED

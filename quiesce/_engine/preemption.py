@@ -182,14 +182,14 @@ class NoticePoller:
             yield
 
     @contextlib.asynccontextmanager
-    async def watching(self, on_saved: Callable[[], object] = lambda: None) -> AsyncIterator[None]:
+    async def watching(self, over: Callable[[], object] = lambda: None) -> AsyncIterator[None]:
         """Poll the notices while the block runs.
 
         A block that ends after a notice waits for the final save, because the process would
         otherwise exit without it.
 
         Args:
-            on_saved: Called if the final save ends while the block is still running.
+            over: Called if the final save ends while the block is still running.
         """
         first = asyncio.Future[SaveOutcome]()
         inside = True
@@ -206,7 +206,7 @@ class NoticePoller:
                     self.preemption.outcome = outcome
                     first.set_result(outcome)
 
-        first.add_done_callback(lambda _: inside and on_saved())
+        first.add_done_callback(lambda _: inside and over())
         tasks = [asyncio.create_task(save_on_notice(notice)) for notice in self._notices]
         try:
             yield
@@ -246,3 +246,10 @@ async def _poll(notice: Notice) -> Any:
     """Poll a notice once. All but a `Signal` run in a thread, because most use the network."""
     result = notice() if isinstance(notice, Signal) else await to_daemon(notice)
     return await result if inspect.isawaitable(result) else result
+
+
+# Former names, which released programs may import.
+Watcher = NoticePoller
+ASK_EVERY_S = POLL_EVERY_S
+LEAST_S = MIN_NOTICE_S
+MOST_S = MAX_NOTICE_S

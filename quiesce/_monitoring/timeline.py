@@ -91,7 +91,7 @@ class MedianTimings:
         """Return this span's median duration in other saves, or None if they do not have it."""
         return self.took_s.get((span.by, span.who, span.what))
 
-    def main_delay(self, spans: Sequence[TimelineSpan]) -> tuple[TimelineSpan, float] | None:
+    def slower(self, spans: Sequence[TimelineSpan]) -> tuple[TimelineSpan, float] | None:
         """Return the span that made the pause longer than usual, and its extra seconds.
 
         Of the spans with more than half of the largest delay, it picks the deepest, because the
@@ -181,8 +181,8 @@ def headline(
     waited = "" if pause is None else f": {describe_hold(pause, not_held, f'{pause * 1e3:.0f} ms')}"
     if usual is not None and pause:
         waited += f", usually {usual.pause_s * 1e3:.0f} ms"
-        if pause > LONGER * usual.pause_s and (main_delay := usual.main_delay(spans)):
-            span, more_s = main_delay
+        if pause > LONGER * usual.pause_s and (slower := usual.slower(spans)):
+            span, more_s = slower
             waited += f"; {span.who} took {milliseconds(more_s)} more to {span.what}"
     return f"{attempt['outcome']} {attempt.get('snapshot') or ''}{waited}".rstrip()
 
@@ -199,3 +199,10 @@ def describe_hold(pause_s: float, not_held: Sequence[str], duration: str) -> str
 def milliseconds(seconds: float) -> str:
     """Format a duration in milliseconds, or in seconds from 10 s on."""
     return f"{seconds * 1e3:,.1f} ms" if seconds < 10 else f"{seconds:,.1f} s"
+
+
+# Former names, which released programs may import.
+Span = TimelineSpan
+Usual = MedianTimings
+recorded = spans_to_json
+read = spans_from_json

@@ -139,7 +139,7 @@ class StatusReporter(participant.Observer):
         self._raised: str | None = None
         self._blocked_s = 0.0
         self._disk = _DiskWorker()
-        self.cost_tracker = CostTracker(engine.participants, self._write)
+        self.accounts = CostTracker(engine.participants, self._write)
         self.interval_s: float | None = None  # between periodic saves; None if they are off
         self.listeners: list[Callable[[Outcome], None]] = []  # called with each outcome
 
@@ -149,7 +149,7 @@ class StatusReporter(participant.Observer):
         now = None if activity is None else asdict(activity)
         doing: dict[str, object] = {"now": now, "last": self._last, "raised": self._raised}
         doing |= {"interval_s": self.interval_s}
-        return {**this_process(), **doing, **self.cost_tracker.status(), "written_at": time.time()}
+        return {**this_process(), **doing, **self.accounts.status(), "written_at": time.time()}
 
     def set_interval(self, interval_s: float | None) -> None:
         """Record the interval between periodic saves, and rewrite the status if it changed."""
@@ -159,7 +159,7 @@ class StatusReporter(participant.Observer):
 
     def closing(self) -> None:
         """Record a clean shutdown, which a reader on another host could not otherwise detect."""
-        self.cost_tracker.close()
+        self.accounts.close()
         self._write(now=None, closed=True)
         self._has_root = False
 
@@ -168,7 +168,7 @@ class StatusReporter(participant.Observer):
         self._has_root = True
         self._last = outcome_to_json(outcome)
         staying = None if self._engine.activity() is None else self._engine.last_trace
-        self.cost_tracker.ended(outcome, staying)
+        self.accounts.ended(outcome, staying)
         if self._blocked_s:
             self._last["event_loop_blocked_s"] = round(self._blocked_s, 1)
             self._blocked_s = 0.0
@@ -243,7 +243,7 @@ class StatusReporter(participant.Observer):
             self._disk.run(lambda: notes.append(read_progress(root / STATUS)))
             and notes[0] is not None
         ):
-            self.cost_tracker.take_over(*notes[0])
+            self.accounts.take_over(*notes[0])
 
     async def _monitor(self) -> None:
         """Until the engine is idle, rewrite the status and log slow steps and event loop stalls."""
@@ -267,7 +267,7 @@ class StatusReporter(participant.Observer):
                 log.log(
                     logging.INFO if usual else logging.WARNING, "%s", describe_activity(activity)
                 )
-        self.cost_tracker.count_extended_hold()
+        self.accounts.count_extended_hold()
         self._write()
         self._monitor_task = None
 
@@ -480,3 +480,13 @@ def _cause_to_json(cause: Cause) -> dict[str, Any]:
         "code": cause.code,
         "detail": cause.detail,
     }
+
+
+# Former names, which released programs may import.
+Watch = StatusReporter
+LOOK_EVERY_S = REFRESH_EVERY_S
+SAY_EVERY_S = LOG_EVERY_S
+writer = describe_writer
+sentence = describe_activity
+described = outcome_to_json
+WAITS_FOR_YOU = WAITS_FOR_TRAINER
