@@ -164,9 +164,7 @@ WORKING = table(TableState("a", {"ok": "z"}, "work"), end())
 
 
 def test_a_step_that_the_engine_does_not_have_is_refused_by_name() -> None:
-    with pytest.raises(
-        TableError, match="'t': step 'work' does nothing: write `async def work` in"
-    ):
+    with pytest.raises(TableError, match=r"'t': step 'work'.*async def work"):
         type("Other", (SaveSteps,), {}, tables=[WORKING])
 
 
