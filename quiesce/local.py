@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from quiesce._engine.engine import Engine
 from quiesce.fsm.ports.config import Duration, EngineConfig
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor
+from quiesce.fsm.ports.parsing import check_choice
+from quiesce.fsm.ports.participant import IfDiverged
 from quiesce.fsm.ports.store import Store
 from quiesce.participants.local.participant import LocalRollouts
 from quiesce.participants.local.playing import play, recorded
@@ -30,6 +33,10 @@ class LocalJob(LocalRollouts):
         config: The engine's configuration. The default takes a snapshot every ten minutes.
         catch_up_timeout_s: As for `LocalRollouts`.
         write_ahead: Append each turn to a log, so that a crash repeats no finished turn.
+        keep_rollouts: As for `LocalRollouts`.
+        record_requests: As for `LocalRollouts`.
+        if_diverged: What a restored rollout does if its loop no longer matches its saved calls, as
+            for `Engine.restore`.
 
     Attributes:
         engine: The job's `Engine`, for `paused` and other direct calls.
@@ -43,8 +50,18 @@ class LocalJob(LocalRollouts):
         *,
         catch_up_timeout_s: Duration = "30m",
         write_ahead: bool = False,
+        keep_rollouts: Path | str | None = None,
+        record_requests: bool = True,
+        if_diverged: IfDiverged = "start_over",
     ) -> None:
-        super().__init__(catch_up_timeout_s=catch_up_timeout_s, write_ahead=write_ahead)
+        super().__init__(
+            catch_up_timeout_s=catch_up_timeout_s,
+            write_ahead=write_ahead,
+            keep_rollouts=keep_rollouts,
+            record_requests=record_requests,
+        )
+        check_choice("if_diverged", if_diverged, IfDiverged)
+        self._if_diverged = if_diverged
         self._checkpoints: Callable[[], list[int]] = lambda: [0, *checkpoints()]
         self.engine = Engine(
             config or EngineConfig(snapshot_attempt_interval_s="10m"),
@@ -74,7 +91,8 @@ class LocalJob(LocalRollouts):
             SnapshotRejected: Every snapshot belongs to a later checkpoint.
         """
         try:
-            anchor = (await self.engine.restore(if_none="start")).anchor
+            restore = partial(self.engine.restore, if_diverged=self._if_diverged)
+            anchor = (await restore(if_none="start")).anchor
             if step is None:
                 kept = self._checkpoints()
                 known = (anchor.step if anchor else None, self._logged_checkpoint())
@@ -82,7 +100,7 @@ class LocalJob(LocalRollouts):
                 if step < max(kept):
                     log.warning("checkpoint %d has no snapshot: resuming from %d", max(kept), step)
             if anchor and anchor.step > step:
-                await self.engine.restore(anchor=lambda older: older.step <= step)
+                await restore(anchor=lambda older: older.step <= step)
             self.saved(step)
             async with self.engine.running():
                 yield step

@@ -55,7 +55,7 @@ class RolloutArchive:
         self._trouble = ThrottledLog(log)
 
     async def keep(self, history: History, incarnation: int) -> None:
-        """Append the history without its sessions, or log a warning if that fails.
+        """Append the history, or log a warning if that fails.
 
         While a write hangs, further calls return at once.
         """

@@ -32,7 +32,7 @@ READABLE_VERSIONS = 1, VERSION
 _IN_REPLY = re.compile(rf'("{PROMPT}": ?\[)([0-9, ]*)\]')
 # This matches how `line_of` begins a line, which is all that a search for a rollout has to parse.
 _HEAD = re.compile(
-    rb'\{"version":[12],"rollout_id":"([\w.-]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),'
+    rb'\{"version":[12],"rollout_id":"([^"\\]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),'
 )
 # How much of a line to parse. Each depth includes the previous ones.
 Depth = Literal["figures", "journal", "rows"]
@@ -57,12 +57,13 @@ class _Figures(msgspec.Struct):
     result: Any
 
 
-class _WithJournal(_Figures):
+class _WithJournal(_Figures, kw_only=True):
     journal: dict[str, Any] | None
     reply_prompts: list[Patch]
+    sessions: dict[str, dict[str, Any]] = {}
 
 
-class _WithRows(_WithJournal):
+class _WithRows(_WithJournal, kw_only=True):
     rows: list[_Row]
     chunks: list[Any] = []
 
@@ -90,6 +91,8 @@ def line_of(history: History, incarnation: int) -> bytes:
         "journal": journal,
         "reply_prompts": [] if journal is None else _take_prompts(journal),
         **_encode_rows(history.rows),
+        # A server can rebuild a session from its calls. A local session exists only here.
+        **({"sessions": history.sessions} if history.journal.kind == "local" else {}),
     }
     return json.dumps(record, separators=(",", ":")).encode() + b"\n"
 
@@ -109,11 +112,12 @@ def found_in(line: bytes, source: str, depth: Depth) -> StoredHistory:
     history = History(
         rollout_id=kept.rollout_id, run=kept.run, prompt=kept.prompt, agent=kept.agent,
         journal=journal, finished=True, result=kept.result, error=kept.error,
+        sessions=kept.sessions if isinstance(kept, _WithJournal) else {},
         rows=dict(_decode_rows(kept)) if isinstance(kept, _WithRows) else {},
     )  # fmt: skip
     return StoredHistory(
         history=history, state="finished", source=source, incarnation=kept.incarnation,
-        kind="program" if any(entry.asked for entry in journal.entries) else "loop",
+        kind=journal.kind,
         turns=kept.turns, tokens=kept.tokens,
     )  # fmt: skip
 

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Any, Literal, TypedDict
 
 from quiesce.participants.histories.history import History, requests_of, turns_of
+from quiesce.participants.histories.local_calls import as_model_request, with_json_replies
 from quiesce.participants.histories.prompt_diff import Conversations, Prompt, PromptDiff
 from quiesce.participants.rollouts.journal import REPLY, STEP, Entry, Failure, Record
 from quiesce.participants.rollouts.json_values import mapping, mappings
@@ -67,9 +68,9 @@ class Call(TypedDict):
 class Times:
     """Computes when calls were made and how long they took, in seconds on the rollout's clock.
 
-    That clock stops while the rollout is paused or saved. A journal records only when the loop
-    received an event. A call is dated to the last event before it, so its duration includes what
-    the loop computed in between. Programs have no times.
+    The entries of programs and local rollouts have their times. For an agent server's loop, the
+    journal records only when it received an event. Such a call is dated to the last event before
+    it, so its duration includes what the loop computed in between.
     """
 
     def __init__(self, journal: Record) -> None:
@@ -79,14 +80,19 @@ class Times:
         self._at_s = [0.0, *((event.at_us - begun.at_us) / 1e6 for event in events)]
         heard = zip(events, self._at_s[1:], strict=True)
         self._heard_s = {event.number: at_s for event, at_s in heard if event.kind == REPLY}
-        self.last_s = self._at_s[-1] if self._known else None
+        times_s = [time_ms / 1000 for entry in journal.entries for time_ms in entry.times_ms]
+        self.last_s = self._at_s[-1] if self._known else max(times_s, default=None)
 
     def at_s(self, entry: Entry) -> float | None:
         """Return when the call was made, in seconds since the rollout began, if known."""
+        if entry.times_ms:
+            return entry.times_ms[0] / 1000
         return self._at_s[bisect_left(self._issued, entry.number)] if self._known else None
 
     def took_s(self, entry: Entry) -> float | None:
         """Return the seconds until the loop received the call's response, if known."""
+        if len(entry.times_ms) > 1:
+            return (entry.times_ms[1] - entry.times_ms[0]) / 1000
         at_s, heard_s = self.at_s(entry), self._heard_s.get(entry.number)
         return None if at_s is None or heard_s is None else round(heard_s - at_s, 6)
 
@@ -146,7 +152,7 @@ def _printed(frames: bytes) -> tuple[int | None, str]:
 
 
 SHORTEST_REPEAT = 80  # characters; shorter text is quicker to read than a reference to it
-NO_JOURNAL = "This history has no calls: none were made or kept, or the rollout is a local one."
+NO_JOURNAL = "This history has no calls: none were made or kept."
 NO_REQUESTS = (
     "Only replies are on record: an older release saved this rollout, or its agent server has "
     "record_requests=False."
@@ -220,7 +226,12 @@ class Conversation(TypedDict):
 
 def tokens(history: History) -> Tokens:
     """Return the total token counts of all turns, without reading their requests."""
-    return replies.total(map(_tokens, turns_of(history.journal)))
+    return replies.total(map(_tokens, turns_of(_readable(history.journal))))
+
+
+def _readable(journal: Record) -> Record:
+    """Return the journal with replies that can be parsed, which a local rollout's are not."""
+    return with_json_replies(journal) if journal.kind == "local" else journal
 
 
 def _tokens(entry: Entry) -> Tokens:
@@ -240,7 +251,7 @@ def conversation(history: History) -> Conversation:
     A request or reply in an unknown format appears as its text. The key `notes` lists anything that
     could not be read.
     """
-    journal, reader = history.journal, _Reader(history.journal)
+    journal, reader = history.journal, _Reader(_readable(history.journal))
     reader.read()
     return Conversation(
         rollout_id=history.rollout_id, run=history.run,
@@ -286,7 +297,7 @@ class _Reader:
     def _bodies(self) -> Iterator[Any]:
         """Yield each entry's request: text for a loop, a dict for a program, or None."""
         journal, count = self._journal, 0
-        of_program = any(entry.asked for entry in journal.entries)
+        of_program = journal.kind == "program"
         try:
             for body in _asked(journal) if of_program else (b for _, b in requests_of(journal)):
                 yield body
@@ -295,10 +306,15 @@ class _Reader:
             self.notes.append(f"The requests from call {count + 1} on cannot be read: {error}")
             yield from [None] * (len(journal.entries) - count)
 
+    def _request(self, body: Any) -> dict[str, Any]:
+        """Return a request body, given as JSON text or a mapping, as a model API's request."""
+        value = value_of(body) if isinstance(body, str) else body
+        return as_model_request(value) if self._journal.kind == "local" else dict(mapping(value))
+
     def _call(self, entry: Entry, body: Any) -> Call:
         """Convert an entry that is not a turn, with its request body, to a readable `Call`."""
         call = call_of(entry, body if isinstance(body, str) else None, self.times)
-        if entry.call is not None and (prompt := _prompt(entry, _request(body))) is not None:
+        if entry.call is not None and (prompt := _prompt(entry, self._request(body))) is not None:
             call["request"] = None
             if self._last[entry.digest] == entry.number:
                 call["messages"] = self._news(prompt).messages
@@ -306,11 +322,8 @@ class _Reader:
 
     def _turn(self, entry: Entry, body: Any) -> Turn:
         """Convert a finished model call to the next `Turn`, with only its new messages."""
-        number, request, whole = (
-            len(self.turns) + 1,
-            _request(body),
-            replies.whole(_response_body(entry)),
-        )
+        number, whole = len(self.turns) + 1, replies.whole(_response_body(entry))
+        request = self._request(body)
         reply = replies.said_in(whole, _response_body(entry))
         if (prompt := _prompt(entry, request)) is not None:
             news = self._news(prompt)
@@ -349,11 +362,6 @@ def _asked(journal: Record) -> Iterator[dict[str, Any] | None]:
         asked = items if name in ("messages", "input") else text_of(items)
         tools = [{"name": tool} for tool in talk.tools(entry.number)]
         yield {**talk.head(entry.number), name: asked, "tools": tools}
-
-
-def _request(body: Any) -> dict[str, Any]:
-    """Return a request body, given as JSON text or a mapping, as a dict, or else {}."""
-    return dict(mapping(value_of(body) if isinstance(body, str) else body))
 
 
 def _prompt(entry: Entry, request: dict[str, Any]) -> Prompt | None:

@@ -13,7 +13,7 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
-from quiesce.participants.histories.history import History, requests_of, turns_of
+from quiesce.participants.histories.history import NO_JOURNAL, History, requests_of, turns_of
 from quiesce.participants.rollouts.journal import (
     GIVEN,
     REPLY,
@@ -21,11 +21,13 @@ from quiesce.participants.rollouts.journal import (
     SHARED,
     Entry,
     Fork,
+    Kind,
     Record,
     cut,
 )
 from quiesce.participants.rollouts.json_values import json_of, mapping
 from quiesce.participants.rollouts.model_apis.api import Action, ToolCall
+from quiesce.participants.rollouts.recorder import RECORDERS
 from quiesce.participants.rollouts.records import journal_of, record_of
 from quiesce.participants.rollouts.reply import Reply, call_number
 
@@ -66,18 +68,15 @@ class ForkPoint:
             ValueError: The turn or an action is invalid.
             Refused: The parent cannot be forked. The code is `not_forkable`.
         """
-        name, turns, task = parent.rollout_id, turns_of(parent.journal), _task_of(parent)
-        turn = len(turns) if turn is None else turn
-        if isinstance(turn, bool) or turn not in range(len(turns) + 1):
-            raise ValueError(f"{name} has {len(turns)} finished turns: turn cannot be {turn!r}")
-        turn = int(turn)
+        check_forkable(parent, "loop")
+        name, turns, turn = parent.rollout_id, turns_of(parent.journal), shared_turns(parent, turn)
         coming = turns[turn] if turn < len(turns) else _under_way(parent.journal, turns)
         journal = _up_to(parent.journal, coming)
         services = {e.server: None for e in parent.journal.entries if e.revision is not None}
         return cls(
             parent=name,
             turns=turn,
-            task=task,
+            task=parent.task or {},
             journal=record_of(journal),
             asked=coming is not None,
             replies=tuple(_replies(name, turn, journal if coming else None, actions)),
@@ -129,18 +128,31 @@ def actions_for(n: int | None, actions: Sequence[Action | None] | None) -> list[
     return listed
 
 
-def _task_of(parent: History) -> dict[str, Any]:
-    """Return the parent's task, or raise `Refused` if the parent cannot be forked."""
-    entries, task = parent.journal.entries, parent.task
-    if entries and not parent.journal.beginning.seed:
-        why = "it is a program, whose sandbox cannot be copied"
-    elif not parent.journal.beginning.seed:
-        why = "its calls were not saved; set keep_rollouts to fork finished rollouts"
-    elif task is None:
-        why = "its journal has no task: it is of an earlier build, or of record_requests=False"
+def check_forkable(parent: History, kind: Kind) -> None:
+    """Raise `Refused` unless rollouts of this kind can continue the parent's history."""
+    recorder, journal = RECORDERS[parent.journal.kind], parent.journal
+    if "fork" in recorder.lacks:
+        why = recorder.explain("fork")
+    elif journal == NO_JOURNAL:
+        why = "Its calls were not saved. Set keep_rollouts to fork finished rollouts."
+    elif journal.kind != kind:
+        how = "quiesce.local.play(..., parent=...)" if kind == "loop" else "a Job or a Runner"
+        why = f"Fork {recorder.rollouts} with {how}."
+    elif not journal.task:
+        why = "Its task was not recorded, because of record_requests=False or an older release."
     else:
-        return task
-    raise Refused(NOT_FORKABLE, f"{parent.rollout_id}: {why}")
+        return
+    raise Refused(NOT_FORKABLE, f"Cannot fork {parent.rollout_id}. {why}")
+
+
+def shared_turns(parent: History, turn: int | None) -> int:
+    """Return how many turns a fork at `turn` shares with its parent, or raise ValueError."""
+    turns = parent.turns
+    if turn is None:
+        return turns
+    if isinstance(turn, bool) or turn not in range(turns + 1):
+        raise ValueError(f"{parent.rollout_id} has {turns} finished turns: turn cannot be {turn!r}")
+    return int(turn)
 
 
 def _under_way(journal: Record, turns: Sequence[Entry]) -> Entry | None:

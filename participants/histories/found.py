@@ -11,8 +11,8 @@ from quiesce.participants.rollouts.json_values import finite, mapping
 
 if TYPE_CHECKING:  # every `quiesce` command imports this module
     from quiesce.participants.histories.history import History
+    from quiesce.participants.rollouts.journal import Kind
 
-Kind = Literal["loop", "program", "local"]
 State = Literal[
     "reserved", "running", "starts_over", "finished", "sealed", "claimed", "trained", "dropped"
 ]

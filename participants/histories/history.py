@@ -31,9 +31,10 @@ class History:
         error: Why it ended without a result, if it did.
         prompt: The prompt's index in the controller's loader, if known.
         agent: The name of the agent that ran it, if known.
-        rows: Its token-capture rows by key, as far as they were loaded.
+        rows: Its token-capture rows by key, as far as they were loaded. For a local rollout, the
+            policy version of each recorded call.
         sessions: Its saved session on each resource service, as a line of `sessions.jsonl`, as far
-            as they were loaded.
+            as they were loaded. For a local rollout, the pickled states of its environments.
     """
 
     rollout_id: str
@@ -87,7 +88,7 @@ def turns_of(journal: Record) -> list[Entry]:
 
 
 def requests_of(journal: Record) -> Iterator[tuple[Entry, str | None]]:
-    """Yield each call of a loop with its request body, or None if none was recorded, as for a step.
+    """Yield each call with its request body, or None if none was recorded, as for a step.
 
     Raises:
         ValueError: A recorded body cannot be reconstructed.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.participants.local.catch_up import group_of
-from quiesce.participants.local.history import History
+from quiesce.participants.local.history import LocalHistory
 
 log = logger("quiesce.local")
 
@@ -37,7 +37,7 @@ class LostCallTracker:
 
     # -- snapshots -----------------------------------------------------------------------------
 
-    def cut(self, histories: Iterable[History], anchor: Anchor | None) -> None:
+    def cut(self, histories: Iterable[LocalHistory], anchor: Anchor | None) -> None:
         """Note the call counts of the snapshot being taken, and warn if its step looks wrong."""
         self._at_cut = _call_counts(histories)
         if anchor is not None and self._checkpoint not in (None, anchor.step):
@@ -51,22 +51,22 @@ class LostCallTracker:
         """Count the calls of the snapshot that was just published as saved."""
         self._in_snapshot = self._at_cut
 
-    def logged(self, histories: Iterable[History]) -> None:
+    def logged(self, histories: Iterable[LocalHistory]) -> None:
         """Count all calls of these histories as saved, because the write-ahead log has them."""
         self._in_snapshot = self._at_cut = _call_counts(histories)
 
-    def restored(self, histories: Iterable[History]) -> None:
+    def restored(self, histories: Iterable[LocalHistory]) -> None:
         """Reset the tracker after a restore, counting these histories' calls as saved."""
         self._in_snapshot, self._discarded, self._checkpoint = _call_counts(histories), {}, None
 
-    def unsaved_calls(self, histories: Mapping[str, History]) -> int:
+    def unsaved_calls(self, histories: Mapping[str, LocalHistory]) -> int:
         """Return how many calls a crash would lose now."""
         saved = self._in_snapshot
-        return sum(max(0, len(one.calls) - saved.get(name, 0)) for name, one in histories.items())
+        return sum(max(0, one.call_count - saved.get(name, 0)) for name, one in histories.items())
 
     # -- the trainer ---------------------------------------------------------------------------
 
-    def checkpointed(self, step: int, discarded: Iterable[History]) -> None:
+    def checkpointed(self, step: int, discarded: Iterable[LocalHistory]) -> None:
         """Note a checkpoint, and the restored but unplayed histories that it discards."""
         if step != self._checkpoint:
             self._checkpoint, self._begun_since_checkpoint, self._discarded = step, set(), {}
@@ -98,10 +98,10 @@ class LostCallTracker:
                 *(name, self._checkpoint),
             )
 
-    def started_over(self, history: History, cause: str) -> None:
+    def started_over(self, history: LocalHistory, cause: str) -> None:
         """Report the history's calls as lost, because its rollout restarts from its prompt."""
         self._in_snapshot.pop(history.name, None)
-        self.on_start_over(cause, len(history.calls))
+        self.on_start_over(cause, history.call_count)
 
     def forgotten(self, groups: Iterable[str]) -> None:
         """Stop tracking groups that the trainer will not play again."""
@@ -113,6 +113,6 @@ class LostCallTracker:
             log.warning("%s %s.", message % arguments, SAME_NUMBER)
 
 
-def _call_counts(histories: Iterable[History]) -> dict[str, int]:
+def _call_counts(histories: Iterable[LocalHistory]) -> dict[str, int]:
     """Return the number of recorded calls by rollout name."""
-    return {history.name: len(history.calls) for history in histories}
+    return {history.name: history.call_count for history in histories}

@@ -1,63 +1,42 @@
-"""The saved history of one local rollout: the replies it received and its sessions' states."""
+"""The saved history of one local rollout: its journal, and the states of its sessions.
+
+A recorded call is an entry with a call id, whose digest is the key that a replay looks up. A call
+of a session has the session's name as its server, and the method as its route. Entries are in the
+order in which the calls ended.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from functools import cached_property
 from typing import Literal, TypeVar
 
 from attrs import evolve, field, frozen
 
-from quiesce.participants.local.replies import Reply
+from quiesce.participants.rollouts.journal import Entry, Record, Resumption
+from quiesce.participants.rollouts.reply import Reply, call_id
+from quiesce.participants.rollouts.session_state import SessionStates
 
 T = TypeVar("T")
 UNKNOWN_VERSION = -1
+RECORDED, CALL = "recorded", "CALL"  # the server of a recorded call, and the method of all calls
 
 
-@frozen
-class State:
-    """A session's pickled state after its first `calls` calls, as a delta to the state before.
+def recorded_entry(number: int, key: str, reply: Reply) -> Entry:
+    """Return the journal entry of a call of `recorded`."""
+    return Entry(number, RECORDED, CALL, "", key, call_id(number), reply)
 
-    `states.Export` explains the other fields.
+
+def session_entry(number: int, session: str, signature: str, arguments: str, reply: Reply) -> Entry:
+    """Return the journal entry of a session's call.
+
+    Args:
+        signature: The method, a colon, and the digest of its JSON arguments.
+        arguments: The digest of its arguments that are data but not JSON, or "".
     """
-
-    calls: int
-    delta: bytes
-    fingerprint: str | None = None
-    has_reply: bool = False
-    untouched: tuple[str, ...] = ()
-
-
-@frozen
-class Session:
-    """The saved calls and states of one environment.
-
-    Attributes:
-        replies: Each call's signature and its pickled reply as a delta, in the order of the calls.
-        arguments: For each call, the digest of its arguments that are data but not JSON.
-        rerun: Why the states cannot be trusted, so that a restore makes the calls again, or "".
-    """
-
-    replies: tuple[tuple[str, bytes], ...] = ()
-    arguments: tuple[str, ...] = ()
-    states: tuple[State, ...] = ()
-    rerun: str = ""
-
-    def followed_by(self, later: Session) -> Session:
-        """Return this session with the replies and states of `later` appended."""
-        rerun = self.rerun or later.rerun
-        states = () if rerun else self.states + later.states
-        return Session(
-            self.replies + later.replies, self.arguments + later.arguments, states, rerun
-        )
-
-    def since(self, before: Session) -> Session:
-        """Return only the replies and states that were added after `before`."""
-        return Session(
-            self.replies[len(before.replies) :],
-            self.arguments[len(before.arguments) :],
-            self.states[len(before.states) :],
-            self.rerun,
-        )
+    method = signature.partition(":")[0]
+    return Entry(number, session, CALL, method, f"{signature} {arguments}".rstrip(), outcome=reply)
 
 
 @frozen
@@ -74,19 +53,34 @@ class Label:
 
 
 @frozen
-class Called:
-    """A change that adds a recorded call and its reply to a history."""
+class Appended:
+    """A change that adds calls to the journal. A session's calls come with the state they left."""
 
-    call: str
-    reply: Reply
+    entries: tuple[Entry, ...]
+    session: str = ""
+    states: SessionStates = field(factory=SessionStates)
 
 
 @frozen
-class Moved:
-    """A change that appends replies and states to a session, or drops it if `session` is None."""
+class Truncated:
+    """A change that drops all but the first `calls` calls of a session."""
 
-    name: str
-    session: Session | None
+    session: str
+    calls: int
+
+
+@frozen
+class Abandoned:
+    """A change that drops the replies of the recorded calls with these keys."""
+
+    keys: tuple[str, ...]
+
+
+@frozen
+class WentBack:
+    """A change that notes that the replay diverged, and continued after `turns` turns."""
+
+    turns: int
 
 
 Event = Literal["started_over", "sessions_rerun", "calls_repeated"]
@@ -99,27 +93,27 @@ class Counted:
     event: Event
 
 
-Change = Called | Moved | Counted
+Change = Appended | Truncated | Abandoned | WentBack | Counted
 
 
 @frozen
-class History:
+class LocalHistory:
     """One rollout's history. It is immutable, so it can be saved while the rollout runs (E2).
 
     Attributes:
         task: The digest of the task.
-        calls: The id of each recorded call's reply.
-        replies: The replies by id. One that no call refers to any more is retained, because it may
-            be the base of other replies' deltas.
+        journal: All calls. One that was dropped stays as an abandoned entry, because later
+            requests and replies may be deltas to its own.
+        states: The states of each session, by its name.
+        labels: The label of each recorded call, by its key.
         started_over: Why an earlier history of this rollout was last dropped, or "".
     """
 
     group: str
     member: int
     task: str
-    calls: Mapping[str, str] = field(factory=dict)
-    replies: Mapping[str, Reply] = field(factory=dict)
-    sessions: Mapping[str, Session] = field(factory=dict)
+    journal: Record
+    states: Mapping[str, SessionStates] = field(factory=dict)
     labels: Mapping[str, Label] = field(factory=dict)
     restores: int = 0
     started_over: str = ""
@@ -128,59 +122,118 @@ class History:
     def name(self) -> str:
         return f"{self.group}/{self.member}"
 
-    def emptied(self, reason: str) -> History:
-        """Return an empty history for the same rollout, noting why it starts over."""
-        return History(self.group, self.member, self.task, started_over=reason)
+    @property
+    def calls(self) -> dict[str, Entry]:
+        """The recorded calls that a replay can answer, by key."""
+        return {e.digest: e for e in self.journal.entries if e.call and not e.abandoned}
 
-    def labelled(self, labels: Mapping[str, Label]) -> History:
+    @cached_property
+    def call_count(self) -> int:
+        return len(self.calls)
+
+    @property
+    def session_calls(self) -> dict[str, list[Entry]]:
+        """The calls of each session that a replay can answer, in order."""
+        by_session = defaultdict[str, list[Entry]](list)
+        for entry in self.journal.entries:
+            if entry.call is None and not entry.abandoned:
+                by_session[entry.server].append(entry)
+        return dict(by_session)
+
+    def emptied(self, reason: str) -> LocalHistory:
+        """Return an empty history for the same rollout, noting why it starts over."""
+        journal = Record(self.journal.beginning, task=self.journal.task, kind="local")
+        return LocalHistory(self.group, self.member, self.task, journal, started_over=reason)
+
+    def restored(self) -> LocalHistory:
+        """Return a copy that notes one more restore."""
+        journal = _noting(self.journal, Resumption("restored", self.call_count))
+        return evolve(self, journal=journal, restores=self.restores + 1)
+
+    def labelled(self, labels: Mapping[str, Label]) -> LocalHistory:
         """Return a copy with these per-call labels (policy version, restores) added."""
         return evolve(self, labels={**self.labels, **labels})
 
-    def asking(self, call: str, label: Label) -> History:
+    def before_call(self, key: str, label: Label) -> LocalHistory:
         """Label a call that is about to be made, and drop any reply saved under its old label."""
-        calls = {other: reply for other, reply in self.calls.items() if other != call}
-        return evolve(self.labelled({call: label}), calls=calls)
+        return self.after([Abandoned((key,))]).labelled({key: label})
 
-    def after(self, changes: Iterable[Change]) -> History:
+    def after(self, changes: Iterable[Change]) -> LocalHistory:
         """Return the history with these changes applied."""
-        calls, replies, sessions = dict(self.calls), dict(self.replies), dict(self.sessions)
+        journal, states = self.journal, dict(self.states)
         for change in changes:
-            if isinstance(change, Called):
-                calls[change.call] = reply_id = change.reply.id()
-                replies.setdefault(reply_id, change.reply)
-            elif isinstance(change, Moved):
-                before = sessions.pop(change.name, Session())
-                if change.session is not None:
-                    sessions[change.name] = before.followed_by(change.session)
-        return evolve(self, calls=calls, replies=replies, sessions=sessions)
+            match change:
+                case Appended(entries, session, new_states):
+                    journal = _appended(journal, entries)
+                    if session:
+                        states[session] = states.get(session, _NONE).followed_by(new_states)
+                case Truncated(session, calls):
+                    saved = states.pop(session, _NONE)
+                    states |= {session: saved.up_to(calls)} if calls else {}
+                    own = [e for e in journal.entries if e.server == session and not e.abandoned]
+                    journal = _abandoning(journal, {entry.number for entry in own[calls:]})
+                case Abandoned(keys):
+                    numbers = {e.number for e in journal.entries if e.digest in keys and e.call}
+                    journal = _abandoning(journal, numbers)
+                case WentBack(turns):
+                    journal = _noting(journal, Resumption("went_back", turns))
+        return evolve(self, journal=journal, states=states)
 
-    def since(self, before: History) -> History | None:
+    def since(self, before: LocalHistory) -> LocalHistory | None:
         """Return what was added since `before`, or None if this history does not extend it."""
-        gained = evolve(
-            self,
-            calls=_new_items(self.calls, before.calls),
-            replies=_new_items(self.replies, before.replies),
-            labels=_new_items(self.labels, before.labels),
-            sessions={
-                name: session.since(before.sessions.get(name, Session()))
-                for name, session in _new_items(self.sessions, before.sessions).items()
-            },
-        )
+        if (journal := self.journal.since(before.journal)) is None:
+            return None
+        states = {
+            name: states.since(before.states.get(name, _NONE))
+            for name, states in _new_items(self.states, before.states).items()
+        }
+        labels = _new_items(self.labels, before.labels)
+        gained = evolve(self, journal=journal, states=states, labels=labels)
         return gained if before.followed_by(gained) == self else None
 
-    def followed_by(self, later: History) -> History:
+    def followed_by(self, later: LocalHistory) -> LocalHistory:
         """Return this history extended with `later`, a result of `since`."""
         continued = {
-            name: self.sessions.get(name, Session()).followed_by(session)
-            for name, session in later.sessions.items()
+            name: self.states.get(name, _NONE).followed_by(states)
+            for name, states in later.states.items()
         }
         return evolve(
             later,
-            calls={**self.calls, **later.calls},
-            replies={**self.replies, **later.replies},
+            journal=self.journal.then(later.journal),
             labels={**self.labels, **later.labels},
-            sessions={**self.sessions, **continued},
+            states={**self.states, **continued},
         )
+
+
+_NONE = SessionStates()
+
+
+def _appended(journal: Record, entries: Iterable[Entry]) -> Record:
+    """Return the journal with these entries at its end.
+
+    The run numbers its entries itself. If a number is not the next one, as after a lost message,
+    the entry's request may be a patch of one that is missing, so it is left out.
+    """
+    added = [
+        entry if entry.number == number else evolve(entry, number=number, request=())
+        for number, entry in enumerate(entries, len(journal.entries) + 1)
+    ]
+    return evolve(journal, entries=(*journal.entries, *added))
+
+
+def _abandoning(journal: Record, numbers: Collection[int]) -> Record:
+    """Mark entries as abandoned. A recorded call keeps its reply, which may be another's base."""
+    entries = (
+        evolve(e, abandoned=True, no_turn=bool(e.call), outcome=e.outcome if e.call else None)
+        if e.number in numbers
+        else e
+        for e in journal.entries
+    )
+    return evolve(journal, entries=tuple(entries)) if numbers else journal
+
+
+def _noting(journal: Record, resumption: Resumption) -> Record:
+    return evolve(journal, resumptions=(*journal.resumptions, resumption))
 
 
 def _new_items(now: Mapping[str, T], before: Mapping[str, T]) -> dict[str, T]:

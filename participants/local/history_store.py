@@ -5,22 +5,26 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import get_args
+from typing import Any, get_args
 
 from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.histories.archive import RolloutArchive
+from quiesce.participants.histories.history import History
 from quiesce.participants.local.accounting import LostCallTracker
 from quiesce.participants.local.catch_up import CatchUp, Schedule, group_of
+from quiesce.participants.local.exchange import exported
 from quiesce.participants.local.history import (
     UNKNOWN_VERSION,
     Change,
     Counted,
     Event,
-    History,
     Label,
+    LocalHistory,
 )
-from quiesce.participants.local.run import warn_once
+from quiesce.participants.local.records import stored_form
+from quiesce.participants.local.run import RunOptions, warn_once
 from quiesce.participants.local.versions import PolicyVersions, Provenance, with_rollback
 from quiesce.participants.local.write_ahead import Entry, Unlogged, WriteAhead
 
@@ -34,7 +38,15 @@ class HistoryStore:
     may call them through Ray.
     """
 
-    def __init__(self, catch_up_timeout_s: float) -> None:
+    def __init__(
+        self,
+        catch_up_timeout_s: float,
+        archive: RolloutArchive | None = None,
+        *,
+        record_requests: bool = True,
+    ) -> None:
+        self._run_options = RunOptions(record_requests, keeps=archive is not None)
+        self._rollout_archive, self._incarnation = archive, 0
         self._catch_up_timeout_s = catch_up_timeout_s
         self.accounts = LostCallTracker()
         self._playing: dict[str, Counter[str]] = {}  # running rollouts and their calls in flight
@@ -43,10 +55,10 @@ class HistoryStore:
         self._open, self._answered = asyncio.Event(), asyncio.Event()
         self._open.set()
         self._log: WriteAhead | None = None
-        self._logged: dict[str, History] = {}  # the histories as last written to the log
+        self._logged: dict[str, LocalHistory] = {}  # the histories as last written to the log
         self._take((), Schedule(sets_versions=False))
 
-    def _take(self, histories: Iterable[History], schedule: Schedule) -> None:
+    def _take(self, histories: Iterable[LocalHistory], schedule: Schedule) -> None:
         """Replace all state with these restored histories and their schedule."""
         self._histories = {history.name: history for history in histories}
         self._is_untouched = True  # nothing has changed since the restore
@@ -62,7 +74,7 @@ class HistoryStore:
         self._step, self._saved_step = schedule.step, schedule.saved_step
         self._catch_up = CatchUp(schedule, self._catch_up_timeout_s)
 
-    def _put(self, history: History) -> None:
+    def _put(self, history: LocalHistory) -> None:
         """Store a history, and mark it to be written to the write-ahead log."""
         self._histories[history.name] = history
         self._note_rollouts([history.name])
@@ -120,9 +132,9 @@ class HistoryStore:
             # After a crash during a pause, it is unknown whether the weights changed.
             history, before = self._without_certainty(self._histories[name]), self._logged.get(name)
             if before is None or (gained := history.since(before)) is None:
-                entry.replaced.append(history)
+                entry.replaced.append(stored_form(history))
             else:
-                entry.continued.append(gained)
+                entry.continued.append(stored_form(gained))
             self._logged[name] = history
             if group_of(name) in self._failed:
                 continue
@@ -159,7 +171,7 @@ class HistoryStore:
                 if (marked := with_rollback(history, checkpoint_version)) is not history:
                     self._put(marked)
 
-    def _without_certainty(self, history: History) -> History:
+    def _without_certainty(self, history: LocalHistory) -> LocalHistory:
         """Return the history with an unknown version for calls that overlap the pause (E13)."""
         if not self._overlapping:
             return history
@@ -276,10 +288,31 @@ class HistoryStore:
                 f"member {member} of group {group!r} is no finished rollout. Ask after play() has "
                 "returned, and before saved() or forget() drops its group"
             )
+        return self._policy.provenance(self._with_final_labels(name), self._finished[name])
+
+    def history(self, group: str, member: int) -> History:
+        """Return a rollout's history so far, to read with `quiesce.rollouts` or to fork.
+
+        Args:
+            group: The group name that was passed to `play`.
+            member: The number of the rollout in its group.
+
+        Raises:
+            ValueError: The rollout has not begun, or `saved` or `forget` has dropped its group.
+        """
+        if (name := f"{group}/{member}") not in self._histories:
+            raise ValueError(
+                f"There is no history of member {member} of group {group!r}. It exists from play() "
+                "until saved() or forget() drops the group."
+            )
+        return exported(self._with_final_labels(name), finished=name in self._finished)
+
+    def _with_final_labels(self, name: str) -> LocalHistory:
+        """Return a history whose labels reflect the current pause and the last restore."""
         history = self._without_certainty(self._histories[name])
         if self._policy.is_rollback_pending:
             history = with_rollback(history, self._policy.of_checkpoint(self._saved_step))
-        return self._policy.provenance(history, self._finished[name])
+        return history
 
     def counts(self) -> dict[str, int]:
         """Return how much work had to be repeated since this object was created.
@@ -307,8 +340,24 @@ class HistoryStore:
 
     # -- called by `play`, with the changes since its last call --------------------------------
 
-    # Register a starting rollout, and return its saved history or else an empty one.
-    async def begin(self, empty: History) -> History:
+    # Return the settings that a run needs.
+    async def run_options(self) -> RunOptions:
+        return self._run_options
+
+    # Archive a run that has ended with this result or error.
+    async def keep_run(
+        self, name: str, changes: Sequence[Change], result: Any, error: str | None
+    ) -> None:
+        await self.add(name, changes)
+        if self._rollout_archive is not None and name in self._histories:
+            ended = exported(
+                self._with_final_labels(name), finished=True, result=result, error=error
+            )
+            await self._rollout_archive.keep(ended, self._incarnation)
+
+    # Register a starting rollout, and return its saved history. If it has none, it begins with
+    # `empty`, which for a fork has the shared turns.
+    async def begin(self, empty: LocalHistory) -> LocalHistory:
         name = empty.name
         if name in self._playing or name in self._finished:
             raise ValueError(
@@ -323,9 +372,11 @@ class HistoryStore:
             log.warning("%s starts over: %s", name, reason)
             self._events["started_over"] += 1
             self.accounts.started_over(saved, "other_task")
-            self._put(empty.emptied(reason))
-        elif name in self._unclaimed and (saved.calls or saved.sessions):
-            self._put(evolve(saved, restores=saved.restores + 1))
+            self._put(evolve(empty, started_over=reason))
+        elif empty.journal.forks and not saved.journal.entries:
+            self._put(empty)
+        elif name in self._unclaimed and (saved.call_count or saved.states):
+            self._put(saved.restored())
         self.accounts.begun(name)
         self._playing[name], self._played = Counter(), True
         self._unclaimed.discard(name)
@@ -365,7 +416,7 @@ class HistoryStore:
             )
         if (history := self._histories.get(name)) is not None:
             label = Label(self._policy.current, restores=history.restores)
-            self._histories[name] = history.asking(call, label)  # logged later, with the reply
+            self._histories[name] = history.before_call(call, label)  # logged later, with the reply
         try:
             await self._until_logged()
         except asyncio.CancelledError:

@@ -8,18 +8,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 from hashlib import sha256
+from pathlib import Path
 from typing import Any
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from quiesce.fsm.ports.config import Duration, seconds
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
 from quiesce.fsm.ports.store import Fence, LogAccess, SavedPart
+from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.local import records, write_ahead
 from quiesce.participants.local.catch_up import Schedule
-from quiesce.participants.local.history import History
+from quiesce.participants.local.history import LocalHistory
 from quiesce.participants.local.history_store import HistoryStore, log
 from quiesce.participants.local.run import warn_once
 from quiesce.participants.local.write_ahead import Cut, WriteAhead
@@ -52,15 +54,28 @@ class LocalRollouts(HistoryStore, Participant):
             exceed the time of one step with its checkpoint and evaluation.
         write_ahead: Append each turn to a log beside the snapshots, so that a crash repeats no
             finished turn. The log begins with `Engine.restore`, and needs a store with a folder.
+        keep_rollouts: A folder in which to archive every run that ends, such as ROOT/rollouts.
+        record_requests: Record each task, request and JSON argument, so that rollouts can be read,
+            forked and checked against changed code. A restore needs only their digests.
     """
 
     name = "local_rollouts"
     saves_hold_rollouts = False
 
-    def __init__(self, *, catch_up_timeout_s: Duration = "30m", write_ahead: bool = False) -> None:
-        super().__init__(seconds("catch_up_timeout_s", catch_up_timeout_s))
-        if type(write_ahead) is not bool:
-            raise ValueError(f"write_ahead must be True or False, not {write_ahead!r}")
+    def __init__(
+        self,
+        *,
+        catch_up_timeout_s: Duration = "30m",
+        write_ahead: bool = False,
+        keep_rollouts: Path | str | None = None,
+        record_requests: bool = True,
+    ) -> None:
+        for name, flag in (("write_ahead", write_ahead), ("record_requests", record_requests)):
+            if type(flag) is not bool:
+                raise ValueError(f"{name} must be True or False, not {flag!r}")
+        archive = None if keep_rollouts is None else RolloutArchive(keep_rollouts)
+        timeout_s = seconds("catch_up_timeout_s", catch_up_timeout_s)
+        super().__init__(timeout_s, archive, record_requests=record_requests)
         self._writes_ahead = write_ahead
         self._staged: _Recovered | None = None
         # the restored log, in case the trainer resumes from a checkpoint after the snapshot's
@@ -82,7 +97,7 @@ class LocalRollouts(HistoryStore, Participant):
         """Return the step of the checkpoint that the restored log ends with, if there is a log."""
         return self._later.cuts[-1].schedule.saved_step if self._later else None
 
-    async def begin(self, empty: History) -> History:
+    async def begin(self, empty: LocalHistory) -> LocalHistory:
         if self._writes_ahead and self._log is None:
             warn_once(
                 "write_ahead=True has no effect, so a crash loses all turns since the snapshot",
@@ -148,11 +163,11 @@ class LocalRollouts(HistoryStore, Participant):
         if isinstance(attempt, Restore) and self._staged is not None:
             staged, self._staged = self._staged, None
             self._activate(staged, has_snapshot=attempt.snapshot is not None)
-        if isinstance(attempt, Restore) and attempt.if_diverged == "go_back":
-            warn_once(
-                'restore(if_diverged="go_back") does nothing for local rollouts',
-                "one that leaves a saved session halfway starts over",
+        if isinstance(attempt, Restore):
+            self._run_options = evolve(
+                self._run_options, goes_back=attempt.if_diverged == "go_back"
             )
+        self._incarnation = attempt.fence.incarnation
         self._note_rollouts({name for name, _ in self._overlapping})
         self._is_released, self._overlapping = True, set()
         self._open.set()
@@ -216,8 +231,8 @@ class LocalRollouts(HistoryStore, Participant):
         return {
             "rollouts": len(histories),
             "finished": len(schedule.finished),
-            "replies": sum(len(one.calls) for one in histories),
-            "sessions": sum(len(one.sessions) for one in histories),
+            "replies": sum(one.call_count for one in histories),
+            "sessions": sum(len(one.states) for one in histories),
             "steps_to_repeat": sorted(set(schedule.consumed.values())),
         }
 

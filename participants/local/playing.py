@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from hashlib import sha256
@@ -12,8 +12,20 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from quiesce.participants.local.history import Counted, History
-from quiesce.participants.local.run import LiveSession, Outcome, Run, StartOver, log, warn_once
+from quiesce.participants.histories.history import History
+from quiesce.participants.local.exchange import forked, not_a_fork, readable_result
+from quiesce.participants.local.history import RECORDED, Counted, LocalHistory
+from quiesce.participants.local.run import (
+    LiveSession,
+    Outcome,
+    Run,
+    RunOptions,
+    StartOver,
+    log,
+    warn_once,
+)
+from quiesce.participants.rollouts.credentials import recorded_body
+from quiesce.participants.rollouts.journal import new_record
 from quiesce.participants.rollouts.json_values import as_json
 
 T = TypeVar("T")
@@ -30,9 +42,9 @@ class Playing:
         over: The run has ended, so tasks that the loop left running are no longer part of it.
     """
 
-    def __init__(self, keeper: Any, history: History, not_reset: Collection[object] = ()) -> None:
+    def __init__(self, keeper: Any, run: Run, not_reset: Collection[object] = ()) -> None:
         self._not_reset = not_reset
-        self._keeper, self.name, self.run = keeper, history.name, Run(history)
+        self._keeper, self.name, self.run = keeper, run.history.name, run
         # Ray may reorder calls to an async actor. A local keeper applies changes immediately.
         self._in_order = asyncio.Lock() if hasattr(keeper.add, "remote") else nullcontext()
         self._loop = asyncio.get_running_loop()
@@ -85,19 +97,38 @@ class Playing:
                 "environment inside the loop, or begin the loop with its checkpointed `reset`"
             )
 
-    async def play(self, loop: Callable[[], Awaitable[T]]) -> T:
-        """Run the agent loop with recording on, and report its end to the `HistoryStore`."""
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        """Send the calls made inside the block, and by the tasks that it starts, to this run."""
         token = BRANCH.set("")
         try:
             with current(self):
-                result = await _run_checking_divergence(self.run, loop)
+                yield
+        finally:
+            BRANCH.reset(token)
+
+    def close(self) -> None:
+        """End the run, and release its sessions."""
+        self.over = True
+        for number in self._owned:
+            del OWNERS[number]
+
+    async def play(self, loop: Callable[[], Awaitable[T]]) -> T:
+        """Run the agent loop with recording on, and report its end to the `HistoryStore`."""
+        with closing(self):
+            try:
+                with self.recording():
+                    result = await _run_checking_divergence(self.run, loop)
+            except Exception as error:
+                if self.run.options.keeps:  # the unsent changes may hold that error (E1)
+                    with suppress(Exception):
+                        await self.call("keep_run", [], None, f"{type(error).__name__}: {error}")
+                raise
+            self.run.drop_unused()
+            if self.run.options.keeps:
+                await self.tell("keep_run", readable_result(result), None)
             await self.tell("end", [call for call, got in self.run.returned.items() if got])
             return result
-        finally:
-            self.over = True
-            BRANCH.reset(token)
-            for number in self._owned:
-                del OWNERS[number]
 
 
 class EnclosingCall:
@@ -159,7 +190,14 @@ def _call(keeper: Any, method: str, *arguments: Any) -> Awaitable[Any]:
 
 
 async def play(
-    rollouts: Any, group: str, member: int, loop: Callable[[], Awaitable[T]], *, task: Any = None
+    rollouts: Any,
+    group: str,
+    member: int,
+    loop: Callable[[], Awaitable[T]],
+    *,
+    task: Any = None,
+    parent: History | None = None,
+    turn: int | None = None,
 ) -> T:
     """Run `loop()` as one rollout, which continues from its last saved call after a restore.
 
@@ -171,13 +209,19 @@ async def play(
         member: The number of this rollout in its group.
         loop: The agent loop. Its `recorded` calls and `checkpointed` environments are saved.
         task: JSON that identifies the task. A history that was saved for another task is dropped.
+        parent: Makes this rollout a fork of that one, whose first turns it replays. Get it from
+            `LocalRollouts.history`, or from `quiesce.rollouts.read` with `forkable=True`. It is
+            unpickled, and it is ignored if this rollout has saved calls of its own.
+        turn: How many of the parent's turns the fork shares. The default is all of them.
 
     Returns:
         What `loop()` returns.
 
     Raises:
-        ValueError: This member of the group was already played, or starting over would reuse an
-            environment that has state from the first run.
+        ValueError: This member of the group was already played, the parent has no such turn, or
+            starting over would reuse an environment that has state from the first run.
+        Refused: The parent cannot be forked, or the loop does not repeat the shared turns. The code
+            is `not_forkable`.
     """
     if not isinstance(group, str) or type(member) is not int:
         raise ValueError(f"group must be a str and member an int, not {group!r} and {member!r}")
@@ -185,8 +229,14 @@ async def play(
         raise ValueError(f"{rollouts!r} is neither a LocalRollouts nor a Ray actor that is one")
     if not callable(loop):
         raise ValueError("loop must be a function: write `lambda: agent_loop(...)`")
-    empty = History(group, member, digest(task, "task"))
-    playing = Playing(rollouts, await _call(rollouts, "begin", empty))
+    if parent is None and turn is not None:
+        raise ValueError("turn says where a fork begins, so it needs a parent")
+    options: RunOptions = await _call(rollouts, "run_options")
+    task_json = _as_json(task, "task")
+    journal = new_record("local", recorded_body(task_json) if options.records_requests else "")
+    empty = LocalHistory(group, member, _hash(task_json), journal)
+    first = empty if parent is None else forked(parent, turn, empty)
+    playing = Playing(rollouts, Run(await _call(rollouts, "begin", first), options))
     try:
         await playing.call("until_open")  # outside the loop, so its time limits do not run
         with suppress(StartOver):
@@ -199,14 +249,18 @@ async def play(
 
 
 async def _start_over(
-    rollouts: Any, first: Playing, empty: History, loop: Callable[[], Awaitable[T]]
+    rollouts: Any, first: Playing, empty: LocalHistory, loop: Callable[[], Awaitable[T]]
 ) -> T:
     """Drop a diverged run's history and run the loop again. Raise ValueError if it diverges too."""
-    log.warning("%s starts over: %s", first.name, first.run.diverged)
+    is_fork = bool(first.run.history.journal.forks)
+    if not is_fork:
+        log.warning("%s starts over: %s", first.name, first.run.diverged)
     not_reset = [one.holder.thing for one in first.run.sessions.values() if not one.reset()]
     events = [change for change in first.run.changes if isinstance(change, Counted)]
     await first.call("start_over", events, first.run.diverged)
-    second = Playing(rollouts, empty, not_reset)
+    if is_fork:  # a rollout that starts over would silently share nothing with its parent (E22)
+        raise not_a_fork(first.run.history, first.run.diverged)
+    second = Playing(rollouts, Run(empty, first.run.options), not_reset)
     with suppress(StartOver):
         return await second.play(loop)
     raise ValueError(f"{first.name} cannot start over: {second.run.diverged}")
@@ -223,9 +277,12 @@ async def _run_checking_divergence(run: Run, loop: Callable[[], Awaitable[T]]) -
         raise
     if run.diverged:
         raise StartOver
-    if any(session.halfway for session in run.sessions.values()):
-        run.diverge("it ends earlier than the saved rollout")
-    if run.unused:
+    if any(entry.shared for entry in run.unused.values()):
+        run.diverge("it does not send the requests of the shared turns")
+    for session in run.sessions.values():
+        if session.halfway:
+            session.leave_saved_calls("it ends earlier than the saved rollout")
+    if run.unused and not run.options.goes_back:
         warn_once(
             "saved replies are not used, because their requests have changed. If you changed "
             "neither code nor settings, leave out of `request` what differs after a restart",
@@ -260,13 +317,15 @@ async def recorded(
     if (playing := playing_here()) is None:
         return await _call_until_accepted(call, repeat_if, None)
     run = playing.run
-    key = run.numbered(digest([BRANCH.get(), request], "request"))
+    body = _as_json(request, "request")
+    key = run.numbered(_hash(b'["', BRANCH.get().encode(), b'",', body, b"]"))
     BRANCH.set(key)
     run.returned[key] = False
     outcome = run.replayed(key)
     if outcome is None or (repeat_if and not outcome.raised and repeat_if(outcome.value)):
+        run.before_real_call(RECORDED, "", body, rerun="")
         reply = await _call_until_accepted(
-            partial(_call_and_record, playing, key, call, repeat_if), repeat_if, run
+            partial(_call_and_record, playing, key, body, call, repeat_if), repeat_if, run
         )
     else:
         await asyncio.sleep(0)  # a long replay must not block the trainer's event loop
@@ -295,6 +354,7 @@ async def _call_until_accepted(
 async def _call_and_record(
     playing: Playing,
     key: str,
+    body: bytes,
     call: Callable[[], Awaitable[T]],
     repeat_if: Callable[[T], bool] | None,
 ) -> T:
@@ -306,12 +366,12 @@ async def _call_and_record(
         await playing.call("until_open")
     else:  # the rollout has ended or started over, and its next run may use this key
         return await call()
-    token, failure = ENCLOSING_CALL.set(enclosing), None
+    token, failure, began_ms = ENCLOSING_CALL.set(enclosing), None, run.elapsed_ms()
     try:
         with current(None):
             reply = await call()
         if not enclosing.used and not (repeat_if and repeat_if(reply)):
-            run.record(key, Outcome(reply))
+            run.record(key, Outcome(reply), body, began_ms)
     except Exception as error:  # noqa: BLE001  re-raised to the loop
         failure = Outcome(error, raised=True)
     finally:
@@ -324,7 +384,7 @@ async def _call_and_record(
             "call the environment outside of `recorded`",
         )
     elif failure:  # saved with the next call, and so only if the loop survives it
-        run.record(key, failure)
+        run.record(key, failure, body, began_ms)
     if failure:
         raise failure.value
     return reply
@@ -332,9 +392,16 @@ async def _call_and_record(
 
 def digest(value: Any, what: str) -> str:
     """Return a hash of the value as JSON. `what` names the value in error messages."""
+    return _hash(_as_json(value, what))
+
+
+def _as_json(value: Any, what: str) -> bytes:
     encode = partial(msgspec.json.encode, value, enc_hook=lambda other: as_json(other, what))
     try:
-        data = encode(order="sorted")
+        return encode(order="sorted")
     except TypeError:  # only string keys can be sorted, and a key may be a token id
-        data = encode()
-    return sha256(data).hexdigest()[:32]
+        return encode()
+
+
+def _hash(*pieces: bytes) -> str:
+    return sha256(b"".join(pieces)).hexdigest()[:32]

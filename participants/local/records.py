@@ -1,4 +1,4 @@
-"""Reads and writes the files of local rollouts in a snapshot.
+"""The stored form of local rollouts, in a snapshot and in the write-ahead log.
 
 A history is stored in parts, one for each save at which it had changed. Snapshots share the parts
 that they have in common, so a save writes only the new turns.
@@ -6,22 +6,70 @@ that they have in common, so a save writes only the new turns.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from functools import reduce
 from typing import Any
 
 import msgspec
-from attrs import evolve, field, frozen
+from attrs import field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.store import PartWriter, RestoredRecords, SavedPart
-from quiesce.participants.local import deltas
+from quiesce.participants.local import older_formats
 from quiesce.participants.local.catch_up import Schedule
-from quiesce.participants.local.history import History, Session, State
-from quiesce.participants.local.replies import Reply
+from quiesce.participants.local.history import Label, LocalHistory
+from quiesce.participants.rollouts.records import journal_of, record_of
+from quiesce.participants.rollouts.session_state import SessionStates
 
-PARTS, SCHEDULE = "history_parts", "schedule"
-WHOLE_HISTORIES = "histories"  # what earlier releases wrote in place of the parts
+PARTS, SCHEDULE = "journal_parts", "schedule"
+# What earlier releases wrote in place of `PARTS`.
+OLDER_PARTS, WHOLE_HISTORIES = "history_parts", "histories"
+
+
+@frozen
+class _Stored:
+    """A `LocalHistory`, or a part of one that follows the first `kept` entries of its journal."""
+
+    group: str
+    member: int
+    task: str
+    journal: dict[str, Any]
+    kept: int = 0
+    states: Mapping[str, SessionStates] = field(factory=dict)
+    labels: Mapping[str, Label] = field(factory=dict)
+    restores: int = 0
+    started_over: str = ""
+
+
+def stored_form(history: LocalHistory) -> Any:
+    """Return a history, or a result of its `since`, in a form that msgspec can encode."""
+    journal = history.journal
+    return _Stored(
+        history.group, history.member, history.task, record_of(journal), journal.kept[0],
+        history.states, history.labels, history.restores, history.started_over,
+    )  # fmt: skip
+
+
+def name_in(record: Mapping[str, Any]) -> str:
+    """Return the name of the rollout that a stored history or part belongs to."""
+    return f"{record.get('group')}/{record.get('member')}"
+
+
+def history_of(record: Mapping[str, Any], before: LocalHistory | None = None) -> LocalHistory:
+    """Decode a stored history, or a part that continues `before`. Raises ValueError."""
+    if "journal" not in record:
+        return older_formats.from_part(record, before)
+    history = _decoded(record)
+    return history if before is None else before.followed_by(history)
+
+
+def _decoded(record: Mapping[str, Any]) -> LocalHistory:
+    stored = msgspec.convert(record, _Stored)
+    return LocalHistory(
+        stored.group, stored.member, stored.task, journal_of(stored.journal, (stored.kept, 0)),
+        stored.states, stored.labels, stored.restores, stored.started_over,
+    )  # fmt: skip
 
 
 @frozen(eq=False)
@@ -32,32 +80,41 @@ class _Part:
     """
 
     number: int
-    history: History
+    history: LocalHistory
 
     @property
     def key(self) -> str:
         return f"{self.history.name}#{self.number}"
 
 
+@frozen
+class _StoredPart:
+    number: int
+    history: dict[str, Any]
+
+
 class StoredHistories:
     """The histories of the last snapshot that was written or read, and their parts."""
 
     def __init__(self) -> None:
-        self.histories: Mapping[str, History] = {}
+        self.histories: Mapping[str, LocalHistory] = {}
         self._parts: dict[str, list[_Part]] = {}
         self._restored: RestoredRecords | None = None
 
-    def write(self, part: PartWriter, histories: Mapping[str, History], schedule: Schedule) -> None:
+    def write(
+        self, part: PartWriter, histories: Mapping[str, LocalHistory], schedule: Schedule
+    ) -> None:
         """Write the schedule, and the histories' additions since the last snapshot."""
         self._parts = {name: self._divided(history) for name, history in histories.items()}
         self.histories, restored, self._restored = histories, self._restored, None
         by_key = {one.key: one for parts in self._parts.values() for one in parts}
         changed, write = part.keyed(PARTS, by_key, restored)
         for key in changed:
-            write(key, msgspec.to_builtins(by_key[key]))
+            stored = _StoredPart(by_key[key].number, stored_form(by_key[key].history))
+            write(key, msgspec.to_builtins(stored))
         part.document(SCHEDULE, strict.write(schedule))
 
-    def _divided(self, history: History) -> list[_Part]:
+    def _divided(self, history: LocalHistory) -> list[_Part]:
         """Return a history's parts, reusing those of the last snapshot if it extends them."""
         if parts := self._parts.get(history.name):
             if (before := self.histories[history.name]) is history:
@@ -67,18 +124,27 @@ class StoredHistories:
         return [_Part(0, history)]
 
     def _read(self, saved: SavedPart) -> None:
-        """Load a snapshot's history parts and join them. Raise ValueError if one is missing."""
-        located = [(msgspec.convert(record, _Part), at) for record, at in saved.located(PARTS)]
-        for part, _ in sorted(located, key=lambda pair: pair[0].number):
-            parts = self._parts.setdefault(part.history.name, [])
-            if part.number != len(parts):
-                raise ValueError(f"part {len(parts)} of {part.history.name} is missing or repeated")
-            parts.append(part)
+        """Load a snapshot's history parts and join them, so that the next save can share them."""
+        located = [(_Part(p.number, _decoded(p.history)), at) for p, at in _parts_in(saved, PARTS)]
+        for part, _ in located:
+            self._parts.setdefault(part.history.name, []).append(part)
         self.histories = {
-            name: reduce(History.followed_by, (part.history for part in parts))
+            name: reduce(LocalHistory.followed_by, (part.history for part in parts))
             for name, parts in self._parts.items()
         }
         self._restored = RestoredRecords(saved, PARTS, {one.key: (one, at) for one, at in located})
+
+
+def _parts_in(saved: SavedPart, file: str) -> list[tuple[_StoredPart, Any]]:
+    """Return each part with its location, oldest first. Raise ValueError if one is missing."""
+    located = [(msgspec.convert(record, _StoredPart), at) for record, at in saved.located(file)]
+    located.sort(key=lambda pair: pair[0].number)
+    counts = Counter[str]()
+    for part, _ in located:
+        if part.number != counts[name := name_in(part.history)]:
+            raise ValueError(f"part {counts[name]} of {name} is missing or repeated")
+        counts[name] += 1
+    return located
 
 
 def read(saved: SavedPart) -> tuple[StoredHistories, Schedule]:
@@ -87,41 +153,20 @@ def read(saved: SavedPart) -> tuple[StoredHistories, Schedule]:
     Raises:
         ValueError: A record is invalid or missing.
     """
-    stored = StoredHistories()
+    stored, older = StoredHistories(), dict[str, LocalHistory]()
     schedule = strict.read(Schedule, saved.document(SCHEDULE), f"{SCHEDULE}.json")
-    if any(file.path.rpartition("/")[2].startswith(WHOLE_HISTORIES) for file in saved.files()):
-        whole = map(_from_whole_record, saved.records(WHOLE_HISTORIES))
+    if _has_file(saved, WHOLE_HISTORIES):
+        whole = map(older_formats.from_whole_record, saved.records(WHOLE_HISTORIES))
         stored.histories = {history.name: history for history in whole}
+    elif _has_file(saved, OLDER_PARTS):
+        for part, _ in _parts_in(saved, OLDER_PARTS):
+            name = name_in(part.history)
+            older[name] = history_of(part.history, older.get(name))
+        stored.histories = older
     else:
         stored._read(saved)
     return stored, schedule
 
 
-@frozen
-class _LastState:
-    """The single state that the first release saved for a session, in place of `states`."""
-
-    state: bytes | None = None
-
-
-@frozen
-class _WholeRecord:
-    """The fields of a record in `WHOLE_HISTORIES` that differ from those of a `History`."""
-
-    calls: Mapping[str, bytes] = field(factory=dict)
-    sessions: Mapping[str, _LastState] = field(factory=dict)
-
-
-def _from_whole_record(record: Any) -> History:
-    """Convert a record in the format of earlier releases to a `History`."""
-    history, whole = msgspec.convert(record, History), msgspec.convert(record, _WholeRecord)
-    sessions = dict(history.sessions)
-    for name, last in whole.sessions.items():
-        if last.state is not None:
-            replies = sessions[name].replies
-            state = State(len(replies), deltas.encode(last.state, b""))
-            sessions[name] = Session(replies, ("",) * len(replies), (state,))
-    by_call = {call: Reply(pickled) for call, pickled in whole.calls.items()}
-    calls = {call: reply.id() for call, reply in by_call.items()}
-    by_id = {calls[call]: reply for call, reply in by_call.items()}
-    return evolve(history, calls=calls, replies=by_id, sessions=sessions)
+def _has_file(saved: SavedPart, name: str) -> bool:
+    return any(file.path.rpartition("/")[2].startswith(name) for file in saved.files())

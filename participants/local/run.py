@@ -2,25 +2,37 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import threading
 from collections import Counter, deque
+from collections.abc import Sequence
 from typing import Any, NoReturn
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.local import deltas, libraries, pickles
+from quiesce.participants.local import libraries, pickles
 from quiesce.participants.local.history import (
-    Called,
+    Abandoned,
+    Appended,
     Change,
     Counted,
-    History,
-    Moved,
-    Session,
-    State,
+    LocalHistory,
+    Truncated,
+    WentBack,
+    recorded_entry,
+    session_entry,
 )
 from quiesce.participants.local.pickles import Named
-from quiesce.participants.local.replies import ReplyCodec
-from quiesce.participants.local.states import Export, SessionState, Untrusted
+from quiesce.participants.local.states import Export, StateExporter, Untrusted
+from quiesce.participants.rollouts import binary_deltas
+from quiesce.participants.rollouts.credentials import recorded_body
+from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpts
+from quiesce.participants.rollouts.journal import Entry
+from quiesce.participants.rollouts.pickled import PickleDelta, ReplyCodec, recorded_deltas
+from quiesce.participants.rollouts.reply import Reply, call_id
+from quiesce.participants.rollouts.session_state import SessionState, SessionStates
 
 log = logger("quiesce.local")
 
@@ -57,49 +69,129 @@ class Outcome:
         return data
 
 
+@frozen
+class RunOptions:
+    """The settings of a `HistoryStore` that its runs need.
+
+    Attributes:
+        goes_back: A replay that diverges continues from its last matching call (E20).
+        keeps: Runs that end are archived.
+    """
+
+    records_requests: bool = True
+    goes_back: bool = False
+    keeps: bool = False
+
+
+@frozen
+class NewCall:
+    """A call that has ended, with what the journal records of it besides its identity.
+
+    Attributes:
+        entry: Its entry, which has no number yet.
+        request: The request or the arguments, as JSON.
+    """
+
+    entry: Entry
+    request: bytes
+    began_ms: int
+    ended_ms: int
+
+
 class Run:
     """Replays and records the calls of one run.
 
     Attributes:
-        changes: The changes not yet sent to the keeper. Other threads may append to it.
-        unused: The saved calls that the loop has not made again, with their reply ids.
+        changes: The changes not yet sent to the store. Other threads may append to it.
+        unused: The saved recorded calls that the loop has not made again, by key.
+        used: The numbers of the saved entries that the loop has made again.
         returned: For each recorded call in order, whether the loop received a reply.
         diverged: Why this run cannot continue, or "".
         saw_failure: A saved exception was raised again.
         is_live: A recorded call has received a new reply.
     """
 
-    def __init__(self, history: History) -> None:
-        self._history, self._counts = history, Counter[str]()
-        self.unused, self._codec = dict(history.calls), ReplyCodec(history.replies)
+    def __init__(self, history: LocalHistory, options: RunOptions) -> None:
+        self.history, self.options, self._counts = history, options, Counter[str]()
+        self.unused, self._codec = history.calls, ReplyCodec(recorded_deltas(history.journal))
+        self._unopened, self.used = history.session_calls, set[int]()
         self.returned: dict[str, bool] = {}
         self.sessions: dict[int, LiveSession] = {}  # by the id of their holder
         self.changes = deque[Change]()
         self.diverged, self.saw_failure, self.is_live = "", False, False
+        entries, self._time_s = history.journal.entries, asyncio.get_running_loop().time
+        self._entry_count, self._appending = len(entries), threading.Lock()
+        self._requests: Patcher | None = None
+        saved_ms = max((time_ms for entry in entries for time_ms in entry.times_ms), default=0)
+        self._origin_s = self._time_s() - saved_ms / 1000
+
+    def elapsed_ms(self) -> int:
+        """Return the time on the rollout's clock, which continues from that of its saved calls."""
+        return round(1000 * (self._time_s() - self._origin_s))
 
     def numbered(self, call: str) -> str:
         """Append an occurrence number to a call's key, to tell equal calls apart."""
         self._counts[call] += 1
         return f"{call}#{self._counts[call]}"
 
-    def replayed(self, call: str) -> Outcome | None:
+    def replayed(self, key: str) -> Outcome | None:
         """Return the call's saved outcome, or None if the call has to be made (E1)."""
-        reply = self._history.replies.get(self.unused.pop(call, ""))
-        if reply is None or (pickled := self._codec.decode(reply)) is None:
+        entry = self.unused.pop(key, None)
+        if entry is None or not isinstance(entry.outcome, Reply):
+            return None
+        delta = PickleDelta.of_reply(entry.outcome)
+        if (pickled := self._codec.decode(delta)) is None:
             return None
         outcome = self.outcome(pickled, {})
-        self._codec.remember(reply, pickled, outcome.value)
+        self._codec.remember(delta, pickled, outcome.value)
+        self.used.add(entry.number)
         return outcome
 
-    def record(self, call: str, outcome: Outcome) -> None:
-        """Queue a call's outcome for the history, or warn if it cannot be pickled."""
+    def before_real_call(self, server: str, method: str, request: bytes, *, rerun: str) -> None:
+        """Let a dry run stop a call that the history does not answer.
+
+        Args:
+            rerun: If this is a saved call of a session, why it has to be made again.
+        """
+
+    def record(self, key: str, outcome: Outcome, request: bytes, began_ms: int) -> None:
+        """Queue a recorded call for the history, or warn if its outcome cannot be pickled."""
         self.is_live = True
         try:
             pickled = outcome.pickled({})
         except Exception as error:  # noqa: BLE001  user classes may raise anything
             _warn_of_unsaved_reply(outcome, error)
         else:
-            self.changes.append(Called(call, self._codec.encode(pickled, outcome.value)))
+            reply = self._codec.encode(pickled, outcome.value).as_reply(raised=outcome.raised)
+            call = NewCall(recorded_entry(0, key, reply), request, began_ms, self.elapsed_ms())
+            self.append([call])
+
+    def append(
+        self, calls: Sequence[NewCall], session: str = "", states: SessionStates | None = None
+    ) -> None:
+        """Queue calls for the journal, with the state that a session's calls left. Thread-safe."""
+        with self._appending:
+            entries = tuple(map(self._next_entry, calls))
+            self.changes.append(Appended(entries, session, states or SessionStates()))
+
+    def _next_entry(self, call: NewCall) -> Entry:
+        number = self._entry_count = self._entry_count + 1
+        return evolve(
+            call.entry, number=number, call=call.entry.call and call_id(number),
+            request=self._patch(number, call.request), times_ms=(call.began_ms, call.ended_ms),
+        )  # fmt: skip
+
+    def _patch(self, number: int, request: bytes) -> Patch:
+        """Return the request as a delta to earlier ones, or () if requests are not recorded."""
+        if not self.options.records_requests:
+            return ()
+        if self._requests is None:
+            # The encoder must know the same bases as a reader that has decoded the saved requests.
+            self._requests = Patcher()
+            with contextlib.suppress(ValueError):
+                for entry in (entry for entry in self.history.journal.entries if entry.request):
+                    self._requests.text(entry.number, without_excerpts(entry.request))
+        return self._requests.patch(number, recorded_body(request))
 
     def outcome(self, reply: bytes, outside: Named) -> Outcome:
         """Unpickle a saved outcome, and start the rollout over if that fails."""
@@ -110,11 +202,28 @@ class Run:
         self.saw_failure |= outcome.raised
         return outcome
 
-    def open_session(self, state: SessionState, origin: str) -> None:
+    def open_session(self, state: StateExporter, origin: str) -> None:
         """Start tracking a session, which `origin` distinguishes from others of its class."""
         name = self.numbered(f"{state.holder.kind}:{origin}")
-        saved = self._history.sessions.get(name, Session())
-        self.sessions[id(state.holder.thing)] = LiveSession(self, name, state, saved)
+        calls, states = self._unopened.pop(name, []), self.history.states.get(name, SessionStates())
+        self.sessions[id(state.holder.thing)] = LiveSession(self, name, state, calls, states)
+
+    def note_going_back(self, why: str) -> None:
+        """Log and journal that the replay has diverged, and continues from where it is."""
+        saved_turns = self.history.call_count
+        turns = saved_turns - len(self.unused)
+        log.info(
+            "%s goes back from turn %d to turn %d: %s", self.history.name, saved_turns, turns, why
+        )
+        self.changes.append(WentBack(turns))
+
+    def drop_unused(self) -> None:
+        """Remove the saved calls that the finished loop did not make, as they are no part of it."""
+        untouched = [one.name for one in self.sessions.values() if not one.is_used]
+        for name in (*self._unopened, *filter(self.history.states.__contains__, untouched)):
+            self.changes.append(Truncated(name, 0))
+        if self.unused:
+            self.changes.append(Abandoned(tuple(self.unused)))
 
     def diverge(self, why: str) -> NoReturn:
         """Note why the run no longer matches its saved history, and raise `StartOver`."""
@@ -131,11 +240,24 @@ class SessionCall:
         arguments: The digest of its arguments that are data but not JSON, or "".
         is_compared: The signature covers all arguments. If it does not, the others are assumed
             unchanged until a new model reply may have changed them.
+        request: Its JSON arguments by name, for people to read.
     """
 
     signature: str
     arguments: str
     is_compared: bool
+    request: bytes
+
+    @property
+    def method(self) -> str:
+        return self.signature.partition(":")[0]
+
+
+@frozen
+class _SessionReply:
+    pickled: bytes
+    raised: bool
+    ended_ms: int
 
 
 class LiveSession:
@@ -149,19 +271,26 @@ class LiveSession:
         is_used: A method has been called or replayed.
     """
 
-    def __init__(self, run: Run, name: str, state: SessionState, saved: Session) -> None:
+    def __init__(
+        self,
+        run: Run,
+        name: str,
+        state: StateExporter,
+        calls: Sequence[Entry],
+        states: SessionStates,
+    ) -> None:
         self._run, self.name, self._state, self.holder = run, name, state, state.holder
         self.is_used = self._has_made_calls = self._has_rerun = False
         self._is_recording = True
-        self._begun: list[SessionCall] = []  # calls begun since the state was last exported
-        self._replies: dict[int, bytes] = {}
+        # The calls begun since the state was last exported, each with the time at which it began.
+        self._begun: list[tuple[SessionCall, int]] = []
+        self._replies: dict[int, _SessionReply] = {}
         self._expected: dict[int, bytes] = {}  # the saved replies of calls that are made again
-        self._follow(saved)
+        self._follow(calls, states)
 
-    def _follow(self, saved: Session) -> None:
-        """Start replaying this saved session from its first call."""
-        self._saved, self.rerun = saved, saved.rerun
-        self._left, self._states = deque(saved.replies), deque(saved.states)
+    def _follow(self, calls: Sequence[Entry], saved: SessionStates) -> None:
+        """Start replaying these saved calls from the first."""
+        self._left, self._states, self.rerun = deque(calls), deque(saved.states), saved.rerun
         self._calls = 0  # the number of calls replayed or saved so far
         self._export: Export | None = None  # the state after the calls that are being replayed
         self._last_reply = self._last_state = b""
@@ -169,7 +298,7 @@ class LiveSession:
     @property
     def halfway(self) -> bool:
         """Whether the session is partly replayed, so it must follow its saved calls (E4)."""
-        return 0 < len(self._left) < len(self._saved.replies)
+        return bool(self._left and self._calls)
 
     def replayed(self, call: SessionCall) -> Outcome | None:
         """Return the call's saved outcome, or None if the call has to be made."""
@@ -179,21 +308,38 @@ class LiveSession:
         if not self._left:
             return None
         may_differ = not call.is_compared and self._run.is_live and not self.rerun
-        if self._left[0][0] == call.signature and not may_differ:
-            return self._replay(call)
+        signature, _, arguments = self._left[0].digest.partition(" ")
+        if signature == call.signature and not may_differ:
+            return self._replay(call, has_same_data=arguments in ("", call.arguments))
         if self.halfway:
-            self._run.diverge(f"{self._method(call)} is not called as in the saved rollout")
-        self._follow(Session())
-        self._run.changes.append(Moved(self.name, None))
+            self.leave_saved_calls(f"{self._method(call)} is not called as in the saved rollout")
+        else:
+            self._follow((), SessionStates())
+            self._run.changes.append(Truncated(self.name, 0))
         return None
 
-    def _replay(self, call: SessionCall) -> Outcome | None:
+    def leave_saved_calls(self, why: str) -> None:
+        """Go back to the calls replayed so far if that is allowed, or else start over (E4, E20).
+
+        The session has the state that those calls left, except between calls that overlapped.
+        """
+        if not self._run.options.goes_back or self._export is not None or self._begun:
+            self._run.diverge(why)
+        self._left.clear()
+        self._states.clear()
+        self._run.changes.append(Truncated(self.name, self._calls))
+        self._run.note_going_back(why)
+
+    def _replay(self, call: SessionCall, *, has_same_data: bool) -> Outcome | None:
         """Return the next saved outcome, or None if the call must be made again for its state."""
-        self._last_reply = deltas.decode(self._left.popleft()[1], self._last_reply)
+        entry = self._left.popleft()
+        assert isinstance(entry.outcome, Reply), "only abandoned calls have no reply"
+        self._last_reply = binary_deltas.decode(entry.outcome.body, self._last_reply)
+        self._run.used.add(entry.number)
         self._calls += 1
         if not self.rerun:
             try:
-                if self._saved.arguments[self._calls - 1] not in ("", call.arguments):
+                if not has_same_data:
                     raise Untrusted(f"{self._method(call)} has other arguments than were saved")
                 return self._skip()
             except Untrusted as reason:
@@ -216,7 +362,7 @@ class LiveSession:
         saved, reply = self._states[0], None
         is_first, is_last = self._export is None, saved.calls == self._calls
         if self._export is None:
-            self._last_state = deltas.decode(saved.delta, self._last_state)
+            self._last_state = binary_deltas.decode(saved.delta, self._last_state)
             self._export = Export(
                 self._last_state, saved.fingerprint, saved.has_reply, saved.untouched
             )
@@ -238,10 +384,12 @@ class LiveSession:
 
     def begin(self, call: SessionCall) -> int:
         """Note that a call is being made, and return the number to pass to `record`."""
+        rerun = self.rerun if len(self._begun) in self._expected else ""
+        self._run.before_real_call(self.name, call.method, call.request, rerun=rerun)
         self._has_made_calls = True
         if not self._begun and not self.rerun:
             self._state.begin_calls()
-        self._begun.append(call)
+        self._begun.append((call, self._run.elapsed_ms()))
         return len(self._begun) - 1
 
     def place_of_new_call(self, number: int) -> str:
@@ -260,15 +408,15 @@ class LiveSession:
         if not self._is_recording:
             return
         try:
-            self._replies[number] = outcome.pickled(self.holder.outside())
+            pickled = outcome.pickled(self.holder.outside())
         except Exception as error:  # noqa: BLE001  user classes may raise anything
             _warn_of_unsaved_reply(outcome, error)
             self._is_recording = False
             return
+        self._replies[number] = _SessionReply(pickled, outcome.raised, self._run.elapsed_ms())
         if len(self._replies) == len(self._begun):
             is_last = number == len(self._begun) - 1 and not outcome.raised
-            taken = self._taken(outcome.value if is_last else None)
-            self._run.changes.append(Moved(self.name, taken))
+            self._save(outcome.value if is_last else None)
 
     def note_changed_argument(self, name: str) -> None:
         """Stop saving the state (unless declared complete), as a method mutated an argument."""
@@ -295,24 +443,26 @@ class LiveSession:
             again = None
         if again is None or not pickles.are_equal(again, saved, outside):
             self._run.diverge(
-                f"{self._method(self._begun[number])} gave another reply when it was called again. "
+                f"{self._method(self._begun[number][0])} gave another reply when it was called again. "
                 f"It was called again because {self.rerun}"
             )
 
-    def _taken(self, last_reply: Any) -> Session:
-        """Return the calls finished since the last export, together with the state after them."""
-        new = [number for number in range(len(self._begun)) if number not in self._expected]
-        replies, arguments = [], tuple(self._begun[number].arguments for number in new)
-        for number in new:
-            reply = self._replies[number]
-            replies.append((self._begun[number].signature, deltas.encode(reply, self._last_reply)))
-            self._last_reply = reply
+    def _save(self, last_reply: Any) -> None:
+        """Queue the calls finished since the last export, together with the state after them."""
+        calls = []
+        for number, (call, began_ms) in enumerate(self._begun):
+            if number not in self._expected:
+                ended = self._replies[number]
+                delta = PickleDelta(binary_deltas.encode(ended.pickled, self._last_reply))
+                reply, self._last_reply = delta.as_reply(raised=ended.raised), ended.pickled
+                entry = session_entry(0, self.name, call.signature, call.arguments, reply)
+                calls.append(NewCall(entry, call.request, began_ms, ended.ended_ms))
         self._begun, self._replies, self._expected = [], {}, {}
-        self._calls += len(new)
+        self._calls += len(calls)
         states = () if self.rerun else self._exported(last_reply)
-        return Session(tuple(replies), arguments, states, self.rerun)
+        self._run.append(calls, self.name, SessionStates(states, self.rerun))
 
-    def _exported(self, last_reply: Any) -> tuple[State, ...]:
+    def _exported(self, last_reply: Any) -> tuple[SessionState, ...]:
         """Return the current state as a delta, or an empty tuple if it cannot be saved."""
         try:
             self._check_that_nothing_is_shared()
@@ -320,8 +470,12 @@ class LiveSession:
         except Exception as reason:  # noqa: BLE001  user classes may raise anything
             self._distrust(str(reason))
             return ()
-        delta, self._last_state = deltas.encode(export.data, self._last_state), export.data
-        return (State(self._calls, delta, export.fingerprint, export.has_reply, export.untouched),)
+        delta, self._last_state = binary_deltas.encode(export.data, self._last_state), export.data
+        return (
+            SessionState(
+                self._calls, delta, export.fingerprint, export.has_reply, export.untouched
+            ),
+        )
 
     def _check_that_nothing_is_shared(self) -> None:
         """Raise `Untrusted` if another session shares a mutable attribute with this one.
@@ -334,7 +488,7 @@ class LiveSession:
             if shared := mine.keys() & other.holder.mutable_parts().keys():
                 reason = f"{mine[shared.pop()]!r} is shared with another session"
                 other._distrust(reason)
-                self._run.changes.append(Moved(other.name, Session(rerun=reason)))
+                self._run.append([], other.name, SessionStates(rerun=reason))
                 raise Untrusted(reason)
 
     def _distrust(self, reason: str) -> None:
@@ -350,7 +504,7 @@ class LiveSession:
 
     def _method(self, call: SessionCall) -> str:
         """Return "Class.method" for use in a message."""
-        return f"{self.holder.kind}.{call.signature.partition(':')[0]}"
+        return f"{self.holder.kind}.{call.method}"
 
 
 def _warn_of_unsaved_reply(outcome: Outcome, error: Exception) -> None:

@@ -24,7 +24,7 @@ from quiesce.participants.local.playing import (
     playing_here,
 )
 from quiesce.participants.local.run import LiveSession, Outcome, SessionCall
-from quiesce.participants.local.states import SessionState
+from quiesce.participants.local.states import StateExporter
 
 C = TypeVar("C", bound=type)
 Function = Callable[..., Any]
@@ -136,7 +136,7 @@ class _Options:
         names = ("__init__", *self.methods) if self.leave_out else ()
         signatures = [inspect.signature(getattr(type(instance), name)) for name in names]
         parameters = {name for signature in signatures for name in signature.parameters}
-        state = SessionState(
+        state = StateExporter(
             Holder(holder, self.leave_out), outside, parameters, is_loops_own=holder is not instance
         )
         playing.run.open_session(state, digest([BRANCH.get(), made_of], "arguments"))
@@ -194,6 +194,14 @@ class _Arguments:
             if self.as_json[name] is None and _is_compared_by_value(type(value))
         }
 
+    def as_request(self) -> bytes:
+        """Return the arguments as a JSON object, with the class name of each that is not JSON."""
+        members = (
+            f"{json.dumps(name)}: {text or json.dumps(f'[{type(self._values[name]).__name__}]')}"
+            for name, text in self.as_json.items()
+        )
+        return f"{{{', '.join(members)}}}".encode()
+
     def find_changed(self) -> str:
         """Return the name of an argument that has changed since the call began, or ""."""
         now = _Arguments(self._values, self._holder)
@@ -228,7 +236,7 @@ class _Method:
         if CURRENT.get(None):  # a pool thread's context would leak it into other rollouts
             BRANCH.set(digest([BRANCH.get(), session.name, key], "call"))
         data = digest(given.digests, "arguments") if given.digests else ""
-        call = SessionCall(key, data, is_compared=None not in given.as_json.values())
+        call = SessionCall(key, data, None not in given.as_json.values(), given.as_request())
         return _Call(playing, session, call, given, session.replayed(call))
 
     def arguments(self, args: Any, kwargs: Any, holder: object) -> _Arguments:

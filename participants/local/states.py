@@ -169,7 +169,7 @@ class Export:
     untouched: tuple[str, ...] = ()
 
 
-class SessionState:
+class StateExporter:
     """Pickles, restores and verifies the state of one session.
 
     Args:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from attrs import evolve, frozen
 
 from quiesce.participants.local.catch_up import Schedule
-from quiesce.participants.local.history import UNKNOWN_VERSION, History, Label
+from quiesce.participants.local.history import UNKNOWN_VERSION, Label, LocalHistory
 
 
 @frozen
@@ -22,12 +22,14 @@ class Provenance:
         rolled_back: 1 if those weights are newer than the checkpoint of a restore, otherwise 0.
         restored_at: For each restore of the rollout, how many of these calls were made before it.
         started_over: Why the rollout's saved calls were last dropped, or "" if they never were.
+        shared_turns: For a fork, how many of these calls it took from its parent.
     """
 
     policy_version: tuple[int, ...]
     rolled_back: tuple[int, ...]
     restored_at: tuple[int, ...]
     started_over: str
+    shared_turns: int = 0
 
     @property
     def restored(self) -> bool:
@@ -78,7 +80,7 @@ class PolicyVersions:
         oldest = self._last_noted(step)
         self.by_step = {at: version for at, version in self.by_step.items() if at >= oldest}
 
-    def provenance(self, history: History, calls: Sequence[str]) -> Provenance:
+    def provenance(self, history: LocalHistory, calls: Sequence[str]) -> Provenance:
         """Return the policy versions, rollback flags and restore points of these calls."""
         labels = [history.labels.get(call, Label()) for call in calls]
         return Provenance(
@@ -86,6 +88,7 @@ class PolicyVersions:
             tuple(int(label.rolled_back) for label in labels),
             tuple(sum(one.restores <= n for one in labels) for n in range(history.restores)),
             history.started_over,
+            history.journal.forks[-1].turns if history.journal.forks else 0,
         )
 
     def _last_noted(self, step: int) -> int:
@@ -93,7 +96,7 @@ class PolicyVersions:
         return max((at for at in self.by_step if at <= step), default=step)
 
 
-def with_rollback(history: History, version: int) -> History:
+def with_rollback(history: LocalHistory, version: int) -> LocalHistory:
     """Return the history with calls newer than this version marked as rolled back."""
     newer = {call: one for call, one in history.labels.items() if one.policy_version > version}
     marked = {call: evolve(label, rolled_back=True) for call, label in newer.items()}

@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from attrs import define, evolve, field, frozen
@@ -20,7 +21,8 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Fence, LogAccess
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.local.catch_up import Schedule, group_of
-from quiesce.participants.local.history import History
+from quiesce.participants.local.history import LocalHistory
+from quiesce.participants.local.records import history_of, name_in
 from quiesce.storage.disk import durable
 
 log = logger("quiesce.local")
@@ -158,7 +160,7 @@ class Entry:
     Attributes:
         forgotten: Groups to remove from the schedule.
         dropped: Rollouts to remove from the histories and the schedule.
-        replaced: Complete histories, which replace any earlier ones.
+        replaced: Complete histories in their stored form, which replace any earlier ones.
         continued: Additions to existing histories.
         unfinished: Rollouts that are being played.
         finished: Rollouts that have ended, in order.
@@ -167,8 +169,8 @@ class Entry:
 
     forgotten: list[str] = field(factory=list)
     dropped: list[str] = field(factory=list)
-    replaced: list[History] = field(factory=list)
-    continued: list[History] = field(factory=list)
+    replaced: list[Any] = field(factory=list)
+    continued: list[Any] = field(factory=list)
     unfinished: list[str] = field(factory=list)
     finished: list[str] = field(factory=list)
     schedule: Schedule | None = None
@@ -178,7 +180,7 @@ class Entry:
 class Cut:
     """Everything that a snapshot taken at one position of the log would contain."""
 
-    histories: list[History]
+    histories: list[LocalHistory]
     schedule: Schedule
     position: bytes
 
@@ -221,9 +223,9 @@ class _State:
         for group in entry.forgotten:
             self._consumed.pop(group, None)
         self._drop(entry.dropped)
-        self._histories.update((history.name, history) for history in entry.replaced)
-        for gained in entry.continued:
-            self._histories[gained.name] = self._histories[gained.name].followed_by(gained)
+        self._histories.update((name_in(record), history_of(record)) for record in entry.replaced)
+        for record in entry.continued:
+            self._histories[name_in(record)] = history_of(record, self._histories[name_in(record)])
         self._unfinished.update(entry.unfinished)
         self._finished.update(dict.fromkeys(entry.finished))
         if entry.schedule is not None:

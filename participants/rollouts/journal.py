@@ -11,8 +11,9 @@ import ctypes
 import gc
 import itertools
 import os
+import time
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Generic, NamedTuple, Self, TypeVar
+from typing import Generic, Literal, NamedTuple, Self, TypeVar
 
 from attrs import evolve, field, frozen
 
@@ -51,6 +52,8 @@ def untrack(*records: object) -> None:
 # The journal, which is the ordered record of a rollout's calls and events that a run replays.
 
 
+# What plays the rollout: a loop in an agent server, a program, or a loop in the trainer's process.
+Kind = Literal["loop", "program", "local"]
 STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent's process
 REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds of events
 SEED_BYTES = 32
@@ -87,8 +90,10 @@ class Entry:
         abandoned: The loop stopped waiting for the call, and never receives its outcome.
         no_turn: The policy server returned a success status but named no row (W35).
         asked: For a program's model call, what is new in its request.
-        request: For a loop's call, the request body as a patch, or empty if it was not recorded. It
+        request: The request body as a patch, or empty if it was not recorded or is in `asked`. It
             is stored for reading; replay compares `digest` instead.
+        times_ms: When the call began and, if it has, when it ended, on the rollout's clock. It is
+            empty for an agent server's loops, whose events have the times.
     """
 
     number: int
@@ -105,6 +110,7 @@ class Entry:
     no_turn: bool = False
     asked: str = ""
     request: RequestPatch = ()
+    times_ms: tuple[int, ...] = ()
 
     @property
     def committed(self) -> bool:
@@ -291,6 +297,7 @@ class Record(History[Entry]):
     forks: tuple[Fork, ...] = ()
     resumptions: tuple[Resumption, ...] = ()
     earlier: tuple[Entry, ...] = field(default=(), eq=False, repr=False)
+    kind: Kind = "loop"
 
     def since(self, before: Self) -> Self | None:
         """Return the part added since `before`, or None if `before` is a different history."""
@@ -312,6 +319,11 @@ class Record(History[Entry]):
         )
 
 
+def new_record(kind: Kind, task: str = "") -> Record:
+    """Return an empty journal, begun now, for a rollout whose clock and randomness are its own."""
+    return Record(Beginning("", 0, time.time_ns() // 1000), task=task, kind=kind)
+
+
 class Journal:
     """A history's calls in the order they were issued, and the events delivered to its loop.
 
@@ -326,7 +338,7 @@ class Journal:
         self._entries, self._events = list(record.entries), list(record.events)
         untrack(*record.entries, *[entry.outcome for entry in record.entries], *record.events)
         self.addresses, self.task, self.forks = record.addresses, record.task, record.forks
-        self.resumptions = record.resumptions
+        self.resumptions, self.kind = record.resumptions, record.kind
         self.heard = 0  # events delivered to this run so far
         # The number of entries before the first model call in flight, and the turns among them.
         # They are cached so that each turn does not scan all earlier ones.
@@ -491,7 +503,7 @@ class Journal:
         return Record(
             self.beginning, entries, events, dict(self.reads),
             addresses=self.addresses, task=self.task, forks=self.forks,
-            resumptions=self.resumptions,
+            resumptions=self.resumptions, kind=self.kind,
         )  # fmt: skip
 
     def committed(self) -> list[Entry]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from attrs import asdict, evolve, frozen
@@ -46,13 +46,16 @@ class ProgramJournal(Journal):
 
     Unlike an agent loop, a program need not repeat its calls in order, so `RecordedHistory` looks
     them up. The constructor raises ValueError if the record's requests do not fit together.
+
+    Args:
+        elapsed_s: Returns the time on the rollout's clock.
     """
 
-    def __init__(self, record: Record) -> None:
+    def __init__(self, record: Record, elapsed_s: Callable[[], float] = lambda: 0.0) -> None:
         # A call without a reply is repeated as a new entry, with the same call id if that is free.
         entries = [evolve(e, abandoned=True) if e.outcome is None else e for e in record.entries]
         super().__init__(evolve(record, entries=tuple(entries)))
-        self.left = 0
+        self.left, self._elapsed_s = 0, elapsed_s
         answered = [call_number(e.call) for e in entries if e.call and e.outcome is not None]
         self._calls = max(answered, default=0)
         self._asked: dict[int, RequestDelta] = {}
@@ -62,6 +65,19 @@ class ProgramJournal(Journal):
             if entry.call is not None:
                 where = f"the request of {entry.call}"
                 self._note(entry.number, strict.read(RequestDelta, json.loads(entry.asked), where))
+
+    def _timed(self, entry: Entry) -> Entry:
+        """Add the present time to the entry, as its beginning or as its end."""
+        return evolve(entry, times_ms=(*entry.times_ms, round(1000 * self._elapsed_s())))
+
+    def _put(self, entry: Entry) -> None:
+        has_ended = entry.outcome is not None and len(entry.times_ms) == 1
+        super()._put(self._timed(entry) if has_ended else entry)
+
+    def begin_command(self, digest: str) -> Entry:
+        """Add an entry for a shell command that is about to run."""
+        self._put(entry := self._timed(self.issue(SHELL, "RUN", "", digest, model=False)))
+        return entry
 
     def ask(self, policy: str, request: Request, *, nested: bool) -> Entry:
         """Add an entry for a new model call."""
@@ -74,7 +90,7 @@ class ProgramJournal(Journal):
         asked = RequestDelta(after, kept, items, head, request.tools, nested)
         entry = self.issue(policy, "POST", request.path, request.key, model=True)
         said = asdict(asked, recurse=False)
-        entry = evolve(entry, asked=json.dumps(said, separators=(",", ":")))
+        entry = evolve(self._timed(entry), asked=json.dumps(said, separators=(",", ":")))
         self._put(entry)
         self._note(entry.number, asked)
         return entry

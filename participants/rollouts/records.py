@@ -21,6 +21,7 @@ from quiesce.participants.rollouts.journal import (
     Event,
     Failure,
     Fork,
+    Kind,
     Reads,
     Record,
     Resumption,
@@ -42,6 +43,7 @@ def record_of(record: Record) -> dict[str, Any]:
     begun, entries = record.beginning, record.earlier + record.entries
     return {
         "version": VERSION,
+        "kind": record.kind,
         "beginning": [begun.seed, begun.at_us, begun.wall_us],
         "entries": [_entry_record(entry, entries) for entry in record.entries],
         "events": [(e.kind, e.number, e.issued, e.at_us, e.wall_us) for e in record.events],
@@ -61,7 +63,7 @@ def _entry_record(entry: Entry, entries: Sequence[Entry]) -> dict[str, Any]:
         "route": entry.route,
         "digest": entry.digest,
     }
-    for name in ("call", "attempt_index", "abandoned", "no_turn", "asked"):
+    for name in ("call", "attempt_index", "abandoned", "no_turn", "asked", "times_ms"):
         if value := getattr(entry, name):
             record[name] = value
     if entry.row is not None:
@@ -134,6 +136,8 @@ def journal_of(
             saved.forks,
             saved.resumptions,
             earlier,
+            # Earlier releases stored no kind. Of their rollouts, only programs have no seed.
+            saved.kind or ("loop" if seed else "program"),
         )
     except (msgspec.ValidationError, ValueError) as problem:
         raise ValueError(f"a journal: {problem}") from None
@@ -220,6 +224,7 @@ class _Entry(Struct, gc=False):
     no_turn: bool = False
     asked: str = ""
     request: tuple[int | str | _Range, ...] = ()
+    times_ms: tuple[int, ...] = ()
 
     def made(self, number: int, outcomes: _Outcomes) -> Entry:
         """Build the `Entry`, resolving its outcome and excerpts against `outcomes`."""
@@ -228,7 +233,7 @@ class _Entry(Struct, gc=False):
         return Entry(
             number, self.server, self.method, route, self.digest, self.call, outcomes.get(number),
             self.attempt_index, self.row, self.revision, self.abandoned, self.no_turn, self.asked,
-            tuple(request),
+            tuple(request), self.times_ms,
         )  # fmt: skip
 
 
@@ -243,3 +248,4 @@ class _Journal(Struct, gc=False):
     task: str = ""
     forks: tuple[Fork, ...] = ()
     resumptions: tuple[Resumption, ...] = ()
+    kind: Kind | None = None

@@ -1,44 +1,58 @@
-"""Describes a branch, which is a run that starts from a truncated journal.
-
-A branch must first align its sessions, that is, bring them to where that journal ends (B3).
-"""
+"""The plan by which a run continues a recorded history."""
 
 from __future__ import annotations
 
-from attrs import frozen
+from typing import Literal
 
-from quiesce.participants.rollouts.journal import Journal
+from attrs import evolve, field, frozen
+
+from quiesce.participants.rollouts.journal import Journal, Record, cut
+
+MAX_GO_BACKS = 3  # a loop whose replay keeps diverging starts over
 
 
-@frozen
-class Branch:
-    """Why a run starts with a journal that its sessions do not match.
+@frozen(kw_only=True)
+class ResumePlan:
+    """Everything that distinguishes a fresh, restored, recovered, forked or rewound run.
 
     Attributes:
-        is_fork: The run is a fork, and not only a run that went back after diverging.
-        servers: The servers whose sessions have to be aligned.
-        went_back: How many times its replay has diverged.
+        cause: Why the run continues a history, as its journal will note, or "" if it is fresh.
+        journal: The calls to replay, or None to begin with an empty journal.
+        sessions: "trust" if the tool sessions match that journal. "rebuild_on_demand" if a server
+            may have lost one. "rebuild_first" if some are ahead of the journal or belong to
+            another rollout, so that no new call may be sent until they are rebuilt (B3).
+        stale_sessions: For "rebuild_first", the servers of those sessions.
+        go_backs_left: How often a replay that diverges may continue from its last matching call.
+            At 0, the rollout starts over instead.
+        is_fork: The journal comes from another rollout, so the run cannot start over.
     """
 
-    is_fork: bool
-    servers: frozenset[str]
-    went_back: int = 0
+    cause: Literal["", "restored", "recovered", "forked"] = ""
+    journal: Record | None = field(default=None, repr=False)
+    sessions: Literal["trust", "rebuild_on_demand", "rebuild_first"] = "trust"
+    stale_sessions: frozenset[str] = frozenset()
+    go_backs_left: int = 0
+    is_fork: bool = False
 
     @classmethod
-    def of_fork(cls, journal: Journal) -> Branch:
-        """Return a new fork's branch, listing the servers whose sessions the journal changed."""
-        return cls(True, frozenset(_mutated(journal)))
+    def of_fork(cls, journal: Record, go_backs_left: int) -> ResumePlan:
+        """Return the plan of a new fork, which has none of the sessions that its journal used."""
+        return cls(
+            cause="forked", journal=journal, sessions="rebuild_first", is_fork=True,
+            stale_sessions=frozenset(_revisions(Journal(journal))), go_backs_left=go_backs_left,
+        )  # fmt: skip
 
-    def back(self, whole: Journal, agreed: Journal) -> Branch:
-        """Return the branch that results from truncating the journal `whole` to `agreed`."""
-        kept = _mutated(agreed)
-        ahead = {name for name, revision in _mutated(whole).items() if revision != kept.get(name)}
-        return Branch(self.is_fork, self.servers | ahead, self.went_back + 1)
+    def going_back(self, diverged: Journal) -> ResumePlan:
+        """Return the plan that keeps only the calls and events that a replay has matched (B2)."""
+        matched = cut(diverged.record(), diverged.issued, diverged.heard)
+        kept = _revisions(Journal(matched))
+        ahead = {name for name, last in _revisions(diverged).items() if last != kept.get(name)}
+        return evolve(
+            self, journal=matched, sessions="rebuild_first",
+            stale_sessions=self.stale_sessions | ahead, go_backs_left=self.go_backs_left - 1,
+        )  # fmt: skip
 
 
-NO_BRANCH = Branch(False, frozenset())
-
-
-def _mutated(journal: Journal) -> dict[str, int]:
+def _revisions(journal: Journal) -> dict[str, int]:
     """Return the revision of each server whose session the journal has changed."""
     return {server: revision for server, revision in journal.revisions.items() if revision}

@@ -17,6 +17,7 @@ import signal
 import sys
 import traceback
 import zlib
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial, wraps
@@ -28,12 +29,13 @@ from unittest import mock
 
 from attrs import evolve, frozen
 
-from quiesce.participants.local import deltas, pickles
+from quiesce.participants.local import pickles
 from quiesce.participants.local.catch_up import Schedule
-from quiesce.participants.local.history import Change, History, Moved, Session
+from quiesce.participants.local.history import Appended, Change, LocalHistory, Truncated
 from quiesce.participants.local.history_store import HistoryStore
 from quiesce.participants.local.playing import play
 from quiesce.participants.local.run import LiveSession, SessionCall
+from quiesce.participants.rollouts.pickled import pickles_in
 
 T = TypeVar("T")
 Loop = Callable[[], Awaitable[Any]]
@@ -49,39 +51,39 @@ class Played:
     """The record of one run.
 
     Attributes:
-        cuts: The sessions as a snapshot would have saved them after each of their calls.
+        cuts: The history after each call of a session.
         result: The loop's pickled result.
         new_calls: How many recorded calls were made instead of replayed.
         rerun: Whether saved calls of a session were made again.
     """
 
-    history: History
-    cuts: list[dict[str, Session]]
+    history: LocalHistory
+    cuts: list[LocalHistory]
     result: bytes
     new_calls: int
     rerun: bool
 
 
-class Recorder(HistoryStore):
+class CutRecorder(HistoryStore):
     """A store for one rollout that records every state of its sessions."""
 
-    def __init__(self, saved: History | None) -> None:
+    def __init__(self, saved: LocalHistory | None) -> None:
         super().__init__(catch_up_timeout_s=1.0)
         self._take([saved] if saved else [], Schedule())
-        self.cuts: list[dict[str, Session]] = []
+        self.cuts: list[LocalHistory] = []
         self.new_calls = 0
 
     @property
-    def history(self) -> History:
+    def history(self) -> LocalHistory:
         """The current history of the only rollout."""
         return self._histories[NAME]
 
     async def add(self, name: str, changes: Sequence[Change]) -> None:
-        """Apply the changes one by one, copying the sessions into `cuts` whenever one changes."""
+        """Apply the changes one by one, noting the history whenever a session changes."""
         for change in changes:
             await super().add(name, [change])
-            if isinstance(change, Moved):
-                self.cuts.append(dict(self.history.sessions))
+            if isinstance(change, Appended) and change.session:
+                self.cuts.append(self.history)
 
     async def ask(self, name: str, changes: Sequence[Change], call: str = "") -> bool:
         """Count a call that is made instead of replayed, and return whether it may proceed."""
@@ -137,11 +139,11 @@ class SharedGenerators:
         mock.patch.object(LiveSession, "begin", seeded).start()
 
 
-def run(loop: Loop, saved: History | None) -> Played:
+def run(loop: Loop, saved: LocalHistory | None) -> Played:
     """Play the loop to its end, from `saved` or from scratch, and return the record of the run."""
 
     async def main() -> Played:
-        keeper = Recorder(saved)
+        keeper = CutRecorder(saved)
         result = pickles.dumps(await play(keeper, GROUP, 0, loop), {})
         rerun = keeper.counts()["sessions_rerun"] > 0
         return Played(keeper.history, keeper.cuts, result, keeper.new_calls, rerun)
@@ -193,26 +195,42 @@ def judge(whole: Played, again: Played) -> tuple[str, str]:
     if again.history.started_over:
         return "started over", again.history.started_over
     problem = next(_other_replies(whole.history, again.history), "")
-    if not problem and again.new_calls > whole.new_calls - len(whole.history.calls):
+    if not problem and again.new_calls > whole.new_calls - whole.history.call_count:
         problem = "the model gets a request that the undisturbed run did not send"
     if problem := problem or _difference("the result", again.result, whole.result):
         return "wrong", problem
-    reasons = [session.rerun for session in again.history.sessions.values() if session.rerun]
+    reasons = [saved.rerun for saved in again.history.states.values() if saved.rerun]
     return "exact", f"its calls were made again, because {reasons[0]}" if again.rerun else ""
 
 
-def _other_replies(whole: History, again: History) -> Iterator[str]:
+def _with_sessions_of(cut: LocalHistory, whole: LocalHistory) -> LocalHistory:
+    """Return `whole` with all its recorded calls, but its sessions as they were at `cut`."""
+    calls = cut.session_calls
+    truncated = whole.after(Truncated(name, len(calls.get(name, ()))) for name in whole.states)
+    return evolve(truncated, states=cut.states)
+
+
+def _session_replies(history: LocalHistory) -> dict[str, list[tuple[str, bytes]]]:
+    """Return the signature and the pickled reply of each call, by session."""
+    by_session = defaultdict[str, list[tuple[str, bytes]]](list)
+    for entry, pickled in pickles_in(history.journal):
+        if entry.call is None and pickled is not None:
+            by_session[entry.server].append((entry.digest.partition(" ")[0], pickled))
+    return by_session
+
+
+def _other_replies(whole: LocalHistory, again: LocalHistory) -> Iterator[str]:
     """Describe each session call that differs between the uninterrupted and the restored run."""
-    for name, session in whole.sessions.items():
-        kind, ours, theirs = name.partition(":")[0], b"", b""
-        replies = again.sessions.get(name, Session()).replies
-        for number, (call, delta) in enumerate(session.replies):
+    restored = _session_replies(again)
+    for name, expected in _session_replies(whole).items():
+        kind, replies = name.partition(":")[0], restored.get(name, [])
+        for number, (call, pickled) in enumerate(expected):
             what = f"call {number + 1}, {kind}.{call.partition(':')[0]},"
             if number >= len(replies) or replies[number][0] != call:
                 yield f"{what} is not made as in the undisturbed run"
                 return
-            ours, theirs = deltas.decode(replies[number][1], ours), deltas.decode(delta, theirs)
-            if problem := _difference(f"the reply of {what}", ours, theirs, is_reply=True):
+            reply = replies[number][1]
+            if problem := _difference(f"the reply of {what}", reply, pickled, is_reply=True):
                 yield problem
 
 
@@ -255,17 +273,17 @@ def main() -> None:
     if not whole.history.calls and not whole.cuts:
         sys.exit("The loop saves nothing. Use `recorded` and `checkpointed` in it.")
 
-    def restored(sessions: dict[str, Session]) -> tuple[str, str]:
-        """Finish the loop from these saved sessions, and return the verdict and its reason."""
+    def restored(cut: LocalHistory) -> tuple[str, str]:
+        """Finish the loop from the sessions of this cut, and return the verdict and its reason."""
         generators.control(is_seeded=is_seeded)
         # All model replies are recorded, so a run that sends a new request has diverged.
-        return judge(whole, run(loop, evolve(whole.history, sessions=sessions)))
+        return judge(whole, run(loop, _with_sessions_of(cut, whole.history)))
 
     verdicts = []
-    for sessions in whole.cuts or [{}]:
-        calls = sum(len(session.replies) for session in sessions.values())
+    for cut in whole.cuts or [whole.history]:
+        calls = sum(map(len, cut.session_calls.values()))
         try:
-            verdicts.append((calls, *in_fork(partial(restored, sessions), limit_s)))
+            verdicts.append((calls, *in_fork(partial(restored, cut), limit_s)))
         except RunFailed as failure:
             verdicts.append((calls, "wrong", f"the restored loop failed: {failure}"))
     path.write_text(json.dumps(verdicts))

@@ -36,10 +36,12 @@ from quiesce.participants.gym.servers.resource.request_log import (
 from quiesce.participants.gym.servers.runs import saved as agents
 from quiesce.participants.gym.servers.runs.rollout_states import RetainedResult
 from quiesce.participants.histories.forking import ForkPoint
-from quiesce.participants.histories.found import Kind, StoredHistory, generated
+from quiesce.participants.histories.found import StoredHistory, generated
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.local import records as local_records
 from quiesce.participants.local.catch_up import group_of
+from quiesce.participants.local.exchange import exported
+from quiesce.participants.rollouts.journal import Kind
 from quiesce.participants.transfer_queue.contents import CHECKPOINT
 from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from quiesce.storage.format import names
@@ -296,15 +298,15 @@ class _Snapshot:
         self._found[name] = evolve(found, history=evolve(found.history, **of_history))
 
     def _local(self, part: SavedPart) -> Iterator[StoredHistory]:
-        """Yield the local rollouts. Their replies are pickles, so they are only counted."""
+        """Yield the local rollouts, without unpickling anything."""
         stored, schedule = local_records.read(part)
         ended = set(schedule.finished)
         for played in stored.histories.values():
             finished, claimed = played.name in ended, group_of(played.name) in schedule.consumed
             yield self._new(
-                history=History(rollout_id=played.name, finished=finished),
+                history=exported(played, finished=finished),
                 state="claimed" if claimed else "finished" if finished else "running",
-                kind="local", turns=len(played.calls),
+                kind="local", turns=played.call_count,
             )  # fmt: skip
 
 

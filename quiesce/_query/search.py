@@ -128,8 +128,9 @@ class Search:
         depth: Depth = "figures" if brief else "rows" if self._forkable else "journal"
         kept, saved = run.kept and archive_files.load(run.kept, self._warn, depth), run.saved
         if kept and saved:
+            sessions = saved.history.sessions or kept.history.sessions
             return evolve(
-                kept, history=evolve(kept.history, sessions=saved.history.sessions),
+                kept, history=evolve(kept.history, sessions=sessions),
                 state=saved.state, reason=saved.reason, incarnation=saved.incarnation,
             )  # fmt: skip
         return kept or saved

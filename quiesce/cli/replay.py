@@ -13,7 +13,7 @@ import sys
 import textwrap
 import unicodedata
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from difflib import SequenceMatcher
 from fnmatch import fnmatchcase
 from itertools import zip_longest
@@ -24,14 +24,15 @@ from attrs import asdict, define, field
 from quiesce._query.locations import OK, REFUSED, USAGE, Failed
 from quiesce.cli.command import Command, duration_s, print_problem, print_result
 from quiesce.cli.finding import add_source, search
-from quiesce.fsm.ports.importing import import_object, missing_extra
+from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.logs import logger, plain
 from quiesce.participants.testing.differences import first_difference
 from quiesce.participants.testing.replay_check import verdict as outcomes
-from quiesce.participants.testing.replay_check.verdict import SKIPPED, Act, Verdict
+from quiesce.participants.testing.replay_check.verdict import SKIPPED, Act, Verdict, skipped
 
 if TYPE_CHECKING:
     from quiesce.participants.histories.found import StoredHistory
+    from quiesce.participants.rollouts.journal import Kind
 
 PROGRESS_EVERY = 500  # rollouts
 MAX_TIMEOUTS = 3  # a loop that hangs in one rollout may hang in thousands
@@ -47,7 +48,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
         "--loop",
         required=True,
         metavar="MODULE:NAME",
-        help="the agent's loop or its AgentServer; also path/to/file.py:NAME",
+        help="the agent: a function, a CommandAgent, or its server; also path/to/file.py:NAME",
     )
     parser.add_argument("--agent", metavar="NAME", help="only the rollouts of this agent server")
     parser.add_argument(
@@ -71,7 +72,7 @@ def _run(given: argparse.Namespace) -> int:
         raise Failed(str(missing_extra("quiesce replay", "server", error)), USAGE) from None
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
         with _loops_output_aside():
-            report = runner.run(_replayed(given, _loop_of(given.loop)))
+            report = runner.run(_replayed(given, _agents_of(given.loop)))
         width = shutil.get_terminal_size((100, 24)).columns
         print_result(given, report.facts(), report.lines(given.loop, width, every=given.all))
         if not report.replayed:
@@ -82,27 +83,36 @@ def _run(given: argparse.Namespace) -> int:
         return code
 
 
-def _loop_of(name: str) -> Any:
-    """Import the agent loop or agent server that --loop names. Raises `Failed`."""
-    from quiesce.jobs.agents import loop_of
-    from quiesce.participants.testing.replay_check.check import loop_or_server
+def _agents_of(name: str) -> dict[Kind, Any]:
+    """Import what --loop names, and return the agent for each kind of rollout. Raises `Failed`."""
+    from quiesce.jobs.agents import CommandAgent, loop_of, program_options
+    from quiesce.participants.gym.servers.program.server import ProgramServer
+    from quiesce.participants.sandbox.port import SandboxError
+    from quiesce.participants.testing.replay_check.check import kinds_played_by
 
     try:
-        found = import_object(name)
-    except ValueError as error:
+        found = imported(name)
+        if isinstance(found, CommandAgent):
+            nowhere = {"servers": {"policy": "http://policy.invalid"}, "root": ".", "token": None}
+            found = ProgramServer("agent", **nowhere, **program_options(found))
+    except (ValueError, SandboxError) as error:
         raise Failed(str(error), USAGE) from None
+    agents, problem = dict[Kind, Any](), ""
     try:
-        return loop_or_server(found)
+        agents = dict.fromkeys(kinds_played_by(found), found)
     except TypeError as error:
-        if inspect.isfunction(found):
-            with contextlib.suppress(ValueError):
-                return loop_of(found)  # a function of only the task, as `Job` accepts
-        raise Failed(f"{name}: {error}", USAGE) from None
+        problem = str(error)
+    if "loop" not in agents and inspect.isfunction(found):
+        with contextlib.suppress(ValueError):
+            agents["loop"] = loop_of(found)  # a function of only the task, as `Job` accepts
+    if not agents:
+        raise Failed(f"{name}: {problem}", USAGE)
+    return agents
 
 
-async def _replayed(given: argparse.Namespace, loop: Any) -> Report:
+async def _replayed(given: argparse.Namespace, agents: Mapping[Kind, Any]) -> Report:
     """Replay each selected rollout through the agent loop, and return the report."""
-    from quiesce.participants.testing.replay_check.check import replay, skipped
+    from quiesce.participants.testing.replay_check.check import replay
 
     report = Report()
     for found in _selected(given):
@@ -110,7 +120,8 @@ async def _replayed(given: argparse.Namespace, loop: Any) -> Report:
         if why is None and report.counts["timed_out"] >= MAX_TIMEOUTS:
             why = f"{MAX_TIMEOUTS} others timed out", "Fix the loop, or raise --timeout."
         if why is None:
-            verdict = await replay(found.history, loop, limit_s=given.timeout)
+            agent = agents.get(found.kind) or agents.get("loop") or next(iter(agents.values()))
+            verdict = await replay(found.history, agent, limit_s=given.timeout)
         else:
             verdict = skipped(found.history, *why)
         report.add(verdict, finished=found.history.finished)
@@ -152,13 +163,7 @@ def _unfinished_then_finished(given: argparse.Namespace) -> Iterator[StoredHisto
 
 
 def _why_not(found: StoredHistory) -> tuple[str, str] | None:
-    """Return a reason and advice if the rollout's kind or state rules out a replay."""
-    from quiesce.participants.testing.replay_check.check import PROGRAM
-
-    if found.kind == "program":
-        return PROGRAM
-    if found.kind == "local":
-        return "played in the trainer's process", "Test by restoring a copy of the root."
+    """Return a reason and advice if the rollout's state rules out a replay."""
     if found.state in ("starts_over", "dropped") and not found.history.finished:
         return "not continued by a restore, with any code", "quiesce show says why."
     return None

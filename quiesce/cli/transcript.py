@@ -108,9 +108,6 @@ def missing_calls_note(found: StoredHistory) -> str | None:
     """Return why no calls can be shown, if the history has none and `found` explains that."""
     if found.history.journal.entries:
         return None
-    if found.kind == "local":
-        calls = counted(found.turns or 0, "recorded call")
-        return f"This local rollout has {calls}. Their replies are pickled, so they are not shown."
     if found.state == "reserved":
         return "It had not started when the snapshot was taken."
     if found.state == "starts_over":

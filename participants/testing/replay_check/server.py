@@ -49,6 +49,7 @@ from quiesce.participants.rollouts.journal import (
     Record,
 )
 from quiesce.participants.rollouts.reply import Reply, body_digest
+from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.testing.replay_check.verdict import (
     DIVERGES,
     GOES_ON,
@@ -513,12 +514,12 @@ class ReplayServer(AgentServer):
             expect="continuation", expect_call=None if last is None else last.call, task=task,
         )  # fmt: skip
 
-    def _new_run(self, request: wire.RunRequest, _: SavedRun | None) -> LoopRun:
+    def _new_run(
+        self, request: wire.RunRequest, plan: ResumePlan, _: SavedRun | None = None
+    ) -> LoopRun:
         """Create the run that replays the history, with sleeps shortened."""
         install(sources=self._sources)
-        self._run = ReplayRun(
-            request, self._history.journal, self.gate, self._known.mark_dirty, sources=self._sources
-        )
+        self._run = ReplayRun(request, plan, self.gate, self._known.mark_dirty, sources=self._sources)
         self._run.replays(self._history)
         return self._run
 

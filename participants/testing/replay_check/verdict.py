@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from attrs import field, frozen
 
 from quiesce.fsm.ports.logs import plain
+
+if TYPE_CHECKING:
+    from quiesce.participants.histories.history import History
 
 GOES_ON: Final = "goes_on"
 SAME_RESULT: Final = "same_result"
@@ -83,3 +86,33 @@ class Verdict:
         head = f"{self.rollout_id}: {self.outcome.replace('_', ' ')} {self.point}".rstrip()
         facts = (head, self.cause, self.detail, self.where and f"at {self.where}", self.hint)
         return "\n  ".join(plain(fact) for fact in facts if fact)
+
+
+def skipped(history: History, reason: str, hint: str) -> Verdict:
+    """Return the verdict for a history that cannot be replayed."""
+    name, turns = history.rollout_id, history.turns
+    return Verdict(rollout_id=name, outcome=SKIPPED, turns=turns, cause=reason, hint=hint)
+
+
+def verdict_at(history: History, outcome: Outcome, matched: int, **details: Any) -> Verdict:
+    """Return the verdict for a replay that went wrong after the history's first `matched` calls.
+
+    A turn begins with its model call.
+    """
+    entries = history.journal.entries
+    begins_turn = any(entry.call for entry in entries[matched : matched + 1])
+    return Verdict(
+        rollout_id=history.rollout_id, outcome=outcome, turns=history.turns, call=matched + 1,
+        turn=turns_in(history, matched) + begins_turn, **details,
+    )  # fmt: skip
+
+
+def turns_in(history: History, calls: int) -> int:
+    """Return how many turns are among the history's first `calls` calls."""
+    return sum(entry.committed or entry.given for entry in history.journal.entries[:calls])
+
+
+def timed_out(limit_s: float) -> dict[str, str]:
+    """Return the cause and the hint of a replay that did not end."""
+    cause = f"hangs or spins for more than {limit_s:g} s"
+    return {"cause": cause, "hint": "If the agent is only slow, give it more time."}

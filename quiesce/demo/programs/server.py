@@ -16,6 +16,7 @@ from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.server import Finished, ProgramServer
 from quiesce.participants.gym.servers.runs.rollout_states import SavedRun
 from quiesce.participants.rollouts.program_journal import SHELL
+from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.sandbox.port import SandboxError
 
 if TYPE_CHECKING:
@@ -71,10 +72,12 @@ class AuditedProgramServer(ProgramServer):
 
     witness: CommandListener
 
-    def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> ProgramRun:
+    def _new_run(
+        self, request: wire.RunRequest, plan: ResumePlan, saved: SavedRun | None
+    ) -> ProgramRun:
         """Register a rollout's new run with the command listener, then create it as usual."""
         self.witness.begins(request, saved)
-        return super()._new_run(request, saved)
+        return super()._new_run(request, plan, saved)
 
 
 class CommandListener(socketserver.ThreadingTCPServer):

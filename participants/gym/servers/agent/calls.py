@@ -42,7 +42,6 @@ from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.sse import is_stream, subscribes
 from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply
-from quiesce.participants.rollouts.resume import Branch
 
 log = logger("quiesce.gym.agent")
 
@@ -180,9 +179,9 @@ class OutgoingCalls(Calls):
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by resource server
         self._rebuilding = SessionRebuilder(run, self._until_known) if run.recovering else None
         self._live = run.scheduler.replayed  # calls are sent once this is set
-        if run.branch is not None:
+        if not run.aligned:
             self._live = asyncio.Event()
-            aligning = run.scheduler.loop.create_task(self._align(run.branch), context=Context())
+            aligning = run.scheduler.loop.create_task(self._align(), context=Context())
             self._tasks[ALIGNING] = aligning
 
     def remember(self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes) -> None:
@@ -232,7 +231,7 @@ class OutgoingCalls(Calls):
         if not self._run.aligned:
             self._run.leave(ALIGNING)
 
-    async def _align(self, branch: Branch) -> None:
+    async def _align(self) -> None:
         """Bring a branch's sessions to where its journal ends, once the replay is over (B3).
 
         This happens before any new call is sent, so that an impossible fork costs no generation.
@@ -243,7 +242,7 @@ class OutgoingCalls(Calls):
         try:
             if run.scheduler.unrepeatable is not None:
                 raise CannotAlign(f"its loop {run.scheduler.unrepeatable}")
-            for server in sorted(branch.servers):
+            for server in sorted(run.plan.stale_sessions):
                 url = self._neighbours.url_for(server, run.rollout_id, b"/")
                 await self._rebuilding.align(server, url)
         except CannotAlign as problem:

@@ -24,7 +24,7 @@ from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.event_loop import make_run_aware
 from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.rollouts.journal import Entry, Journal, Record
-from quiesce.participants.rollouts.resume import NO_BRANCH, Branch
+from quiesce.participants.rollouts.resume import ResumePlan
 
 ALIGNING = -1  # a pseudo call number, in flight until a branch's sessions match its journal
 PARKED_AT = (GATE, STATELESS)
@@ -33,10 +33,6 @@ REST_PAUSES_S = (0.0, *[0.01] * 100, *[1.0] * 30)
 
 class LoopRun(Run):
     """A run of an agent loop.
-
-    Args:
-        record: The journal of the saved run to continue, or None for a new rollout.
-        branch: Set if that journal was truncated, so that sessions have to be aligned with it.
 
     Attributes:
         go_back: If set, it is called when the replay diverges, to replace this run with another.
@@ -47,23 +43,21 @@ class LoopRun(Run):
     def __init__(
         self,
         request: wire.RunRequest,
-        record: Record | None,
+        plan: ResumePlan,
         gate: GateView,
         stir: Callable[[str], None],
         *,
         sources: bool = True,
         ahead: WriteAhead | None = None,
-        branch: Branch | None = None,
     ) -> None:
         loop = make_run_aware(asyncio.get_running_loop())
-        super().__init__(request, Journal(record or Record(loop.beginning())), stir)
+        super().__init__(request, plan, Journal(plan.journal or Record(loop.beginning())), stir)
         self._gate, self.ahead = gate, ahead
         self._since_s: dict[int, float] = {}  # when each call in flight left the gate
         self.left_out = False  # a straggler that is left out of the current snapshot
-        self.branch, self.aligned = branch, branch is None
         self.go_back: Callable[[LoopRun, str], object] | None = None
-        if branch is not None:
-            self.recovering, self.under_way[ALIGNING] = True, RESOURCE
+        if not self.aligned:
+            self.under_way[ALIGNING] = RESOURCE
         self.scheduler = self.scheduler_class(
             self.journal,
             loop,
@@ -84,9 +78,7 @@ class LoopRun(Run):
     @property
     def divergence_code(self) -> str:
         """The error code with which the run ends if it diverges or cannot align its sessions."""
-        return (
-            branching.NOT_FORKABLE if (self.branch or NO_BRANCH).is_fork else wire.REPLAY_MISMATCH
-        )
+        return branching.NOT_FORKABLE if self.plan.is_fork else wire.REPLAY_MISMATCH
 
     def diverge(self, detail: str) -> Refused:
         """Cancel the run for a replay mismatch, after `go_back` may have started another."""

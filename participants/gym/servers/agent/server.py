@@ -42,15 +42,11 @@ from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.context import GUARD
 from quiesce.participants.replay.patches import clocks, http_clients, sockets, thread_pools
-from quiesce.participants.rollouts.journal import Journal, Record, cut
-from quiesce.participants.rollouts.json_values import mapping
-from quiesce.participants.rollouts.records import journal_of
-from quiesce.participants.rollouts.resume import NO_BRANCH, Branch
+from quiesce.participants.rollouts.resume import ResumePlan
 
 log = logger("quiesce.gym.agent")
 
 
-MAX_GO_BACKS = 3  # a loop whose replay keeps diverging starts over
 Loop = Callable[[dict[str, Any], httpx.AsyncClient], Awaitable[Any]]
 REPLAY_POLL_S = 0.02
 
@@ -172,33 +168,21 @@ class AgentServer(RunServer[LoopRun]):
                 return
         await app(request.scope, request.receive, send)
 
-    def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> LoopRun:
-        """Create a run that continues `saved`, or begins afresh if that is None."""
-        return self._run_of(request, None if saved is None else saved.record(), None)
-
-    def _new_fork(self, request: wire.RunRequest) -> LoopRun:
-        """Create a run from the parent's journal in the request, or raise Refused."""
-        if self.mode == "restart_only":
+    def _new_run(
+        self, request: wire.RunRequest, plan: ResumePlan, _: SavedRun | None = None
+    ) -> LoopRun:
+        """Create a run that replays the plan's journal, and may go back if it diverges."""
+        if plan.is_fork and self.mode == "restart_only":
             why = f'{self.name} cannot replay its loops (mode="restart_only")'
             raise Refused(branching.NOT_FORKABLE, f"{request.rollout_id}: {why}")
-        try:
-            record = journal_of(mapping(mapping(request.past).get("journal")))
-        except ValueError as problem:
-            raise Refused(wire.BAD_REQUEST, f"past: {problem}") from None
-        return self._run_of(request, record, Branch.of_fork(Journal(record)))
-
-    def _run_of(
-        self, request: wire.RunRequest, record: Record | None, branch: Branch | None
-    ) -> LoopRun:
-        """Create a run that replays `record`, if given, and may go back if it diverges."""
         http_clients.install()  # repeated for each run, because a library may be imported late
         if self._sources:
             clocks.install()
         run = LoopRun(
-            request, record, self.gate.seen_by(request.during_pause), self._known.mark_dirty,
-            sources=self._sources, ahead=self._ahead, branch=branch,
+            request, plan, self.gate.seen_by(request.during_pause), self._known.mark_dirty,
+            sources=self._sources, ahead=self._ahead,
         )  # fmt: skip
-        if request.go_back and record and (branch or NO_BRANCH).went_back < MAX_GO_BACKS:
+        if plan.go_backs_left:
             # The successor must not inherit this run's context, or its loop's changes to the task.
             again = evolve(request, task=deepcopy(request.task))
             context = copy_context()
@@ -212,9 +196,8 @@ class AgentServer(RunServer[LoopRun]):
         its successor takes its run number and responds to its caller.
         """
         whole = run.journal
-        agreed = cut(run.record(), whole.issued, whole.heard)
-        branch = (run.branch or NO_BRANCH).back(whole, Journal(agreed))
-        successor = self._run_of(request, agreed, branch)
+        run.scheduler.save_reads()
+        successor = self._new_run(request, run.plan.going_back(whole))
         successor.journal.note_going_back(whole)
         successor.reply, run.reply = run.reply, successor.reply
         run.scheduler.superseded = True

@@ -85,7 +85,7 @@ class Commands:
             return
         run, body = self._run, bytearray()
         self._room_bytes -= ENTRY_BYTES
-        entry = run.journal.issue(SHELL, "RUN", "", digest, model=False)
+        entry = run.journal.begin_command(digest)
         if not self.in_setup:
             self._saver.commands[entry.number] = name
         try:

@@ -12,13 +12,13 @@ from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.program.saved import SavedProgram, SavePoint
 from quiesce.participants.gym.servers.runs.rollout_states import RETRY, Run, SavedRun
-from quiesce.participants.rollouts.journal import Beginning, Journal, Record
+from quiesce.participants.rollouts.journal import Journal, Record, new_record
 from quiesce.participants.rollouts.program_journal import ProgramJournal
+from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.sandbox.port import State
 
 log = logger("quiesce.gym.program")
 
-_NOTHING = Record(Beginning("", 0, 0))  # a program has its own clock and randomness
 # The reasons for which a stopwatch can be stopped.
 STARTING, HELD, RETRYING = "starting", "held", "retrying"
 
@@ -63,15 +63,24 @@ class ProgramRun(Run):
     journal: ProgramJournal
 
     def __init__(
-        self, request: wire.RunRequest, saved: SavedRun | None, stir: Callable[[str], None]
+        self,
+        request: wire.RunRequest,
+        plan: ResumePlan,
+        saved: SavedRun | None,
+        stir: Callable[[str], None],
     ) -> None:
-        record = _NOTHING if saved is None else saved.record()
-        super().__init__(request, ProgramJournal(record), stir)
-        self.restored, self.stopwatch = self.journal, Stopwatch()
+        record, self.stopwatch = plan.journal or new_record("program"), Stopwatch()
+        super().__init__(request, plan, self._timed_journal(record), stir)
+        self.restored = self.journal
         self.newest: State | None = None
         self.copying: asyncio.Task[None] | None = None
         self._warned = set[str]()
         self._stand(record, saved.point if isinstance(saved, SavedProgram) else None)
+
+    def _timed_journal(self, record: Record) -> ProgramJournal:
+        """Return a journal that dates its calls by the program's active time."""
+        stopwatch = self.stopwatch
+        return ProgramJournal(record, lambda: stopwatch.active_s)
 
     def standing(self) -> SavedRun:
         """Return what a snapshot saves, which is the run as of its last save point."""
@@ -120,7 +129,8 @@ class ProgramRun(Run):
         )
         record = evolve(record, entries=entries)
         # Call ids will be reused, which the policy server allows in a recovery.
-        whole, self.journal, self.recovering = self.journal, ProgramJournal(record), True
+        self.plan = evolve(self.plan, sessions="rebuild_on_demand")
+        whole, self.journal = self.journal, self._timed_journal(record)
         self.journal.note_going_back(whole)
         self._stand(record, point)
 

@@ -16,8 +16,10 @@ import httpx
 from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.gym.protocol import placement, wire
+from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.ends import MODEL_SERVER, SANDBOX, Outage
 from quiesce.participants.gym.servers.hold.part import PartExport, Read
 from quiesce.participants.gym.servers.hold.routes import Route
@@ -42,6 +44,8 @@ from quiesce.participants.gym.servers.runs.rollout_states import GATE, RetainedR
 from quiesce.participants.gym.servers.runs.server import RunServer
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.rollouts.journal import ReplayMismatch
+from quiesce.participants.rollouts.recorder import RECORDERS
+from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import Exit, Launch, Program, Sandbox, SandboxError, State
 from quiesce.storage.folder.location import root_path
@@ -223,14 +227,17 @@ class ProgramServer(RunServer[ProgramRun]):
 
     # -- one run -------------------------------------------------------------------------------
 
-    def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> ProgramRun:
+    def _new_run(
+        self, request: wire.RunRequest, plan: ResumePlan, saved: SavedRun | None
+    ) -> ProgramRun:
         """Create a run that continues `saved`, or begins afresh if that is None."""
+        recorder = RECORDERS["program"]
+        if plan.is_fork:
+            raise Refused(NOT_FORKABLE, f"{request.rollout_id}: {recorder.explain('fork')}")
         if request.go_back:
-            self._warn(
-                'if_diverged="go_back" does nothing for programs. One that diverges tries the next '
-                "way in resume, and then starts over"
-            )
-        return ProgramRun(request, saved, self._known.mark_dirty)
+            instead = "One that diverges tries the next method in resume, and then starts over."
+            self._warn(f"{recorder.explain('go_back')} {instead}")
+        return ProgramRun(request, plan, saved, self._known.mark_dirty)
 
     async def _play(self, run: ProgramRun) -> tuple[Any, str | None]:
         """Start or resume the program, and return its result and its error message."""
@@ -292,7 +299,7 @@ class ProgramServer(RunServer[ProgramRun]):
         """Start the program once and return its result. Raises ReplayMismatch or _Unfaithful."""
         point, own = run.saved.point, OwnLimits.of(self._command_line, run.task)
         contents = point.contents if point else self._new_contents()
-        life = ProgramAttempt(run, way, self._setting, contents, own)
+        life = self._new_attempt(run, way, self._setting, contents, own)
         if way == "handoff" and self._setting.limits.max_turns is None:
             self._warn(
                 "a handoff resets any limit that the program keeps on its turns or cost. If it has "
@@ -318,6 +325,9 @@ class ProgramServer(RunServer[ProgramRun]):
             raise
         finally:
             await self._stop(life.name)
+
+    def _new_attempt(self, *arguments: Any) -> ProgramAttempt:
+        return ProgramAttempt(*arguments)
 
     async def _start_program(
         self, life: ProgramAttempt, launch: Launch, contents: Contents

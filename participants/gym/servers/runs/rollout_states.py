@@ -17,6 +17,7 @@ from quiesce.participants.gym.servers.hold.chunked_records import SavedIncrement
 from quiesce.participants.rollouts.journal import Journal, Record, rewound
 from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.records import record_of
+from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.storage.format.jsontext import canonical
 
 # The places where a call in flight can be. A call that waits at the gate counts as parked (H5).
@@ -33,20 +34,31 @@ class Run:
     """
 
     def __init__(
-        self, request: wire.RunRequest, journal: Journal, stir: Callable[[str], None]
+        self,
+        request: wire.RunRequest,
+        plan: ResumePlan,
+        journal: Journal,
+        stir: Callable[[str], None],
     ) -> None:
         self.rollout_id, self.run, self.lineage = request.rollout_id, request.run, request.lineage
         self.task, self.task_digest = request.task, digest_of(request.task)
         self.journal, self._stir = journal, partial(stir, request.rollout_id)
         self.under_way: dict[int, str] = {}  # the place of each call in flight, by its number
         self.refusal: Refused | None = None  # why it was cancelled, if it was
-        self.recovering, self.with_journal = request.expect == "recovery", request.with_journal
+        self.plan, self.with_journal = plan, request.with_journal
         self.during_pause = request.during_pause
-        self.aligned = True  # whether its sessions match its journal (B3)
+        self.aligned = (
+            plan.sessions != "rebuild_first"
+        )  # whether its sessions match its journal (B3)
         self.kept: SavedRun | None = None  # the state to recover from, once it is suspended
         self.work: asyncio.Task[Any] | None = None  # the task that runs the rollout
         self.reply: asyncio.Future[wire.RunReply] = asyncio.get_running_loop().create_future()
         self.reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
+
+    @property
+    def recovering(self) -> bool:
+        """Whether servers may lack its sessions and calls, or have later ones than its journal."""
+        return self.plan.sessions != "trust"
 
     @property
     def over(self) -> bool:

@@ -31,6 +31,7 @@ from quiesce.participants.gym.servers.http.asgi import (
     read_message,
     serve_non_http,
 )
+from quiesce.participants.gym.servers.runs.resume import expected_state, plan_for, recovered_state
 from quiesce.participants.gym.servers.runs.rollout_states import (
     GATE,
     RESULT,
@@ -38,13 +39,13 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     RolloutState,
     Run,
     SavedRun,
-    digest_of,
     result_of,
 )
 from quiesce.participants.gym.servers.runs.saved import AgentPart
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.rollouts.records import record_of
+from quiesce.participants.rollouts.resume import ResumePlan
 
 R = TypeVar("R", bound=Run)
 Mode = Literal["export", "restart_only"]
@@ -52,7 +53,6 @@ NO_RUN_TOKEN = (
     "POST /run has no token, so that only this host may start rollouts: give the agent server and "
     "the coordinator a run_token"
 )
-RESUMED_AS = {"continuation": "restored", "recovery": "recovered"}  # by `RunRequest.expect`
 MAX_CLOSED = 65_536  # how many ended rollouts are remembered
 CLOSE_TIMEOUT_S = 30.0  # for a cancelled run to end before the next run of its rollout begins
 
@@ -109,13 +109,12 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         return self.gate.capabilities(self.mode, self.isolation, calls=calls)
 
     @abstractmethod
-    def _new_run(self, request: wire.RunRequest, saved: SavedRun | None) -> R:
-        """Create a run that continues `saved`, or begins afresh if that is None."""
+    def _new_run(self, request: wire.RunRequest, plan: ResumePlan, saved: SavedRun | None) -> R:
+        """Create a run that follows the plan, or raise Refused if this server cannot.
 
-    def _new_fork(self, request: wire.RunRequest) -> R:
-        """Raise Refused(not_forkable). A subclass that can fork creates the run instead."""
-        why = f"{self.name} runs programs, whose sandboxes it cannot copy"
-        raise Refused(branching.NOT_FORKABLE, f"{request.rollout_id}: {why}")
+        Args:
+            saved: The saved run that the plan's journal comes from, if any.
+        """
 
     @abstractmethod
     async def _play(self, run: R) -> tuple[Any, str | None]:
@@ -175,7 +174,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             if len(self._tasks) >= limits.RUNS:
                 raise Refused(wire.BUSY, f"{limits.RUNS} runs are under way; start another server")
             if not gate.closed:
-                found = self._found_for(request, known, written)
+                found = self._state_for(request, known, written)
                 if isinstance(found, RetainedResult):
                     return self._hand_out(found, request)
                 return await asyncio.shield(self._start(request, known, found).reply)
@@ -211,12 +210,12 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         older = known if isinstance(known, Run) else None
         if older is not None:
             older.cancel(wire.STALE_ATTEMPT, f"run {request.run} was started")
-        is_fork = saved is None and request.past is not None
-        run = self._new_fork(request) if is_fork else self._new_run(request, saved)
+        plan = plan_for(request, saved)
+        run = self._new_run(request, plan, saved)
         if self._records_requests and not run.journal.task:
             run.journal.task = json.dumps(request.task)  # before its loop can change it
-        if kind := "forked" if is_fork else RESUMED_AS.get(request.expect):
-            run.journal.note_resumption(kind)
+        if plan.cause:
+            run.journal.note_resumption(plan.cause)
         return self._launch(run, older)
 
     def _launch(self, run: R, older: Run | None) -> R:
@@ -232,22 +231,16 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _found_for(
-        self, request: wire.RunRequest, known: RolloutState | None, written: SavedRun | None
+    def _state_for(
+        self, request: wire.RunRequest, known: RolloutState | None, logged: SavedRun | None
     ) -> SavedRun | RetainedResult | None:
-        """Return the state that the run continues from, or None to run from the beginning.
-
-        A recovery prefers this server's own state, then the write-ahead journal, and then the
-        snapshot (L6).
-        """
+        """Return the state that the run continues from, or None to run from the beginning."""
         if request.expect != "recovery":
-            return self._saved_for(request, known)
+            return expected_state(request, known)
         if self.mode == "restart_only" or (isinstance(known, Run) and not known.repeatable):
             raise Refused(wire.RESTART_ONLY, f"{request.rollout_id}: it cannot be replayed")
-        spare = self._recovery_cache.by_rollout.pop(request.rollout_id, None)
-        own = known.kept if isinstance(known, Run) else known
-        best_first = (own, spare) if isinstance(spare, RetainedResult) else (own, written, spare)
-        return next((found for found in best_first if found and _is_of(found, request)), None)
+        in_snapshot = self._recovery_cache.by_rollout.pop(request.rollout_id, None)
+        return recovered_state(request, known, logged, in_snapshot)
 
     def _heed(self, message: recovery.Recall) -> None:
         """Stop calling the lost servers, and drop all rollouts if this one was declared lost."""
@@ -256,26 +249,6 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             for run in self._runs():
                 run.cancel(wire.SERVER_LOST, "its server was declared lost")
             self._forget(list(self._known.entries), over=False)
-
-    @staticmethod
-    def _saved_for(request: wire.RunRequest, known: RolloutState | None) -> SavedRun | None:
-        """Return the saved run that the request expects, or None for a fresh run.
-
-        Raises `Refused` if it is not here, instead of silently starting over (R7).
-        """
-        if request.expect == "fresh":
-            if request.lineage != request.attempt_index:
-                raise Refused(wire.BAD_REQUEST, "a fresh run begins its own lineage")
-            return None
-        if request.expect == "continuation" and isinstance(known, SavedRun):
-            last = known.journal.last_call()
-            call = None if last is None else last.call
-            if (request.expect_call, request.lineage) == (call, known.lineage):
-                if digest_of(request.task) != known.task_digest:
-                    raise Refused(wire.REPLAY_MISMATCH, f"{request.rollout_id}: another task")
-                return known
-        expected = f"{request.expect} {request.expect_call or ''}".rstrip()
-        raise Refused(wire.NO_CONTINUATION, f"{request.rollout_id}: no {expected} here")
 
     async def _execute(self, run: R, older: Run | None) -> None:
         """Wait for `older` to end, run the rollout, and retain and deliver its result."""
@@ -413,13 +386,6 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     def _runs(self) -> list[Run]:
         """Return the runs started in this process, without saved runs and finished results."""
         return [known for known in self._known.entries.values() if isinstance(known, Run)]
-
-
-def _is_of(found: SavedRun | RetainedResult, request: wire.RunRequest) -> bool:
-    """Return whether the state belongs to the history that the request continues."""
-    if isinstance(found, RetainedResult):
-        return found.run.attempt_index >= request.lineage
-    return (found.lineage, found.task_digest) == (request.lineage, digest_of(request.task))
 
 
 def _next_run(known: SavedRun | RetainedResult, incarnation: int) -> SavedRun | RetainedResult:

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce.local import checkpointed, play, recorded
-from quiesce.participants.local import deltas
+from quiesce.participants.rollouts import binary_deltas
 from tests.unit.participants.local.job import Dice, life
 
 
@@ -185,7 +185,7 @@ async def test_replies_that_repeat_the_conversation_do_not_grow_with_its_square(
 def test_a_delta_gives_back_its_bytes(pieces, data):
     old = b"".join(pieces)
     new = b"".join(data.draw(st.lists(st.sampled_from([*pieces, b"new"]))))
-    assert deltas.decode(deltas.encode(new, old), old) == new
+    assert binary_deltas.decode(binary_deltas.encode(new, old), old) == new
 
 
 async def test_a_thread_without_the_context_finds_its_rollout(store):

@@ -1,31 +1,48 @@
-"""Encodes the pickled replies of a rollout's recorded calls, each as a delta to an earlier one.
+"""The replies in a local rollout's journal: pickles, each stored as a delta to an earlier one.
 
 Many model clients return the prompt's ids with every reply. Stored in full, those replies would
-grow with the square of the turns.
+grow with the square of the turns. A recorded call's reply names its base, because such calls are
+replayed in any order. The base of a session's reply is that session's previous reply.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from hashlib import sha256
 from typing import Any
 
 from attrs import frozen
 
-from quiesce.participants.local import deltas
+from quiesce.participants.rollouts import binary_deltas
+from quiesce.participants.rollouts.journal import Entry, Record
+from quiesce.participants.rollouts.reply import Reply
 
+BASE = "x-quiesce-base"  # the header that names a reply's base
+RAISED = 500  # the status of a reply that is an exception
 MIN_BYTES = 1024  # a smaller pickle is not worth a search
 GOOD_SHARE = 0.05  # once a delta is below this fraction of its pickle, no other base is tried
 MAX_BASES = 8  # per kind of reply: two for each conversation that runs in parallel
 
 
 @frozen
-class Reply:
+class PickleDelta:
     """A pickle, or its delta to the reply whose id is `base`."""
 
     data: bytes
     base: str = ""
+
+    @classmethod
+    def of_reply(cls, reply: Reply) -> PickleDelta:
+        """Return what a journal's reply holds."""
+        return cls(reply.body, dict(reply.headers).get(BASE, ""))
+
+    def as_reply(self, *, raised: bool = False) -> Reply:
+        """Return this as the reply of a journal entry."""
+        return Reply(
+            RAISED if raised else 200, ((BASE, self.base),) if self.base else (), self.data
+        )
 
     def id(self) -> str:
         """Return a digest of the content, so that a delta is never applied to the wrong base."""
@@ -39,46 +56,48 @@ class ReplyCodec:
         saved: The replies of earlier runs, by id.
     """
 
-    def __init__(self, saved: Mapping[str, Reply]) -> None:
+    def __init__(self, saved: Mapping[str, PickleDelta]) -> None:
         self._saved = saved
         # By kind, so that the replies of tools do not evict those of the model.
         self._recent: dict[object, dict[str, bytes]] = defaultdict(dict)
         self._bases: dict[str, str] = {}
 
-    def encode(self, pickled: bytes, value: Any) -> Reply:
+    def encode(self, pickled: bytes, value: Any) -> PickleDelta:
         """Return the pickle of `value` as a delta to a recent reply, or whole if no smaller."""
-        reply = Reply(pickled)
+        reply = PickleDelta(pickled)
         if len(pickled) >= MIN_BYTES:
             quarter = len(pickled) // 4
-            samples = [pickled[n * quarter : n * quarter + deltas.SAMPLE_BYTES] for n in (1, 2, 3)]
+            samples = [
+                pickled[n * quarter : n * quarter + binary_deltas.SAMPLE_BYTES] for n in (1, 2, 3)
+            ]
             for base, old in reversed(self._recent[_kind(value)].items()):
                 if not any(sample in old for sample in samples):
                     continue
-                delta = deltas.encode(pickled, old)
+                delta = binary_deltas.encode(pickled, old)
                 if len(delta) + MIN_BYTES // 2 < len(reply.data):
-                    reply = Reply(delta, base)
+                    reply = PickleDelta(delta, base)
                 if len(reply.data) < GOOD_SHARE * len(pickled):
                     break
             self.remember(reply, pickled, value)
         return reply
 
-    def decode(self, reply: Reply) -> bytes | None:
+    def decode(self, reply: PickleDelta) -> bytes | None:
         """Return the pickle, or None if a reply that it depends on was never saved."""
         chain = []
         while reply.base:
             chain.append(reply.data)
             if (cached := self._cached(reply.base)) is not None:
-                reply = Reply(cached)
+                reply = PickleDelta(cached)
             elif reply.base in self._saved:
                 reply = self._saved[reply.base]
             else:
                 return None
         pickled = reply.data
         for delta in reversed(chain):
-            pickled = deltas.decode(delta, pickled)
+            pickled = binary_deltas.decode(delta, pickled)
         return pickled
 
-    def remember(self, reply: Reply, pickled: bytes, value: Any) -> None:
+    def remember(self, reply: PickleDelta, pickled: bytes, value: Any) -> None:
         """Cache a reply as a possible base for later ones."""
         if len(pickled) < MIN_BYTES:
             return
@@ -92,6 +111,29 @@ class ReplyCodec:
     def _cached(self, reply_id: str) -> bytes | None:
         """Return the pickle of a recent reply, or None if it is not cached."""
         return next((one[reply_id] for one in self._recent.values() if reply_id in one), None)
+
+
+def recorded_deltas(journal: Record) -> dict[str, PickleDelta]:
+    """Return the replies of all recorded calls by id, including those that are only bases."""
+    replies = (entry.outcome for entry in journal.entries if entry.call is not None)
+    found = (PickleDelta.of_reply(reply) for reply in replies if isinstance(reply, Reply))
+    return {delta.id(): delta for delta in found}
+
+
+def pickles_in(journal: Record) -> Iterator[tuple[Entry, bytes | None]]:
+    """Yield each entry with the complete pickle of its reply, or None if that is not available."""
+    codec, last_replies = ReplyCodec(recorded_deltas(journal)), defaultdict[str, bytes](bytes)
+    for entry in journal.entries:
+        pickled = None
+        with contextlib.suppress(ValueError, TypeError):  # a damaged delta
+            if isinstance(entry.outcome, Reply) and entry.call is None:
+                pickled = binary_deltas.decode(entry.outcome.body, last_replies[entry.server])
+                last_replies[entry.server] = pickled
+            elif isinstance(entry.outcome, Reply):
+                delta = PickleDelta.of_reply(entry.outcome)
+                if (pickled := codec.decode(delta)) is not None:
+                    codec.remember(delta, pickled, None)
+        yield entry, pickled
 
 
 def _kind(value: Any) -> object:

@@ -1,0 +1,87 @@
+"""Decides what a request to /run continues from. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.runs.rollout_states import (
+    RetainedResult,
+    RolloutState,
+    Run,
+    SavedRun,
+    digest_of,
+)
+from quiesce.participants.rollouts.json_values import mapping
+from quiesce.participants.rollouts.records import journal_of
+from quiesce.participants.rollouts.resume import MAX_GO_BACKS, ResumePlan
+
+Saved = SavedRun | RetainedResult
+
+
+def plan_for(request: wire.RunRequest, saved: SavedRun | None) -> ResumePlan:
+    """Return how the requested run continues `saved`, or its parent's journal, or begins afresh.
+
+    Raises:
+        Refused: The parent's journal in the request is invalid.
+    """
+    go_backs = MAX_GO_BACKS if request.go_back else 0
+    if saved is None and request.past is not None:
+        try:
+            return ResumePlan.of_fork(journal_of(mapping(request.past.get("journal"))), go_backs)
+        except ValueError as problem:
+            raise Refused(wire.BAD_REQUEST, f"The fork's `past` is invalid: {problem}") from None
+    recovers = request.expect == "recovery"
+    return ResumePlan(
+        cause="recovered" if recovers else "restored" if request.expect == "continuation" else "",
+        journal=saved and saved.record(),
+        sessions="rebuild_on_demand" if recovers else "trust",
+        go_backs_left=go_backs if saved else 0,
+    )
+
+
+def expected_state(request: wire.RunRequest, known: RolloutState | None) -> SavedRun | None:
+    """Return the saved run that the request expects, or None for a fresh run.
+
+    Raises `Refused` if it is not here, instead of silently starting over (R7).
+    """
+    if request.expect == "fresh":
+        if request.lineage != request.attempt_index:
+            raise Refused(wire.BAD_REQUEST, "A fresh run's lineage must equal its attempt_index.")
+        return None
+    if request.expect == "continuation" and isinstance(known, SavedRun):
+        last = known.journal.last_call()
+        call = None if last is None else last.call
+        if (request.expect_call, request.lineage) == (call, known.lineage):
+            if digest_of(request.task) != known.task_digest:
+                raise Refused(wire.REPLAY_MISMATCH, f"{request.rollout_id}: another task")
+            return known
+    expected = f"{request.expect} {request.expect_call or ''}".rstrip()
+    raise Refused(wire.NO_CONTINUATION, f"{request.rollout_id}: no {expected} here")
+
+
+def recovered_state(
+    request: wire.RunRequest,
+    known: RolloutState | None,
+    logged: SavedRun | None,
+    in_snapshot: Saved | None,
+) -> Saved | None:
+    """Return the newest state from which a recovery can continue, or None if there is none.
+
+    It prefers this server's own state, then the write-ahead journal, and then the snapshot (L6).
+    """
+    own = known.kept if isinstance(known, Run) else known
+    best_first: Iterable[Saved | None] = (
+        (own, in_snapshot)
+        if isinstance(in_snapshot, RetainedResult)
+        else (own, logged, in_snapshot)
+    )
+    return next((found for found in best_first if found and _is_of(found, request)), None)
+
+
+def _is_of(found: SavedRun | RetainedResult, request: wire.RunRequest) -> bool:
+    """Return whether the state belongs to the history that the request continues."""
+    if isinstance(found, RetainedResult):
+        return found.run.attempt_index >= request.lineage
+    return (found.lineage, found.task_digest) == (request.lineage, digest_of(request.task))

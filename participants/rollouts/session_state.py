@@ -1,0 +1,48 @@
+"""The saved states of a session, each tied to a position in the journal.
+
+Local sessions keep a state for every call, so that a rollout can continue from any of its turns. A
+resource server keeps only the last state, and reaches earlier ones by sending the calls again.
+"""
+
+from __future__ import annotations
+
+from attrs import frozen
+
+
+@frozen
+class SessionState:
+    """A session's pickled state after its first `calls` calls, as a delta to the state before.
+
+    `local.states.Export` explains the other fields.
+    """
+
+    calls: int
+    delta: bytes
+    fingerprint: str | None = None
+    has_reply: bool = False
+    untouched: tuple[str, ...] = ()
+
+
+@frozen
+class SessionStates:
+    """The states of one session, oldest first.
+
+    Attributes:
+        rerun: Why the states cannot be trusted, so that a restore makes the calls again, or "".
+    """
+
+    states: tuple[SessionState, ...] = ()
+    rerun: str = ""
+
+    def followed_by(self, later: SessionStates) -> SessionStates:
+        """Return these states with the later ones appended, or none if either is not trusted."""
+        rerun = self.rerun or later.rerun
+        return SessionStates(() if rerun else self.states + later.states, rerun)
+
+    def since(self, before: SessionStates) -> SessionStates:
+        """Return only the states that were added after `before`."""
+        return SessionStates(self.states[len(before.states) :], self.rerun)
+
+    def up_to(self, calls: int) -> SessionStates:
+        """Return the states that the session's first `calls` calls left."""
+        return SessionStates(tuple(one for one in self.states if one.calls <= calls), self.rerun)

@@ -1,0 +1,147 @@
+"""Describes why a replay differs, in the same words for all rollouts that one change affects."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from itertools import islice
+from typing import Any, TypedDict
+
+from quiesce.participants.histories.history import History, requests_of
+from quiesce.participants.rollouts.journal import JOB_EVENT, REPLY, STEP, TIMER, Entry
+from quiesce.participants.testing.differences import Place, difference, first_place
+from quiesce.participants.testing.replay_check.server import IssuedCall, Stop
+from quiesce.participants.testing.replay_check.verdict import (
+    Act,
+)
+
+ACT_RETURNS, ACT_RAISES, ACT_WAITS = Act("returns"), Act("raises"), Act("waits")
+HASH_SEED = (
+    "Only the order differs. If it comes from a set, sort it, or set the same PYTHONHASHSEED here "
+    "and on the agent server."
+)
+BLANKED = "Journals blank credentials such as api_key and omit binary data. Send keys in headers."
+TIMERS = "A sleep, a timeout or a task that was added or removed changes what a loop waits for."
+RENAMED = "A journal knows a step by its module and its name, so neither may change."
+_HEARD = {REPLY: "a reply", TIMER: "a timer", JOB_EVENT: "a thread"}
+_ID = re.compile(r"(?<=/)(?!v\d+(/|$))[^/]*\d[^/]*")
+
+
+class Cause(TypedDict, total=False):
+    """The fields of a `Verdict` that explain a difference."""
+
+    cause: str
+    detail: str
+    hint: str
+    then: Act
+    now: Act
+
+
+def of_stop(history: History, stop: Stop) -> Cause:
+    """Explain why a loop diverged from its journal."""
+    left = history.journal.entries[stop.agreed :]
+    then = saved_act(history, stop.agreed)
+    if stop.asked is not None:
+        now = Act(describe(*stop.asked.kind), stop.asked.body)
+        return _of_call(stop, stop.asked, left, then, now) | Cause(then=then, now=now)
+    if stop.ended:
+        cause = f"ends early, before {_general(then.what)}"
+        return Cause(cause=cause, detail=stop.detail, then=then, now=ACT_RETURNS)
+    if stop.awaited is not None and stop.awaited.issued == stop.agreed:
+        heard = _HEARD.get(stop.awaited.kind, "another task")
+        then, cause = Act(f"waits for {heard}"), f"does not wait for {heard} as it did"
+    else:
+        cause = f"waits where it went on with {_general(then.what)}"
+    return Cause(cause=cause, detail=stop.detail, hint=TIMERS, then=then, now=ACT_WAITS)
+
+
+def of_end(history: History, result: Any, error: str | None) -> Cause:
+    """Explain why a finished rollout ends differently after the same calls."""
+    then, now = end_act(history.result, history.error), end_act(result, error)
+    if error is not None:
+        return Cause(cause="fails in another way", detail=error, then=then, now=now)
+    if history.error is not None:
+        return Cause(cause="no longer fails", then=then, now=now)
+    return of_values("another result", "result", then, now) | Cause(then=then, now=now)
+
+
+def saved_act(history: History, agreed: int) -> Act:
+    """Return what the saved run did after its first `agreed` calls."""
+    for entry, body in islice(requests_of(history.journal), agreed, None):
+        return Act(describe(entry.server, entry.method, entry.route), body)
+    return end_act(history.result, history.error) if history.finished else Act("(its history ends)")
+
+
+def _of_call(stop: Stop, asked: IssuedCall, left: Sequence[Entry], then: Act, now: Act) -> Cause:
+    """Explain an unexpected call. `left` has the saved run's remaining calls."""
+    was, new = _general(then.what), _general(now.what)
+    if stop.awaited is not None and stop.agreed >= stop.awaited.issued:
+        heard = _HEARD.get(stop.awaited.kind, "another task")
+        if left and left[0].is_kind(*asked.kind):
+            return Cause(cause=f"{new} without waiting for {heard}", hint=TIMERS)
+        return Cause(cause=f"a call more: {new}, while it waited for {heard}")
+    if not left:
+        return Cause(cause=f"a call more at the end: {new}")
+    later = next((entry for entry in left if entry.is_kind(*asked.kind)), None)
+    together = later is not None and (stop.awaited is None or later.number <= stop.awaited.issued)
+    if together:
+        return Cause(cause=f"calls in another order: {new} before {was}", hint=HASH_SEED)
+    if then.what != now.what:
+        if later is not None and later.number == left[0].number + 1:
+            return Cause(cause=f"a call less: {was}")
+        if new == was:
+            return Cause(cause=f"another path or query for {new}")
+        hint = RENAMED if asked.kind[0] == left[0].server == STEP else ""
+        return Cause(cause=f"another call: {new} in place of {was}", hint=hint)
+    if asked.body is None:
+        return Cause(cause=f"other arguments for {new}", detail="journals have only their digest")
+    if then.body is None:
+        return Cause(cause=f"another body for {new}", detail="the saved body was not recorded")
+    if then.body == now.body:
+        return Cause(cause=f"another credential or binary body for {new}", hint=BLANKED)
+    return of_values(f"another body for {new}", "body", then, now)
+
+
+def of_values(cause: str, name: str, then: Act, now: Act) -> Cause:
+    """Explain how two bodies differ, with a hint if only the order of their words does."""
+    old, new = then.body or "", now.body or ""
+    reordered = _words(old) != _words(new) and sorted(_words(old)) == sorted(_words(new))
+    hint = HASH_SEED if reordered else ""
+    try:
+        before, after = json.loads(old), json.loads(new)
+    except ValueError:
+        return Cause(cause=cause, hint=hint)
+    if (found := first_place(after, before)) is None:
+        detail = "the values are equal, but a replay compares bytes"
+        return Cause(cause=f"{cause}, in key order, spacing or nulls", detail=detail, hint=hint)
+    at = f", at {_general_place(found[0])}" if found[0] else ""
+    return Cause(cause=f"{cause}{at}", detail=difference(after, before, name), hint=hint)
+
+
+def _words(text: str) -> list[str]:
+    """Split the text into words, treating escaped newlines and tabs as spaces."""
+    return re.findall(r"\w+", re.sub(r"\\[nrt]", " ", text))
+
+
+def end_act(result: Any, error: str | None) -> Act:
+    """Describe how a run ended, as an `Act` that raises the error or returns the result."""
+    if error is not None:
+        return Act(ACT_RAISES.what, error)
+    return Act(ACT_RETURNS.what, json.dumps(result, sort_keys=True))
+
+
+def describe(server: str, method: str, route: str, _digest: str = "") -> str:
+    """Format a call for a message, such as "POST tools/step" or "step grade"."""
+    return f"{STEP} {route}" if server == STEP else f"{method} {server}{route}"
+
+
+def _general(what: str) -> str:
+    """Remove the query and mask the ids that are specific to one rollout."""
+    return _ID.sub("*", what.partition("?")[0])
+
+
+def _general_place(place: Place) -> str:
+    """Format a JSON path with indexes masked, except 0, which is the system prompt or the task."""
+    steps = (f".{at}" if isinstance(at, str) else "[*]" if at else "[0]" for at in place)
+    return "".join(steps).removeprefix(".")

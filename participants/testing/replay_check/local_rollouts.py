@@ -1,0 +1,203 @@
+"""Replays a local rollout's history, and stops each of its tasks before its first real call."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+from functools import partial
+from typing import Any, NamedTuple
+
+from attrs import evolve
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.histories.history import History, requests_of
+from quiesce.participants.local.exchange import imported, readable_result
+from quiesce.participants.local.history import RECORDED, LocalHistory
+from quiesce.participants.local.history_store import HistoryStore
+from quiesce.participants.local.playing import Playing
+from quiesce.participants.local.run import Run, RunOptions, StartOver
+from quiesce.participants.rollouts.credentials import recorded_body
+from quiesce.participants.rollouts.journal import Entry
+from quiesce.participants.testing.replay_check.causes import (
+    ACT_RAISES,
+    ACT_RETURNS,
+    Cause,
+    of_end,
+    of_values,
+)
+from quiesce.participants.testing.replay_check.server import raised_at
+from quiesce.participants.testing.replay_check.verdict import (
+    DIVERGES,
+    GOES_ON,
+    OTHER_RESULT,
+    RAISES,
+    SAME_RESULT,
+    TIMED_OUT,
+    Act,
+    Verdict,
+    skipped,
+    timed_out,
+    verdict_at,
+)
+
+LocalLoop = Callable[[Any], Awaitable[Any]]
+POLL_S = 0.01
+
+
+class _Ending(NamedTuple):
+    result: Any = None
+    error: Exception | None = None
+
+
+class _DryRun(Run):
+    """A run that makes no real call.
+
+    Attributes:
+        stopped_at: The calls that the history does not answer, each of which ended its task.
+        rerun: Why a restore would make a session's saved calls again, or "".
+        ending: How the loop ended, if it did so before any of its tasks was stopped.
+    """
+
+    def __init__(self, history: LocalHistory) -> None:
+        # A session that may go back reveals the call that differs, instead of only starting over.
+        super().__init__(history, RunOptions(goes_back=True))
+        self.stopped_at, self.rerun = list[Act](), ""
+        self.ending: _Ending | None = None
+        self.is_at_rest = False
+
+    def before_real_call(self, server: str, method: str, request: bytes, *, rerun: str) -> None:
+        self.rerun = self.rerun or rerun
+        self.stopped_at.append(Act(_describe(server, method), recorded_body(request)))
+        # Unlike other exceptions, this makes neither `gather` nor a task group cancel other tasks.
+        raise asyncio.CancelledError
+
+    def note_going_back(self, _: str) -> None:
+        pass
+
+    def missed(self) -> list[Entry]:
+        """Return the saved calls that the loop has not made again."""
+        entries = self.history.journal.entries
+        return [entry for entry in entries if not entry.abandoned and entry.number not in self.used]
+
+
+async def replay(history: History, loop: LocalLoop, limit_s: float) -> Verdict:
+    """Return whether the loop makes the history's calls, and ends as it did."""
+    runs = list[_DryRun]()
+    # An event loop of its own tells the rollout's tasks from all others, and may be left spinning.
+    playing = to_daemon(lambda: asyncio.run(_play(history, loop, limit_s, runs.append)))
+    try:
+        await asyncio.wait_for(playing, 2 * limit_s)
+    except TimeoutError:
+        return verdict_at(history, TIMED_OUT, 0, **timed_out(limit_s))
+    return _verdict(history, runs[0], limit_s)
+
+
+async def _play(
+    history: History, loop: LocalLoop, limit_s: float, report: Callable[[_DryRun], None]
+) -> None:
+    """Run the loop until all of its tasks have ended, or nothing is left to learn."""
+    report(run := _DryRun(imported(history, LocalHistory("replay", 0, "", history.journal))))
+    with closing(Playing(HistoryStore(limit_s), run)) as playing:
+        with playing.recording():
+            main = asyncio.create_task(_note_ending(run, partial(loop, history.task)))
+        end_ms = run.elapsed_ms() + 1000 * limit_s
+        while run.elapsed_ms() < end_ms:
+            tasks = asyncio.all_tasks() - {asyncio.current_task()}
+            if not tasks or run.ending or run.diverged or (run.stopped_at and not run.missed()):
+                run.is_at_rest = True
+                break
+            await asyncio.wait(tasks, timeout=POLL_S, return_when=asyncio.FIRST_COMPLETED)
+        main.cancel()
+        # While they unwind, the tasks must still belong to the run, or their calls would be real.
+        stopped_at, ending = list(run.stopped_at), run.ending
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks, timeout=POLL_S)
+        await asyncio.get_running_loop().shutdown_default_executor()
+        run.stopped_at, run.ending = stopped_at, ending
+
+
+async def _note_ending(run: _DryRun, loop: Callable[[], Awaitable[Any]]) -> None:
+    try:
+        ending = _Ending(readable_result(await loop()))
+    except Exception as error:  # noqa: BLE001  the loop is user code
+        ending = _Ending(error=error)
+    except (StartOver, BaseExceptionGroup):
+        return
+    except SystemExit as error:  # it would end the other replays too
+        ending = _Ending(error=RuntimeError(f"the loop called sys.exit({error.code!r})"))
+    if not run.stopped_at:
+        run.ending = ending
+
+
+def _verdict(history: History, run: _DryRun, limit_s: float) -> Verdict:
+    if run.rerun:
+        hint = f"A restore makes them again, with their effects, because {run.rerun}."
+        return skipped(history, "its environment's calls cannot be skipped", hint)
+    missed = run.missed()
+    matched = missed[0].number - 1 if missed else len(history.journal.entries)
+    error = run.ending and run.ending.error
+    if run.diverged:
+        return verdict_at(history, DIVERGES, matched, cause="starts over", detail=run.diverged)
+    if error and (missed or _text(error) != history.error):
+        where = raised_at(error)
+        cause = f"raises {type(error).__name__} {where and 'at '}{where}".rstrip()
+        now = Act(ACT_RAISES.what, _text(error))
+        return verdict_at(
+            history, RAISES, matched, cause=cause, detail=_text(error), where=where, now=now
+        )
+    if not (run.is_at_rest or run.stopped_at):
+        return verdict_at(history, TIMED_OUT, matched, **timed_out(limit_s))
+    if missed:
+        kept = sum(
+            entry.committed and entry.number in run.used for entry in history.journal.entries
+        )
+        cause_of = _of_missed(history, missed[0], run.stopped_at)
+        return verdict_at(
+            history, DIVERGES, matched, kept_turns=None if history.finished else kept, **cause_of
+        )
+    return _of_ending(history, run)
+
+
+def _of_missed(history: History, entry: Entry, stopped_at: list[Act]) -> Cause:
+    """Explain why the loop did not make this saved call."""
+    body = next(body for saved, body in requests_of(history.journal) if saved is entry)
+    then = Act(_describe(entry.server, entry.route), body)
+    now = next((act for act in stopped_at if act.what == then.what), None)
+    if now is None:
+        now = next(iter(stopped_at), ACT_RETURNS)
+        cause = Cause(cause=f"another call: {now.what} in place of {then.what}")
+        cause = cause if stopped_at else Cause(cause=f"ends early, before {then.what}")
+    elif now.body == then.body:
+        cause = Cause(cause=f"the same {then.what}, after other calls or with other objects")
+    else:
+        cause = of_values(f"another request for {then.what}", "request", then, now)
+    return cause | Cause(then=then, now=now)
+
+
+def _of_ending(history: History, run: _DryRun) -> Verdict:
+    """Return the verdict for a loop that has made all saved calls."""
+    verdict = Verdict(rollout_id=history.rollout_id, outcome=GOES_ON, turns=history.turns)
+    if run.ending is None:
+        if not history.finished or history.error:  # a call that ended the loop is not saved (E1)
+            return verdict
+        now, calls = run.stopped_at[0], len(history.journal.entries)
+        cause = f"a call more at the end: {now.what}"
+        return verdict_at(history, DIVERGES, calls, cause=cause, then=ACT_RETURNS, now=now)
+    result, error = run.ending.result, run.ending.error and _text(run.ending.error)
+    if (history.result, history.error) == (None, None):  # only kept rollouts have their results
+        return verdict
+    if (result, error) == (history.result, history.error):
+        return evolve(verdict, outcome=SAME_RESULT)
+    return evolve(verdict, outcome=OTHER_RESULT, **of_end(history, result, error))
+
+
+def _describe(server: str, method: str) -> str:
+    """Name a call in a message, such as "recorded" or "Game.step"."""
+    return RECORDED if server == RECORDED else f"{server.partition(':')[0]}.{method}"
+
+
+def _text(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}"

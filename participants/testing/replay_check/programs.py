@@ -1,0 +1,133 @@
+"""Replays a program's history in a sandbox, and stops it before anything new can happen.
+
+The program starts from its image and runs its setup, as in a restore. Its model calls and shell
+commands are answered from the journal. It never continues, so it needs no saved files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import httpx
+from attrs import evolve
+
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.program.attempt import ProgramAttempt
+from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
+from quiesce.participants.gym.servers.program.runs import ProgramRun
+from quiesce.participants.gym.servers.program.saved import SavedProgram, SavePoint
+from quiesce.participants.gym.servers.program.server import ProgramServer
+from quiesce.participants.histories.history import History
+from quiesce.participants.rollouts.journal import Journal, Record, ReplayMismatch
+from quiesce.participants.rollouts.resume import ResumePlan
+from quiesce.participants.sandbox.port import SandboxError, State
+from quiesce.participants.testing.replay_check.verdict import (
+    DIVERGES,
+    GOES_ON,
+    TIMED_OUT,
+    Verdict,
+    skipped,
+    timed_out,
+    verdict_at,
+)
+
+_ARRIVED = "it has made all of its saved calls"
+# Enough for a program that lists models or counts tokens.
+_NO_MODEL = {"object": "list", "data": [], "input_tokens": 1}
+
+
+class _DryAttempt(ProgramAttempt):
+    """Ends where a restore would put the saved files back."""
+
+    @property
+    def first_state(self) -> None:
+        return None
+
+    async def _put(self) -> None:
+        self.diverge(_ARRIVED)
+
+
+class _DryServer(ProgramServer):
+    """Starts the same program in the same sandbox as another server, but reaches no model."""
+
+    def __init__(self, real: ProgramServer, root: Path) -> None:
+        super().__init__(
+            real.name, ["true"], {"policy": "http://policy.invalid"}, root, None,
+            sandbox=real._sandbox, resume=real._ways, door_host=real._door_address[1],
+            inner=httpx.MockTransport(lambda _: httpx.Response(200, json=_NO_MODEL)),
+        )  # fmt: skip
+        self._command_line = real._command_line
+        self._setting = evolve(self._setting, patterns=real._setting.patterns)
+
+    def _warn(self, _: str) -> None:
+        """Stay silent, because the real server warns about its arguments."""
+
+    async def try_method(self, history: History, method: ResumeMethod, limit_s: float) -> Verdict:
+        """Start the program once, and return whether it gets to its last saved call."""
+        run = self._restored(history)
+        try:
+            async with asyncio.timeout(limit_s):
+                await self._live(run, method)
+        except TimeoutError:
+            return verdict_at(history, TIMED_OUT, self._matched(history), **timed_out(limit_s))
+        except ReplayMismatch as mismatch:
+            if str(mismatch) != _ARRIVED:
+                cause = f"the program leaves its saved calls in a {method}"
+                return verdict_at(
+                    history, DIVERGES, self._matched(history), cause=cause, detail=str(mismatch)
+                )
+        return Verdict(rollout_id=history.rollout_id, outcome=GOES_ON, turns=history.turns)
+
+    def _restored(self, history: History) -> ProgramRun:
+        """Return the run that a restore would create, if the history ended at a save point."""
+        journal, task = history.journal, history.task or {}
+        request = wire.RunRequest(
+            rollout_id=history.rollout_id, attempt_index=1, incarnation=1, lineage=0,
+            expect="continuation", task=task,
+        )  # fmt: skip
+        point = SavePoint(State(None), self._new_contents(), _last_calls(journal), self._ways)
+        saved = SavedProgram(history.rollout_id, request.run, 0, "", Journal(journal), point)
+        return ProgramRun(request, ResumePlan(journal=journal), saved, lambda _: None)
+
+    def _new_attempt(self, *arguments: Any) -> ProgramAttempt:
+        self._attempt = _DryAttempt(*arguments)
+        return self._attempt
+
+    def _matched(self, history: History) -> int:
+        """Return how many entries precede the first model call that was not made again."""
+        left = self._attempt.past.left
+        return left[0].number - 1 if left else len(history.journal.entries)
+
+
+def _last_calls(journal: Record) -> tuple[int, ...]:
+    """Return the numbers of the model calls in flight, or else that of the last one."""
+    calls = [entry for entry in journal.entries if entry.call and not entry.abandoned]
+    in_flight = [entry for entry in calls if entry.outcome is None]
+    return tuple(entry.number for entry in in_flight or calls[-1:])
+
+
+async def replay(history: History, server: ProgramServer, limit_s: float) -> Verdict:
+    """Return the verdict of the first resume method that works, or else that of the first."""
+    open_calls, verdicts = _last_calls(history.journal), list[Verdict]()
+    methods = [way for way in server._ways if way != "handoff" or len(open_calls) == 1]
+    if not open_calls or not methods:
+        return skipped(history, "no save point", "A restore starts such rollouts from the top.")
+    with tempfile.TemporaryDirectory(prefix="quiesce-replay-") as root:
+        dry = _DryServer(server, Path(root))
+        try:
+            for method in methods:
+                verdicts.append(await dry.try_method(history, method, limit_s))
+                if verdicts[-1]:
+                    note = "".join(
+                        f"Its first method fails: {one.detail or one.cause}"
+                        for one in verdicts[:-1]
+                    )
+                    return evolve(verdicts[-1], detail=note)
+        except SandboxError as error:
+            return skipped(history, "its sandbox does not start", str(error))
+        finally:
+            await dry.aclose()
+    return verdicts[0]
