@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
-from functools import partial
 from pathlib import Path
 
 from quiesce._engine.engine import Engine
@@ -61,7 +60,7 @@ class LocalJob(LocalRollouts):
             record_requests=record_requests,
         )
         check_choice("if_diverged", if_diverged, IfDiverged)
-        self._if_diverged = if_diverged
+        self._if_diverged: IfDiverged = if_diverged
         self._checkpoints: Callable[[], list[int]] = lambda: [0, *checkpoints()]
         self.engine = Engine(
             config or EngineConfig(snapshot_attempt_interval_s="10m"),
@@ -91,8 +90,8 @@ class LocalJob(LocalRollouts):
             SnapshotRejected: Every snapshot belongs to a later checkpoint.
         """
         try:
-            restore = partial(self.engine.restore, if_diverged=self._if_diverged)
-            anchor = (await restore(if_none="start")).anchor
+            choice = self._if_diverged
+            anchor = (await self.engine.restore(if_none="start", if_diverged=choice)).anchor
             if step is None:
                 kept = self._checkpoints()
                 known = (anchor.step if anchor else None, self._logged_checkpoint())
@@ -100,7 +99,9 @@ class LocalJob(LocalRollouts):
                 if step < max(kept):
                     log.warning("checkpoint %d has no snapshot: resuming from %d", max(kept), step)
             if anchor and anchor.step > step:
-                await restore(anchor=lambda older: older.step <= step)
+                await self.engine.restore(
+                    anchor=lambda older: older.step <= step, if_diverged=choice
+                )
             self.saved(step)
             async with self.engine.running():
                 yield step

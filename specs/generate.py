@@ -17,19 +17,33 @@ sys.path.insert(0, str(Path(__file__).parents[1]))  # `specs` and `tests` are no
 from quiesce.fsm.checking.diagram import markdown, mermaid
 from quiesce.fsm.checking.explore import EVERY_TABLE
 from quiesce.fsm.tables.hold import HOLD, MESSAGES
+from quiesce.participants.rollouts.recorder import RECORDERS
 from specs import clauses, openapi
 from tests.mutants.safeguards import SAFEGUARDS
 
 TABLES = {table.name: table for table in EVERY_TABLE}
 PART = re.compile(
-    r"(<!-- (table|diagram|messages|rooms|clauses):(\w+) -->\n).*?(<!-- end -->)", re.DOTALL
+    r"(<!-- (table|diagram|messages|rooms|features|clauses):(\w+) -->\n).*?(<!-- end -->)",
+    re.DOTALL,
 )
 HERE = Path(__file__).parent
 FILES = [
     *sorted(HERE.glob("*.md")),
     HERE.parent / "README.md",
+    HERE.parent / "docs" / "guide" / "choose.md",
     HERE.parent / "docs" / "contributing" / "architecture.md",
 ]
+FEATURES = {
+    "restore": "Continue after a restore",
+    "read": "[Read](histories.md) as a conversation",
+    "times": "Times of calls",
+    "versions": "Policy version of each turn",
+    "keep": "[Keep](histories.md#keep-finished-rollouts) when finished",
+    "replay_check": "[Check changed code](deploy-a-fix.md#check-the-change)",
+    "go_back": "[Go back](deploy-a-fix.md#rollouts-that-diverge) to the last matching call",
+    "fork": "[Fork](forks.md) at any turn",
+    "fork_actions": "Give a fork its next action",
+}
 OPENAPI = HERE / "openapi.json"
 
 
@@ -40,8 +54,8 @@ def filled(text: str) -> str:
         head, kind, name, end = match.groups()
         if kind == "clauses":
             return head + clauses.index(SAFEGUARDS) + end
-        if kind in ("messages", "rooms"):
-            return head + {"messages": messages, "rooms": rooms}[kind]() + end
+        if build := {"messages": messages, "rooms": rooms, "features": features}.get(kind):
+            return head + build() + end
         table = TABLES[name]
         body = markdown(table) if kind == "table" else f"```mermaid\n{mermaid(table)}```\n"
         return head + body + end
@@ -56,6 +70,21 @@ def messages() -> str:
         repeat = "gets the recorded answer" if message.recorded else "is done again"
         lines.append(f"| `{name}` | {message.event} | {states} | {repeat} |")
     return "\n".join(lines) + "\n"
+
+
+def features() -> str:
+    """What each kind of rollout supports, which tests/features checks, and why not."""
+    recorders = RECORDERS.values()
+    rows = [["", *(one.rollouts.capitalize() for one in recorders)], ["---"] * 4]
+    rows.append(["A replay matches calls", *(one.matches.capitalize() for one in recorders)])
+    for name, title in FEATURES.items():
+        rows.append([title, *("No" if name in one.lacks else "Yes" for one in recorders)])
+    reasons = {
+        f"- **{one.rollouts.capitalize()}:** {why}\n"
+        for one in recorders
+        for why in one.lacks.values()
+    }
+    return "".join(f"| {' | '.join(row)} |\n" for row in rows) + "\n" + "".join(sorted(reasons))
 
 
 def rooms() -> str:

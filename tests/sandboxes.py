@@ -36,7 +36,7 @@ NO_DOOR = "http://127.0.0.1:0/key"  # nobody can listen there
 IMAGE = {"a": "a\n", "b": "b\n", "old/a": "old a\n", "old/deep/b": "deep b\n"}
 
 
-def _why_not() -> str:
+def why_no_overlay() -> str:
     try:
         bubblewrap.find()
     except SandboxError as error:
@@ -44,9 +44,9 @@ def _why_not() -> str:
     return ""
 
 
-needs_bubblewrap = pytest.mark.skipif(bool(_why_not()), reason=_why_not())
+needs_bubblewrap = pytest.mark.skipif(bool(why_no_overlay()), reason=why_no_overlay())
 needs_containers = pytest.mark.skipif(
-    os.geteuid() != 0 or bool(_why_not()), reason=_why_not() or "a container needs root"
+    os.geteuid() != 0 or bool(why_no_overlay()), reason=why_no_overlay() or "a container needs root"
 )
 KINDS = [
     pytest.param("overlay", marks=needs_bubblewrap),

@@ -322,9 +322,9 @@ class _Reader:
 
     def _turn(self, entry: Entry, body: Any) -> Turn:
         """Convert a finished model call to the next `Turn`, with only its new messages."""
-        number, whole = len(self.turns) + 1, replies.whole(_response_body(entry))
+        number, whole = len(self.turns) + 1, replies.parsed(_response_body(entry))
         request = self._request(body)
-        reply = replies.said_in(whole, _response_body(entry))
+        reply = replies.messages_in(whole, _response_body(entry))
         if (prompt := _prompt(entry, request)) is not None:
             news = self._news(prompt)
             self._conversations.add(number, prompt, news, reply, mapping(whole).get("id"))

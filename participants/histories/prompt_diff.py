@@ -13,14 +13,15 @@ from attrs import field, frozen
 
 from quiesce.participants.rollouts.model_apis import api_of
 from quiesce.participants.rollouts.model_apis.content import (
+    ASSISTANT,
     Message,
+    ids_text,
     message,
     messages_of,
     text_of,
     value_of,
     without_base64,
 )
-from quiesce.participants.rollouts.model_apis.replies import ASSISTANT, ids_text
 
 CONVERSATIONS = 64  # the most that are tracked; an evicted one is shown again from its start
 MOST_COMPARED = 1_000_000  # pairs of messages, which takes about a tenth of a second

@@ -443,8 +443,8 @@ class LiveSession:
             again = None
         if again is None or not pickles.are_equal(again, saved, outside):
             self._run.diverge(
-                f"{self._method(self._begun[number][0])} gave another reply when it was called again. "
-                f"It was called again because {self.rerun}"
+                f"{self._method(self._begun[number][0])} gave another reply when it was called "
+                f"again. It was called again because {self.rerun}"
             )
 
     def _save(self, last_reply: Any) -> None:

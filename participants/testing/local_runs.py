@@ -74,7 +74,7 @@ class CutRecorder(HistoryStore):
         self.new_calls = 0
 
     @property
-    def history(self) -> LocalHistory:
+    def current(self) -> LocalHistory:
         """The current history of the only rollout."""
         return self._histories[NAME]
 
@@ -83,7 +83,7 @@ class CutRecorder(HistoryStore):
         for change in changes:
             await super().add(name, [change])
             if isinstance(change, Appended) and change.session:
-                self.cuts.append(self.history)
+                self.cuts.append(self.current)
 
     async def ask(self, name: str, changes: Sequence[Change], call: str = "") -> bool:
         """Count a call that is made instead of replayed, and return whether it may proceed."""
@@ -146,7 +146,7 @@ def run(loop: Loop, saved: LocalHistory | None) -> Played:
         keeper = CutRecorder(saved)
         result = pickles.dumps(await play(keeper, GROUP, 0, loop), {})
         rerun = keeper.counts()["sessions_rerun"] > 0
-        return Played(keeper.history, keeper.cuts, result, keeper.new_calls, rerun)
+        return Played(keeper.current, keeper.cuts, result, keeper.new_calls, rerun)
 
     return asyncio.run(main())
 

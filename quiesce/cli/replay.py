@@ -24,7 +24,7 @@ from attrs import asdict, define, field
 from quiesce._query.locations import OK, REFUSED, USAGE, Failed
 from quiesce.cli.command import Command, duration_s, print_problem, print_result
 from quiesce.cli.finding import add_source, search
-from quiesce.fsm.ports.importing import missing_extra
+from quiesce.fsm.ports.importing import import_object, missing_extra
 from quiesce.fsm.ports.logs import logger, plain
 from quiesce.participants.testing.differences import first_difference
 from quiesce.participants.testing.replay_check import verdict as outcomes
@@ -91,13 +91,13 @@ def _agents_of(name: str) -> dict[Kind, Any]:
     from quiesce.participants.testing.replay_check.check import kinds_played_by
 
     try:
-        found = imported(name)
+        found = import_object(name)
         if isinstance(found, CommandAgent):
-            nowhere = {"servers": {"policy": "http://policy.invalid"}, "root": ".", "token": None}
-            found = ProgramServer("agent", **nowhere, **program_options(found))
+            servers, options = {"policy": "http://policy.invalid"}, program_options(found)
+            found = ProgramServer("agent", servers=servers, root=".", token=None, **options)
     except (ValueError, SandboxError) as error:
         raise Failed(str(error), USAGE) from None
-    agents, problem = dict[Kind, Any](), ""
+    agents, problem = dict["Kind", Any](), ""
     try:
         agents = dict.fromkeys(kinds_played_by(found), found)
     except TypeError as error:

@@ -27,7 +27,7 @@ ROWS = (
               " and entries[piece.number - 1].outcome is piece.reply", "",
               "B1: a journal that was cut refers to no reply that it has lost",
               f"{EXCERPTS}a_reply_outlasts_the_one_that_it_quotes"),
-    Safeguard(f"{SERVERS}/agent/server.py", ".went_back < MAX_GO_BACKS", ".went_back < 99",
+    Safeguard("participants/rollouts/resume.py", "self.go_backs_left - 1", "self.go_backs_left - 1 / 32",
               "B2: a rollout does not go back for ever",
               f"{BACK}a_loop_that_never_agrees_with_itself_does_not_go_back_for_ever"),
     Safeguard(f"{SERVERS}/agent/rebuilding.py",

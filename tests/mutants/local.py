@@ -15,6 +15,7 @@ OF_VERSIONS = "tests/unit/participants/local/test_versions.py"
 PARTIAL = f"{OF_STATES}::test_a_partial_pickle_is_not_trusted"
 SHARED = f"{OF_STATES}::test_an_object_that_the_loop_shares_with_its_session_stays_shared"
 OF_LOG = "tests/unit/participants/local/test_write_ahead.py"
+OF_JOURNAL = "tests/unit/participants/local/test_journal.py"
 
 # fmt: off
 ROWS = (
@@ -30,7 +31,7 @@ ROWS = (
     Safeguard(RUN, "if len(self._replies) == len(self._begun):", "if True:",
               "E3: no state is taken during a call",
               f"{OF_SESSIONS}::test_a_shared_tool_saves_the_state_that_it_is_given_between_calls"),
-    Safeguard(RUN, "self._left[0][0] == call.signature and ", "",
+    Safeguard(RUN, "self._left[0].digest.partition(\" \")\n        if signature == call.signature and ", "",
               "E4: a session answers only its saved calls, in their order",
               f"{OF_SESSIONS}::test_calls_in_another_order_do_not_get_the_saved_replies"),
     Safeguard(RUN, "if shared := mine.keys() &", "if shared := set() &",
@@ -72,7 +73,7 @@ ROWS = (
     Safeguard(RUN, "self._compare(number, outcome)", "pass",
               "E11: another reply starts the rollout over",
               f"{OF_STATES}::test_another_reply_starts_the_rollout_over"),
-    Safeguard(PLAYING, "Playing(rollouts, empty, not_reset)", "Playing(rollouts, empty)",
+    Safeguard(PLAYING, "Playing(rollouts, Run(empty, first.run.options), not_reset)", "Playing(rollouts, empty)",
               "E11: a second run gets no state of the first",
               f"{OF_STATES}::test_an_environment_that_cannot_be_reset_is_refused_a_second_run"),
     Safeguard("participants/local/states.py", "if name not in untouched:", "if False:",
@@ -101,5 +102,23 @@ ROWS = (
     Safeguard("participants/local/write_ahead.py", "self._is_lagging = True", "pass",
               "E19: a disk that hangs does not stop the rollouts",
               f"{OF_LOG}::test_rollouts_wait_once_for_a_disk_that_hangs"),
+    Safeguard("participants/local/run.py", "or self._export is not None or self._begun", "",
+              "E20: no session goes back to between calls that overlapped",
+              f"{OF_JOURNAL}::test_a_session_does_not_go_back_to_between_calls_that_overlapped"),
+    Safeguard("participants/local/run.py", "self._run.changes.append(Truncated(self.name, self._calls))", "pass",
+              "E20: the calls after a divergence are dropped",
+              f"{OF_JOURNAL}::test_going_back_keeps_the_matching_calls_and_their_random_state"),
+    Safeguard("participants/local/playing.py", "self.run.drop_unused()", "pass",
+              "E21: a finished history has only its own turns",
+              f"{OF_JOURNAL}::test_going_back_keeps_the_matching_calls_and_their_random_state"),
+    Safeguard("participants/testing/replay_check/local_rollouts.py", "raise asyncio.CancelledError", "pass",
+              "E21: the replay check makes no call",
+              f"{OF_JOURNAL}::test_the_replay_check_finds_a_change_without_making_a_call"),
+    Safeguard("participants/local/exchange.py", "saved.up_to(calls[name])", "saved",
+              "E22: a fork has the states of its own turn",
+              f"{OF_JOURNAL}::test_a_fork_shares_turns_state_and_versions_and_survives_a_restore"),
+    Safeguard("participants/local/playing.py", "any(entry.shared for entry in run.unused.values())", "False",
+              "E22: a fork really shares its turns",
+              f"{OF_JOURNAL}::test_a_fork_of_a_loop_without_sessions_must_send_the_same_requests"),
 )
 # fmt: on

@@ -1,4 +1,4 @@
-"""`ModelApi`, which describes one model API, and the types that its functions use."""
+"""`ModelApi`, which has all that is specific to one model API, and the types that it uses."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from attrs import define, field, frozen
 
 from quiesce.participants.rollouts.json_values import mapping
+from quiesce.participants.rollouts.model_apis.content import Message
 
 DONE = "[DONE]"
 ABORT, ERROR = "abort", "error"  # the finish reasons of a generation that did not finish
@@ -144,6 +145,11 @@ class ModelApi:
         prompt: The request field that holds the prompt.
         outputs: Returns the generations in a reply.
         fold: Merges a stream's events into the equivalent non-streamed reply.
+        reply_key: A key by which its replies can be told from those of other APIs.
+        owns_event: Returns whether an event shows that its stream is one of this API.
+        fold_messages: The same as `fold`, but also with the tool calls and reasoning, which
+            capturing tokens does not need.
+        messages: Returns a message for each choice in a reply, or [] for another API's reply.
         strip: Removes the named fields from a reply or an event in place, and empties an event that
             was sent only for them. Servers differ in how they omit fields, so it also gets the
             stream's first event, or the reply itself. It must not change anything inside a field
@@ -171,6 +177,10 @@ class ModelApi:
     prompt: str
     outputs: Callable[[Any], list[Output]]
     fold: Callable[[Sequence[Any]], Any]
+    reply_key: str
+    owns_event: Callable[[Mapping[str, Any]], bool]
+    fold_messages: Callable[[Sequence[Any]], Any]
+    messages: Callable[[Any], list[Message]]
     strip: Callable[[Any, frozenset[str], Any], None]
     reply: Callable[[Generation], Any]
     events: Callable[[Generation], Iterable[Any]]

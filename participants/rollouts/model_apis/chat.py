@@ -13,6 +13,10 @@ from quiesce.participants.rollouts.model_apis.api import (
     ModelApi,
     Output,
 )
+from quiesce.participants.rollouts.model_apis.content import (
+    Message,
+    message_of_choice,
+)
 
 IDS, META, PROMPT = "return_token_ids", "return_meta_info", "return_prompt_token_ids"
 MOST = dict.fromkeys(("logprobs", IDS, META, PROMPT), True)
@@ -137,6 +141,32 @@ def finish_reasons(reply: Any) -> list[str]:
     return [fields.finish_reason(choice.get("finish_reason")) for choice in choices]
 
 
+def fold_messages(events: Sequence[Any]) -> Any:
+    """Merge a stream as `fold` does, and add each choice's tool calls and reasoning."""
+    reply = fold(events)
+    pieces = [piece for choices in fields.at(events, "choices") for piece in mappings(choices)]
+    for choice, own in zip(reply["choices"], fields.by_index(pieces), strict=True):
+        choice["message"] |= _of_deltas(fields.at(own, "delta"))
+        if not any(piece.keys() & {"delta", "text"} for piece in own):
+            del choice["message"], choice["text"]
+    return reply
+
+
+def _of_deltas(deltas: Sequence[Any]) -> dict[str, Any]:
+    """Merge a chat stream's deltas into the tool calls, reasoning and refusal of a message."""
+    calls = []
+    for pieces in fields.by_index(mappings(fields.joined(deltas, "tool_calls"))):
+        functions = fields.at(pieces, "function")
+        name, arguments = fields.last(functions, "name"), fields.text(functions, "arguments")
+        calls.append({"id": fields.last(pieces, "id"), "name": name, "arguments": arguments})
+    texts = ("reasoning_content", "reasoning", "refusal")
+    return {"tool_calls": calls, **{name: fields.text(deltas, name) for name in texts}}
+
+
+def messages(reply: Any) -> list[Message]:
+    return list(map(message_of_choice, mappings(mapping(reply).get("choices"))))
+
+
 # -- scripted replies ------------------------------------------------------------------------------
 
 
@@ -211,6 +241,10 @@ API = ModelApi(
     prompt="messages",
     outputs=outputs,
     fold=fold,
+    reply_key="choices",
+    owns_event=lambda event: "choices" in event,
+    fold_messages=fold_messages,
+    messages=messages,
     strip=strip,
     reply=reply,
     events=events,

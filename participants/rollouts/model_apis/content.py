@@ -9,6 +9,7 @@ from typing import Any, TypedDict
 
 from quiesce.participants.rollouts.json_values import json_of, mapping, mappings
 
+ASSISTANT = "assistant"
 _BASE64 = "[A-Za-z0-9+/]"
 _DATA_URL = re.compile(rf"data:([\w.+-]{{1,40}}/[\w.+-]{{1,80}});base64,({_BASE64}{{64,}}=*)")
 _LONG_RUN = re.compile(rf"(?<!{_BASE64}){_BASE64}{{1000,}}=*")
@@ -170,3 +171,17 @@ def value_of(text: str) -> Any:
     """Parse the text as JSON if possible, or return it, so that comparisons ignore JSON spacing."""
     value = json_of(text.encode(errors="surrogatepass"))
     return text if value is None else value
+
+
+def message_of_choice(choice: Mapping[str, Any]) -> Message:
+    """Convert one choice of a model response to an assistant message."""
+    if not choice.keys() & {"message", "text"}:
+        return message(ASSISTANT, ids_text(choice.get("token_ids") or choice.get("output_ids")))
+    said = joined(ASSISTANT, messages_of({**mapping(choice.get("message")), "role": ASSISTANT}))
+    said["text"] = said["text"] or text_of(choice.get("text"))
+    return said
+
+
+def ids_text(ids: Any) -> str:
+    """Return token ids as space-separated numbers, since no tokenizer is available here."""
+    return "".join(f"{number} " for number in ids) if isinstance(ids, list) else ""

@@ -14,6 +14,10 @@ from quiesce.participants.rollouts.model_apis.api import (
     Output,
     at_once,
 )
+from quiesce.participants.rollouts.model_apis.content import (
+    Message,
+    message_of_choice,
+)
 
 ASK = "return_logprob"
 OF_META = frozenset(
@@ -83,6 +87,12 @@ def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
         fields.strip(found.get("meta_info"), names)
 
 
+def messages(reply: Any) -> list[Message]:
+    answers = mappings(reply if isinstance(reply, list) else [reply])
+    are_ours = all(answer.keys() & {"text", "output_ids"} for answer in answers)
+    return list(map(message_of_choice, answers)) if are_ours else []
+
+
 def reply(generation: Generation) -> dict[str, Any]:
     """Build SGLang's /generate body for a scripted reply."""
     pairs = zip(generation.logprobs, generation.ids, strict=True)
@@ -104,6 +114,10 @@ API = ModelApi(
     prompt="text",
     outputs=outputs,
     fold=fold,
+    reply_key="text",
+    owns_event=lambda event: "text" in event,
+    fold_messages=fold,
+    messages=messages,
     strip=strip,
     reply=reply,
     events=at_once(reply),

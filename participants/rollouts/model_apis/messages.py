@@ -20,6 +20,12 @@ from quiesce.participants.rollouts.model_apis.api import (
     Output,
     is_event,
 )
+from quiesce.participants.rollouts.model_apis.content import (
+    ASSISTANT,
+    Message,
+    joined,
+    messages_of,
+)
 
 
 def outputs(reply: Any) -> list[Output]:
@@ -56,6 +62,31 @@ def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
     """Remove these fields from a reply or an event, in place."""
     for place in (reply, mapping(reply).get("message"), mapping(reply).get("delta")):
         fields.strip(place, names)
+
+
+def fold_messages(events: Sequence[Any]) -> Any:
+    """Merge a stream as `fold` does, with its complete content blocks and its usage."""
+    begun = mapping(fields.last(events, "message"))
+    usage = {**mapping(begun.get("usage")), **mapping(fields.last(events, "usage"))}
+    blocks = fields.by_index(event for event in events if "index" in event)
+    stop = fields.last(fields.at(events, "delta"), "stop_reason")
+    content = list(map(_complete_block, blocks))
+    return fold(events) | {"content": content, "usage": usage, "stop_reason": stop}
+
+
+def _complete_block(events: Sequence[Any]) -> dict[str, Any]:
+    """Merge the events of one content block in an Anthropic stream into that block."""
+    deltas, block = fields.at(events, "delta"), dict(mapping(fields.last(events, "content_block")))
+    for name, piece in (("text", "text"), ("thinking", "thinking"), ("input", "partial_json")):
+        if text := fields.text(deltas, piece):
+            block[name] = text
+    return block
+
+
+def messages(reply: Any) -> list[Message]:
+    if "content" not in mapping(reply):
+        return []
+    return [joined(ASSISTANT, messages_of({"role": ASSISTANT, "content": reply["content"]}))]
 
 
 # -- scripted replies ------------------------------------------------------------------------------
@@ -121,6 +152,10 @@ API = ModelApi(
     prompt="messages",
     outputs=outputs,
     fold=fold,
+    reply_key="content",
+    owns_event=is_event("message_start", "content_block_start"),
+    fold_messages=fold_messages,
+    messages=messages,
     strip=strip,
     reply=reply,
     events=events,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict
 
 from quiesce.participants.rollouts.json_values import json_of, mapping, mappings
@@ -23,16 +23,15 @@ from quiesce.participants.rollouts.model_apis import (
     tgi,
 )
 from quiesce.participants.rollouts.model_apis.content import (
+    ASSISTANT,
     Message,
-    joined,
     message,
-    messages_of,
-    text_of,
     without_base64,
 )
 from quiesce.participants.rollouts.reply import Reply
 
-ASSISTANT = "assistant"
+# The order in which a response's API is guessed. SGLang's is the least distinctive.
+_BY_SHAPE = chat.API, responses.API, messages.API, tgi.API, generate.API
 USAGE, USAGE_BYTES = b'"usage":', 2000
 _PROMPT = (
     *("prompt_tokens", "input_tokens"),
@@ -40,13 +39,6 @@ _PROMPT = (
     *("cache_read_input_tokens", "cache_creation_input_tokens"),
 )
 _GENERATED = ("completion_tokens", "output_tokens", "generated_tokens")
-# The key that identifies each API's response, and the function that reads its outputs.
-_OUTPUTS = {
-    "choices": chat.outputs,
-    "output": responses.outputs,
-    "content": messages.outputs,
-    tgi.TEXT: tgi.outputs,
-}
 
 
 class Tokens(TypedDict):
@@ -64,7 +56,7 @@ def body_text(body: bytes) -> str:
         return f"[{len(body):,} bytes of binary data]"
 
 
-def whole(body: bytes) -> Any:
+def parsed(body: bytes) -> Any:
     """Parse a JSON response, or merge a stream into its non-streaming form. Otherwise None."""
     if (value := json_of(body)) is not None:
         return value
@@ -75,84 +67,18 @@ def whole(body: bytes) -> Any:
 
 
 def _folded(events: list[dict[str, Any]]) -> Any:
-    """Merge stream events into one response.
-
-    Each format's `fold` keeps only what training needs, so this adds the tool calls and reasoning.
-    """
-    kinds = {str(event.get("type")).partition(".")[0] for event in events}
-    names = {name for event in events for name in event}
-    if "choices" in names:
-        reply = chat.fold(events)
-        pieces = [piece for choices in fields.at(events, "choices") for piece in mappings(choices)]
-        for choice, own in zip(reply["choices"], fields.by_index(pieces), strict=True):
-            choice["message"] |= _of_deltas(fields.at(own, "delta"))
-            if not any(piece.keys() & {"delta", "text"} for piece in own):
-                del choice["message"], choice["text"]
-        return reply
-    if "response" in kinds:
-        return responses.fold(events)
-    if kinds & {"message_start", "content_block_start"}:
-        begun = mapping(fields.last(events, "message"))
-        usage = {**mapping(begun.get("usage")), **mapping(fields.last(events, "usage"))}
-        blocks = fields.by_index(event for event in events if "index" in event)
-        stop = fields.last(fields.at(events, "delta"), "stop_reason")
-        more = {"content": list(map(_block, blocks)), "usage": usage, "stop_reason": stop}
-        return messages.fold(events) | more
-    if "token" in names:
-        return tgi.fold(events)
-    return generate.fold(events) if "text" in names else None
-
-
-def _of_deltas(deltas: Sequence[Any]) -> dict[str, Any]:
-    """Merge a chat stream's deltas into the tool calls, reasoning and refusal of a message."""
-    calls = []
-    for pieces in fields.by_index(mappings(fields.joined(deltas, "tool_calls"))):
-        functions = fields.at(pieces, "function")
-        name, arguments = fields.last(functions, "name"), fields.text(functions, "arguments")
-        calls.append({"id": fields.last(pieces, "id"), "name": name, "arguments": arguments})
-    texts = ("reasoning_content", "reasoning", "refusal")
-    return {"tool_calls": calls, **{name: fields.text(deltas, name) for name in texts}}
-
-
-def _block(events: Sequence[Any]) -> dict[str, Any]:
-    """Merge the events of one content block in an Anthropic stream into that block."""
-    deltas, block = fields.at(events, "delta"), dict(mapping(fields.last(events, "content_block")))
-    for name, piece in (("text", "text"), ("thinking", "thinking"), ("input", "partial_json")):
-        if text := fields.text(deltas, piece):
-            block[name] = text
-    return block
+    """Merge stream events into one response, or return None if they are of no known API."""
+    api = next((api for api in _BY_SHAPE if any(map(api.owns_event, events))), None)
+    return None if api is None else api.fold_messages(events)
 
 
 # -- messages ----------------------------------------------------------------------------------
 
 
-def said_in(reply: Any, body: bytes) -> list[Message]:
-    """Return one message for each choice. `reply` is `whole(body)`."""
-    top = mapping(reply)
-    if choices := mappings(top.get("choices")):
-        return list(map(_of_choice, choices))
-    if "output" in top and (items := mappings(top["output"])):
-        return [joined(ASSISTANT, [one for item in items for one in messages_of(item)])]
-    if "content" in top:
-        return [joined(ASSISTANT, messages_of({"role": ASSISTANT, "content": top["content"]}))]
-    answers = _answers(reply)
-    if answers and all(answer.keys() & {"text", "output_ids", tgi.TEXT} for answer in answers):
-        return list(map(_of_choice, answers))
-    return [message(ASSISTANT, body_text(body))]
-
-
-def _of_choice(choice: Mapping[str, Any]) -> Message:
-    """Convert one choice of a model response to an assistant message."""
-    if not choice.keys() & {"message", "text", tgi.TEXT}:
-        return message(ASSISTANT, ids_text(choice.get("token_ids") or choice.get("output_ids")))
-    said = joined(ASSISTANT, messages_of({**mapping(choice.get("message")), "role": ASSISTANT}))
-    said["text"] = said["text"] or text_of(choice.get("text") or choice.get(tgi.TEXT))
-    return said
-
-
-def ids_text(ids: Any) -> str:
-    """Return token ids as space-separated numbers, since no tokenizer is available here."""
-    return "".join(f"{number} " for number in ids) if isinstance(ids, list) else ""
+def messages_in(reply: Any, body: bytes) -> list[Message]:
+    """Return one message for each choice. `reply` is `parsed(body)`."""
+    found = next(filter(None, (api.messages(reply) for api in _BY_SHAPE)), None)
+    return found or [message(ASSISTANT, body_text(body))]
 
 
 def _answers(reply: Any) -> list[dict[str, Any]]:
@@ -185,15 +111,15 @@ def tokens_in(body: bytes) -> Tokens:
             counted = _counted(json.JSONDecoder().raw_decode(rest)[0])
             if None not in counted.values():
                 return counted
-    return total(map(_of_answer, _answers(whole(body)) or [{}]))
+    return total(map(_of_answer, _answers(parsed(body)) or [{}]))
 
 
 def _of_answer(answer: Mapping[str, Any]) -> Tokens:
     """Return one response object's token counts, from its usage or else its token ids."""
     counted = _counted(answer.get("usage") or answer.get("meta_info") or answer.get("details"))
-    read = next((read for name, read in _OUTPUTS.items() if name in answer), generate.outputs)
+    api = next((api for api in _BY_SHAPE if api.reply_key in answer), generate.API)
     with contextlib.suppress(TypeError):
-        if outputs := read(answer):
+        if outputs := api.outputs(answer):
             if counted["generated"] is None:
                 counted["generated"] = _sum(None if o.ids is None else len(o.ids) for o in outputs)
             if counted["prompt"] is None:
@@ -235,7 +161,6 @@ _CALLS_TOOLS = re.compile(
     rb'"tool_calls"\s*:\s*\[\s*\{|"type"\s*:\s*"(tool_use|(function|custom_tool|local_shell)_call)"'
 )
 _ID = re.compile(rb'"(?:call_)?id"\s*:\s*"([^"\\]+)"')
-_GENERATED_COUNT = re.compile(rb'"(?:completion|output|generated)_tokens"\s*:\s*(\d{1,12})')
 _TEXT = re.compile(
     rb'"(?:text|content|thinking|reasoning|reasoning_content|arguments|partial_json)"'
     rb'\s*:\s*("(?:[^"\\]++|\\.)*+")'
@@ -255,9 +180,3 @@ def ids_in(reply: Reply) -> set[str]:
 def text_in(reply: Reply) -> str:
     """Return all that the model wrote, with its reasoning and the arguments of its tool calls."""
     return "".join(json_of(found) or "" for found in _TEXT.findall(reply.body))
-
-
-def generated_tokens(reply: Reply) -> int | None:
-    """Return the count in the reply's last usage, or None if it reports no usage."""
-    counts = _GENERATED_COUNT.findall(reply.body)
-    return int(counts[-1]) if counts else None

@@ -17,6 +17,12 @@ from quiesce.participants.rollouts.model_apis.api import (
     has_error,
     is_event,
 )
+from quiesce.participants.rollouts.model_apis.content import (
+    ASSISTANT,
+    Message,
+    joined,
+    messages_of,
+)
 
 LOGPROBS, MESSAGES = "message.output_text.logprobs", "enable_response_messages"
 BROUGHT = {
@@ -91,6 +97,13 @@ def strip(reply: Any, names: frozenset[str], first: Any) -> None:
 def _parts(items: Any) -> list[Any]:
     """Return the content parts of all these output items as one list."""
     return [part for item in mappings(items) for part in mappings(item.get("content"))]
+
+
+def messages(reply: Any) -> list[Message]:
+    items = mappings(mapping(reply).get("output"))
+    return (
+        [joined(ASSISTANT, [one for item in items for one in messages_of(item)])] if items else []
+    )
 
 
 # -- scripted replies ------------------------------------------------------------------------------
@@ -184,6 +197,10 @@ API = ModelApi(
     prompt="input",
     outputs=outputs,
     fold=fold,
+    reply_key="output",
+    owns_event=lambda event: str(event.get("type")).partition(".")[0] == "response",
+    fold_messages=fold,
+    messages=messages,
     strip=strip,
     reply=reply,
     events=events,

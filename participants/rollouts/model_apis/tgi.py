@@ -15,6 +15,10 @@ from quiesce.participants.rollouts.model_apis.api import (
     ModelApi,
     Output,
 )
+from quiesce.participants.rollouts.model_apis.content import (
+    Message,
+    message_of_choice,
+)
 
 TEXT = "generated_text"
 
@@ -42,6 +46,11 @@ def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
     fields.strip(reply, names)
 
 
+def messages(reply: Any) -> list[Message]:
+    answers = mappings(reply if isinstance(reply, list) else [reply])
+    return [message_of_choice({"text": answer[TEXT]}) for answer in answers if TEXT in answer]
+
+
 def reply(generation: Generation) -> dict[str, Any]:
     """Build TGI's /generate body for a scripted reply."""
     tokens = [
@@ -67,6 +76,10 @@ API = ModelApi(
     prompt="inputs",
     outputs=outputs,
     fold=fold,
+    reply_key=TEXT,
+    owns_event=lambda event: "token" in event,
+    fold_messages=fold,
+    messages=messages,
     strip=strip,
     reply=reply,
     events=events,

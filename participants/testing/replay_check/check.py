@@ -38,7 +38,7 @@ KEEP_THEM = "A restore needs none. To check such rollouts, give the controller k
 _OTHER_KIND: Mapping[Kind, tuple[str, str]] = {
     "loop": (
         "played by an agent server's loop",
-        "Name that `loop(task, http)` or its AgentServer.",
+        "Name that loop or its AgentServer.",
     ),
     "program": ("played by a program, not a loop", "Name its ProgramServer or CommandAgent."),
     "local": ("played in the trainer's process", "Name a function `loop(task)` that plays it."),
@@ -178,6 +178,6 @@ def _of_error(history: History, error: BaseException, end: Stop | RunReply) -> V
     kind, where = type(error).__name__, server.raised_at(error)
     said = f"{kind}: {error}".removesuffix(": ")
     return verdict_at(
-        history, RAISES, agreed, cause=f"raises {kind} {where and 'at '}{where}".rstrip(), detail=said,
-        where=where, then=saved_act(history, agreed), now=Act(ACT_RAISES.what, said),
+        history, RAISES, agreed, cause=f"raises {kind} {where and 'at '}{where}".rstrip(),
+        detail=said, where=where, then=saved_act(history, agreed), now=Act(ACT_RAISES.what, said),
     )  # fmt: skip

@@ -186,7 +186,8 @@ def _of_ending(history: History, run: _DryRun) -> Verdict:
         now, calls = run.stopped_at[0], len(history.journal.entries)
         cause = f"a call more at the end: {now.what}"
         return verdict_at(history, DIVERGES, calls, cause=cause, then=ACT_RETURNS, now=now)
-    result, error = run.ending.result, run.ending.error and _text(run.ending.error)
+    result, raised = run.ending
+    error = None if raised is None else _text(raised)
     if (history.result, history.error) == (None, None):  # only kept rollouts have their results
         return verdict
     if (result, error) == (history.result, history.error):

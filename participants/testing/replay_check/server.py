@@ -519,7 +519,9 @@ class ReplayServer(AgentServer):
     ) -> LoopRun:
         """Create the run that replays the history, with sleeps shortened."""
         install(sources=self._sources)
-        self._run = ReplayRun(request, plan, self.gate, self._known.mark_dirty, sources=self._sources)
+        self._run = ReplayRun(
+            request, plan, self.gate, self._known.mark_dirty, sources=self._sources
+        )
         self._run.replays(self._history)
         return self._run
 

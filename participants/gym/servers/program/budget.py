@@ -133,7 +133,7 @@ class Budget:
     def _count(self, outcome: object) -> None:
         """Add a good reply's generated tokens to the total, estimating them if unreported."""
         if self._limits.max_tokens is not None and isinstance(outcome, Reply) and outcome.good:
-            tokens = replies.generated_tokens(outcome)
+            tokens = replies.tokens_in(outcome.body)["generated"]
             if tokens is None:
                 tokens = math.ceil(len(replies.text_in(outcome)) / CHARS_PER_TOKEN)
                 self._run.warn(

@@ -35,7 +35,7 @@ def plan_for(request: wire.RunRequest, saved: SavedRun | None) -> ResumePlan:
     recovers = request.expect == "recovery"
     return ResumePlan(
         cause="recovered" if recovers else "restored" if request.expect == "continuation" else "",
-        journal=saved and saved.record(),
+        journal=None if saved is None else saved.record(),
         sessions="rebuild_on_demand" if recovers else "trust",
         go_backs_left=go_backs if saved else 0,
     )

@@ -64,11 +64,11 @@ class Life:
 
 
 @asynccontextmanager
-async def life(store, **options):
+async def life(store, if_diverged="start_over", **options):
     """Restored; what still runs at the end dies without another save."""
     living, before = Life(store, **options), asyncio.all_tasks()
     Dice.moves = 0
-    await living.engine.restore(if_none="start")
+    await living.engine.restore(if_none="start", if_diverged=if_diverged)
     try:
         yield living
     finally:

@@ -129,8 +129,7 @@ async def test_a_finished_job_lists_its_rollouts_as_finished_and_with_their_call
         await playing
     (listed,) = json.loads(told(["rollouts", str(tmp_path), "--json"])[1])
     assert (listed["state"], listed["turns"]) == ("finished", 6)
-    (note,) = json.loads(told(["rollout", str(tmp_path), "g/0", "--json"])[1])["notes"]
-    assert "6 recorded calls" in note
+    assert len(json.loads(told(["rollout", str(tmp_path), "g/0", "--json"])[1])["turns"]) == 6
     assert "the trainer has stopped" in told(["rollouts", str(tmp_path), "--snapshot", early])[1]
 
 

@@ -50,7 +50,7 @@ async def test_prompt_ids_in_replies_are_stored_about_once(store, loop, conversa
     async with life(store) as first:
         before = await first.play(loop)
         await first.save()
-    stored = sum(len(one.data) for one in first.rollouts._histories["g/0"].replies.values())
+    stored = sum(len(one.outcome.body) for one in first.rollouts.history("g", 0).journal.entries)
     assert stored < TURNS * (2.5 * conversations * len(pickle.dumps(new_ids())) + tool_bytes)
     async with life(store) as second:
         assert await second.play(loop) == before

@@ -1,5 +1,6 @@
 import asyncio
 import json
+import tarfile
 from functools import partial
 from pathlib import Path
 
@@ -16,9 +17,11 @@ from quiesce import (
 )
 from quiesce._query.inspection import show
 from quiesce.local import LocalRollouts, play, recorded
+from quiesce.rollouts import conversation, read
 from quiesce.testing import IN_PROCESS, Conformance
 from tests.unit.participants.local.environments import PARTIAL, Tally, own
 from tests.unit.participants.local.job import TURNS, Life, life
+from tests.unit.participants.local.test_growth import converse
 
 
 class TestLocalRollouts(Conformance):
@@ -49,10 +52,6 @@ async def test_a_pause_holds_model_calls(store, generations, waited_s):
     assert len(living.asked) == TURNS
 
 
-async def go_back(engine):
-    await engine.restore(if_none="start", if_diverged="go_back")
-
-
 async def freeze(engine):
     async with engine.paused("weights", generations="freeze"):
         pass
@@ -63,7 +62,7 @@ async def stay_paused(engine):
     await engine.let_go()
 
 
-@pytest.mark.parametrize("use", [go_back, freeze, stay_paused])
+@pytest.mark.parametrize("use", [freeze, stay_paused])
 async def test_an_option_that_does_nothing_warns_once(store, caplog, use):
     async with life(store) as living:
         await living.save()
@@ -127,6 +126,25 @@ async def test_what_an_earlier_release_stored_is_replayed_and_saved_again(caplog
             assert await living.play(partial(living.game, turns=1)) == released["seen"]
             await living.save()
         assert (living.asked, caplog.messages) == ([], [])
+
+
+async def test_parts_and_a_log_without_journals_are_replayed_read_and_saved_again(tmp_path):
+    """The archive has two snapshots of two rollouts, whose last turns are only in the log."""
+    with tarfile.open(Path(__file__).with_name("parts_and_log.tar.xz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    results = json.loads((tmp_path / "results.json").read_text())
+    for saves in (False, True, False):
+        async with life(FolderStore(tmp_path / "root"), write_ahead=True) as living:
+            game, replies = await asyncio.gather(
+                living.play(partial(living.game, turns=6)),
+                living.play(partial(converse, 5), "long"),
+            )
+            if saves:
+                await living.save()
+        assert game[:-2] == results["game"]
+        assert list(replies[-1]["token_ids"]) == results["last_ids"]
+        assert results.setdefault("new turn", game[-2:]) == game[-2:]
+    assert [len(conversation(one)["turns"]) for one in read(tmp_path / "root")] == [6, 5]
 
 
 @pytest.mark.parametrize(("version", "label"), [(None, 0), (5, -1)])

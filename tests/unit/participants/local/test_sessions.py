@@ -173,9 +173,10 @@ async def test_replies_that_repeat_the_conversation_do_not_grow_with_its_square(
     async with life(store) as first:
         before = await first.play(loop)
         await first.save()
-    (session,) = first.rollouts._histories["g/0"].sessions.values()
+    history = first.rollouts._histories["g/0"]
+    (session,) = history.states.values()
     limit = 2 * len(pickle.dumps(random.choices(range(100_000), k=60 * 500)))
-    assert sum(len(reply) for _, reply in session.replies) < limit
+    assert sum(len(entry.outcome.body) for entry in history.journal.entries) < limit
     assert sum(len(state.delta) for state in session.states) < limit
     async with life(store) as second:
         assert await second.play(loop) == before
