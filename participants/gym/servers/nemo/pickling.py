@@ -39,7 +39,7 @@ MOVED = {
     "participants.gym.servers.steps": "participants.replay.steps",
     "participants.gym.wire": "participants.gym.protocol.wire",
     "participants.loop_check.check": "participants.testing.loop_check.check",
-    "participants.loop_check.replies": "participants.rollouts.model_apis.reply_format",
+    "participants.loop_check.replies": "participants.rollouts.model_apis.api",
     "participants.loop_check.report": "participants.testing.loop_check.report",
     "participants.memory": "participants.testing.memory",
     "participants.memory_data_plane": "participants.data_plane.memory",

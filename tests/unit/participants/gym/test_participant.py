@@ -161,7 +161,7 @@ async def test_a_server_that_started_afresh_has_lost_its_hold() -> None:
 @pytest.mark.parametrize(
     ("report", "words"),
     [
-        (wire.Report(hold.COMMITTED, Fence("root", 3, 8)), "a1 is held for another attempt"),
+        (wire.Report(hold.COMMITTED, Fence("root", 3, 8)), "a1 is paused for another"),
         (wire.Report(hold.OPEN, FENCE), "a1 is in phase open, not committed"),
         (wire.Report(hold.COMMITTED, FENCE, moved=True), "a1 has changed"),
     ],

@@ -231,7 +231,7 @@ def test_a_reply_without_tokens_is_marked_counted_and_warned_of_once(tmp_path, c
     assert [answer.status_code for answer in answers] == [200, 200]
     assert all(not is_captured(row) for row in policy.sink.rows.values())
     assert policy.counts == {"rows": 2, "rows_without_tokens": 2}
-    assert caplog.text.count("has no token_ids") == 1
+    assert caplog.text.count(f"reply to {path}") == 1
     assert api_of(path).hint in caplog.text
 
 
