@@ -63,18 +63,24 @@ clean: ## Remove environments, builds and caches
 
 # Suites. Where all cases take long, each commit tries some, and SAMPLE=all tries all of them.
 
-test: $(TEST_ENV)/test ## Run the tests that need no GPU, Ray or model; ARGS="-n 0" in one process
-	$(TEST_ENV)/bin/pytest -n auto --maxprocesses 4 --dist loadgroup \
-		-m "not slow and not frameworks and not crashes and not install and not programs and not hosts" $(ARGS)
+NO_OTHER_SUITE := not slow and not frameworks and not crashes and not install and not programs and not hosts
 
-test-lowest test-newest: test-%: ## Run them with the lowest or the newest versions, not the locked
-	$(MAKE) --no-print-directory test VERSIONS=$*
+test: $(TEST_ENV)/test ## Run the fast tests of every package; ARGS="-n 0" in one process
+	$(TEST_ENV)/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --tmpfs \
+		-m "not integration and $(NO_OTHER_SUITE)" $(ARGS)
+
+# These tests often wait, so three workers keep two cores busy.
+test-integration: $(TEST_ENV)/test ## Run the tests that start processes or play whole jobs
+	$(TEST_ENV)/bin/pytest -n 3 --dist loadgroup -m "integration and $(NO_OTHER_SUITE)" $(ARGS)
+
+test-lowest test-newest: test-%: ## Run both with the lowest or the newest versions, not the locked
+	$(MAKE) --no-print-directory --jobs 1 test test-integration VERSIONS=$*
 
 test-all: export SAMPLE = all
 test-all: ## Run every case of every suite except test-vllm, which takes hours
-	$(MAKE) --no-print-directory test test-faults test-http-faults test-agents mutants check docs types \
-		test-install test-stores test-nemo-gym slow test-trl test-trainers test-model-servers \
-		test-weight-updates test-hosts soak
+	$(MAKE) --no-print-directory test test-integration test-faults test-http-faults test-agents \
+		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
+		test-model-servers test-weight-updates test-hosts soak
 	$(MAKE) --no-print-directory test-programs HARNESSES=all
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7
 
@@ -147,9 +153,9 @@ survey-nemo-gym: $(GYM_VENV)/ready ## Write docs/reference/nemo-gym-servers*.md,
 	$(GYM_BIN)/python -m tests.nemo_gym.survey
 
 # One thread, because on few cores a small model is many times slower with more.
-test-trl: .venv-trl/ready ## Kill and restore trl's GRPO trainer
+test-trl: .venv-trl/ready ## Kill and restore trl's GRPO trainer; SHORT=1 omits the run without quiesce
 	OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 TRL_EXPERIMENTAL_SILENCE=1 $(ON_LOOPBACK) \
-		.venv-trl/bin/python -m tests.trl $(ARGS)
+		.venv-trl/bin/python -m tests.trl $(if $(SHORT),--short) $(ARGS)
 
 # Prints the table of docs/guide/trainers.md. SHORT=1 omits one kill, and the runs without quiesce.
 TRAINERS ?= tinker tinker_async skyrl verl

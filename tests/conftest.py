@@ -19,7 +19,13 @@ from tests import own_mounts
 from tests.http_faults.processes import was_killed
 from tests.traces import problems
 
-pytest_plugins = ("tests.skips", "tests.counts", "tests.loop_table", "tests.sampling")
+pytest_plugins = (
+    "tests.skips",
+    "tests.counts",
+    "tests.loop_table",
+    "tests.sampling",
+    "tests.suites",
+)
 pytest.register_assert_rewrite("tests.kills.job")  # its assertions say what they compared
 
 RAY_HOME = pytest.StashKey[str]()

@@ -89,6 +89,7 @@ NEAR_DEPENDENCIES = (
     "tests/unit/participants/gym/protocol/",  # msgspec, cattrs
     "tests/unit/participants/replay/patches/",  # aiohttp, httpx, asyncio
     "tests/unit/participants/replay/test_collector.py",  # Python's garbage collector
+    "tests/unit/participants/rollouts/test_json_values.py",  # msgspec
     "tests/unit/quiesce/cli/test_trace.py",  # OpenTelemetry
     "tests/unit/storage/bucket/",  # obstore, botocore
     "tests/unit/storage/format/",  # msgspec, cattrs
@@ -108,7 +109,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "sampled(count): so many of its cases in each commit")
+    config.addinivalue_line("markers", "sampled(count, among=None): so many cases in each commit")
     if config.option.hypothesis_seed is None:
         new = str(random.SystemRandom().randrange(2**32))
         config.option.hypothesis_seed = new if SOAK else name()
@@ -133,11 +134,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _beyond_their_count(items: Sequence[pytest.Item]) -> set[pytest.Item]:
-    """The cases of a test are its parameters, those of a class its tests."""
+    """The cases of a test are its parameters, and those of a class or a module are its tests.
+
+    Tests that are marked with the same `among` share one count.
+    """
     whole = defaultdict[tuple[str, int], list[pytest.Item]](list)
     for item in items:
         for node, mark in item.iter_markers_with_node("sampled"):
-            whole[node.nodeid.partition("[")[0], mark.args[0]].append(item)
+            group = mark.kwargs.get("among") or node.nodeid.partition("[")[0]
+            whole[group, mark.args[0]].append(item)
     left_out = set[pytest.Item]()
     for (of, count), cases in whole.items():
         left_out |= {*cases} - {*some(cases, count, of)}

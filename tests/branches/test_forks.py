@@ -75,6 +75,7 @@ async def test_forks_of_a_live_rollout_are_trained_on_like_any_group(root, names
 
 
 @simulated
+@pytest.mark.smoke
 async def test_a_fork_can_be_given_its_next_action_and_has_no_tokens_for_it(root):
     job = Job(root)
     await job.until_turn(3)
@@ -181,6 +182,7 @@ async def test_an_agent_that_cannot_fork_says_so(root, agent, why):
         await job.trainer.does(job.runner().fork(PARENT))
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("after_s", [0.0, 0.5, 1.5, 2.5, MODEL_S, 2 * MODEL_S])
 @pytest.mark.parametrize("concurrency", [2, 100], ids=["queued", "running"])
 @simulated
@@ -198,6 +200,7 @@ async def test_forks_survive_a_crash_at_any_point(root, concurrency, after_s):
     assert_forked(await job.trained(), group, 2)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("lost", ["agent", "tools", "policy"])
 @pytest.mark.parametrize("after_s", [0.5, MODEL_S])
 @simulated
@@ -284,6 +287,7 @@ async def test_forks_draw_the_parents_random_numbers_up_to_their_turn_and_their_
     assert job.start_overs() == []
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("turn", range(7))
 @simulated
 async def test_a_loop_with_calls_in_parallel_is_forked_at_each_turn(root, turn):

@@ -42,6 +42,7 @@ class Fixed(Job):
         return {len(set(saved[name]) & set(row["tokens"])) for name, row in rows.items()}
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("names", [SINGLE, REPLICAS], ids=["single", "replicas"])
 @pytest.mark.parametrize("turn", range(SAVED_TURNS + 1))
 @simulated
@@ -55,6 +56,7 @@ async def test_going_back_keeps_the_turns_that_agree(root, names, turn):
 
 
 @simulated
+@pytest.mark.smoke
 async def test_by_default_a_rollout_that_diverges_starts_over(root):
     job = Fixed(root)
     saved = await job.saved()
@@ -95,6 +97,7 @@ async def test_a_loop_that_waits_for_something_else_now_goes_back(root):
     assert await job.kept_turns(saved) == {2}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("after_s", [0.0, 0.5, 1.5, MODEL_S, 2 * MODEL_S])
 @simulated
 async def test_a_snapshot_at_any_time_after_it_has_the_shorter_history(root, after_s):

@@ -59,6 +59,7 @@ class TestTransferQueue(DataPlaneConformance):
             self.cluster.fresh(self.units)
         return await self.make()
 
+    @pytest.mark.sampled(1, among="round trips through a new TransferQueue")
     def test_round_trip(self) -> None:
         self.ends = True
         super().test_round_trip()

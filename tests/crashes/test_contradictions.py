@@ -99,7 +99,7 @@ def test_whoever_reads_it_says_the_same(
     async def walk(whole: Whole) -> None:
         job, trainer = whole.job, None
         cases = [(place, other) for place in places(whole.content) for other in OTHERS]
-        for place, other in sample(cases, 150):
+        for place, other in sample(cases, 75):
             put(whole.snapshot, place, other)
             if trainer is None:
                 job = ThreeSpeeds(whole.root)

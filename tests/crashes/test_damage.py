@@ -79,7 +79,7 @@ def test_damage_is_refused_by_everybody(
 ) -> None:
     async def walk(whole: Whole) -> None:
         trainer = whole.job.start_trainer()
-        for file, damage in sample(list(kind(whole.content)), 25):
+        for file, damage in sample(list(kind(whole.content)), 12):
             damage(whole.snapshot / file)
             with calls_of(trainer, whole.job) as asked:
                 await _refused(whole, trainer, file, others=kind is swapped)

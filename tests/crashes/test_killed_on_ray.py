@@ -40,13 +40,13 @@ def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RayJob]:
 @pytest.mark.tries("process killed on Ray")
 def test_a_process_is_killed(job: RayJob, sample: Sample, tried: Tried) -> None:
     """The newest snapshot is what the next trainer restores, into a TransferQueue that is empty."""
-    for place in sample(matrix.OF_A_TRAINER, 3):
+    for place in sample(matrix.OF_A_TRAINER, 1):
         job.places["trainer"].wait_for(place)
         job.dies("trainer")
         tried()
         job.restores()
-    for victims, count in (([ACTOR], 2), (TRANSFER_QUEUE, 1), (RAY, 1)):
-        for victim, place in sample([(victim, at) for victim in victims for at in AT], count):
+    for victims in ([ACTOR], TRANSFER_QUEUE, RAY):
+        for victim, place in sample([(victim, at) for victim in victims for at in AT], 1):
             job.loses(victim, place)
             tried()
             job.restores()

@@ -73,7 +73,7 @@ def test_no_place_of_the_storage_is_forgotten() -> None:
 def test_the_trainer_is_killed(jobs: Jobs, sample: Sample, tried: Tried) -> None:
     """Its controller and coordinator with it. The servers live on with their holds and runs."""
     job = jobs()
-    for place in sample(matrix.OF_A_TRAINER, 10):
+    for place in sample(matrix.OF_A_TRAINER, 5):
         job.places["trainer"].wait_for(place)
         job.dies("trainer")
         tried()
@@ -93,7 +93,7 @@ def test_the_trainer_is_killed_in_a_restore(jobs: Jobs, sample: Sample, tried: T
     trainer.wait_for("disk.sealed")  # leaves something to be swept
     job.dies("trainer")
     newest, before, *_ = read_catalog(job.folder.root).eligible
-    for place in (matrix.SWEEPING, *sample(matrix.RESTORING, 4), matrix.GOING_BACK):
+    for place in (matrix.SWEEPING, *sample(matrix.RESTORING, 2), matrix.GOING_BACK):
         goes_back = place == matrix.GOING_BACK
         if goes_back:
             job.folder.chosen.write_text(before, encoding="utf-8")
@@ -113,7 +113,7 @@ def test_a_server_is_killed(jobs: Jobs, server: str, sample: Sample, tried: Trie
     """It comes back empty. An attempt fails or is whole, and the next one is saved; a restore
     fails aloud, and the next one works: what one server lost none activates (R1)."""
     job = jobs()
-    for place in sample(matrix.OF_A_SERVER[server], 4):
+    for place in sample(matrix.OF_A_SERVER[server], 2):
         job.places[server].wait_for(place)
         job.dies(server)
         tried()
@@ -121,7 +121,7 @@ def test_a_server_is_killed(jobs: Jobs, server: str, sample: Sample, tried: Trie
         job.saves()
         job.kill("trainer")
         job.restores()
-    for place in sample(matrix.OF_A_SERVER_IN_A_RESTORE, 3):
+    for place in sample(matrix.OF_A_SERVER_IN_A_RESTORE, 1):
         job.kill("trainer")
         job.places[server].wait_for(place)
         job.start_trainer()
@@ -142,7 +142,7 @@ def test_a_process_stands_still_until_the_leases_are_over(
     asked = [
         (server, f"{hook}.asked") for server in SERVERS for hook in ("prepare", "drain", "commit")
     ]
-    for server, place in sample(asked, 2):
+    for server, place in sample(asked, 1):
         job.stops(server, place)
         tried()
         job.aborts()

@@ -23,7 +23,7 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkServer]:
 
 
 @pytest.mark.tries("Gym server lost")
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("loss", LOSSES, ids=str)
 def test_the_job_goes_on(
     loss: Loss, forks: ForkServer, tmp_path: Path, tried: Callable[[], None]

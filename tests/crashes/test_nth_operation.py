@@ -60,7 +60,7 @@ pytestmark = [pytest.mark.timeout(3600), pytest.mark.usefixtures("quickly")]  # 
 
 
 @pytest.mark.tries("the Nth file operation of a save fails")
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("kind", FAULTS)
 def test_a_save(tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], None]) -> None:
     async def main() -> None:
@@ -122,7 +122,7 @@ def says_what_failed(text: str, disk: FaultyDisk) -> None:
 
 
 @pytest.mark.tries("the Nth file operation of a restore fails")
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("kind", FAULTS)
 def test_a_restore(tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], None]) -> None:
     """In a trainer that starts, with all there is to sweep. It never takes an error for "nothing

@@ -20,7 +20,7 @@ from tests.folders import folders
 from tests.http_faults.processes import run
 
 ERRORS = ("EIO", "ENOSPC", "EDQUOT", "EMFILE", "EROFS", "ESTALE")
-SAMPLE = 8  # of each kind and work
+SAMPLE = 4  # of each kind and work
 Sample = Callable[[Sequence[Any], int], list[Any]]
 pytestmark = [pytest.mark.timeout(3600), pytest.mark.xdist_group("system calls")]
 

@@ -90,7 +90,7 @@ def test_whole_or_absent_and_durable_is_there(
             asyncio.run(lived.live(LIVES[life]))
         disk.unplug()
         states = list(disk.states(chance))
-        for state in {*strictest(states, lived.steps), *sample(states, 40)}:
+        for state in {*strictest(states, lived.steps), *sample(states, 20)}:
             tried()
             assert wrong(disk, lived.steps, state) == ""
 

@@ -15,6 +15,7 @@ PARTICIPANT = DOCS / "reference" / "write-a-participant.md"
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.sampled(1, among="plugins in a fresh environment")
 def test_write_a_participant(tmp_path: Path) -> None:
     """Every command as printed, in a fresh environment that has only the `testing` extra."""
     fresh = Fresh(tmp_path / "fresh")

@@ -17,6 +17,7 @@ from tests.fresh import REPOSITORY
 PAGES = [REPOSITORY / "docs" / name for name in ("guide/monitoring.md", "reference/metrics.md")]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_the_examples_work(page: Path, tmp_path: Path) -> None:
     play(page, tmp_path, environment=ENVIRONMENT)

@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from tests.branches.job import PARENT, Job
 from tests.docs.snippets import play
 from tests.docs.walkthrough import ACTIVATED
@@ -11,6 +13,7 @@ from tests.recovery.job import simulated
 PAGE = REPOSITORY / "docs" / "reference" / "rows.md"
 
 
+@pytest.mark.integration
 def test_the_example_works(tmp_path):
     play(PAGE, tmp_path, environment=ACTIVATED)
 

@@ -67,6 +67,7 @@ def test_a_snapshot_that_nothing_disturbs() -> None:
     run(main())
 
 
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize("what", FAULTS)
 @pytest.mark.parametrize("operation", ["prepare", "drain", "commit"])
 @pytest.mark.parametrize("name", NAMES)
@@ -111,6 +112,7 @@ def test_a_lease_that_ends_under_a_save(name: str, operation: str) -> None:
     run(main(), seed=2)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("what", FAULTS)
 @pytest.mark.parametrize("name", NAMES)
 def test_a_release_that_fails_after_publish(name: str, what: str) -> None:
@@ -126,6 +128,7 @@ def test_a_release_that_fails_after_publish(name: str, what: str) -> None:
     run(main(), seed=3)
 
 
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize("what", FAULTS)
 @pytest.mark.parametrize("operation", ["fence", "drain", "restore"])
 @pytest.mark.parametrize("name", NAMES)

@@ -166,6 +166,7 @@ def test_a_server_that_restarts_during_the_hand_over_is_noticed() -> None:
 RENEWALS = 10  # by the second process: two of each of five servers, before anything is activated
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("arrives", [False, True], ids=["unsent", "arrived"])
 @pytest.mark.parametrize("message", range(1, RENEWALS + 6))
 def test_a_second_process_dies_with_each_of_its_messages(message: int, arrives: bool) -> None:

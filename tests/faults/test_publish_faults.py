@@ -210,6 +210,7 @@ BEFORE_RENAME = ["begun", "file_written", "sealed_file", "manifest_written", "se
 AFTER_RENAME = ["renamed", "parent_synced", "claimed", "pruned_to_trash"]
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("point", BEFORE_RENAME + AFTER_RENAME)
 def test_killed_at_every_point(tmp_path: Path, point: str) -> None:

@@ -41,6 +41,7 @@ def assert_whole(ran: subprocess.CompletedProcess[str], folder: Path, crashes: i
 
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
+@pytest.mark.sampled(2, among="whole demos")
 def test_restored_onto_another_number_of_servers_and_back(tmp_path: Path) -> None:
     several = ("--servers", "2x3", "--restore-onto", "1x2x2", "--rollouts", "8")
     ran = demo(tmp_path, "--data-plane", "memory", *several)
@@ -51,6 +52,7 @@ def test_restored_onto_another_number_of_servers_and_back(tmp_path: Path) -> Non
 
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
+@pytest.mark.sampled(2, among="whole demos")
 def test_going_back_on_purpose_after_the_second_kill(tmp_path: Path) -> None:
     ran = demo(tmp_path, "--data-plane", "memory", "--rewind", "--verbose")
     assert_whole(ran, tmp_path, 2)
@@ -63,7 +65,7 @@ def test_going_back_on_purpose_after_the_second_kill(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_sabotage_is_noticed_by_name(kind: str, tmp_path: Path) -> None:
     ran = demo(

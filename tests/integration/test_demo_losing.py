@@ -11,6 +11,7 @@ from tests.integration.test_demo import LIMIT_S, demo
 
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
+@pytest.mark.sampled(2, among="whole demos")
 def test_one_server_of_each_kind_is_lost(tmp_path: Path) -> None:
     short = ("--rollouts", "8", "--delay-s", "0.15", "--interval-s", "0.3")
     ran = demo(tmp_path, "--data-plane", "memory", "--lose", "all", *short)

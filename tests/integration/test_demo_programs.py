@@ -27,6 +27,7 @@ PROGRAMS = (
 )
 
 
+@pytest.mark.sampled(2, among="whole demos")
 def test_eight_agents_are_killed_twice_and_end_with_green_tests(tmp_path: Path) -> None:
     ran, places = demo(tmp_path, *PROGRAMS, "--restore-onto", "2x1"), DemoPaths(tmp_path)
     assert ran.returncode == 0, ran.stdout + ran.stderr
@@ -41,6 +42,7 @@ def test_eight_agents_are_killed_twice_and_end_with_green_tests(tmp_path: Path) 
     assert not sandboxes.processes(places)
 
 
+@pytest.mark.sampled(2, among="whole demos")
 def test_commands_that_run_again_in_a_replay_fail_the_audit(tmp_path: Path) -> None:
     sabotage = ("--rollouts", "4", "--crashes", "1", "--sabotage", "double_effect")
     ran = demo(tmp_path, *PROGRAMS, *sabotage)

@@ -148,6 +148,7 @@ def play_undisturbed_and_killed(readme: Readme, command: Command, out: str) -> t
     return undisturbed, killed
 
 
+@pytest.mark.sampled(1)
 def test_a_killed_trainer_gets_the_rewards_of_an_undisturbed_one(readme: Readme) -> None:
     train = readme.command("python train.py")
     undisturbed, killed = play_undisturbed_and_killed(readme, train, "run7")
@@ -164,6 +165,7 @@ def test_a_killed_trainer_gets_the_rewards_of_an_undisturbed_one(readme: Readme)
     assert printed[-1] == steps[-1]
 
 
+@pytest.mark.sampled(1)
 def test_a_killed_run_gets_the_results_of_an_undisturbed_one(readme: Readme) -> None:
     run = readme.command("quiesce run")
     undisturbed, killed = play_undisturbed_and_killed(readme, run, "run8")

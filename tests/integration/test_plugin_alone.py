@@ -12,6 +12,7 @@ from tests.fresh import REPOSITORY, Fresh
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.sampled(1, among="plugins in a fresh environment")
 def test_the_plugin_passes_its_suite_in_a_fresh_environment(tmp_path: Path) -> None:
     fresh = Fresh(tmp_path / "fresh")
     plugin = tmp_path / "plugin"

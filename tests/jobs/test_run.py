@@ -62,6 +62,7 @@ def folder(tmp_path, model):
     return Folder(tmp_path, model)
 
 
+@pytest.mark.smoke
 def test_a_run_writes_results_and_a_summary_and_can_be_read_and_forked(folder, model):
     model.gives_tokens = False
     folder.write(tasks := tasks_of("", 6))

@@ -189,6 +189,8 @@ class AsTheyAre(ProtocolModel):
         return world
 
 
+@pytest.mark.integration
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("guards", [ALL_GUARDS, ALL_GUARDS - {ProtocolGuard.CHECK_PHASE}])
 def test_taking_alike_servers_for_one_another_hides_nothing(
     guards: frozenset[ProtocolGuard],

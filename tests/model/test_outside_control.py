@@ -124,6 +124,7 @@ def is_published(table: StateTable, state: str) -> bool:
     return state in [line.name for line in way(table) if line.step in IRREVOCABLE]
 
 
+@pytest.mark.sampled(20)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(("table", "state"), states(SAVE, SAVE_RELEASE_AT_CUT))
 async def test_a_save_stopped_in_any_state(table: StateTable, state: str, way: Any) -> None:

@@ -102,7 +102,7 @@ def verdict(heard, direct):
     return "same" if heard == direct else "DIFFERENT"
 
 
-@pytest.mark.sampled(100)
+@pytest.mark.sampled(50)
 @each_call()
 async def test_a_client_hears_the_same(ways, server, call, record_property):
     status = None

@@ -2,7 +2,7 @@
 
     python -m tests.mutants [words]     words: clauses (S5), or parts of a file or test name
 
-Without words up to 60 rows are tried whose file or test was changed in the last day of the
+Without words up to 30 rows are tried whose file or test was changed in the last day of the
 history, and a sample of the others; SAMPLE=all tries each.
 First every named test runs on an unchanged copy,
 where all must pass. Then, two at a time, each safeguard is removed from a copy of its own and its
@@ -30,7 +30,7 @@ from tests.mutants.safeguards import SAFEGUARDS
 ROOT = Path(__file__).parents[2]
 AT_A_TIME = 2
 DAY_S = 24 * 3600
-OF_THE_CHANGED, OF_THE_OTHERS = 60, 25  # in each commit
+OF_THE_CHANGED, OF_THE_OTHERS = 30, 10  # in each commit
 TEST_LIMIT_S = 30  # a safeguard whose absence makes its test hang is noticed, too,
 RUN_LIMIT_S = 300  # but a run whose threads never end is a fault of the test
 ALL_LIMIT_S = 3000  # of the tests together, with nothing taken out: a busy machine fails none

@@ -23,6 +23,7 @@ from tests.nemo_gym.conftest import DRILL, GYM_PYTHON, line_of
 LIMIT_S = 500.0  # for hangs: a busy machine may take most of it
 ROLLOUTS, CRASHES = 16, 3
 pytestmark = [
+    pytest.mark.sampled(2),
     pytest.mark.timeout(LIMIT_S + 30),
     pytest.mark.skipif(GYM_PYTHON not in os.environ, reason="run by make test-nemo-gym"),
 ]

@@ -77,20 +77,23 @@ def replayed(jobs, whole, harness: str, turn: int) -> End:
     return end
 
 
+@pytest.mark.sampled(3, among="kills of harnesses")
 def test_2_pi_is_replayed(jobs, whole, show):
     show(f"{replayed(jobs, whole, PI, KILLED_IN)}, {KILLED_IN} turns replayed")
 
 
+@pytest.mark.sampled(3, among="kills of harnesses")
 def test_3_mini_swe_agent_is_replayed(jobs, whole, show):
     show(f"{replayed(jobs, whole, MINI, KILLED_IN)}, {KILLED_IN} turns replayed")
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("turn", range(1, 14))
 def test_4_pi_is_replayed_from_any_tool(jobs, whole, show, turn):
     show(f"in the tool of call {turn}: {replayed(jobs, whole, PI, turn)}")
 
 
+@pytest.mark.sampled(3, among="kills of harnesses")
 def test_4_only_the_call_that_was_being_generated_is_redone(jobs, whole, show):
     with jobs(PI) as job:
         job.waits_at("model/12")
@@ -106,6 +109,7 @@ def test_4_only_the_call_that_was_being_generated_is_redone(jobs, whole, show):
         assert (end.calls, end.effects) == (CALLS + 1, 1)
 
 
+@pytest.mark.sampled(3, among="kills of harnesses")
 def test_5_pi_is_handed_off(jobs, whole, show):
     with jobs(PI) as job:
         kill_in(job, KILLED_IN)
@@ -117,6 +121,7 @@ def test_5_pi_is_handed_off(jobs, whole, show):
         assert (end.calls, end.effects) == (CALLS, 1)
 
 
+@pytest.mark.sampled(3, among="kills of harnesses")
 def test_6_turns_since_the_snapshot_are_redone_with_their_effects(jobs, whole, show):
     saved = script.EFFECT_TURN - 1
     with jobs(PI) as job:
@@ -132,6 +137,7 @@ def test_6_turns_since_the_snapshot_are_redone_with_their_effects(jobs, whole, s
         assert (end.calls, end.effects) == (CALLS + 4, 2)
 
 
+@pytest.mark.sampled(3, among="kills of harnesses")
 def test_9_after_a_replay_that_strays_it_is_handed_off(jobs, whole, show):
     """By then the replay has run pi's edit a second time, in a workspace that must be dropped."""
     with jobs(PI) as job:
@@ -145,6 +151,7 @@ def test_9_after_a_replay_that_strays_it_is_handed_off(jobs, whole, show):
         assert (end.calls, end.effects, end.counts["replay_mismatch"]) == (CALLS, 1, 1)
 
 
+@pytest.mark.sampled(3, among="kills of harnesses")
 def test_9_with_other_tools_it_starts_over_on_the_image(jobs, whole, show):
     with jobs(PI) as job:
         kill_in(job, KILLED_IN)

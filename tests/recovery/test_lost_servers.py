@@ -63,6 +63,7 @@ async def test_replicas_take_over_from_one_that_hangs_and_saves_go_on(root, serv
 
 
 @simulated
+@pytest.mark.smoke
 async def test_a_snapshot_without_a_lost_replica_is_restored_onto_all(root):
     job = Job(root, REPLICAS)
     await job.begin(save_after=1, then=0)

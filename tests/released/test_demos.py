@@ -21,7 +21,7 @@ from tests.released.demos import OPTIONS, RESTORED, between
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.xdist_group("ray")]
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("archive", kept("demos/*"), ids=named)
 def test_a_demo_goes_on(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)

@@ -16,7 +16,7 @@ SLOW = {"blocking", "embed_async", "gym", "own_controller", "plugin", "ray_train
 def program(archive: Path) -> object:
     name, marks = archive.name.partition(".")[0], list[pytest.MarkDecorator]()
     if name in SLOW:
-        marks += pytest.mark.slow, pytest.mark.timeout(LIMIT_S)
+        marks += pytest.mark.slow, pytest.mark.sampled(4), pytest.mark.timeout(LIMIT_S)
     if name == "ray_trainer":
         marks.append(pytest.mark.xdist_group("ray"))
     return pytest.param(archive, marks=marks, id=named(archive))

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from quiesce.participants.gym.protocol.wire import RESUMPTIONS
 from tests.branches.job import PARENT, Job
 from tests.http_faults.job import MODEL_S
@@ -29,6 +31,7 @@ async def test_nothing_happened_to_an_undisturbed_rollout(root):
 
 
 @simulated
+@pytest.mark.smoke
 async def test_restores_and_recoveries_add_up(root):
     job = await started(root, 1)
     for _ in range(2):

@@ -27,6 +27,7 @@ EVENTS = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("failure", BUGS)
 def test_the_oracle_finds_a_planted_bug(simulator, failure):
     case = Case(events=EVENTS[failure])

@@ -1,6 +1,6 @@
 """GRPO with trl, killed while it generates and while it optimizes, with quiesce and without.
 
-    python -m tests.trl [FOLDER]     (make test-trl; the folder stays, to be looked at)
+    python -m tests.trl [--short] [FOLDER]     (make test-trl; the folder stays, to be looked at)
 
 Three runs with the same seed: one that nobody disturbs; one that is killed twice and restored; one
 that is killed at the same places and has trl's own checkpoints alone. What reaches an optimizer
@@ -10,6 +10,7 @@ on purpose. Prints the table of docs/guide/trl.md; ends with an error where some
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import shutil
@@ -91,14 +92,12 @@ def killed_without(run: Run, places: Sequence[dict[str, Any]]) -> list[Redone]:
     return [redone(run.attempts[:2]), redone(run.attempts)]
 
 
-def report(
-    places: Sequence[dict[str, Any]], ours: Sequence[Redone], theirs: Sequence[Redone]
-) -> None:
+def report(places: Sequence[dict[str, Any]], runs: dict[str, list[Redone]]) -> None:
     print("\n| killed | with | turns redone | tokens redone | seconds until new work |")
     print("|---|---|---|---|---|")
-    for place, *costs in zip(places, ours, theirs, strict=True):
+    for place, *costs in zip(places, *runs.values(), strict=True):
         where = f"step {place['step']}, {place['doing']}"
-        for name, cost in zip(("quiesce", "trl alone"), costs, strict=True):
+        for name, cost in zip(runs, costs, strict=True):
             print(f"| {where} | {name} | {cost.turns} | {cost.tokens} | {cost.seconds:.1f} |")
 
 
@@ -131,7 +130,7 @@ def follow_the_page(folder: Path) -> None:
     )
 
 
-def main(folder: Path) -> None:
+def main(folder: Path, *, short: bool) -> None:
     model = folder / "model"
     subprocess.run([sys.executable, EXAMPLE / "model.py", model, "--small"], check=True)
     whole, saved, alone = (Run(folder / name, model) for name in ("whole", "killed", "alone"))
@@ -139,7 +138,9 @@ def main(folder: Path) -> None:
     first = whole.attempt()
     ours = killed_and_restored(saved)
     places = [event for attempt in saved.attempts for event in of("killed", attempt)]
-    theirs = killed_without(alone, places)
+    costs = {"quiesce": ours}
+    if not short:
+        costs["trl alone"] = killed_without(alone, places)
     back = saved.attempt(from_step=FIRST_CHECKPOINT, last_step=FIRST_CHECKPOINT + 2)
     assert of("resumes", back)[0]["step"] == FIRST_CHECKPOINT
     assert of("turn", back) == [], "its snapshot has the rollouts of the steps after it"
@@ -147,14 +148,16 @@ def main(folder: Path) -> None:
     batches = sum(check_same(first, attempt) for run in (saved, alone) for attempt in run.attempts)
     print(f"{batches} batches are those of the undisturbed run: tokens, masks, advantages, loss")
     follow_the_page(folder / "page")
-    report(places, ours, theirs)
+    report(places, costs)
     report_cost(whole)
 
 
 if __name__ == "__main__":
-    if sys.argv[1:]:
-        Path(sys.argv[1]).mkdir(parents=True)
-        main(Path(sys.argv[1]).resolve())
-    else:
-        with TemporaryDirectory() as made:
-            main(Path(made))
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--short", action="store_true", help="omit the run without quiesce")
+    parser.add_argument("folder", nargs="?", type=Path)
+    given = parser.parse_args()
+    if given.folder:
+        given.folder.mkdir(parents=True)
+    with TemporaryDirectory() as made:
+        main((given.folder or Path(made)).resolve(), short=given.short)

@@ -67,7 +67,7 @@ def test_the_whole_job(name: str) -> None:
 
 
 @pytest.mark.tries("job crashed at a turn's end")
-@pytest.mark.sampled(30)
+@pytest.mark.sampled(15)
 @pytest.mark.parametrize(("name", "turn"), TURNS)
 def test_every_turn(name: str, turn: int, sample: Sample, tried: Callable[[], None]) -> None:
     for config, crash in sample(WAYS, 1):

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests import sampling
+from tests import sampling, suites
 from tests.fresh import REPOSITORY
 
 CASES = range(100)
@@ -54,6 +54,16 @@ def test_the_marker_leaves_cases_out(case: int, request: pytest.FixtureRequest) 
     assert len(chosen) <= 2 or sampling.name() == sampling.ALL
 
 
+def test_tests_of_one_group_share_a_count(sample_of) -> None:
+    sample_of("4f2a91c")
+    mark = pytest.mark.sampled(2, among="drills").mark
+    items = [Mock(nodeid=f"tests/test_{number}.py::test_it") for number in range(5)]
+    for item in items:
+        item.iter_markers_with_node.return_value = [(item, mark)]
+    sampling.pytest_collection_modifyitems(Mock(getoption={"--one-in": 1}.get), items)
+    assert len(items) == 2
+
+
 @pytest.mark.parametrize(
     ("name", "one_in", "counts"),
     [("4f2a91c", 4, [3, 1, 9]), ("4f2a91c", 1, [9, 1, 9]), (sampling.ALL, 4, [9, 1, 9])],
@@ -70,5 +80,6 @@ def test_one_in_n_leaves_every_file_a_share(sample_of, name: str, one_in: int, c
     assert [*Counter(item.nodeid.partition("::")[0] for item in items).values()] == counts
 
 
-def test_what_one_in_n_leaves_whole_exists() -> None:
-    assert [path for path in sampling.NEAR_DEPENDENCIES if not (REPOSITORY / path).exists()] == []
+@pytest.mark.parametrize("paths", [sampling.NEAR_DEPENDENCIES, suites.INTEGRATION])
+def test_the_listed_paths_exist(paths) -> None:
+    assert [path for path in paths if not (REPOSITORY / path).exists()] == []

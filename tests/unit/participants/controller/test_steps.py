@@ -204,6 +204,7 @@ async def test_what_was_given_up_and_has_other_prompts_since_stays_dropped() -> 
     assert (counts["claimed"], counts["dropped"]) == (2, 2)
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("seed", range(20))
 async def test_every_step_gets_its_rows_however_often_it_is_asked_for(seed: int) -> None:
     """Odd answers, time-outs at any moment, rollouts that are given up, and crashes."""

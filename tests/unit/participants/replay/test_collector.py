@@ -29,6 +29,14 @@ USUAL = gc.get_threshold()
 Turn = Callable[[httpx.AsyncClient], Awaitable[Any]]
 
 
+@pytest.fixture(autouse=True, scope="module")
+def small_heap() -> Iterator[None]:
+    """These tests collect often, and need not scan the objects of all other tests."""
+    gc.freeze()
+    yield
+    gc.unfreeze()
+
+
 @pytest.fixture(autouse=True)
 def few_are_many(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Growth is no reason to collect, unless a test lowers its limit."""

@@ -588,6 +588,7 @@ def every_cut(loop: Callable[..., Any], kind: Callable[[], Any]) -> dict[str, in
     return {verdict: report.count(verdict) for verdict in (EXACT, STARTED_OVER)}
 
 
+@pytest.mark.integration
 @pytest.mark.sampled(10)
 @pytest.mark.parametrize("loop", VIRTUAL, ids=lambda loop: loop.__name__)
 def test_cut_at_every_turn(loop):

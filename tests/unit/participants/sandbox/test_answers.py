@@ -34,6 +34,7 @@ GARBAGE = {
 
 
 @pytest.mark.parametrize("case", GARBAGE)
+@pytest.mark.smoke
 async def test_garbage_is_a_sandbox_error_and_spoils_no_later_save(case):
     answers = list(GARBAGE[case])
 

@@ -134,6 +134,7 @@ def test_our_own_failures_in_a_row_are_raised() -> None:
 @pytest.mark.parametrize(
     "fault", [Fault.lost(), Fault.hang(), Fault.refuse()], ids=lambda f: f.kind
 )
+@pytest.mark.sampled(1)
 def test_servers_that_are_away_are_only_warned_about(
     fault: Fault, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -233,6 +233,7 @@ def test_other_errors_of_the_disk(number: int, way_out: str) -> None:
     assert way_out in said
 
 
+@pytest.mark.integration
 def test_output_that_cannot_be_written(root: Path) -> None:
     with open("/dev/full", "w") as full:
         ran = quiesce("list", str(root), stdout=full)
@@ -241,6 +242,7 @@ def test_output_that_cannot_be_written(root: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["list", "verify"])
+@pytest.mark.integration
 def test_a_closed_pipe_is_no_error(command: str, root: Path) -> None:
     """Noticed at the end, or while there is more to say."""
     read, write = os.pipe()
@@ -250,6 +252,7 @@ def test_a_closed_pipe_is_no_error(command: str, root: Path) -> None:
     assert (ran.returncode, ran.stderr) == (0, "")
 
 
+@pytest.mark.integration
 def test_no_output_at_all(root: Path) -> None:
     program = ["sh", "-c", 'exec "$0" -m quiesce list "$1" >&-', sys.executable, str(root)]
     ran = subprocess.run(program, capture_output=True, check=False)

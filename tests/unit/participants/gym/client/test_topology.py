@@ -65,6 +65,7 @@ async def counts(cluster: Cluster) -> set[tuple[int, ...]]:
         (replicas(3, 2, policies=2), ONE_OF_EACH),
     ],
 )
+@pytest.mark.sampled(2)
 def test_every_rollout_goes_on_where_it_stood(tmp_path: Path, before: Names, after: Names) -> None:
     applied = first_life(tmp_path, before)
 

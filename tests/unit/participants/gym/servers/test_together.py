@@ -56,6 +56,7 @@ async def test_a_restored_run_continues_as_if_nothing_had_happened(tmp_path):
         assert new.counter.applied == ["p7_g2", "p7_g2"]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("drain", ["calls", "none"])
 @pytest.mark.parametrize("seed", range(8))
 async def test_crashes_at_any_turn_change_no_history(tmp_path, seed, drain):

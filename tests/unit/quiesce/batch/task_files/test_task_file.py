@@ -137,6 +137,7 @@ LAYOUTS = ["csv", "lines", "indented", "array", "wrapper"]
 
 @pytest.mark.parametrize("compress", [bytes, gzip.compress])
 @pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.sampled(2)
 def test_memory_does_not_grow_with_the_file(files, layout, compress) -> None:
     content = numbered(layout, 20_000).encode()
     task_file = files.write("t", compress(content))

@@ -183,6 +183,7 @@ PROMPTS = [LONG[:1000], LONG[:1500], [*LONG[:1490], 5], [5, *LONG], [5, *LONG, 6
 WITH_PROMPTS = [sample for sample in ALL if with_prompt(sample, LONG) != sample.body]
 
 
+@pytest.mark.sampled(16)
 @pytest.mark.parametrize("own", [{}, {"return_token_ids": True}], ids=["plain", "asks for ids"])
 @pytest.mark.parametrize("sample", WITH_PROMPTS, ids=lambda sample: sample.name)
 def test_every_format_has_only_its_new_ids_parsed(tmp_path, monkeypatch, parsed, sample, own):

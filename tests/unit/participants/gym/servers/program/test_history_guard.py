@@ -73,6 +73,7 @@ async def undisturbed(root, program):
     return world.model.asked
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("rewrite", REWRITES)
 async def test_a_replay_on_each_turns_files_keeps_the_turns_and_sends_the_same(root, rewrite):
     expected = await undisturbed(root, agent(rewrite))
@@ -83,6 +84,7 @@ async def test_a_replay_on_each_turns_files_keeps_the_turns_and_sends_the_same(r
     assert world.model.asked == expected[2:]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", ["replay", "handoff"])
 @pytest.mark.parametrize("rewrite", REWRITES)
 async def test_a_program_that_remembers_otherwise_starts_over_at_a_rewrite(root, rewrite, way):

@@ -1,0 +1,88 @@
+"""Splits the tests that need nothing extra between `make test` and `make test-integration`."""
+
+from __future__ import annotations
+
+import gc
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+# These start processes or sandboxes, or play whole jobs. Their tests get the marker `integration`,
+# except for those marked `smoke`.
+INTEGRATION = (
+    "tests/branches/",
+    "tests/conformance/test_gym_http.py",
+    "tests/conformance/test_servers.py",
+    "tests/docs/test_operations.py",
+    "tests/docs/test_pages.py",
+    "tests/docs/test_preemption.py",
+    "tests/docs/test_weights.py",
+    "tests/examples/",
+    "tests/growth/test_journals.py",
+    "tests/growth/test_reference_job.py",
+    "tests/http_faults/",
+    "tests/integration/",
+    "tests/jobs/test_job.py",
+    "tests/jobs/test_kills.py",
+    "tests/jobs/test_run.py",
+    "tests/jobs/test_scripts.py",
+    "tests/model/test_watchdog.py",
+    "tests/recovery/",
+    "tests/released/test_coding_agents.py",
+    "tests/released/test_programs.py",
+    "tests/samples/",
+    "tests/security/test_sandboxes.py",
+    "tests/simulation/",
+    "tests/unit/participants/local/test_kills.py",
+    "tests/unit/participants/sandbox/",
+    "tests/unit/participants/testing/test_program_check.py",
+    "tests/unit/quiesce/demo/test_processes.py",
+    "tests/unit/quiesce/demo/test_programs.py",
+)
+TMPFS, TMPFS_NEEDED_BYTES = Path("/dev/shm"), 4 * 2**30
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--tmpfs", action="store_true", help="put tmp_path in memory, if possible")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Imports create a million objects and hardly any garbage."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.nodeid.startswith(INTEGRATION) and not item.get_closest_marker("smoke"):
+        item.add_marker("integration")
+
+
+@pytest.fixture(scope="session")
+def tmpfs_folder(pytestconfig: pytest.Config) -> Iterator[str | None]:
+    """A folder in memory, or None. A container's /dev/shm is often small and runs no programs."""
+    if (
+        pytestconfig.getoption("--tmpfs")
+        and os.access(TMPFS, os.W_OK)
+        and not os.statvfs(TMPFS).f_flag & os.ST_NOEXEC
+        and shutil.disk_usage(TMPFS).free > TMPFS_NEEDED_BYTES
+    ):
+        with tempfile.TemporaryDirectory(prefix="quiesce-", dir=TMPFS) as folder:
+            yield folder
+    else:
+        yield None
+
+
+@pytest.fixture
+def tmp_path(request: pytest.FixtureRequest, tmp_path: Path, tmpfs_folder: str | None) -> Path:
+    """In memory, an fsync does not wait. Smoke tests use the disk, which sandboxes may need."""
+    if tmpfs_folder is None or request.node.get_closest_marker("smoke"):
+        return tmp_path
+    return Path(tempfile.mkdtemp(dir=tmpfs_folder))
