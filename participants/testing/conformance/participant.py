@@ -696,7 +696,7 @@ class Conformance(ConformanceBase):
         try:
             await other.restore(token=token)
         except QuiesceError as error:
-            rolled_back = reached and "everything was rolled back" in str(error)
+            rolled_back = reached and "Everything was rolled back" in str(error)
             rules.SPLIT_ROLLBACK.must(bool(rolled_back), error)
         else:
             rules.SPLIT_ROLLBACK.must(False, "the restore continued after the failure")
@@ -862,7 +862,7 @@ async def _fails_then_succeeds(bench: Bench, step: str, who: Who, wanted: Any) -
     try:
         await bench.restore()
     except QuiesceError as error:
-        rules.ROLLED_BACK.must("everything was rolled back" in str(error), error)
+        rules.ROLLED_BACK.must("Everything was rolled back" in str(error), error)
     else:
         rules.ROLLED_BACK.must(False, "the restore continued after the failure")
     after = await bench.observe(), await bench.is_held()

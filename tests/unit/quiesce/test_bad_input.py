@@ -94,7 +94,7 @@ def test_two_engines_on_one_root(tmp_path: Path) -> None:
     ("participants", "message"),
     [
         (["a", "a"], "two participants are called 'a'"),
-        ([("a", {"b"})], "names 'b', which is not one of: a"),
+        ([("a", {"b"})], "names 'b'.* are: a"),
         ([("a", {"b"}), ("b", {"a"})], "in a circle: a, b"),
     ],
 )

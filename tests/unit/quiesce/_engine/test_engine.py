@@ -528,7 +528,7 @@ def wrong_parts() -> Iterator[tuple[str, dict[str, Any], str]]:
     yield "a bad step", {"participants": [named("a", restore_step="x")]}, "restore_step is 'x'"
     yield "not async", {"participants": [Sync()]}, "write `async def commit`"
     yield "two of a name", {"participants": [named("one"), named("one")]}, "give one another name"
-    yield "unknown", {"participants": [named("a", calls={"gmy"})]}, "'gmy', which is not one of: a"
+    yield "unknown", {"participants": [named("a", calls={"gmy"})]}, "'gmy'.* are: a"
     circle = [named("a", calls={"b"}), named("b", calls={"a"})]
     yield "a circle", {"participants": circle}, "in a circle: a, b"
 

@@ -138,7 +138,7 @@ def test_a_notice_that_raises_is_warned_of_once_and_asked_again(
         assert isinstance(preemption.outcome, Saved)
 
     run(main())
-    assert caplog.text.count("cannot ask cloud") == 1
+    assert caplog.text.count("Could not poll cloud") == 1
 
 
 def test_a_blocking_trainer_is_saved_while_it_computes() -> None:
