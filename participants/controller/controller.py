@@ -101,8 +101,8 @@ from quiesce.participants.histories.history import History
 from quiesce.participants.histories.live import (
     TIMEOUT_S,
     Forks,
-    history_of,
-    rows_at_hand,
+    existing_rows,
+    fetch_history,
     with_plain_rows,
 )
 from quiesce.participants.rollouts.json_values import as_json
@@ -621,7 +621,9 @@ class RlController:
             expect=entry.expect,
             expect_call=entry.expect_call,
             task=point.task if point else self._task(entry.prompt, entry.generation),
-            past=point.past(entry.rollout_id, entry.generation) if point and may_begin else None,
+            past=point.inherited_history(entry.rollout_id, entry.generation)
+            if point and may_begin
+            else None,
             with_journal=self._archive is not None,
         )
 
@@ -638,7 +640,7 @@ class RlController:
         if self._archive is None or (entry := self.in_flight(request)) is None:
             return
         try:
-            rows = await rows_at_hand(self.plane, reply.rows)
+            rows = await existing_rows(self.plane, reply.rows)
             history = History.of_reply(
                 reply, prompt=entry.prompt, agent=service_of(entry.server), rows=rows
             )
@@ -658,7 +660,7 @@ class RlController:
     async def _packed_history(self, rollout_id: str) -> History:
         """Fetch a running rollout's history, with its token rows left in compact form."""
         entry = self.ledger.get(rollout_id)
-        history = await history_of(cast("Forks", self.gym), self.plane, rollout_id)
+        history = await fetch_history(cast("Forks", self.gym), self.plane, rollout_id)
         return evolve(history, prompt=None if entry is None else entry.prompt)
 
     async def fork(

@@ -19,7 +19,7 @@ from pathlib import Path
 from quiesce.fsm.ports.daemons import DAEMONS
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.error_log import ThrottledLog
-from quiesce.participants.histories.archive_format import line_of
+from quiesce.participants.histories.archive_format import encode_line
 from quiesce.participants.histories.history import History
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import resolve_user_path
@@ -119,7 +119,7 @@ class _Segments:
 
     def append(self, history: History, incarnation: int) -> None:
         """Write the history as one line, in a new file if the size or incarnation requires it."""
-        line = line_of(history, incarnation)
+        line = encode_line(history, incarnation)
         if incarnation != self._incarnation or self._whole_bytes >= self._segment_bytes:
             self._incarnation, self._number, self._whole_bytes = incarnation, self._number + 1, 0
         name = f"rollouts_{incarnation:06d}_{self._writer}_{self._number:06d}.jsonl"

@@ -24,13 +24,13 @@ from quiesce.participants.histories.found import Head, StoredHistory, generated
 from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.participants.rollouts.deltas import Patch, Patcher
 from quiesce.participants.rollouts.journal import Record
-from quiesce.participants.rollouts.records import journal_of, record_of
+from quiesce.participants.rollouts.records import decode_journal, encode_journal
 from quiesce.storage.format import jsontext
 
 VERSION = 2
 READABLE_VERSIONS = 1, VERSION
 _IN_REPLY = re.compile(rf'("{PROMPT}": ?\[)([0-9, ]*)\]')
-# This matches how `line_of` begins a line, which is all that a search for a rollout has to parse.
+# This matches the start of a line from `encode_line`, which is all that a search has to parse.
 _HEAD = re.compile(
     rb'\{"version":[12],"rollout_id":"([^"\\]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),'
 )
@@ -75,9 +75,9 @@ _KINDS: Mapping[Depth, type[_Figures]] = {
 }
 
 
-def line_of(history: History, incarnation: int) -> bytes:
+def encode_line(history: History, incarnation: int) -> bytes:
     """Encode the history as a line. Raises TypeError or ValueError if JSON cannot hold a value."""
-    journal = None if history.journal == NO_JOURNAL else record_of(history.journal)
+    journal = None if history.journal == NO_JOURNAL else encode_journal(history.journal)
     captured = generated(*history.rows.values())
     record = {
         "version": VERSION,
@@ -97,7 +97,7 @@ def line_of(history: History, incarnation: int) -> bytes:
     return json.dumps(record, separators=(",", ":")).encode() + b"\n"
 
 
-def head_of(line: bytes) -> Head:
+def decode_head(line: bytes) -> Head:
     """Return which run a line holds. Raises ValueError if the line is invalid."""
     if found := _HEAD.match(line):
         return Head(found[1].decode(), int(found[2]), int(found[3]))
@@ -105,7 +105,7 @@ def head_of(line: bytes) -> Head:
     return Head(kept.rollout_id, kept.incarnation, kept.run)
 
 
-def found_in(line: bytes, source: str, depth: Depth) -> StoredHistory:
+def decode_line(line: bytes, source: str, depth: Depth) -> StoredHistory:
     """Parse a line of the file `source` to the given depth. Raises ValueError if it is invalid."""
     kept = _decoded(line, _KINDS[depth])
     journal = _journal(kept) if isinstance(kept, _WithJournal) else NO_JOURNAL
@@ -166,7 +166,7 @@ def _journal(kept: _WithJournal) -> Record:
             reply["body"] = _IN_REPLY.sub(lambda at: f"{at[1]}{next(prompts)}]", reply["body"])
     except (KeyError, TypeError, AttributeError, StopIteration) as error:
         raise ValueError(f"its journal is damaged: {error!r}") from None
-    return journal_of(kept.journal)
+    return decode_journal(kept.journal)
 
 
 def _encode_rows(rows: Mapping[str, Row]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from typing import Any, Literal, TypedDict
 
 from quiesce.participants.histories.history import History, requests_of, turns_of
 from quiesce.participants.histories.local_calls import as_model_request, with_json_replies
-from quiesce.participants.histories.prompt_diff import Conversations, Prompt, PromptDiff
+from quiesce.participants.histories.prompt_diff import ConversationTracker, Prompt, PromptDiff
 from quiesce.participants.rollouts.journal import REPLY, STEP, Entry, Failure, Record
 from quiesce.participants.rollouts.json_values import mapping, mappings
 from quiesce.participants.rollouts.model_apis import api_of, replies, sse
@@ -128,7 +128,7 @@ def _kind(entry: Entry) -> Kind:
 def _result(reply: Reply) -> str:
     """Return the response as text. A stream of one event, as MCP servers send, is unwrapped."""
     if sse.looks_like_a_stream(reply.body):
-        events = [event for event in sse.cut(reply.body) if mappings([sse.data_of(event)])]
+        events = [event for event in sse.split_events(reply.body) if mappings([sse.data_of(event)])]
         if len(events) == 1:
             return body_text(sse.text_of(events[0]))
     return body_text(reply.body)
@@ -236,7 +236,7 @@ def _readable(journal: Record) -> Record:
 
 def _tokens(entry: Entry) -> Tokens:
     """Return a turn's token counts, which are 0 if its response was supplied to a fork."""
-    if entry.given:
+    if entry.supplied:
         return Tokens(prompt=0, generated=0)
     return replies.tokens_in(_response_body(entry))
 
@@ -277,7 +277,10 @@ class _Reader:
     def __init__(self, journal: Record) -> None:
         self._journal, self.times = journal, Times(journal)
         self.notes, self.setup, self.turns = list[str](), list[Call](), list[Turn]()
-        self._conversations, self._tools = Conversations(), dict[int | None, list[str]]({None: []})
+        self._conversations, self._tools = (
+            ConversationTracker(),
+            dict[int | None, list[str]]({None: []}),
+        )
         self._last = {entry.digest: entry.number for entry in journal.entries if entry.call}
 
     def read(self) -> None:
@@ -288,7 +291,7 @@ class _Reader:
         elif not self._journal.task and not any(entry.request or entry.asked for entry in entries):
             self.notes.append(NO_REQUESTS)
         for entry, body in zip(entries, self._bodies(), strict=True):
-            if entry.committed or entry.given:
+            if entry.committed or entry.supplied:
                 self.turns.append(self._turn(entry, body))
             else:
                 calls = self.turns[-1]["calls"] if self.turns else self.setup
@@ -338,7 +341,7 @@ class _Reader:
             continues=news.continues, dropped=news.dropped,
             tools=None if tools == self._tools[news.continues] else tools,
             reply=reply, stop=replies.stop_of(whole),
-            given=entry.given, shared=entry.shared, calls=[],
+            given=entry.supplied, shared=entry.shared, calls=[],
         )  # fmt: skip
 
     def _news(self, prompt: Prompt) -> PromptDiff:

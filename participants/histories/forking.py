@@ -15,20 +15,20 @@ from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.histories.history import NO_JOURNAL, History, requests_of, turns_of
 from quiesce.participants.rollouts.journal import (
-    GIVEN,
     REPLY,
     SEED_BYTES,
     SHARED,
+    SUPPLIED,
     Entry,
     Fork,
     Kind,
     Record,
-    cut,
+    truncated,
 )
 from quiesce.participants.rollouts.json_values import json_of, mapping
 from quiesce.participants.rollouts.model_apis.api import Action, ToolCall
 from quiesce.participants.rollouts.recorder import RECORDERS
-from quiesce.participants.rollouts.records import journal_of, record_of
+from quiesce.participants.rollouts.records import decode_journal, encode_journal
 from quiesce.participants.rollouts.reply import Reply, call_number
 
 
@@ -77,7 +77,7 @@ class ForkPoint:
             parent=name,
             turns=turn,
             task=parent.task or {},
-            journal=record_of(journal),
+            journal=encode_journal(journal),
             asked=coming is not None,
             replies=tuple(_replies(name, turn, journal if coming else None, actions)),
             rows=tuple(entry.row for entry in turns[:turn] if entry.row),
@@ -85,26 +85,26 @@ class ForkPoint:
             seed=os.urandom(SEED_BYTES).hex(),
         )
 
-    def past(self, rollout_id: str, index: int) -> dict[str, Any]:
+    def inherited_history(self, rollout_id: str, index: int) -> dict[str, Any]:
         """Return the `RunRequest.past` for fork number `index`."""
-        record, given = journal_of(self.journal), self.replies[index]
+        record, given = decode_journal(self.journal), self.replies[index]
         if given is None:
             record = _before_drawing(record, len(record.entries) - self.asked)
         entries = [_inherited(entry, rollout_id) for entry in record.entries]
         if given is not None:
-            reply = Reply(200, (("content-type", given[0]), GIVEN), given[1].encode())
+            reply = Reply(200, (("content-type", given[0]), SUPPLIED), given[1].encode())
             entries[-1] = evolve(entries[-1], outcome=reply, no_turn=True)
         # Switch to the fork's own seed at the first event where that changes no shared call (B5).
-        heard, issued = len(record.events), record.events[-1].issued if record.events else 0
+        delivered, issued = len(record.events), record.events[-1].issued if record.events else 0
         seed = hashlib.sha256(f"{self.seed} {index}".encode()).hexdigest()
-        fork = Fork(self.parent, self.turns, heard + (issued < len(entries)), seed)
+        fork = Fork(self.parent, self.turns, delivered + (issued < len(entries)), seed)
         record = evolve(
             record,
             entries=tuple(entries),
             addresses=tuple(address._replace(attempt_index=0) for address in record.addresses),
-            forks=(*(earlier for earlier in record.forks if earlier.event <= heard), fork),
+            forks=(*(earlier for earlier in record.forks if earlier.event <= delivered), fork),
         )
-        return {"journal": record_of(record), "sessions": self.sessions}
+        return {"journal": encode_journal(record), "sessions": self.sessions}
 
     def keys(self, rollout_id: str) -> tuple[str, ...]:
         """Return the keys under which this fork stores its copies of `rows`."""
@@ -170,19 +170,19 @@ def _before_drawing(journal: Record, issued: int) -> Record:
     jobs are dropped too, because the loop may have drawn that seed by then.
     """
     keys = [event.key for event in journal.events]
-    heard = len(keys)
+    delivered = len(keys)
     if not issued or (REPLY, issued) in keys:
-        while heard and keys[heard - 1][0] != REPLY:
-            heard -= 1
-    return cut(journal, issued, heard)
+        while delivered and keys[delivered - 1][0] != REPLY:
+            delivered -= 1
+    return truncated(journal, issued, delivered)
 
 
 def _up_to(journal: Record, coming: Entry | None) -> Record:
     """Return the journal as it was just after the loop made the call `coming`, or all of it."""
     if coming is None:
-        return cut(journal, len(journal.entries), len(journal.events))
-    heard = sum(event.issued < coming.number for event in journal.events)
-    before = cut(journal, coming.number - 1, heard)
+        return truncated(journal, len(journal.entries), len(journal.events))
+    delivered = sum(event.issued < coming.number for event in journal.events)
+    before = truncated(journal, coming.number - 1, delivered)
     open_again = evolve(coming, outcome=None, row=None, no_turn=False, abandoned=False)
     return evolve(before, entries=(*before.entries, open_again))
 

@@ -13,7 +13,7 @@ from quiesce.participants.gym.protocol.ends import End, end_of
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.rollouts.deltas import Patcher, without_excerpts
 from quiesce.participants.rollouts.journal import Beginning, Entry, Record
-from quiesce.participants.rollouts.records import journal_of
+from quiesce.participants.rollouts.records import decode_journal
 
 NO_JOURNAL = Record(Beginning("", 0, 0))
 
@@ -55,7 +55,7 @@ class History:
         Raises:
             ValueError: The reply's journal cannot be read.
         """
-        journal = NO_JOURNAL if reply.journal is None else journal_of(reply.journal)
+        journal = NO_JOURNAL if reply.journal is None else decode_journal(reply.journal)
         return cls(
             rollout_id=reply.rollout_id, run=reply.attempt_index, journal=journal,
             finished=True, result=reply.result, error=reply.error, **known,
@@ -84,7 +84,7 @@ class History:
 
 def turns_of(journal: Record) -> list[Entry]:
     """Return the finished model calls, including responses that were supplied to forks."""
-    return [entry for entry in journal.entries if entry.committed or entry.given]
+    return [entry for entry in journal.entries if entry.committed or entry.supplied]
 
 
 def requests_of(journal: Record) -> Iterator[tuple[Entry, str | None]]:

@@ -13,7 +13,7 @@ from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row, batch
 from quiesce.participants.gym.protocol.branching import Copy
 from quiesce.participants.gym.protocol.wire import RunRequest
 from quiesce.participants.histories.history import History, turns_of
-from quiesce.participants.rollouts.records import journal_of
+from quiesce.participants.rollouts.records import decode_journal
 
 TIMEOUT_S = 60.0
 
@@ -31,7 +31,7 @@ class Forks(Protocol):
         """Announce a fork to its tool servers, with its parent's sessions."""
 
 
-async def history_of(gym: Forks, plane: DataPlane, rollout_id: str) -> History:
+async def fetch_history(gym: Forks, plane: DataPlane, rollout_id: str) -> History:
     """Fetch a rollout's history, with packed rows, while the rollout keeps running.
 
     The sessions are fetched first, because a session that is behind the journal can catch up, while
@@ -45,10 +45,10 @@ async def history_of(gym: Forks, plane: DataPlane, rollout_id: str) -> History:
     if copy.reply is not None:
         history = History.of_reply(copy.reply)
     else:
-        journal = journal_of(copy.journal)
+        journal = decode_journal(copy.journal)
         history = History(rollout_id=rollout_id, run=copy.attempt_index, journal=journal)
     keys = [entry.row for entry in turns_of(history.journal) if entry.row]
-    return evolve(history, sessions=sessions, rows=await rows_at_hand(plane, keys))
+    return evolve(history, sessions=sessions, rows=await existing_rows(plane, keys))
 
 
 def with_plain_rows(history: History) -> History:
@@ -56,7 +56,7 @@ def with_plain_rows(history: History) -> History:
     return evolve(history, rows={key: unpack_row(row) for key, row in history.rows.items()})
 
 
-async def rows_at_hand(plane: DataPlane, keys: Iterable[str]) -> dict[str, Row]:
+async def existing_rows(plane: DataPlane, keys: Iterable[str]) -> dict[str, Row]:
     """Return the packed rows that still exist. A rollout's rows are deleted when it finishes."""
     rows: dict[str, Row] = {}
     for some in batches(list(keys)):

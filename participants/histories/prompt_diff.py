@@ -84,7 +84,7 @@ class PromptDiff:
     keys: Sequence[int] = field(default=(), repr=False)
 
 
-class Conversations:
+class ConversationTracker:
     """Tracks the last turn of each conversation in a rollout. Sub-agents add conversations."""
 
     def __init__(self) -> None:

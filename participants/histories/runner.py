@@ -20,7 +20,12 @@ from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
-from quiesce.participants.histories.live import TIMEOUT_S, history_of, rows_at_hand, with_plain_rows
+from quiesce.participants.histories.live import (
+    TIMEOUT_S,
+    existing_rows,
+    fetch_history,
+    with_plain_rows,
+)
 from quiesce.participants.rollouts.journal import SHARED
 from quiesce.participants.rollouts.model_apis.api import Action
 
@@ -69,7 +74,7 @@ class Runner:
         Raises:
             Refused: No server has this rollout. The code is `unknown_rollout`.
         """
-        return with_plain_rows(await history_of(self._gym, self._plane, rollout_id))
+        return with_plain_rows(await fetch_history(self._gym, self._plane, rollout_id))
 
     async def fork(
         self,
@@ -99,7 +104,7 @@ class Runner:
         async def play(index: int) -> History:
             """Run fork number `index` under a new id, and return its history."""
             name = f"{stem}.f{secrets.token_hex(5)}"
-            request = self._request(name, point.task, point.past(name, index))
+            request = self._request(name, point.task, point.inherited_history(name, index))
             return await self._play(request, point.copies(name, history.rows))
 
         try:
@@ -124,7 +129,7 @@ class Runner:
         reply = None
         try:
             reply = await self._gym.run_rollout(server, request)
-            own = await rows_at_hand(self._plane, (k for k in reply.rows if SHARED not in k))
+            own = await existing_rows(self._plane, (k for k in reply.rows if SHARED not in k))
             sessions = await self._gym.sessions(name, TIMEOUT_S)
         finally:
             await self._clear_away(name, reply)

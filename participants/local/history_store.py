@@ -26,7 +26,7 @@ from quiesce.participants.local.history import (
 from quiesce.participants.local.records import stored_form
 from quiesce.participants.local.run import RunOptions, warn_once
 from quiesce.participants.local.versions import PolicyVersions, Provenance, with_rollback
-from quiesce.participants.local.write_ahead import Entry, Unlogged, WriteAhead
+from quiesce.participants.local.write_ahead import LogEntry, LogWriter, Unlogged
 
 log = logger("quiesce.local")
 
@@ -48,13 +48,13 @@ class HistoryStore:
         self._run_options = RunOptions(record_requests, keeps=archive is not None)
         self._rollout_archive, self._incarnation = archive, 0
         self._catch_up_timeout_s = catch_up_timeout_s
-        self.accounts = LostCallTracker()
+        self.lost_calls = LostCallTracker()
         self._playing: dict[str, Counter[str]] = {}  # running rollouts and their calls in flight
         self._overlapping: set[tuple[str, str]] = set()  # calls in flight in the current pause
         self._events = Counter[str]()
         self._open, self._answered = asyncio.Event(), asyncio.Event()
         self._open.set()
-        self._log: WriteAhead | None = None
+        self._log: LogWriter | None = None
         self._logged: dict[str, LocalHistory] = {}  # the histories as last written to the log
         self._take((), Schedule(sets_versions=False))
 
@@ -63,7 +63,7 @@ class HistoryStore:
         self._histories = {history.name: history for history in histories}
         self._is_untouched = True  # nothing has changed since the restore
         self._has_unlogged_failure = False
-        self.accounts.restored(self._histories.values())
+        self.lost_calls.restored(self._histories.values())
         self._unclaimed = set(self._histories)
         self._consumed: dict[str, int] = {}
         # Finished rollouts in the order they ended, each with its calls that returned a reply.
@@ -122,10 +122,10 @@ class HistoryStore:
         if self._log is not None:
             await self._log.written()
 
-    def _entry(self, changed: Unlogged) -> Entry:
+    def _entry(self, changed: Unlogged) -> LogEntry:
         """Build the log entry that describes these changes."""
         schedule = self._schedule() if changed.has_schedule else None
-        entry = Entry(sorted(changed.forgotten), sorted(changed.dropped), schedule=schedule)
+        entry = LogEntry(sorted(changed.forgotten), sorted(changed.dropped), schedule=schedule)
         for name in changed.dropped:
             self._logged.pop(name, None)
         for name in filter(self._histories.__contains__, changed.rollouts):
@@ -186,8 +186,8 @@ class HistoryStore:
     def unsaved_calls(self) -> int:
         """Return how many recorded calls are in neither the newest snapshot nor the log."""
         if self._log is not None and self._log.is_current:
-            self.accounts.logged(self._histories.values())
-        return self.accounts.unsaved_calls(self._histories)
+            self.lost_calls.logged(self._histories.values())
+        return self.lost_calls.unsaved_calls(self._histories)
 
     # -- the trainer ---------------------------------------------------------------------------
 
@@ -206,7 +206,7 @@ class HistoryStore:
         """
         self._reach(step)
         names = _checked(groups)
-        self.accounts.consumed(step, names)
+        self.lost_calls.consumed(step, names)
         self._consumed = dict.fromkeys(names, step) | self._consumed
         self._catch_up.reached(step)
         if step > self._saved_step:
@@ -243,7 +243,7 @@ class HistoryStore:
         consumed = self._catch_up.consumed | self._consumed
         trained = {group for group, at in consumed.items() if at <= step}
         unplayed = (self._histories[name] for name in self._unclaimed if group_of(name) in trained)
-        self.accounts.checkpointed(step, unplayed)
+        self.lost_calls.checkpointed(step, unplayed)
         self.forget(trained)
         self._catch_up.reached(step)
         if self._played and step > self._catch_up.last_step and self._unclaimed:
@@ -267,7 +267,7 @@ class HistoryStore:
         self._consumed = {g: step for g, step in self._consumed.items() if g not in gone}
         self._failed -= gone
         self._changing().forgotten |= gone
-        self.accounts.forgotten(gone)
+        self.lost_calls.forgotten(gone)
         self._catch_up.release_groups(gone)
         self._drop({name for name in self._histories if group_of(name) in gone})
 
@@ -371,13 +371,13 @@ class HistoryStore:
             reason = "it has another task than in the snapshot"
             log.warning("%s starts over: %s", name, reason)
             self._events["started_over"] += 1
-            self.accounts.started_over(saved, "other_task")
+            self.lost_calls.started_over(saved, "other_task")
             self._put(evolve(empty, started_over=reason))
         elif empty.journal.forks and not saved.journal.entries:
             self._put(empty)
         elif name in self._unclaimed and (saved.call_count or saved.states):
             self._put(saved.restored())
-        self.accounts.begun(name)
+        self.lost_calls.begun(name)
         self._playing[name], self._played = Counter(), True
         self._unclaimed.discard(name)
         self._catch_up.begins(name, known=saved is not None)
@@ -441,7 +441,7 @@ class HistoryStore:
         await self.add(name, changes)
         self._events["started_over"] += 1
         if name in self._histories:
-            self.accounts.started_over(self._histories[name], "replay_mismatch")
+            self.lost_calls.started_over(self._histories[name], "replay_mismatch")
             self._put(self._histories[name].emptied(reason))
 
     # Mark a rollout as finished, once it is its turn. `returned` lists its answered calls.

@@ -24,7 +24,7 @@ from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import LocalHistory
 from quiesce.participants.local.history_store import HistoryStore, log
 from quiesce.participants.local.run import warn_once
-from quiesce.participants.local.write_ahead import Cut, WriteAhead
+from quiesce.participants.local.write_ahead import Cut, LogWriter
 
 LOG_POSITION = "log_position"  # a key in a snapshot's facts
 
@@ -139,7 +139,7 @@ class LocalRollouts(HistoryStore, Participant):
         histories, schedule = dict(self._histories), self._schedule()
         position = {LOG_POSITION: self._log.rotate(attempt.fence).hex()} if self._log else {}
         self._later = None
-        self.accounts.cut(histories.values(), attempt.anchor)
+        self.lost_calls.cut(histories.values(), attempt.anchor)
         async with attempt.part() as part:
             await attempt.in_thread(partial(self._stored.write, part, histories, schedule))
         sizes = {"rollouts": len(histories), "finished": len(schedule.finished)}
@@ -147,7 +147,7 @@ class LocalRollouts(HistoryStore, Participant):
 
     # Count the snapshot's calls as saved, and delete the log files that it replaces.
     async def after_publish(self, attempt: Attempt) -> None:
-        self.accounts.published()
+        self.lost_calls.published()
         if not self._is_released:
             warn_once(
                 'save(then="stay_paused") does not hold local rollouts',
@@ -192,7 +192,7 @@ class LocalRollouts(HistoryStore, Participant):
             self._log.close()
         self._log, self._logged = None, {}
         if self._writes_ahead and recovered.access is not None:
-            self._log = WriteAhead(recovered.access, recovered.fence, cut.position, self._entry)
+            self._log = LogWriter(recovered.access, recovered.fence, cut.position, self._entry)
             self._logged = {history.name: history for history in cut.histories}
 
     # Block recorded calls for a restore. Refuse if a rollout is running.

@@ -17,8 +17,8 @@ from quiesce.participants.local.exchange import forked, not_a_fork, readable_res
 from quiesce.participants.local.history import RECORDED, Counted, LocalHistory
 from quiesce.participants.local.run import (
     LiveSession,
+    LocalRun,
     Outcome,
-    Run,
     RunOptions,
     StartOver,
     log,
@@ -32,7 +32,7 @@ T = TypeVar("T")
 MAX_REPEATS, REPEAT_DELAY_S = 60, 1.0  # for a call whose reply `repeat_if` rejects
 
 
-class Playing:
+class ActiveRun:
     """One run of a rollout, together with its connection to the `HistoryStore`.
 
     Args:
@@ -42,7 +42,7 @@ class Playing:
         over: The run has ended, so tasks that the loop left running are no longer part of it.
     """
 
-    def __init__(self, keeper: Any, run: Run, not_reset: Collection[object] = ()) -> None:
+    def __init__(self, keeper: Any, run: LocalRun, not_reset: Collection[object] = ()) -> None:
         self._not_reset = not_reset
         self._keeper, self.name, self.run = keeper, run.history.name, run
         # Ray may reorder calls to an async actor. A local keeper applies changes immediately.
@@ -102,7 +102,7 @@ class Playing:
         """Send the calls made inside the block, and by the tasks that it starts, to this run."""
         token = BRANCH.set("")
         try:
-            with current(self):
+            with recording_to(self):
                 yield
         finally:
             BRANCH.reset(token)
@@ -151,17 +151,17 @@ class EnclosingCall:
 
 ENCLOSING_CALL: ContextVar[EnclosingCall | None] = ContextVar("quiesce_enclosing", default=None)
 # Unset outside `play`. None inside a recorded call, whose nested calls are covered by its reply.
-CURRENT: ContextVar[Playing | None] = ContextVar("quiesce_playing")
+CURRENT: ContextVar[ActiveRun | None] = ContextVar("quiesce_playing")
 # The key of this task's last call. It distinguishes parallel tasks, which may send the same request
 # in any order (E1).
 BRANCH: ContextVar[str] = ContextVar("quiesce_branch", default="")
 # Each session holder and its run, by id. Executors do not pass the context on, so this is how their
 # threads find the run.
-OWNERS: dict[int, tuple[object, Playing]] = {}
+OWNERS: dict[int, tuple[object, ActiveRun]] = {}
 
 
 @contextmanager
-def current(playing: Playing | None) -> Iterator[None]:
+def recording_to(playing: ActiveRun | None) -> Iterator[None]:
     """Make `playing` the run that records calls inside the block. None turns recording off."""
     token = CURRENT.set(playing)
     try:
@@ -170,7 +170,7 @@ def current(playing: Playing | None) -> Iterator[None]:
         CURRENT.reset(token)
 
 
-def playing_here(holder: object = None) -> Playing | None:
+def current_run(holder: object = None) -> ActiveRun | None:
     """Return the run of the calling code or of `holder`, or None if nothing is being recorded.
 
     Raises:
@@ -236,7 +236,7 @@ async def play(
     journal = new_record("local", recorded_body(task_json) if options.records_requests else "")
     empty = LocalHistory(group, member, _hash(task_json), journal)
     first = empty if parent is None else forked(parent, turn, empty)
-    playing = Playing(rollouts, Run(await _call(rollouts, "begin", first), options))
+    playing = ActiveRun(rollouts, LocalRun(await _call(rollouts, "begin", first), options))
     try:
         await playing.call("until_open")  # outside the loop, so its time limits do not run
         with suppress(StartOver):
@@ -249,7 +249,7 @@ async def play(
 
 
 async def _start_over(
-    rollouts: Any, first: Playing, empty: LocalHistory, loop: Callable[[], Awaitable[T]]
+    rollouts: Any, first: ActiveRun, empty: LocalHistory, loop: Callable[[], Awaitable[T]]
 ) -> T:
     """Drop a diverged run's history and run the loop again. Raise ValueError if it diverges too."""
     is_fork = bool(first.run.history.journal.forks)
@@ -260,13 +260,13 @@ async def _start_over(
     await first.call("start_over", events, first.run.diverged)
     if is_fork:  # a rollout that starts over would silently share nothing with its parent (E22)
         raise not_a_fork(first.run.history, first.run.diverged)
-    second = Playing(rollouts, Run(empty, first.run.options), not_reset)
+    second = ActiveRun(rollouts, LocalRun(empty, first.run.options), not_reset)
     with suppress(StartOver):
         return await second.play(loop)
     raise ValueError(f"{first.name} cannot start over: {second.run.diverged}")
 
 
-async def _run_checking_divergence(run: Run, loop: Callable[[], Awaitable[T]]) -> T:
+async def _run_checking_divergence(run: LocalRun, loop: Callable[[], Awaitable[T]]) -> T:
     """Run the loop, and raise `StartOver` if it diverged, even if the loop caught that."""
     try:
         result = await loop()
@@ -314,7 +314,7 @@ async def recorded(
     Raises:
         RuntimeError: `repeat_if` has rejected the first reply and 60 repeats, made a second apart.
     """
-    if (playing := playing_here()) is None:
+    if (playing := current_run()) is None:
         return await _call_until_accepted(call, repeat_if, None)
     run = playing.run
     body = _as_json(request, "request")
@@ -335,7 +335,7 @@ async def recorded(
 
 
 async def _call_until_accepted(
-    call: Callable[[], Awaitable[T]], repeat_if: Callable[[T], bool] | None, run: Run | None
+    call: Callable[[], Awaitable[T]], repeat_if: Callable[[T], bool] | None, run: LocalRun | None
 ) -> T:
     for _ in range(1 + MAX_REPEATS):
         reply = await call()
@@ -352,7 +352,7 @@ async def _call_until_accepted(
 
 
 async def _call_and_record(
-    playing: Playing,
+    playing: ActiveRun,
     key: str,
     body: bytes,
     call: Callable[[], Awaitable[T]],
@@ -368,7 +368,7 @@ async def _call_and_record(
         return await call()
     token, failure, began_ms = ENCLOSING_CALL.set(enclosing), None, run.elapsed_ms()
     try:
-        with current(None):
+        with recording_to(None):
             reply = await call()
         if not enclosing.used and not (repeat_if and repeat_if(reply)):
             run.record(key, Outcome(reply), body, began_ms)

@@ -19,7 +19,7 @@ from quiesce.fsm.ports.store import PartWriter, RestoredRecords, SavedPart
 from quiesce.participants.local import older_formats
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import Label, LocalHistory
-from quiesce.participants.rollouts.records import journal_of, record_of
+from quiesce.participants.rollouts.records import decode_journal, encode_journal
 from quiesce.participants.rollouts.session_state import SessionStates
 
 PARTS, SCHEDULE = "journal_parts", "schedule"
@@ -46,7 +46,7 @@ def stored_form(history: LocalHistory) -> Any:
     """Return a history, or a result of its `since`, in a form that msgspec can encode."""
     journal = history.journal
     return _Stored(
-        history.group, history.member, history.task, record_of(journal), journal.kept[0],
+        history.group, history.member, history.task, encode_journal(journal), journal.kept[0],
         history.states, history.labels, history.restores, history.started_over,
     )  # fmt: skip
 
@@ -56,7 +56,7 @@ def name_in(record: Mapping[str, Any]) -> str:
     return f"{record.get('group')}/{record.get('member')}"
 
 
-def history_of(record: Mapping[str, Any], before: LocalHistory | None = None) -> LocalHistory:
+def decode_history(record: Mapping[str, Any], before: LocalHistory | None = None) -> LocalHistory:
     """Decode a stored history, or a part that continues `before`. Raises ValueError."""
     if "journal" not in record:
         return older_formats.from_part(record, before)
@@ -67,7 +67,7 @@ def history_of(record: Mapping[str, Any], before: LocalHistory | None = None) ->
 def _decoded(record: Mapping[str, Any]) -> LocalHistory:
     stored = msgspec.convert(record, _Stored)
     return LocalHistory(
-        stored.group, stored.member, stored.task, journal_of(stored.journal, (stored.kept, 0)),
+        stored.group, stored.member, stored.task, decode_journal(stored.journal, (stored.kept, 0)),
         stored.states, stored.labels, stored.restores, stored.started_over,
     )  # fmt: skip
 
@@ -161,7 +161,7 @@ def read(saved: SavedPart) -> tuple[StoredHistories, Schedule]:
     elif _has_file(saved, OLDER_PARTS):
         for part, _ in _parts_in(saved, OLDER_PARTS):
             name = name_in(part.history)
-            older[name] = history_of(part.history, older.get(name))
+            older[name] = decode_history(part.history, older.get(name))
         stored.histories = older
     else:
         stored._read(saved)

@@ -98,7 +98,7 @@ class NewCall:
     ended_ms: int
 
 
-class Run:
+class LocalRun:
     """Replays and records the calls of one run.
 
     Attributes:
@@ -273,7 +273,7 @@ class LiveSession:
 
     def __init__(
         self,
-        run: Run,
+        run: LocalRun,
         name: str,
         state: StateExporter,
         calls: Sequence[Entry],

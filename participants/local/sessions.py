@@ -18,10 +18,10 @@ from quiesce.participants.local.playing import (
     BRANCH,
     CURRENT,
     ENCLOSING_CALL,
-    Playing,
-    current,
+    ActiveRun,
+    current_run,
     digest,
-    playing_here,
+    recording_to,
 )
 from quiesce.participants.local.run import LiveSession, Outcome, SessionCall
 from quiesce.participants.local.states import StateExporter
@@ -125,7 +125,7 @@ class _Options:
 
     def open(
         self,
-        playing: Playing,
+        playing: ActiveRun,
         instance: object,
         holder: object,
         made_of: Any,
@@ -146,7 +146,7 @@ class _Options:
 class _Call:
     """One call of a checkpointed method. `outcome` is the saved one, or None until it is made."""
 
-    playing: Playing
+    playing: ActiveRun
     session: LiveSession
     call: SessionCall
     arguments: _Arguments
@@ -157,7 +157,7 @@ class _Call:
         """Wrap the real call, which the block makes, and record its result or exception."""
         number = self.session.begin(self.call)
         try:
-            with current(None):
+            with recording_to(None):
                 yield
         except Exception as error:  # noqa: BLE001  re-raised to the loop
             self.outcome = Outcome(error, raised=True)
@@ -221,7 +221,7 @@ class _Method:
         Return None outside `play` or inside another saved call, where nothing is recorded.
         """
         instance, options = args[0], self.options
-        if (playing := playing_here(instance)) is None:
+        if (playing := current_run(instance)) is None:
             if enclosing := ENCLOSING_CALL.get():
                 enclosing.note_use(instance)
             return None
@@ -298,13 +298,13 @@ def _claiming(init: Function, method: _Method) -> Function:
     @wraps(init)
     def __init__(*args: Any, **kwargs: Any) -> None:  # noqa: N807
         """Run the real constructor and, inside `play`, start recording the new instance."""
-        if (playing := playing_here()) is None:
+        if (playing := current_run()) is None:
             if enclosing := ENCLOSING_CALL.get():
                 enclosing.created.add(id(args[0]))
             return init(*args, **kwargs)  # type: ignore[no-any-return]
         made_of = method.arguments(args, kwargs, args[0]).as_json
         outside = method.options.watch(args[0])
-        with current(None):  # methods that the constructor calls must run again in a replay
+        with recording_to(None):  # methods that the constructor calls must run again in a replay
             init(*args, **kwargs)
         if id(args[0]) not in playing.run.sessions:
             method.options.open(playing, args[0], args[0], made_of, outside)

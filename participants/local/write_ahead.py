@@ -22,7 +22,7 @@ from quiesce.fsm.ports.store import Fence, LogAccess
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.local.catch_up import Schedule, group_of
 from quiesce.participants.local.history import LocalHistory
-from quiesce.participants.local.records import history_of, name_in
+from quiesce.participants.local.records import decode_history, name_in
 from quiesce.storage.disk import durable
 
 log = logger("quiesce.local")
@@ -154,7 +154,7 @@ def _order(fence: Fence) -> tuple[int, int]:
 
 
 @frozen
-class Entry:
+class LogEntry:
     """The changes since the previous entry, which apply in the order of these attributes.
 
     Attributes:
@@ -192,7 +192,7 @@ def replay(access: LogAccess, start: Cut, since: Fence | None) -> list[Cut]:
     one needs an earlier cut (E18). Nothing is unpickled here.
     """
     cuts, state, position = [], _State(start), start.position
-    decode = msgspec.msgpack.Decoder(Entry).decode
+    decode = msgspec.msgpack.Decoder(LogEntry).decode
     try:
         for payload, after in read(access, position, since):
             entry = decode(payload)
@@ -218,14 +218,18 @@ class _State:
         self._finished = dict.fromkeys(schedule.finished)
         self._unfinished = set(schedule.unfinished)
 
-    def apply(self, entry: Entry) -> None:
+    def apply(self, entry: LogEntry) -> None:
         """Update the histories and the schedule with one log entry."""
         for group in entry.forgotten:
             self._consumed.pop(group, None)
         self._drop(entry.dropped)
-        self._histories.update((name_in(record), history_of(record)) for record in entry.replaced)
+        self._histories.update(
+            (name_in(record), decode_history(record)) for record in entry.replaced
+        )
         for record in entry.continued:
-            self._histories[name_in(record)] = history_of(record, self._histories[name_in(record)])
+            self._histories[name_in(record)] = decode_history(
+                record, self._histories[name_in(record)]
+            )
         self._unfinished.update(entry.unfinished)
         self._finished.update(dict.fromkeys(entry.finished))
         if entry.schedule is not None:
@@ -275,7 +279,7 @@ class Unlogged:
     has_schedule: bool = False
 
 
-class WriteAhead:
+class LogWriter:
     """The log's writer. It has one write in flight, and batches later changes into the next entry.
 
     Args:
@@ -289,7 +293,7 @@ class WriteAhead:
         access: LogAccess,
         fence: Fence,
         position: bytes,
-        entry_of: Callable[[Unlogged], Entry],
+        entry_of: Callable[[Unlogged], LogEntry],
     ) -> None:
         self._access, self._entry_of = access, entry_of
         self._loop, self._writer = asyncio.get_running_loop(), SerialDaemonExecutor()

@@ -212,7 +212,7 @@ class Scheduler(RunState):
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
         self._main = self.new_clock_and_random(MAIN)
         self.jobs = ThreadJobs(self)
-        if journal.next_event() is None and not journal.left:
+        if journal.next_event() is None and not journal.unreplayed:
             self._finish_replay()
 
     def adopt_this_task(self) -> None:
@@ -275,7 +275,7 @@ class Scheduler(RunState):
             self._deliver_saved(event)
             return
         if self.state == AWAITING:
-            if self.journal.left and self._deliver_unsaved_job():
+            if self.journal.unreplayed and self._deliver_unsaved_job():
                 return
             self._finish_replay()
         if self._gate.drained:
@@ -292,7 +292,7 @@ class Scheduler(RunState):
             event = Event(
                 kind, number, self.journal.issued, *self.clock.stamp(timer, self._main.at_us)
             )
-            self.journal.hear(event)
+            self.journal.record_event(event)
             self._deliver(pending_event, event)
 
     def _deliver_saved(self, event: Event) -> None:
@@ -300,7 +300,7 @@ class Scheduler(RunState):
         at_same_call = event.issued == self.journal.issued
         pending_event = self._take(event.key) if at_same_call else None
         if pending_event is not None:
-            self.journal.hear_again()
+            self.journal.replay_event()
             self.clock.set_to(event)
             self._deliver(pending_event, event)
         elif (at_same_call and self._may_still_arrive(event)) or self._deliver_unsaved_job():
@@ -327,7 +327,7 @@ class Scheduler(RunState):
             missing = event.kind == JOB_EVENT and self.jobs.is_missing(event.number)
             if not missing or event.issued > self.journal.issued:
                 break
-            self.journal.hear_again()
+            self.journal.replay_event()
             self.clock.set_to(event)
             self._main.set(event.at_us, event.wall_us)
         return event is not before
@@ -394,9 +394,9 @@ class Scheduler(RunState):
 
     def _finish_replay(self) -> None:
         """End the replay and go live, or report a mismatch if the run is not in the saved state."""
-        if self.journal.left:
+        if self.journal.unreplayed:
             self._on_mismatch(
-                f"the loop is idle, but has not repeated {self.journal.left} recorded calls"
+                f"the loop is idle, but has not repeated {self.journal.unreplayed} recorded calls"
             )
             return
         for number, reply in list(self._replies.items()):

@@ -134,7 +134,7 @@ def _match_length(least: int, most: int, alike: Callable[[int, int], bool]) -> i
     return least
 
 
-class Repeat(NamedTuple):
+class RepeatedRange(NamedTuple):
     """`text[at : at + size]` equals `sources[source][start : start + size]`."""
 
     at: int
@@ -145,7 +145,7 @@ class Repeat(NamedTuple):
 
 def find_repeats(
     text: bytes, sources: Sequence[bytes], min_bytes: int, *, anchor: bytes = b""
-) -> list[Repeat]:
+) -> list[RepeatedRange]:
     """Return parts of `text` that are also in a source, in order and without overlaps.
 
     It probes only a few places, so it finds what makes up much of the text and may miss the rest.
@@ -157,7 +157,7 @@ def find_repeats(
         min_bytes: The size of the smallest repeat to return.
         anchor: Bytes with which repeats tend to begin. Those are found however small their share.
     """
-    found, gaps = list[Repeat](), deque([(0, len(text))] if sources else [])
+    found, gaps = list[RepeatedRange](), deque([(0, len(text))] if sources else [])
     while gaps and len(found) < MAX_REPEATS:
         start, end = gaps.popleft()
         for at in _probes(text, start, end, anchor) if end - start >= min_bytes else ():
@@ -179,14 +179,16 @@ def _probes(text: bytes, start: int, end: int, anchor: bytes) -> Iterator[int]:
         yield from (start + int(share * (last - start)) for share in PROBE_PLACES)
 
 
-def _longest_repeat(text: bytes, sources: Sequence[bytes], start: int, at: int, end: int) -> Repeat:
+def _longest_repeat(
+    text: bytes, sources: Sequence[bytes], start: int, at: int, end: int
+) -> RepeatedRange:
     """Return the longest repeat in `text[start:end]` around the probe at `at`; it may be empty."""
-    probe, best = text[at : at + PROBE_CHARS], Repeat(at, 0, 0, 0)
+    probe, best = text[at : at + PROBE_CHARS], RepeatedRange(at, 0, 0, 0)
     for index, source in enumerate(sources):
         if (found := source.find(probe)) >= 0:
             first, last = _extended(text, memoryview(source), found, (start, at, end))
             if last - first >= best.size:
-                best = Repeat(first, last - first, index, found + first - at)
+                best = RepeatedRange(first, last - first, index, found + first - at)
     return best
 
 
@@ -389,7 +391,7 @@ def without_excerpts(patch: RequestPatch) -> Patch:
 
 
 def _spliced(
-    text: bytes, repeats: Iterable[Repeat], origins: Sequence[tuple[int, Reply, int]]
+    text: bytes, repeats: Iterable[RepeatedRange], origins: Sequence[tuple[int, Reply, int]]
 ) -> Iterator[Piece]:
     """Yield the text as pieces, with an excerpt in place of each repeat.
 
@@ -424,7 +426,7 @@ class GrowingList(Generic[T]):
 
     def since(self, before: GrowingList[T]) -> GrowingList[T]:
         """Return the increment that turns `before` into this list."""
-        kept = kept_of(before.items, self.items)
+        kept = common_prefix_length(before.items, self.items)
         return GrowingList(self.items[kept:], (kept,))
 
     def then(self, part: GrowingList[T]) -> GrowingList[T]:
@@ -432,7 +434,7 @@ class GrowingList(Generic[T]):
         return GrowingList(self.items[: part.kept[0]] + part.items, self.kept)
 
 
-def kept_of(before: tuple[Any, ...], now: tuple[Any, ...]) -> int:
+def common_prefix_length(before: tuple[Any, ...], now: tuple[Any, ...]) -> int:
     """Return the length of a common prefix, which may be shorter than the longest one.
 
     It searches from the end in doubling steps, because usually only the last item differs.

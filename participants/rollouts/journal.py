@@ -22,7 +22,7 @@ from quiesce.participants.rollouts.deltas import (
     Patch,
     ReplyPatcher,
     RequestPatch,
-    kept_of,
+    common_prefix_length,
     with_excerpts,
 )
 from quiesce.participants.rollouts.reply import Reply, call_id, call_number
@@ -58,7 +58,7 @@ STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent'
 REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds of events
 SEED_BYTES = 32
 SHARED = "shared-"  # marks the key of a row that a fork copied from its parent: `child/shared-3`
-GIVEN = "x-quiesce-given", "yes"  # the header of a reply supplied in place of the model's
+SUPPLIED = "x-quiesce-given", "yes"  # the header of a reply supplied in place of the model's
 MAX_QUOTED_CALLS = 16  # how many recent replies a request is searched for repeats of
 _VERSIONS = itertools.count()
 
@@ -124,9 +124,9 @@ class Entry:
         return f"/{SHARED}" in (self.row or "")
 
     @property
-    def given(self) -> bool:
+    def supplied(self) -> bool:
         """Whether this is the action supplied to a fork, which has no tokens and is no turn."""
-        return self.no_turn and isinstance(self.outcome, Reply) and GIVEN in self.outcome.headers
+        return self.no_turn and isinstance(self.outcome, Reply) and SUPPLIED in self.outcome.headers
 
     def is_kind(self, *kind: str) -> bool:
         """Return whether the entry has this server, method, route and digest."""
@@ -206,7 +206,7 @@ class Beginning:
 
 
 @frozen
-class History(Generic[T]):
+class IncrementalHistory(Generic[T]):
     """An immutable copy of a growing history, or of a part that continues one (H4).
 
     Attributes:
@@ -224,8 +224,8 @@ class History(Generic[T]):
         reads = reads_since(before.reads, self.reads)
         if reads is None or self.beginning != before.beginning:
             return None
-        entries = kept_of(before.entries, self.entries)
-        events = kept_of(before.events, self.events)
+        entries = common_prefix_length(before.entries, self.entries)
+        events = common_prefix_length(before.events, self.events)
         return evolve(
             self,
             entries=self.entries[entries:],
@@ -282,7 +282,7 @@ class Resumption(NamedTuple):
 
 
 @frozen
-class Record(History[Entry]):
+class Record(IncrementalHistory[Entry]):
     """An immutable copy of a journal, or of a part of one.
 
     Attributes:
@@ -339,7 +339,7 @@ class Journal:
         untrack(*record.entries, *[entry.outcome for entry in record.entries], *record.events)
         self.addresses, self.task, self.forks = record.addresses, record.task, record.forks
         self.resumptions, self.kind = record.resumptions, record.kind
-        self.heard = 0  # events delivered to this run so far
+        self.delivered = 0  # events delivered to this run so far
         # The number of entries before the first model call in flight, and the turns among them.
         # They are cached so that each turn does not scan all earlier ones.
         self._looked_at, self._before = 0, list[Entry]()
@@ -347,7 +347,7 @@ class Journal:
         self.revisions: dict[str, int] = {
             entry.server: entry.revision for entry in self._entries if entry.revision is not None
         }
-        self.left = len(self._entries)  # saved entries that the loop has not yet reissued
+        self.unreplayed = len(self._entries)  # saved entries that the loop has not yet reissued
         last = next((entry.call for entry in reversed(self._entries) if entry.call), "call-0")
         self._calls = call_number(last)
         self._patchers: dict[str, ReplyPatcher] = {}  # by server
@@ -357,7 +357,7 @@ class Journal:
     @property
     def issued(self) -> int:
         """The number of calls that this run has made."""
-        return len(self._entries) - self.left
+        return len(self._entries) - self.unreplayed
 
     def issue(
         self, server: str, method: str, route: str, digest: str, *, model: bool, request: Patch = ()
@@ -375,7 +375,7 @@ class Journal:
                 f"{method} {server}{route} is call {self.issued + 1} before it heard of "
                 f"{event.kind} {event.number}; the saved run had made {event.issued}"
             )
-        if self.left:
+        if self.unreplayed:
             return self._claim(server, method, route, digest)
         self._calls += model
         number = len(self._entries) + 1
@@ -403,7 +403,7 @@ class Journal:
                 f"here, call {entry.number}: {entry.method} {entry.server}{entry.route} with body "
                 f"{entry.digest[:8]}"
             )
-        self.left -= 1
+        self.unreplayed -= 1
         self.replayed_turns += entry.committed
         return entry
 
@@ -475,24 +475,24 @@ class Journal:
 
     def next_event(self) -> Event | None:
         """Return the next saved event to replay, or None if all have been replayed."""
-        return self._events[self.heard] if self.heard < len(self._events) else None
+        return self._events[self.delivered] if self.delivered < len(self._events) else None
 
     @property
     def seed(self) -> str:
         """The random seed that applies after the events delivered so far (B5)."""
-        passed = [fork.seed for fork in self.forks if fork.event <= self.heard]
+        passed = [fork.seed for fork in self.forks if fork.event <= self.delivered]
         return passed[-1] if passed else self.beginning.seed
 
-    def hear_again(self) -> None:
+    def replay_event(self) -> None:
         """Advance past the next saved event."""
-        self.heard += 1
+        self.delivered += 1
         self.version = next(_VERSIONS)  # the loop will read its clock again
 
-    def hear(self, event: Event) -> None:
+    def record_event(self, event: Event) -> None:
         """Record a new event."""
         untrack(event)
         self._events.append(event)
-        self.heard += 1
+        self.delivered += 1
         self.version = next(_VERSIONS)
 
     # -- views ---------------------------------------------------------------------------------
@@ -513,7 +513,7 @@ class Journal:
 
     def is_inherited(self, number: int) -> bool:
         """Return whether a fork's parent made this call, before the fork's first own turn."""
-        turns = sum(entry.committed or entry.given for entry in self._entries[:number])
+        turns = sum(entry.committed or entry.supplied for entry in self._entries[:number])
         return bool(self.forks) and turns <= self.forks[-1].turns
 
     def rows(self) -> tuple[str, ...]:
@@ -534,7 +534,7 @@ class Journal:
         last = _last_known(self._finished()[0])
         return None if last is None else last.call
 
-    def row_of(self, call: str) -> str:
+    def row_key(self, call: str) -> str:
         """Return the row key of a turn whose call id `after` has returned."""
         return next(entry.row for entry in reversed(self._before) if entry.call == call) or ""
 
@@ -563,26 +563,26 @@ def _last_known(turns: list[Entry]) -> Entry | None:
 # Truncates a journal to an earlier point in its history.
 
 
-def cut(record: Record, issued: int, heard: int) -> Record:
-    """Return the journal truncated to its first `issued` calls and first `heard` events.
+def truncated(record: Record, issued: int, delivered: int) -> Record:
+    """Return the journal truncated to its first `issued` calls and first `delivered` events.
 
     The `abandoned` flags are cleared, because the replay abandons again any call that the loop had
     abandoned by that point.
     """
     reads = record.reads
-    if heard < len(record.events):
-        at_us = record.events[heard].at_us
+    if delivered < len(record.events):
+        at_us = record.events[delivered].at_us
         reads = {
             name: Reads(seen.looks, tuple(tick for tick in seen.ticks if tick[1] <= at_us))
             for name, seen in reads.items()
         }
     entries = (evolve(e, abandoned=False) if e.abandoned else e for e in record.entries[:issued])
-    turns = sum(entry.committed or entry.given for entry in record.entries[:issued])
+    turns = sum(entry.committed or entry.supplied for entry in record.entries[:issued])
     forks = tuple(fork._replace(turns=min(fork.turns, turns)) for fork in record.forks)
     committed = sum(entry.committed for entry in record.entries[:issued])
     resumptions = tuple(one for one in record.resumptions if one.turns <= committed)
     return evolve(
-        record, entries=tuple(entries), events=record.events[:heard], reads=reads, forks=forks,
+        record, entries=tuple(entries), events=record.events[:delivered], reads=reads, forks=forks,
         resumptions=resumptions,
     )  # fmt: skip
 
@@ -595,10 +595,10 @@ def rewound(record: Record, number: int) -> Record:
     """
     keys = [event.key for event in record.events]
     if (REPLY, number) in keys:
-        heard = keys.index((REPLY, number))
-        record = cut(record, record.events[heard].issued, heard)
+        delivered = keys.index((REPLY, number))
+        record = truncated(record, record.events[delivered].issued, delivered)
     else:
-        record = cut(record, len(record.entries), len(keys))
+        record = truncated(record, len(record.entries), len(keys))
     server = record.entries[number - 1].server
 
     def then(entry: Entry) -> Entry:

@@ -55,7 +55,7 @@ class ProgramJournal(Journal):
         # A call without a reply is repeated as a new entry, with the same call id if that is free.
         entries = [evolve(e, abandoned=True) if e.outcome is None else e for e in record.entries]
         super().__init__(evolve(record, entries=tuple(entries)))
-        self.left, self._elapsed_s = 0, elapsed_s
+        self.unreplayed, self._elapsed_s = 0, elapsed_s
         answered = [call_number(e.call) for e in entries if e.call and e.outcome is not None]
         self._calls = max(answered, default=0)
         self._asked: dict[int, RequestDelta] = {}
@@ -79,7 +79,7 @@ class ProgramJournal(Journal):
         self._put(entry := self._timed(self.issue(SHELL, "RUN", "", digest, model=False)))
         return entry
 
-    def ask(self, policy: str, request: Request, *, nested: bool) -> Entry:
+    def add_model_call(self, policy: str, request: Request, *, nested: bool) -> Entry:
         """Add an entry for a new model call."""
         kept = len(request.items)
         while kept and request.prefixes[kept - 1] not in self._first:

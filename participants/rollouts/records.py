@@ -38,7 +38,7 @@ OLDER_FORM = (
 _Range = tuple[int, int, int]  # an `Excerpt`: the call's number, start and end
 
 
-def record_of(record: Record) -> dict[str, Any]:
+def encode_journal(record: Record) -> dict[str, Any]:
     """Return the journal as JSON-serializable data, to be written with `trusted_json_line`."""
     begun, entries = record.beginning, record.earlier + record.entries
     return {
@@ -104,10 +104,10 @@ def _piece_record(piece: Piece, entries: Sequence[Entry]) -> str | _Range:
     return piece.read().decode()  # the journal was truncated and no longer has that reply
 
 
-def journal_of(
+def decode_journal(
     data: Any, kept: tuple[int, int] = (0, 0), earlier: tuple[Entry, ...] = ()
 ) -> Record:
-    """Parse a journal that `record_of` serialized.
+    """Parse a journal that `encode_journal` serialized.
 
     Args:
         data: A complete journal, or a part that continues earlier ones.
@@ -238,7 +238,7 @@ class _Entry(Struct, gc=False):
 
 
 class _Journal(Struct, gc=False):
-    """The schema of the data that `record_of` returns."""
+    """The schema of the data that `encode_journal` returns."""
 
     beginning: tuple[str, int, int]
     entries: list[_Entry]

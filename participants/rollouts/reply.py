@@ -40,7 +40,7 @@ class Reply:
         return self.status < 400
 
 
-def headers_of(raw: Iterable[tuple[bytes, bytes]]) -> tuple[tuple[str, str], ...]:
+def reply_headers(raw: Iterable[tuple[bytes, bytes]]) -> tuple[tuple[str, str], ...]:
     """Return the headers for a `Reply`, from those of a response that httpx has read.
 
     They are decoded as Latin-1, which preserves every byte.
@@ -62,7 +62,7 @@ def _undone(codings: str) -> bool:
     return any(coding.strip() in ("identity", *known) for coding in codings.lower().split(","))
 
 
-def whole_number(text: str) -> int | None:
+def parse_unsigned(text: str) -> int | None:
     """Parse a header value as a non-negative integer, or return None if it is not one."""
     is_one = text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS
     return int(text) if is_one else None

@@ -6,7 +6,7 @@ from typing import Literal
 
 from attrs import evolve, field, frozen
 
-from quiesce.participants.rollouts.journal import Journal, Record, cut
+from quiesce.participants.rollouts.journal import Journal, Record, truncated
 
 MAX_GO_BACKS = 3  # a loop whose replay keeps diverging starts over
 
@@ -44,7 +44,7 @@ class ResumePlan:
 
     def going_back(self, diverged: Journal) -> ResumePlan:
         """Return the plan that keeps only the calls and events that a replay has matched (B2)."""
-        matched = cut(diverged.record(), diverged.issued, diverged.heard)
+        matched = truncated(diverged.record(), diverged.issued, diverged.delivered)
         kept = _revisions(Journal(matched))
         ahead = {name for name, last in _revisions(diverged).items() if last != kept.get(name)}
         return evolve(

@@ -22,7 +22,7 @@ from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.program.command_line import Command, arguments_of
 from quiesce.participants.gym.servers.program.server import Finished, ProgramServer
 from quiesce.participants.rollouts.model_apis import APIS
-from quiesce.participants.rollouts.model_apis.requests import Request, settled, texts_in
+from quiesce.participants.rollouts.model_apis.requests import Request, normalized, texts_in
 from quiesce.participants.sandbox.port import Sandbox
 from quiesce.participants.testing.differences import difference
 from quiesce.participants.testing.in_process import InProcess
@@ -67,7 +67,7 @@ def first_unexpected(restored: Requests, baseline: Requests, second: Requests, s
 
 def _parts(request: Request) -> Parts:
     """Return the lines of the tools and system prompt, then of each message, masking timings."""
-    parts = [request.tools, request.head], *map(settled, request.items)
+    parts = [request.tools, request.head], *map(normalized, request.items)
     return [_INCIDENTAL.sub("#", "\n".join(texts_in(part))).split("\n") for part in parts]
 
 

@@ -53,8 +53,8 @@ class CostTracker:
         self.costs = Costs() if self._controller is None else self._controller.costs
         self._local = [each for each in participants if isinstance(each, LocalRollouts)]
         for local in self._local:
-            local.accounts.on_redone = partial(self.costs.redone, tokens=0)
-            local.accounts.on_start_over = self._count_local_start_over
+            local.lost_calls.on_redone = partial(self.costs.redone, tokens=0)
+            local.lost_calls.on_start_over = self._count_local_start_over
         self._write = write
         self._progress_task: asyncio.Task[None] | None = None
         self._snapshot: str | None = None  # the last snapshot that was saved or restored

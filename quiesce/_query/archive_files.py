@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quiesce.participants.histories.archive import SEGMENT
-from quiesce.participants.histories.archive_format import Depth, found_in, head_of
+from quiesce.participants.histories.archive_format import Depth, decode_head, decode_line
 from quiesce.participants.histories.found import Head, StoredHistory
 
 Warn = Callable[[str], None]
 BUFFER_BYTES = 1 << 20
 
 
-class KeptLine(NamedTuple):
+class ArchivedLine(NamedTuple):
     """The location of an archived run. `number` is its line number, counted from 1."""
 
     head: Head
@@ -34,7 +34,7 @@ def files_in(folder: Path) -> list[Path]:
     return []
 
 
-def lines_in(file: Path, warn: Warn) -> Iterator[KeptLine]:
+def lines_in(file: Path, warn: Warn) -> Iterator[ArchivedLine]:
     """Yield the location of each run in a file, parsing only the start of each line.
 
     A torn last line is ignored, because it is still being written or its writer died.
@@ -45,7 +45,7 @@ def lines_in(file: Path, warn: Warn) -> Iterator[KeptLine]:
             if not line.endswith(b"\n") and _is_torn(line):
                 break
             try:
-                yield KeptLine(head_of(line), file, number, offset)
+                yield ArchivedLine(decode_head(line), file, number, offset)
             except (ValueError, RecursionError) as error:
                 problems += 1
                 if problems == 1:
@@ -64,12 +64,12 @@ def _is_torn(line: bytes) -> bool:
     return False
 
 
-def load(line: KeptLine, warn: Warn, depth: Depth) -> StoredHistory | None:
+def load(line: ArchivedLine, warn: Warn, depth: Depth) -> StoredHistory | None:
     """Load an archived run, or return None if its line is damaged or its file was deleted."""
     try:
         with line.file.open("rb") as file:
             file.seek(line.offset)
-            return found_in(file.readline(), str(line.file), depth)
+            return decode_line(file.readline(), str(line.file), depth)
     except FileNotFoundError:
         return None
     except (ValueError, RecursionError) as error:

@@ -51,7 +51,7 @@ class RootLocation:
     snapshot: str | None
     name: str
 
-    def whole_root(self) -> Path:
+    def require_root(self) -> Path:
         """Return the root, or raise `Failed` if a single snapshot was named."""
         if self.snapshot is not None:
             raise Failed(f"{self.snapshot} is one snapshot: name its root, {self.name}")
@@ -74,7 +74,7 @@ def path_of(given: Path | str) -> Path:
         raise Failed(str(error), USAGE) from None
 
 
-def place(given: Path | str, snapshot: str | None = None) -> RootLocation:
+def locate(given: Path | str, snapshot: str | None = None) -> RootLocation:
     """Resolve the path of a root or a snapshot. `snapshot` is an id in the root `given`.
 
     Raises:
@@ -83,7 +83,7 @@ def place(given: Path | str, snapshot: str | None = None) -> RootLocation:
     """
     if snapshot is not None:
         root = root_of(given)
-        return place(root / chosen(root, snapshot, str(root)))
+        return locate(root / resolve_snapshot(root, snapshot, str(root)))
     named = path_of(given)
     if not os.path.lexists(named):
         named = named.parent / names.long_id(named.name)
@@ -103,11 +103,11 @@ def place(given: Path | str, snapshot: str | None = None) -> RootLocation:
 
 
 def root_of(given: Path | str) -> Path:
-    """Return the root that `given` names. Raises as `place` does, and also for a snapshot."""
-    return place(given).whole_root()
+    """Return the root that `given` names. Raises as `locate` does, and also for a snapshot."""
+    return locate(given).require_root()
 
 
-def chosen(root: Path, snapshot: str, name: str) -> str:
+def resolve_snapshot(root: Path, snapshot: str, name: str) -> str:
     """Return the full id of a snapshot in the root, or raise `Failed` with the root's `name`."""
     try:
         found = names.resolve_id(snapshot, root)
@@ -118,7 +118,7 @@ def chosen(root: Path, snapshot: str, name: str) -> str:
     return found
 
 
-def surveyed(root: Path, key: bytes | None) -> Catalog:
+def load_catalog(root: Path, key: bytes | None) -> Catalog:
     """Read the root's catalog. Raises `Failed` if its lineage records are damaged, or OSError."""
     try:
         return read_catalog(root, key)
@@ -128,7 +128,7 @@ def surveyed(root: Path, key: bytes | None) -> Catalog:
         ) from error
 
 
-def explained(error: OSError) -> str:
+def explain_os_error(error: OSError) -> str:
     """Return a message that says what happened, to which file, and what to do about it."""
     where = f"{error.filename}: " if error.filename else ""
     return f"{where}{error.strerror or error}{_way_out(error)}"
@@ -223,7 +223,7 @@ def opened_root(given: str, snapshot: str | None = None) -> Iterator[tuple[Root,
     Raises `Failed` or OSError.
     """
     if "://" not in given:
-        where = place(given, snapshot)
+        where = locate(given, snapshot)
         yield Root(where.root), where.snapshot
         return
     try:
@@ -241,11 +241,11 @@ def opened_root(given: str, snapshot: str | None = None) -> Iterator[tuple[Root,
     with tempfile.TemporaryDirectory(prefix="quiesce-") as folder:
         root = BucketRoot(Path(folder), "private", bucket)
         root.refresh()
-        yield root, None if snapshot is None else chosen(root.path, snapshot, root.name)
+        yield root, None if snapshot is None else resolve_snapshot(root.path, snapshot, root.name)
 
 
 @contextlib.contextmanager
-def looked_into(
+def fetched_root(
     given: str, key: bytes | None, files: Files, snapshot: str | None = None
 ) -> Iterator[RootLocation]:
     """Open a root as `opened_root` does, and download snapshots if it is a bucket.
@@ -268,4 +268,4 @@ def looked_into(
 
 def _wanted(root: Root, key: bytes | None, files: Files) -> list[str]:
     """Return the ids of the snapshots to download: all, or the one a restore would choose."""
-    return root.snapshots() if files == "all" else [*surveyed(root.path, key).eligible[:1]]
+    return root.snapshots() if files == "all" else [*load_catalog(root.path, key).eligible[:1]]

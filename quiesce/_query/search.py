@@ -14,8 +14,8 @@ from attrs import evolve, field, frozen
 
 from quiesce._monitoring.status import trainer_has_stopped
 from quiesce._query import archive_files
-from quiesce._query.archive_files import KeptLine, Warn
-from quiesce._query.locations import Failed, looked_into, path_of, surveyed
+from quiesce._query.archive_files import ArchivedLine, Warn
+from quiesce._query.locations import Failed, fetched_root, load_catalog, path_of
 from quiesce._query.saved import rollouts_in
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected
@@ -36,12 +36,12 @@ _NUMBER = re.compile(r"[0-9]+")
 
 
 @frozen
-class Run:
+class FoundRun:
     """One run of a rollout, as found in the snapshot, in an archive file, or in both."""
 
     head: Head
     saved: StoredHistory | None = None
-    kept: KeptLine | None = None
+    kept: ArchivedLine | None = None
 
     @property
     def age(self) -> tuple[int, int, bool]:
@@ -89,9 +89,9 @@ class Search:
     def _read_root(self, root: str, snapshot: str | None, key: bytes | None) -> None:
         """Load a snapshot's rollouts and list the archive files, retrying if it is pruned."""
         for _ in range(TRIES):
-            with looked_into(root, key, "newest", snapshot) as where:
+            with fetched_root(root, key, "newest", snapshot) as where:
                 self._one_snapshot = where.snapshot is not None
-                self.snapshot = where.snapshot or surveyed(where.root, key).newest
+                self.snapshot = where.snapshot or load_catalog(where.root, key).newest
                 try:
                     if self.snapshot is not None:
                         folder = where.root / self.snapshot
@@ -110,7 +110,7 @@ class Search:
                 return
         raise Failed(f"{self.snapshot} was deleted while it was read, as were others: try again")
 
-    def runs(self, *, every: bool = False) -> list[Run]:
+    def runs(self, *, every: bool = False) -> list[FoundRun]:
         """Return the newest run of each rollout, in natural order of ids (`p2` before `p10`).
 
         Args:
@@ -119,7 +119,7 @@ class Search:
         runs = sorted(self._runs(), key=lambda run: (_in_order(run.head.rollout_id), run.age))
         return runs if every else list({run.head.rollout_id: run for run in runs}.values())
 
-    def load(self, run: Run, *, brief: bool = False) -> StoredHistory | None:
+    def load(self, run: FoundRun, *, brief: bool = False) -> StoredHistory | None:
         """Load a run, or return None if it is only archived and its line is damaged or deleted.
 
         Args:
@@ -145,17 +145,17 @@ class Search:
         runs = sorted((run for run in alike if name in names_of(run.head)), key=lambda run: run.age)
         return self.load(runs[-1]) if runs else None
 
-    def _runs(self) -> Iterator[Run]:
+    def _runs(self) -> Iterator[FoundRun]:
         """Yield the archived runs in the order they ended, and then the snapshot's runs."""
-        saved = {run.head.rollout_id: run for run in (Run(f.head, f) for f in self.saved)}
+        saved = {run.head.rollout_id: run for run in (FoundRun(f.head, f) for f in self.saved)}
         for file in self.files:
             for line in archive_files.lines_in(file, self._warn):
                 known = saved.get(line.head.rollout_id)
-                other: KeptLine | None = line
+                other: ArchivedLine | None = line
                 if known is not None and _is_line_of(line, known):
                     saved[line.head.rollout_id], other = evolve(known, kept=line), known.kept
                 if other is not None and not self._one_snapshot:
-                    yield Run(other.head, kept=other)
+                    yield FoundRun(other.head, kept=other)
         yield from saved.values()
 
 
@@ -164,7 +164,7 @@ def _in_order(name: str) -> str:
     return _NUMBER.sub(lambda digits: f"{len(digits[0]):03d}{digits[0]}", name)
 
 
-def _is_line_of(line: KeptLine, run: Run) -> bool:
+def _is_line_of(line: ArchivedLine, run: FoundRun) -> bool:
     """Return whether an archived line is the same finished run that the snapshot has.
 
     The snapshot usually has such a run without its journal.
@@ -232,7 +232,7 @@ def read(
 # Filters and sorts rollouts, with one history in memory at a time.
 
 
-def facts_of(found: StoredHistory) -> dict[str, Any]:
+def summarize(found: StoredHistory) -> dict[str, Any]:
     """Return a JSON summary of a rollout, without its conversation.
 
     Its `tokens` field counts only the tokens that the model generated.
@@ -293,7 +293,7 @@ class Selection:
     descending: bool = False
     limit: int | None = None
 
-    def of(self, runs: Sequence[Run], search: Search) -> Iterator[StoredHistory]:
+    def of(self, runs: Sequence[FoundRun], search: Search) -> Iterator[StoredHistory]:
         """Yield the selected rollouts in order. `runs` must be sorted by id."""
         if self.sort == "id":
             matching = self._matching(reversed(runs) if self.descending else runs, search)
@@ -305,7 +305,9 @@ class Selection:
             chosen = (run for _, run in ranked)
         return islice(filter(None, map(search.load, chosen)), self.limit)
 
-    def _matching(self, runs: Iterable[Run], search: Search) -> Iterator[tuple[Run, StoredHistory]]:
+    def _matching(
+        self, runs: Iterable[FoundRun], search: Search
+    ) -> Iterator[tuple[FoundRun, StoredHistory]]:
         """Yield each run that passes all filters, with its loaded history."""
         for run in runs:
             if self.glob is None or any(fnmatchcase(n, self.glob) for n in names_of(run.head)):

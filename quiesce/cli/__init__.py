@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
-from quiesce._query.locations import INTERRUPTED, OK, REFUSED, Failed, explained
+from quiesce._query.locations import INTERRUPTED, OK, REFUSED, Failed, explain_os_error
 from quiesce.cli.adopt import ADOPT
 from quiesce.cli.command import Command, parse, print_problem
 from quiesce.cli.demo import DEMO
@@ -77,7 +77,7 @@ def main(arguments: list[str] | None = None) -> int:
         )
         return REFUSED
     except OSError as error:
-        print_problem(command.name, explained(error))
+        print_problem(command.name, explain_os_error(error))
         _detach_broken_stdout()
         return REFUSED
 

@@ -9,7 +9,7 @@ from typing import Any
 from attrs import asdict
 
 from quiesce._monitoring.history import SnapshotLog, snapshot_logs
-from quiesce._query.locations import OK, explained, looked_into, surveyed
+from quiesce._query.locations import OK, explain_os_error, fetched_root, load_catalog
 from quiesce.cli.command import Command, format_size, print_result, warn_if_last_deleted
 from quiesce.fsm.ports.logs import counted
 from quiesce.fsm.ports.outcome import DAMAGED, SnapshotRejected
@@ -37,8 +37,8 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 def _run(args: argparse.Namespace) -> int:
     """Run `quiesce list`, and return its exit code."""
-    with looked_into(args.root, args.key, "none") as where:
-        found = surveyed(where.whole_root(), args.key)
+    with fetched_root(args.root, args.key, "none") as where:
+        found = load_catalog(where.require_root(), args.key)
         logs = snapshot_logs(found.root)
         listed = [entry(found, snapshot, logs) for snapshot in found.snapshots]
         mark = _check_newest(found, listed, args.key)
@@ -67,7 +67,7 @@ def _check_newest(found: Catalog, listed: list[dict[str, Any]], key: bytes | Non
         check_files(snapshot, manifest)
     except OSError as error:
         if durable.exists(snapshot):
-            return f"{REFUSED}; {explained(error)}"
+            return f"{REFUSED}; {explain_os_error(error)}"
     except SnapshotRejected as error:
         if durable.exists(snapshot):  # otherwise retention has just deleted it
             facts["problem"] = f"{error.what}: {error.why}"

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from quiesce._query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed, root_of, surveyed
+from quiesce._query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed, load_catalog, root_of
 from quiesce.cli.command import Command, age_s, at_least, format_size, print_problem, print_result
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.folder.maintenance import Pruned, PruneRule, prune, would_prune
@@ -43,7 +43,9 @@ def _run(args: argparse.Namespace) -> int:
     """Run `quiesce prune`, and return its exit code."""
     rule = _rule(args)
     root = root_of(args.root)
-    surveyed(root, args.key)  # Report damaged lineage records clearly, before the lock is taken.
+    load_catalog(
+        root, args.key
+    )  # Report damaged lineage records clearly, before the lock is taken.
     do = would_prune if args.dry_run else prune
     try:
         pruned = do(root, rule, time.time(), key=args.key)

@@ -13,7 +13,7 @@ from itertools import chain, islice
 from typing import Any, get_args
 
 from quiesce._query.locations import OK, USAGE, Failed
-from quiesce._query.search import Run
+from quiesce._query.search import FoundRun
 from quiesce.cli.command import Command, at_least, print_json, print_lines
 from quiesce.cli.finding import add_source, search
 from quiesce.fsm.ports import parsing
@@ -88,7 +88,7 @@ def _run(given: argparse.Namespace) -> int:
         raise Failed("choose --json or --jsonl", USAGE)
     # Imported here because they load all model server formats, which would slow other subcommands.
 
-    from quiesce._query.search import Selection, facts_of
+    from quiesce._query.search import Selection, summarize
     from quiesce.participants.histories.conversation import conversation
 
     ranges = {name: getattr(given, name) for name in NUMBERS if getattr(given, name)}
@@ -101,12 +101,14 @@ def _run(given: argparse.Namespace) -> int:
     chosen = selection.of(runs, there)
     if given.jsonl:
         for found in chosen:
-            print_json(facts_of(found) | {"conversation": conversation(found.history)}, indent=None)
+            print_json(
+                summarize(found) | {"conversation": conversation(found.history)}, indent=None
+            )
     elif given.json:
-        print_json([facts_of(found) for found in chosen])
+        print_json([summarize(found) for found in chosen])
     else:
         table = Table(runs, every=given.all)
-        print_lines(table.lines(map(facts_of, chosen)))
+        print_lines(table.lines(map(summarize, chosen)))
         print_lines(table.summary(there.snapshot, len(there.files), stopped=there.trainer_stopped))
     return OK
 
@@ -124,7 +126,7 @@ ROLLOUTS = Command(
 # Formats rollouts as a table. Rows are streamed, so later rows cannot change column widths.
 
 
-Facts = Mapping[str, Any]  # a result of `facts_of`
+Facts = Mapping[str, Any]  # a result of `summarize`
 COLUMNS = ("id", "turns", "tokens", "reward", "state", "end", "parent", "task")
 RIGHT = ("turns", "tokens", "reward")
 MEASURED_ROWS = 200  # this many rows at the start decide the column widths
@@ -142,7 +144,7 @@ class Table:
         every: Whether all runs are listed, so that a rollout may appear several times.
     """
 
-    def __init__(self, runs: Sequence[Run], *, every: bool) -> None:
+    def __init__(self, runs: Sequence[FoundRun], *, every: bool) -> None:
         self._total, self._every = len(runs), every
         self._alike = Counter((run.head.rollout_id, run.head.run) for run in runs if every)
         self._states = Counter[str]()

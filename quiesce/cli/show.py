@@ -13,10 +13,10 @@ from quiesce._query.locations import (
     USAGE,
     Failed,
     RootLocation,
-    looked_into,
+    fetched_root,
+    load_catalog,
+    locate,
     path_of,
-    place,
-    surveyed,
 )
 from quiesce.cli.command import Command, add_snapshot, print_result, warn_if_last_deleted
 from quiesce.cli.list_snapshots import entry
@@ -54,7 +54,7 @@ def _run(args: argparse.Namespace) -> int:
 
     if args.why_not is not None:
         return _why_not(args, inspection.verify)
-    with looked_into(args.path, args.key, "newest", args.snapshot) as where:
+    with fetched_root(args.path, args.key, "newest", args.snapshot) as where:
         if where.snapshot is None:
             warn_if_last_deleted("show", where.root)
         snapshot = where.snapshot or _newest(where, args.key)
@@ -65,7 +65,7 @@ def _run(args: argparse.Namespace) -> int:
 
 def _newest(where: RootLocation, key: bytes | None) -> str:
     """Return the id of the snapshot that a restore would choose. Raises `Failed` if none."""
-    found, root = surveyed(where.root, key), where.name
+    found, root = load_catalog(where.root, key), where.name
     if found.newest:
         return found.newest
     if found.snapshots:
@@ -78,7 +78,7 @@ def _why_not(args: argparse.Namespace, verify: Verify) -> int:
     named = args.why_not or args.snapshot
     if "://" in (args.path or named):
         url, snapshot = (args.path, named) if args.path else (named, None)
-        with looked_into(url, args.key, "newest", snapshot) as where:
+        with fetched_root(url, args.key, "newest", snapshot) as where:
             return _explain(args, where, verify)
     # This join covers all three forms: `ROOT --why-not ID`, `--why-not PATH` and `PATH --why-not`.
     path = path_of("." if args.path is None else args.path) / os.path.expanduser(named or "")
@@ -87,7 +87,7 @@ def _why_not(args: argparse.Namespace, verify: Verify) -> int:
         why = f"put aside: {_refused(verify_any_name, path, args.key) or intact}"
         print_result(args, {"id": path.name, "why_not": why}, [f"{path.name}: {why}"])
         return OK
-    return _explain(args, place(path), verify)
+    return _explain(args, locate(path), verify)
 
 
 def _explain(args: argparse.Namespace, where: RootLocation, verify: Verify) -> int:
@@ -96,7 +96,7 @@ def _explain(args: argparse.Namespace, where: RootLocation, verify: Verify) -> i
         raise Failed(
             f"--why-not asks about one snapshot: name its id (see quiesce list {where.name})"
         )
-    found = surveyed(where.root, args.key)
+    found = load_catalog(where.root, args.key)
     snapshot = found.of(where.snapshot)
     refused = _refused(verify, where.root / snapshot.id, args.key)
     why = _why(found, snapshot, refused)

@@ -10,7 +10,7 @@ from typing import Any
 
 from quiesce._monitoring import watch
 from quiesce._monitoring.status import read_status, status_lines, with_liveness
-from quiesce._query.locations import OK, Failed, path_of, place
+from quiesce._query.locations import OK, Failed, locate, path_of
 from quiesce.cli.command import Command, print_result
 from quiesce.participants.controller.costs import MEANINGS, RESTORE
 
@@ -59,7 +59,7 @@ def _disk_full_warning(root: Path) -> Iterator[str]:
 
 def _root(path: Path) -> Path:
     """Resolve the root. Any folder with a status file counts, as it may have no snapshot yet."""
-    return path if (path / watch.STATUS).exists() else place(path).root
+    return path if (path / watch.STATUS).exists() else locate(path).root
 
 
 def _costs(status: Mapping[str, Any]) -> Iterator[str]:

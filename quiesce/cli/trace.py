@@ -12,7 +12,7 @@ from typing import Any
 from quiesce._monitoring import timeline
 from quiesce._monitoring.history import HISTORY, save_entries, save_entry
 from quiesce._monitoring.page import page
-from quiesce._query.locations import OK, Failed, path_of, place
+from quiesce._query.locations import OK, Failed, locate, path_of
 from quiesce.cli.command import Command, add_snapshot, print_result
 from quiesce.fsm.ports.strict import BadInput
 
@@ -28,7 +28,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 def _run(args: argparse.Namespace) -> int:
     """Run `quiesce trace`, and return its exit code."""
-    where = place(args.path, args.snapshot)
+    where = locate(args.path, args.snapshot)
     attempt = save_entry(where.root, where.snapshot)
     if attempt is None or "trace" not in attempt:
         whose = where.snapshot or "a save"

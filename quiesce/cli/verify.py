@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from quiesce._query.locations import OK, REFUSED, Failed, RootLocation, looked_into
+from quiesce._query.locations import OK, REFUSED, Failed, RootLocation, fetched_root
 from quiesce.cli.command import (
     Command,
     add_snapshot,
@@ -34,7 +34,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 def _run(args: argparse.Namespace) -> int:
     """Run `quiesce verify`, and return its exit code."""
-    with looked_into(args.path, args.key, "all", args.snapshot) as where:
+    with fetched_root(args.path, args.key, "all", args.snapshot) as where:
         return _verify(args, where)
 
 

@@ -34,7 +34,7 @@ from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.policy.sink import HttpSink
 from quiesce.participants.gym.servers.program.server import ProgramServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.rollouts.reply import headers_of
+from quiesce.participants.rollouts.reply import reply_headers
 
 log = logger("quiesce.job")
 
@@ -143,7 +143,7 @@ async def _without_key(response: httpx.Response, request: httpx.Request) -> http
         await response.aclose()
     if len(key := _key_of(request)) >= MIN_KEY_CHARS:
         content = content.replace(key.encode(), b"***")
-    headers = encoded(headers_of(response.headers.raw))
+    headers = encoded(reply_headers(response.headers.raw))
     return httpx.Response(response.status_code, headers=headers, content=content)
 
 

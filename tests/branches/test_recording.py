@@ -129,6 +129,6 @@ def test_a_given_action_has_its_text_and_no_made_up_tokens(api, stream):
             response_to(api.path, request, "go left", 3, tokens=False)
         return
     response = response_to(api.path, request, "go left", 3, tokens=False)
-    events = [sse.data_of(event) for event in sse.cut(response.content)]
+    events = [sse.data_of(event) for event in sse.split_events(response.content)]
     (output,) = api.outputs(api.fold(events) if api.streams(request) else response.json())
     assert (output.ids or None, output.chars) == (None, 7)

@@ -43,7 +43,7 @@ ROWS = (
     Safeguard("participants/gym/protocol/merge.py", "if losses or aligning", "if losses",
               "B3: a snapshot keeps a branch that is not aligned yet",
               f"{BACK}a_save_does_not_wait_for_a_long_way_back_and_loses_nothing"),
-    Safeguard(FORKING, "heard + (issued < len(entries))", "heard + 1",
+    Safeguard(FORKING, "delivered + (issued < len(entries))", "delivered + 1",
               "B5: a fork's first own call has its own randomness",
               f"{FORKS}forks_draw_the_parents_random_numbers_up_to_their_turn_and_their_own_after"),
     Safeguard(f"{SERVERS}/agent/calls.py", "if self._run.journal.is_inherited(number):",

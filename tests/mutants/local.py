@@ -73,7 +73,7 @@ ROWS = (
     Safeguard(RUN, "self._compare(number, outcome)", "pass",
               "E11: another reply starts the rollout over",
               f"{OF_STATES}::test_another_reply_starts_the_rollout_over"),
-    Safeguard(PLAYING, "Playing(rollouts, Run(empty, first.run.options), not_reset)", "Playing(rollouts, empty)",
+    Safeguard(PLAYING, "ActiveRun(rollouts, LocalRun(empty, first.run.options), not_reset)", "ActiveRun(rollouts, empty)",
               "E11: a second run gets no state of the first",
               f"{OF_STATES}::test_an_environment_that_cannot_be_reset_is_refused_a_second_run"),
     Safeguard("participants/local/states.py", "if name not in untouched:", "if False:",

@@ -18,7 +18,7 @@ from aiohttp.connector import Connection
 from quiesce.participants.replay.context import GUARD, calling_run
 from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES, let_others_run
 from quiesce.participants.replay.patches.replacing import replace, report_unknown_address
-from quiesce.participants.rollouts.reply import headers_of
+from quiesce.participants.rollouts.reply import reply_headers
 
 T = TypeVar("T")
 
@@ -65,7 +65,7 @@ async def _to_httpx_request(req: Any, url: httpx.URL) -> httpx.Request:
 
 def _serialize_response(response: httpx.Response, content: bytes) -> bytes:
     """Serialize a response as HTTP/1.1 bytes."""
-    headers = ("content-length", str(len(content))), *headers_of(response.headers.raw)
+    headers = ("content-length", str(len(content))), *reply_headers(response.headers.raw)
     lines = f"HTTP/1.1 {response.status_code} {response.reason_phrase}", *map(": ".join, headers)
     return "\r\n".join(lines).encode("latin-1") + b"\r\n\r\n" + content
 

@@ -17,7 +17,7 @@ _MEDIA = ("image", "audio", "video", "file", "document")
 _RESULTS = ("tool_result", "_call_output")  # type suffixes in the Messages and Responses APIs
 
 
-class ToolCall(TypedDict):
+class RecordedToolCall(TypedDict):
     """A tool call. `arguments` is the text that the model wrote, usually JSON."""
 
     id: str | None
@@ -44,7 +44,7 @@ class Message(TypedDict):
     role: str
     text: str
     reasoning: str
-    tool_calls: list[ToolCall]
+    tool_calls: list[RecordedToolCall]
     answers: str | None
     repeats: Repeat | None
 
@@ -53,7 +53,7 @@ def message(
     role: str,
     text: str = "",
     reasoning: str = "",
-    tool_calls: Iterable[ToolCall] = (),
+    tool_calls: Iterable[RecordedToolCall] = (),
     answers: Any = None,
 ) -> Message:
     """Build a `Message`. `answers` is the id of the tool call that it is the result of."""
@@ -108,11 +108,11 @@ def _of_part(part: Any, role: str) -> Message:
     return message(role, text_of(part))
 
 
-def _tool_call(call: Mapping[str, Any]) -> ToolCall:
-    """Convert a tool call in any model API's format to a `ToolCall`."""
+def _tool_call(call: Mapping[str, Any]) -> RecordedToolCall:
+    """Convert a tool call in any model API's format to a `RecordedToolCall`."""
     named = mapping(call.get("function") or call.get("custom")) or call
     arguments = next((named[key] for key in ("arguments", "input", "action") if key in named), None)
-    return ToolCall(
+    return RecordedToolCall(
         id=_str_or_none(call.get("call_id") or call.get("id")),
         name=text_of(named.get("name") or call.get("type")),
         arguments=without_base64(

@@ -60,7 +60,7 @@ def parsed(body: bytes) -> Any:
     """Parse a JSON response, or merge a stream into its non-streaming form. Otherwise None."""
     if (value := json_of(body)) is not None:
         return value
-    events = mappings([sse.data_of(event) for event in sse.cut(body)])
+    events = mappings([sse.data_of(event) for event in sse.split_events(body)])
     with contextlib.suppress(TypeError, KeyError):  # the `fold` functions assume some field types
         return _folded(events)
     return None

@@ -84,7 +84,7 @@ class Request:
         ours = (_is_of_the_model(mapping(item)) for item in self.items[count:])
         return sum(is_ours for is_ours, _ in groupby(ours))
 
-    def goes_on_from(self, count: int) -> bool:
+    def continues_from(self, count: int) -> bool:
         """Return whether the first `count` items are followed by a model reply, or by nothing."""
         return all(_is_of_the_model(mapping(item)) for item in self.items[count : count + 1])
 
@@ -102,7 +102,7 @@ def digest(value: Any) -> str:
 
 def prefixes_of(items: Iterable[Any], before: str = "") -> tuple[str, ...]:
     """Return a chained digest for each prefix of the items, continuing from digest `before`."""
-    chain = accumulate(items, lambda last, item: digest([last, settled(item)]), initial=before)
+    chain = accumulate(items, lambda last, item: digest([last, normalized(item)]), initial=before)
     return tuple(chain)[1:]
 
 
@@ -119,7 +119,7 @@ def without_cache_marks(item: Any) -> Any:
     return plain
 
 
-def settled(item: Any) -> Any:
+def normalized(item: Any) -> Any:
     """Normalize an item: drop cache marks, and unwrap content that is a single text block.
 
     Clients wrap a text in a list in order to put a cache mark on it.
@@ -180,4 +180,4 @@ def _said(item: Mapping[str, Any]) -> Any:
         return None
     calls = (*mappings(item.get("tool_calls")), *mappings(item.get("content")))
     ids = [call["id"] for call in calls if "id" in call]
-    return ids or item.get("call_id") or settled(item).get("content") or ""
+    return ids or item.get("call_id") or normalized(item).get("content") or ""

@@ -45,7 +45,7 @@ class EventSplitter:
         return rest
 
 
-def cut(body: bytes) -> Iterator[bytes]:
+def split_events(body: bytes) -> Iterator[bytes]:
     """Yield the events of a complete stream, and then any bytes after the last one."""
     begin = 0
     for found in _BOUNDARY.finditer(body):

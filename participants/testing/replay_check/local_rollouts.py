@@ -15,8 +15,8 @@ from quiesce.participants.histories.history import History, requests_of
 from quiesce.participants.local.exchange import imported, readable_result
 from quiesce.participants.local.history import RECORDED, LocalHistory
 from quiesce.participants.local.history_store import HistoryStore
-from quiesce.participants.local.playing import Playing
-from quiesce.participants.local.run import Run, RunOptions, StartOver
+from quiesce.participants.local.playing import ActiveRun
+from quiesce.participants.local.run import LocalRun, RunOptions, StartOver
 from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.journal import Entry
 from quiesce.participants.testing.replay_check.causes import (
@@ -50,7 +50,7 @@ class _Ending(NamedTuple):
     error: Exception | None = None
 
 
-class _DryRun(Run):
+class _DryRun(LocalRun):
     """A run that makes no real call.
 
     Attributes:
@@ -98,7 +98,7 @@ async def _play(
 ) -> None:
     """Run the loop until all of its tasks have ended, or nothing is left to learn."""
     report(run := _DryRun(imported(history, LocalHistory("replay", 0, "", history.journal))))
-    with closing(Playing(HistoryStore(limit_s), run)) as playing:
+    with closing(ActiveRun(HistoryStore(limit_s), run)) as playing:
         with playing.recording():
             main = asyncio.create_task(_note_ending(run, partial(loop, history.task)))
         end_ms = run.elapsed_ms() + 1000 * limit_s

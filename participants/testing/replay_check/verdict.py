@@ -109,7 +109,7 @@ def verdict_at(history: History, outcome: Outcome, matched: int, **details: Any)
 
 def turns_in(history: History, calls: int) -> int:
     """Return how many turns are among the history's first `calls` calls."""
-    return sum(entry.committed or entry.given for entry in history.journal.entries[:calls])
+    return sum(entry.committed or entry.supplied for entry in history.journal.entries[:calls])
 
 
 def timed_out(limit_s: float) -> dict[str, str]:

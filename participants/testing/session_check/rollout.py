@@ -134,7 +134,7 @@ class ComparingTransport(httpx.AsyncBaseTransport):
 def _parse_response(reply: Reply) -> Any:
     """Parse the response's body, or its stream events without pings, which depend on timing."""
     if is_stream(httpx.Headers(list(reply.headers))):
-        return [_read(text) for text in map(sse.text_of, sse.cut(reply.body)) if text]
+        return [_read(text) for text in map(sse.text_of, sse.split_events(reply.body)) if text]
     return _read(reply.body)
 
 

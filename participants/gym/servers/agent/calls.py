@@ -62,7 +62,7 @@ class Replayed(httpx.AsyncByteStream):
         self._body = body
 
     def __aiter__(self) -> AsyncIterator[bytes]:
-        return yielding_chunks(sse.cut(self._body))
+        return yielding_chunks(sse.split_events(self._body))
 
 
 NO_SUBSCRIPTION = Reply(

@@ -21,7 +21,7 @@ from quiesce.participants.gym.servers.runs.calls import (
     request_id,
 )
 from quiesce.participants.rollouts.journal import Entry, Failure
-from quiesce.participants.rollouts.reply import Reply, whole_number
+from quiesce.participants.rollouts.reply import Reply, parse_unsigned
 
 # Sends a call with extra headers, which override its own, and retries until its outcome is known.
 Send = Callable[[Entry, httpx.Request, Mapping[str, str]], Awaitable[Outcome]]
@@ -142,7 +142,7 @@ class SessionRebuilder:
 def revision_of(outcome: Outcome) -> int | None:
     """Return the session revision in a response's header, or None if there is none."""
     headers = dict(outcome.headers) if isinstance(outcome, Reply) else {}
-    return whole_number(headers.get(wire.REVISION, ""))
+    return parse_unsigned(headers.get(wire.REVISION, ""))
 
 
 def _why_not(outcome: Outcome) -> str:

@@ -73,7 +73,7 @@ class Addresses:
         address when a reply last mentioned it.
         """
         journal = self._journal
-        if journal.left:
+        if journal.unreplayed:
             return journal.entry(journal.issued + 1).server
         for entry in map(journal.entry, range(journal.issued, 0, -1)):
             if _names(entry, url.netloc):
@@ -221,7 +221,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self._run.scheduler.skip_missing_jobs()
         model, path = server == self._neighbours.policy, route.decode("ascii")
         journal = self._run.journal
-        expected = journal.entry(journal.issued + 1).digest if journal.left else ""
+        expected = journal.entry(journal.issued + 1).digest if journal.unreplayed else ""
         digest, patch = self._digests.digest(body, expected), self._patch_of(body)
         try:
             return journal.issue(server, request.method, path, digest, model=model, request=patch)
@@ -236,7 +236,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         """
         journal = self._run.journal
         number = journal.issued + 1
-        if not journal.left:
+        if not journal.unreplayed:
             return self._bodies.patch(number, recorded_body(body)) if self.records_requests else ()
         if patch := journal.entry(number).request:
             self._bodies.text(number, without_excerpts(patch))

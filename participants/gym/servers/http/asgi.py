@@ -30,7 +30,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.servers.http import limits
-from quiesce.participants.rollouts.reply import Reply, call_number, whole_number
+from quiesce.participants.rollouts.reply import Reply, call_number, parse_unsigned
 from quiesce.storage.format.jsontext import strict_loads
 
 log = logger("quiesce.gym")
@@ -320,7 +320,7 @@ def call_in(headers: Mapping[str, str], name: str) -> int | None:
 def number_in(headers: Mapping[str, str], name: str) -> int | None:
     """Return a header's value as a non-negative integer, or None if the header is absent."""
     text = headers.get(name)
-    number = None if text is None else whole_number(text)
+    number = None if text is None else parse_unsigned(text)
     if text is not None and number is None:
         raise Refused(wire.BAD_REQUEST, f"header {name} must be a number, not {text[:80]!r}")
     return number

@@ -34,7 +34,7 @@ from quiesce.participants.gym.servers.policy.response_parser import ModelReply
 from quiesce.participants.rollouts.json_values import json_of
 from quiesce.participants.rollouts.model_apis import gaps
 from quiesce.participants.rollouts.model_apis.api import Output
-from quiesce.participants.rollouts.reply import whole_number
+from quiesce.participants.rollouts.reply import parse_unsigned
 
 log = logger("quiesce.gym.policy")
 
@@ -63,7 +63,7 @@ class CallVersions:
 
     def reported_as(self, header: str) -> CallVersions:
         """Apply the version in a reply's header, unless the weights changed during the call."""
-        version = whole_number(header)
+        version = parse_unsigned(header)
         changed = self.first != self.last and UNKNOWN_VERSION not in (self.first, self.last)
         return self if version is None or changed else CallVersions(version, version)
 
@@ -94,7 +94,7 @@ def _spans(output: Output, call: CallVersions) -> Iterator[tuple[int, int]]:
     if not output.versions:
         yield call.certain, len(output.ids or ())
     for index, (name, length) in enumerate(output.versions):
-        if (version := whole_number(name)) is not None:
+        if (version := parse_unsigned(name)) is not None:
             yield version, length
         elif len(output.versions) == 1:
             yield call.certain, length

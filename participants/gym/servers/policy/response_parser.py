@@ -212,7 +212,7 @@ class _Events:
 
     def read_complete(self, reply: Reply) -> ModelReply:
         """Read a stream that has arrived in one piece."""
-        for event in sse.cut(reply.body):
+        for event in sse.split_events(reply.body):
             self.take(event)
         return self.to_reply(reply)
 

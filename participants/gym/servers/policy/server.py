@@ -56,7 +56,7 @@ from quiesce.participants.gym.servers.policy.response_parser import ModelReply
 from quiesce.participants.gym.servers.policy.updates import Freezer, Updates
 from quiesce.participants.gym.servers.policy.upstream import Upstream
 from quiesce.participants.rollouts.json_values import mapping
-from quiesce.participants.rollouts.reply import Reply, body_digest, call_id, headers_of
+from quiesce.participants.rollouts.reply import Reply, body_digest, call_id, reply_headers
 
 log = logger("quiesce.gym.policy")
 
@@ -610,7 +610,7 @@ async def _await_reply(task: asyncio.Task[Reply]) -> Reply:
 
 def _error_reply(refusal: Refused) -> Reply:
     response = error_response(refusal)
-    return Reply(response.status_code, headers_of(response.raw_headers), bytes(response.body))
+    return Reply(response.status_code, reply_headers(response.raw_headers), bytes(response.body))
 
 
 def _with_row(reply: Reply, call: LedgerCall) -> Reply:

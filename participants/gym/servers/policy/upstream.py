@@ -53,7 +53,7 @@ from quiesce.participants.gym.servers.policy.response_parser import (
 from quiesce.participants.rollouts.json_values import json_of
 from quiesce.participants.rollouts.model_apis import UNKNOWN, api_of, sse
 from quiesce.participants.rollouts.model_apis.api import ModelApi
-from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, headers_of
+from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, reply_headers
 
 log = logger("quiesce.gym.policy")
 T = TypeVar("T")
@@ -364,7 +364,7 @@ class Upstream:
         """
         headers = [
             (name, self._rewrite_redirect(value) if name == "location" else value)
-            for name, value in headers_of(response.headers.raw)
+            for name, value in reply_headers(response.headers.raw)
         ]
         return Reply(response.status_code, tuple(headers), b"")
 

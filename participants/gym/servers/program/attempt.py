@@ -241,7 +241,7 @@ class ProgramAttempt:
             seen = self._memory.corrected(request)
             body = body if seen is request else json.dumps(seen.body).encode()
             policy, nested = self._setting.router.policy, bool(self.saver.commands)
-            entry = self.run.journal.ask(policy, seen, nested=nested)
+            entry = self.run.journal.add_model_call(policy, seen, nested=nested)
             self._memory.sent(request, entry.number)
             outcome = await self._ask(entry, self.to_policy("POST", target, headers, body))
         finally:

@@ -41,7 +41,7 @@ from quiesce.participants.rollouts.journal import ReplayMismatch
 from quiesce.participants.rollouts.json_values import json_of
 from quiesce.participants.rollouts.model_apis import PATHS, UNKNOWN, api_of, messages, sse
 from quiesce.participants.rollouts.model_apis.requests import Request
-from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, headers_of, whole_number
+from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, parse_unsigned, reply_headers
 
 # --------------------------------------------------------------------------------------------------
 # Keeps a program's connection alive while its model call takes long (P19).
@@ -93,7 +93,7 @@ def _start_s(headers: Mapping[str, str]) -> float:
     SDKs announce their timeout in a header.
     """
     timeout = headers.get("x-stainless-read-timeout") or headers.get("x-stainless-timeout", "")
-    timeout_s = whole_number(timeout.partition(".")[0])
+    timeout_s = parse_unsigned(timeout.partition(".")[0])
     return min(timeout_s / 2, LATEST_START_S) if timeout_s else INTERVAL_S
 
 
@@ -238,7 +238,7 @@ class SandboxGateway:
                 body = await answer.aread()
         except httpx.TransportError as error:
             raise Refused(wire.UNREACHABLE, f"the policy server: {type(error).__name__}") from None
-        return _response(Reply(answer.status_code, headers_of(answer.headers.raw), body))
+        return _response(Reply(answer.status_code, reply_headers(answer.headers.raw), body))
 
 
 async def _command(life: ProgramAttempt, path: str, incoming: Incoming) -> Response:

@@ -17,7 +17,7 @@ from quiesce.participants.rollouts.journal import ReplayMismatch
 from quiesce.participants.rollouts.model_apis.requests import (
     Request,
     adds_an_instruction,
-    settled,
+    normalized,
     texts_in,
 )
 from quiesce.participants.rollouts.program_journal import ProgramJournal
@@ -138,7 +138,7 @@ class HistoryGuard:
         """Return whether it adds one reply and its results to a conversation's newest request."""
         end = request.prefixes[count - 1]
         is_newest = end in self._tips and request.head == self._known[end].head
-        return is_newest and request.goes_on_from(count) and request.turns_after(count) <= 1
+        return is_newest and request.continues_from(count) and request.turns_after(count) <= 1
 
     def _was_sent(self, request: Request) -> bool:
         """Return whether the saved run sent the same request, which may lift the detour's limit."""
@@ -177,5 +177,5 @@ def _differing_words(now: Any, then: Any) -> set[str] | None:
 
 def _words(head: Any, items: Any) -> Iterator[str]:
     """Yield the words and separators in a request's system fields and messages."""
-    for text in texts_in([head, *map(settled, items)]):
+    for text in texts_in([head, *map(normalized, items)]):
         yield from _WORD.findall(text)

@@ -26,7 +26,7 @@ from quiesce.participants.rollouts.credentials import (
     with_credentials,
     without_credentials,
 )
-from quiesce.participants.rollouts.journal import Beginning, History, Reads
+from quiesce.participants.rollouts.journal import Beginning, IncrementalHistory, Reads
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.reply import Reply
 
@@ -88,7 +88,7 @@ EMPTY_LOG = SavedLog(Beginning("", 0, 0))
 
 
 @frozen
-class LoggedRequests(History[LoggedRequest]):
+class LoggedRequests(IncrementalHistory[LoggedRequest]):
     """An immutable copy of a request log, or of the part that was added since an earlier copy."""
 
     @classmethod
@@ -303,5 +303,5 @@ def _digest(reply: Reply) -> str:
     kind = dict(reply.headers).get("content-type", "")
     content = reply.body
     if kind.startswith("text/event-stream"):
-        content = b"\n".join(filter(None, map(sse.text_of, sse.cut(content))))
+        content = b"\n".join(filter(None, map(sse.text_of, sse.split_events(content))))
     return hashlib.sha256(f"{reply.status}\n".encode() + content).hexdigest()

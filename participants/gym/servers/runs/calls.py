@@ -20,7 +20,7 @@ from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.json_values import json_of, mapping
 from quiesce.participants.rollouts.model_apis.sse import is_stream
-from quiesce.participants.rollouts.reply import Reply, headers_of
+from quiesce.participants.rollouts.reply import Reply, reply_headers
 
 FAILED_GENERATIONS = 3  # the attempts of one call, before its agent gets the error
 UNSENDABLE = httpx.LocalProtocolError.__name__  # such as a line break in a header; no retry helps
@@ -133,7 +133,7 @@ class Calls:
                 router.failing.add(server)
             return failure, {}, isinstance(error, NEVER_SENT)
         router.reached.add(entry.server)
-        reply = Reply(response.status_code, headers_of(response.headers.raw), content)
+        reply = Reply(response.status_code, reply_headers(response.headers.raw), content)
         if entry.call is not None and is_stream(response.headers):
             reply = correction.apply(reply)
         return reply, dict(reply.headers), False
@@ -152,7 +152,7 @@ class Calls:
                 headers[weights.HEADER] = self._gate.weights.encoded()
             if (after := journal.after()) is not None:
                 headers[wire.AFTER] = after
-                headers[wire.ROW] = journal.row_of(after)  # for a new policy server (L10)
+                headers[wire.ROW] = journal.row_key(after)  # for a new policy server (L10)
         else:
             headers[wire.REQUEST] = request_id(run.lineage, entry)
             headers[wire.EXPECT_REVISION] = str(journal.revisions.get(entry.server, 0))

@@ -14,7 +14,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     digest_of,
 )
 from quiesce.participants.rollouts.json_values import mapping
-from quiesce.participants.rollouts.records import journal_of
+from quiesce.participants.rollouts.records import decode_journal
 from quiesce.participants.rollouts.resume import MAX_GO_BACKS, ResumePlan
 
 Saved = SavedRun | RetainedResult
@@ -29,7 +29,9 @@ def plan_for(request: wire.RunRequest, saved: SavedRun | None) -> ResumePlan:
     go_backs = MAX_GO_BACKS if request.go_back else 0
     if saved is None and request.past is not None:
         try:
-            return ResumePlan.of_fork(journal_of(mapping(request.past.get("journal"))), go_backs)
+            return ResumePlan.of_fork(
+                decode_journal(mapping(request.past.get("journal"))), go_backs
+            )
         except ValueError as problem:
             raise Refused(wire.BAD_REQUEST, f"The fork's `past` is invalid: {problem}") from None
     recovers = request.expect == "recovery"

@@ -16,7 +16,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.hold.chunked_records import SavedIncrements
 from quiesce.participants.rollouts.journal import Journal, Record, rewound
 from quiesce.participants.rollouts.json_values import as_json
-from quiesce.participants.rollouts.records import record_of
+from quiesce.participants.rollouts.records import encode_journal
 from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.storage.format.jsontext import canonical
 
@@ -223,7 +223,7 @@ def result_of(run: Run, result: Any, error: str | None) -> wire.RunReply:
         turns=len(run.journal.committed()),
         replayed=run.journal.replayed_turns,
         error=error,
-        journal=record_of(run.record()) if run.with_journal else None,
+        journal=encode_journal(run.record()) if run.with_journal else None,
         resumptions=wire.resumptions_by_kind(run.journal.resumptions),
     )
 

@@ -37,7 +37,12 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     continuation_of,
 )
 from quiesce.participants.rollouts.journal import Entry, Journal, Record
-from quiesce.participants.rollouts.records import OLDER_FORM, VERSION, journal_of, record_of
+from quiesce.participants.rollouts.records import (
+    OLDER_FORM,
+    VERSION,
+    decode_journal,
+    encode_journal,
+)
 from quiesce.storage.format import jsontext
 
 
@@ -180,7 +185,7 @@ def journal_line(run: Run | SavedRun, journal: Record, number: int) -> bytes:
             "attempt_index": run.run.attempt_index,
             "lineage": run.lineage,
             "task_digest": run.task_digest,
-            "journal": record_of(journal),
+            "journal": encode_journal(journal),
         }
     )
 
@@ -251,7 +256,7 @@ def _journals(read: Read) -> Iterator[tuple[str, int, _SavedJournal, Record]]:
     """Decode the parts in their order, because each may quote the replies of those before it."""
     latest: dict[str, tuple[Entry, ...]] = {}
     for number, saved, kept in _in_order(_journal_lines(read)):
-        part = journal_of(saved.journal, kept, latest.get(saved.rollout_id, ()))
+        part = decode_journal(saved.journal, kept, latest.get(saved.rollout_id, ()))
         latest[saved.rollout_id] = part.earlier + part.entries
         yield saved.rollout_id, number, saved, part
 

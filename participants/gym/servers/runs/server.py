@@ -44,7 +44,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
 from quiesce.participants.gym.servers.runs.saved import AgentPart
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
-from quiesce.participants.rollouts.records import record_of
+from quiesce.participants.rollouts.records import encode_journal
 from quiesce.participants.rollouts.resume import ResumePlan
 
 R = TypeVar("R", bound=Run)
@@ -264,8 +264,10 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         await gate.until_open()  # no result is recorded during a hold (H6)
         if run.over:
             return
-        if run.journal.left:
-            detail = f"the loop ended, with {run.journal.left} calls of the saved run not made"
+        if run.journal.unreplayed:
+            detail = (
+                f"the loop ended, with {run.journal.unreplayed} calls of the saved run not made"
+            )
             run.diverge(detail)
             return
         reply = result_of(run, *run.work.result())
@@ -280,7 +282,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         known = self._known.entries.get(message.rollout_id)
         if known is None or isinstance(known, RetainedResult):
             return branching.Copy(reply=known.reply if known else None)
-        journal = record_of(known.standing().record())
+        journal = encode_journal(known.standing().record())
         return branching.Copy(journal=journal, attempt_index=known.run.attempt_index)
 
     async def _acknowledge(self, message: wire.Acknowledge) -> wire.Report:

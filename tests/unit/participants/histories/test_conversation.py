@@ -24,7 +24,7 @@ from quiesce.participants.histories.conversation import (
 )
 from quiesce.participants.histories.history import History
 from quiesce.participants.replay.steps import step
-from quiesce.participants.rollouts.journal import GIVEN, REPLY, Beginning, Event, Failure, Fork
+from quiesce.participants.rollouts.journal import REPLY, SUPPLIED, Beginning, Event, Failure, Fork
 from quiesce.participants.rollouts.model_apis import APIS
 from quiesce.participants.rollouts.model_apis.api import (
     Generation,
@@ -235,7 +235,7 @@ def test_calls_that_are_no_turns_have_their_state_and_times() -> None:
 
 def test_a_fork_says_where_it_left_and_what_it_was_given() -> None:
     reply = {"choices": [{"text": "up"}], "usage": {"prompt_tokens": 3, "completion_tokens": 1}}
-    action = Reply(200, (GIVEN,), json.dumps(reply).encode())
+    action = Reply(200, (SUPPLIED,), json.dumps(reply).encode())
     history = history_of([
         model_call([ASKS], reply, row="child/shared-1"),
         model_call([ASKS], "", outcome=action, no_turn=True),
@@ -252,7 +252,7 @@ def test_a_program_has_its_requests_and_what_its_commands_printed() -> None:
     reply = Reply(200, (), json.dumps({"content": [{"type": "text", "text": "ls"}]}).encode())
     for _ in range(2):
         request = Request.of("/v1/messages", {"system": "Hi.", "messages": messages})
-        talk.settle(talk.ask("policy", request, nested=False), reply, 0, row="row")
+        talk.settle(talk.add_model_call("policy", request, nested=False), reply, 0, row="row")
         command = talk.issue(SHELL, "RUN", "", "", model=False)
         talk.settle(command, Reply(200, (), b"1 2\na\n2 2\nb\nx 1\n3"), 0)
         messages = [*messages, says("assistant", "ls"), says("user", "a b")]

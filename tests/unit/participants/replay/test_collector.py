@@ -20,7 +20,7 @@ from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.replay import collector, scheduler
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.rollouts.journal import Entry, Event, Journal
-from quiesce.participants.rollouts.records import journal_of, record_of
+from quiesce.participants.rollouts.records import decode_journal, encode_journal
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.testing import virtual_time
 
@@ -277,9 +277,9 @@ def test_a_restored_journal_has_no_tracked_records(tmp_path: Path) -> None:
     async def main() -> Any:
         agents = Agents(tmp_path)
         async with agents.playing(1):
-            return record_of(next(iter(agents.journals)).record())
+            return encode_journal(next(iter(agents.journals)).record())
 
-    record = Journal(journal_of(virtual_time.run(main()))).record()
+    record = Journal(decode_journal(virtual_time.run(main()))).record()
     records = [*record.entries, record.entries[0].outcome, *record.events]
     assert set(map(type, records)) == {Entry, Reply, Event}
     assert not any(map(gc.is_tracked, records))

@@ -18,8 +18,15 @@ from quiesce.participants.gym.servers.runs.saved import journal_line, runs_in
 from quiesce.participants.histories.history import requests_of
 from quiesce.participants.rollouts import deltas
 from quiesce.participants.rollouts.deltas import PatchedReply, Patcher, find_repeats
-from quiesce.participants.rollouts.journal import Beginning, Entry, Journal, Record, cut, rewound
-from quiesce.participants.rollouts.records import journal_of, record_of
+from quiesce.participants.rollouts.journal import (
+    Beginning,
+    Entry,
+    Journal,
+    Record,
+    rewound,
+    truncated,
+)
+from quiesce.participants.rollouts.records import decode_journal, encode_journal
 from quiesce.participants.rollouts.reply import Reply
 
 IDS = random.Random(1).choices(range(150_000), k=40_000)
@@ -36,7 +43,7 @@ BODIES = st.lists(st.sampled_from([*BLOCKS, b"\xff", b"\x80"]), max_size=8).map(
 class Recorder:
     def __init__(self, record: Record | None = None) -> None:
         self.journal, self._requests = Journal(record or Record(Beginning("00", 0, 0))), Patcher()
-        self.journal.left = 0
+        self.journal.unreplayed = 0
 
     def ask(self, text: str = "", server: str = "policy") -> Entry:
         patch = self._requests.patch(self.journal.issued + 1, text)
@@ -46,11 +53,11 @@ class Recorder:
         self.journal.settle(entry, Reply(200, (), body), 0, row="row")
 
     def stored_bytes(self) -> int:
-        return len(json.dumps(record_of(self.journal.record())))
+        return len(json.dumps(encode_journal(self.journal.record())))
 
 
 def saved(record: Record) -> Record:
-    return journal_of(json.loads(json.dumps(record_of(record))))
+    return decode_journal(json.loads(json.dumps(encode_journal(record))))
 
 
 def contents(record: Record) -> list[tuple[str | None, Any]]:
@@ -90,7 +97,7 @@ def test_calls_come_back_exactly_in_any_order_of_answers_and_after_any_cut(calls
     assert contents(whole) == contents(saved(whole)) == contents(from_parts) == told
     assert whole == saved(whole) == from_parts
     count = dice.randint(1, len(calls))
-    assert contents(saved(cut(from_parts, count, 0))) == told[:count]
+    assert contents(saved(truncated(from_parts, count, 0))) == told[:count]
     unanswered = [(request, None) for request, _ in told[count - 1 :]]
     assert contents(saved(rewound(whole, count))) == told[: count - 1] + unanswered
 
@@ -166,7 +173,7 @@ def test_a_patched_reply_behaves_as_the_plain_one():
     "excerpt", [[2, 0, 1], [3, 0, 1], [0, 0, 1], [-1, 0, 1], [1, 0, 10**6], [1, -1, 5], [1, 5]]
 )
 def test_an_excerpt_of_nothing_is_refused(excerpt):
-    data = record_of(two_turns())
+    data = encode_journal(two_turns())
     data["entries"][1]["outcome"]["pieces"].append(excerpt)
     with pytest.raises(ValueError, match="a journal"):
-        journal_of(data)
+        decode_journal(data)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from quiesce.participants.rollouts.records import VERSION, journal_of
+from quiesce.participants.rollouts.records import VERSION, decode_journal
 
 EMPTY = {"beginning": ["00", 0, 0], "entries": [], "events": [], "reads": {}}
 
 
 @pytest.mark.parametrize("version", [1, VERSION + 1])
 def test_a_journal_of_another_version_is_refused(version: int) -> None:
-    assert journal_of({**EMPTY, "version": VERSION}).entries == ()
+    assert decode_journal({**EMPTY, "version": VERSION}).entries == ()
     with pytest.raises(ValueError, match="restore it with the release that wrote it"):
-        journal_of({**EMPTY, "version": version})
+        decode_journal({**EMPTY, "version": version})

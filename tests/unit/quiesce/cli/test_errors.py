@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from quiesce import cli
-from quiesce._query.locations import explained
+from quiesce._query.locations import explain_os_error
 from quiesce.cli import demo, main
 from quiesce.cli.command import age_s, format_size
 from quiesce.fsm.checking.explore import Check
@@ -216,7 +216,7 @@ def test_no_permission_says_whose_it_is(
 
     monkeypatch.setattr(os, "listdir", listdir)
     monkeypatch.setattr(os, "geteuid", lambda: 4_000_000)
-    owner = explained(PermissionError(13, "Permission denied", str(root)))
+    owner = explain_os_error(PermissionError(13, "Permission denied", str(root)))
     message = told(arguments(command, root))
     assert message.strip() == f"quiesce {command.replace('ls', 'list')}: {owner}"
     assert "Permission denied; " in message
@@ -228,7 +228,7 @@ def test_no_permission_says_whose_it_is(
     [(28, "make room"), (30, "on the host that may write there"), (5, "dmesg"), (24, "")],
 )
 def test_other_errors_of_the_disk(number: int, way_out: str) -> None:
-    said = explained(OSError(number, os.strerror(number), "/checkpoints/lock"))
+    said = explain_os_error(OSError(number, os.strerror(number), "/checkpoints/lock"))
     assert said.startswith(f"/checkpoints/lock: {os.strerror(number)}")
     assert way_out in said
 

@@ -20,7 +20,7 @@ from attrs import evolve
 from quiesce.cli import main
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
-from quiesce.participants.rollouts.journal import GIVEN, Fork
+from quiesce.participants.rollouts.journal import SUPPLIED, Fork
 from quiesce.participants.rollouts.reply import Reply
 from tests.security.test_text import HARMFUL, harmful_in
 from tests.unit.participants.histories.told import history_of, model_call, says, tool_call
@@ -150,7 +150,7 @@ def test_what_is_unusual_is_pointed_out(show: Show) -> None:
         model_call([asks, sub], "One."),
         model_call([says("user", "Other.")], cut_short),
         model_call([asks, sub, says("assistant", "One."), asks], "Two."),
-        model_call([asks, says("user", "So far.")], "", outcome=Reply(200, (GIVEN,), b"up"),
+        model_call([asks, says("user", "So far.")], "", outcome=Reply(200, (SUPPLIED,), b"up"),
                    no_turn=True),
         tool_call({}, b"", outcome=Reply(503, (), b"busy")),
         tool_call({}, b"", outcome=None),

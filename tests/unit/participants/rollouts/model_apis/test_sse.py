@@ -17,7 +17,7 @@ def test_events_of_any_line_end_and_in_any_pieces(end):
         cutter, events = sse.EventSplitter(), []
         for at in range(0, len(body), size):
             events += cutter.feed(body[at : at + size])
-        assert events == list(sse.cut(body))
+        assert events == list(sse.split_events(body))
         assert cutter.rest() == b""
     assert b"".join(events) == body
     assert list(map(sse.data_of, events)) == [None, {"a": 1}]

@@ -14,7 +14,7 @@ from starlette.responses import Response
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.rollouts.model_apis.sse import cut, text_of
+from quiesce.participants.rollouts.model_apis.sse import split_events, text_of
 from tests.gym_world import (
     TOKEN,
     World,
@@ -127,5 +127,5 @@ async def test_a_tool_that_asks_is_told_that_nobody_answers(tmp_path: Path, besi
     marks = {wire.ROLLOUT: "p7", wire.RUN: "1.0", wire.LINEAGE: "0", wire.REQUEST: "r1"}
     headers = marks | {"mcp-session-id": "s"}
     answer = await control(server).post("/mcp", json={"method": "tools/call"}, headers=headers)
-    [said] = [json.loads(text_of(event)) for event in cut(answer.content)]
+    [said] = [json.loads(text_of(event)) for event in split_events(answer.content)]
     assert (said["id"], said["result"]["code"]) == (1, -32601)
