@@ -220,7 +220,7 @@ class World:
     def run(self, rollout=ROLLOUT, task=None, **more):
         """From where the restore has put it, if anywhere. more: of the request."""
         server, place = self.home(rollout), {"attempt_index": 0, "expect": "fresh"}
-        if (saved := server._known.entries.get(rollout)) is not None:
+        if (saved := server._rollouts.entries.get(rollout)) is not None:
             last = saved.journal.last_call()
             place = {"attempt_index": saved.run.attempt_index, "expect": "continuation"}
             place["expect_call"] = last and last.call
@@ -232,7 +232,7 @@ class World:
         return self.runs[-1]
 
     def live(self, rollout=ROLLOUT):
-        return self.home(rollout)._known.entries[rollout]
+        return self.home(rollout)._rollouts.entries[rollout]
 
     async def stop_at(self, turn, prompt="fix it", rollout=ROLLOUT):
         """Runs until that call is open, and its files are copied."""

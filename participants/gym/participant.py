@@ -52,7 +52,7 @@ from quiesce.participants.gym.servers.hold.part import Read
 from quiesce.participants.gym.servers.policy import ledger
 from quiesce.participants.gym.servers.program import saved as programs
 from quiesce.participants.gym.servers.resource import sessions
-from quiesce.participants.gym.servers.runs.saved import checked as checked_agent
+from quiesce.participants.gym.servers.runs.saved import read_part as checked_agent
 from quiesce.participants.gym.versions import VersionHistory, WeightsLog
 from quiesce.storage.format import names
 
@@ -732,7 +732,7 @@ def _reports(saved: SavedPart) -> dict[str, wire.Report]:
     for (kind, server), found in parts.items():
         records, read_and_check = _PART_READERS.get(kind, ("", None))
         if kind == "agent" and programs.SAVE_POINTS in found:
-            read_and_check = programs.checked
+            read_and_check = programs.read_part
         if read_and_check is not None and records in found:
             place = f"{kind}/{server}"
             try:

@@ -204,7 +204,7 @@ class _Snapshot:
         self._programs = {server.name for server in servers_with(gym, "agent", SAVE_POINTS)}
         for server in servers_with(gym, "agent", "journals"):
             new = partial(self._new, kind=self._kind(server.name))
-            known, _ = agents.checked(server.read)
+            known, _ = agents.read_part(server.read)
             for name, saved in known.items():
                 if isinstance(saved, RetainedResult):
                     history = History.of_reply(saved.reply)

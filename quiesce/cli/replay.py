@@ -37,6 +37,26 @@ if TYPE_CHECKING:
 PROGRESS_EVERY = 500  # rollouts
 MAX_TIMEOUTS = 3  # a loop that hangs in one rollout may hang in thousands
 
+CONTEXT_LINES, CHANGED_LINES = 2, 4
+ROWS_OF_A_LINE = 3  # a longer line is trimmed around its first difference
+COMPARED_LINES = 60
+NARROWEST = 20  # the minimum width of each side, in columns
+MORE = "..."
+
+Pair = tuple[str, str]
+
+SHOWN_FINDINGS, SHOWN_IDS, SHOWN_CHARS = 10, 5, 400
+SUMMARY = {
+    outcomes.GOES_ON: "would continue after a restore",
+    outcomes.SAME_RESULT: "finished, with the same result",
+    outcomes.DIVERGES: "diverged",
+    outcomes.OTHER_RESULT: "finished, with another result",
+    outcomes.RAISES: "raised an error",
+    outcomes.UNREPEATABLE: "did what no journal can repeat",
+    outcomes.TIMED_OUT: "timed out",
+    SKIPPED: "skipped",
+}
+
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce replay` to its parser."""
@@ -64,26 +84,28 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--all", action="store_true", help="show every cause, and every rollout")
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(arguments: argparse.Namespace) -> int:
     """Run `quiesce replay`, and return its exit code."""
     try:
-        from quiesce.participants.testing.replay_check.server import is_any_left_behind
+        from quiesce.participants.testing.replay_check.containment import is_any_still_running
     except ModuleNotFoundError as error:
         raise Failed(str(missing_extra("quiesce replay", "server", error)), USAGE) from None
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
-        with _loops_output_aside():
-            report = runner.run(_replayed(given, _agents_of(given.loop)))
+        with _redirect_loop_output():
+            report = runner.run(_replay_all(arguments, _import_agents(arguments.loop)))
         width = shutil.get_terminal_size((100, 24)).columns
-        print_result(given, report.facts(), report.lines(given.loop, width, every=given.all))
+        print_result(
+            arguments, report.facts(), report.lines(arguments.loop, width, every=arguments.all)
+        )
         if not report.replayed:
-            raise Failed(f"nothing was replayed, so nothing is known about {given.loop}")
+            raise Failed(f"nothing was replayed, so {arguments.loop} was not checked")
         code = REFUSED if report.findings else OK
-        if is_any_left_behind():
+        if is_any_still_running():
             os._exit(code)
         return code
 
 
-def _agents_of(name: str) -> dict[Kind, Any]:
+def _import_agents(name: str) -> dict[Kind, Any]:
     """Import what --loop names, and return the agent for each kind of rollout. Raises `Failed`."""
     from quiesce.jobs.agents import CommandAgent, loop_of, program_options
     from quiesce.participants.gym.servers.program.server import ProgramServer
@@ -110,18 +132,18 @@ def _agents_of(name: str) -> dict[Kind, Any]:
     return agents
 
 
-async def _replayed(given: argparse.Namespace, agents: Mapping[Kind, Any]) -> Report:
+async def _replay_all(arguments: argparse.Namespace, agents: Mapping[Kind, Any]) -> ReplayReport:
     """Replay each selected rollout through the agent loop, and return the report."""
     from quiesce.participants.testing.replay_check.check import replay
 
-    report = Report()
-    for found in _selected(given):
-        why = _why_not(found)
+    report = ReplayReport()
+    for found in _selected(arguments):
+        why = _skip_reason(found)
         if why is None and report.counts["timed_out"] >= MAX_TIMEOUTS:
             why = f"{MAX_TIMEOUTS} others timed out", "Fix the loop, or raise --timeout."
         if why is None:
             agent = agents.get(found.kind) or agents.get("loop") or next(iter(agents.values()))
-            verdict = await replay(found.history, agent, limit_s=given.timeout)
+            verdict = await replay(found.history, agent, limit_s=arguments.timeout)
         else:
             verdict = skipped(found.history, *why)
         report.add(verdict, finished=found.history.finished)
@@ -130,39 +152,41 @@ async def _replayed(given: argparse.Namespace, agents: Mapping[Kind, Any]) -> Re
     return report
 
 
-def _selected(given: argparse.Namespace) -> Iterator[StoredHistory]:
+def _selected(arguments: argparse.Namespace) -> Iterator[StoredHistory]:
     """Yield the selected rollouts. Raises `Failed` if some exist but none match."""
     agents, any_selected = set[str](), False
-    for found in _unfinished_then_finished(given):
+    for found in _unfinished_then_finished(arguments):
         agent = found.history.agent or ""
         agents.add(agent)
-        named = not given.ids or any(fnmatchcase(found.history.rollout_id, at) for at in given.ids)
-        if named and given.agent in (None, agent):
+        named = not arguments.ids or any(
+            fnmatchcase(found.history.rollout_id, at) for at in arguments.ids
+        )
+        if named and arguments.agent in (None, agent):
             any_selected = True
             yield found
     known = ", ".join(sorted(agents - {""}))
     if agents and not any_selected:
-        hint = f"its agents are: {known}" if given.agent and known else "see quiesce rollouts"
+        hint = f"its agents are: {known}" if arguments.agent and known else "see quiesce rollouts"
         raise Failed(f"no rollout there matches; {hint}", USAGE)
-    if given.agent is None and len(agents - {""}) > 1 and not given.ids:
+    if arguments.agent is None and len(agents - {""}) > 1 and not arguments.ids:
         print_problem(
-            "replay", f"these rollouts are of several agents ({known}); --agent selects one"
+            "replay", f"these rollouts come from several agents ({known}); --agent selects one"
         )
 
 
-def _unfinished_then_finished(given: argparse.Namespace) -> Iterator[StoredHistory]:
+def _unfinished_then_finished(arguments: argparse.Namespace) -> Iterator[StoredHistory]:
     """Yield the snapshot's unfinished rollouts and then, without --unfinished, the finished ones.
 
     A rollout may appear twice, because a restore continues it from the snapshot even if it has
     finished since.
     """
-    there = search(given)
-    yield from (found for found in there.saved if not found.history.finished)
-    if not given.unfinished:
-        yield from (found for found in there.newest() if found.history.finished)
+    stored = search(arguments)
+    yield from (found for found in stored.saved if not found.history.finished)
+    if not arguments.unfinished:
+        yield from (found for found in stored.newest() if found.history.finished)
 
 
-def _why_not(found: StoredHistory) -> tuple[str, str] | None:
+def _skip_reason(found: StoredHistory) -> tuple[str, str] | None:
     """Return a reason and advice if the rollout's state rules out a replay."""
     if found.state in ("starts_over", "dropped") and not found.history.finished:
         return "not continued by a restore, with any code", "quiesce show says why."
@@ -170,7 +194,7 @@ def _why_not(found: StoredHistory) -> tuple[str, str] | None:
 
 
 @contextlib.contextmanager
-def _loops_output_aside() -> Iterator[None]:
+def _redirect_loop_output() -> Iterator[None]:
     """Redirect the loop's stdout to stderr, and silence the agent server's log.
 
     That log would only repeat the report, once for each rollout.
@@ -199,17 +223,7 @@ REPLAY = Command(
 )
 
 
-# --------------------------------------------------------------------------------------------------
-# Shows a loop's recorded and replayed actions in two columns, around their first difference.
-
-
-CONTEXT_LINES, CHANGED_LINES = 2, 4
-ROWS_OF_A_LINE = 3  # a longer line is trimmed around its first difference
-COMPARED_LINES = 60
-NARROWEST = 20  # the minimum width of each side, in columns
-MORE = "..."
-
-Pair = tuple[str, str]
+# -- recorded and replayed actions in two columns, around their first difference -------------------
 
 
 def side_by_side(then: Act, now: Act, width: int) -> Iterator[str]:
@@ -268,7 +282,7 @@ def _rows(mark: str, pair: Pair, side: int, most: int) -> Iterator[str]:
 
 
 def _wrapped_column(text: str, side: int, most: int) -> list[str]:
-    """Wrap text to `side` terminal columns, and cut it off after `most` rows."""
+    """Wrap text to `side` terminal columns, and truncate it after `most` rows."""
     rows = [""]
     for letter in text:
         if _width(rows[-1] + letter) > side:
@@ -286,21 +300,7 @@ def _width(text: str) -> int:
     return len(text) + wide - sum(map(bool, map(unicodedata.combining, text)))
 
 
-# --------------------------------------------------------------------------------------------------
-# The verdicts of `quiesce replay`, grouped by cause.
-
-
-SHOWN_FINDINGS, SHOWN_IDS, SHOWN_CHARS = 10, 5, 400
-SUMMARY = {
-    outcomes.GOES_ON: "would go on after a restore",
-    outcomes.SAME_RESULT: "finished, with the same result",
-    outcomes.DIVERGES: "diverged",
-    outcomes.OTHER_RESULT: "finished, with another result",
-    outcomes.RAISES: "raised an error",
-    outcomes.UNREPEATABLE: "did what no journal can repeat",
-    outcomes.TIMED_OUT: "timed out",
-    SKIPPED: "skipped",
-}
+# -- the report, grouped by cause ------------------------------------------------------------------
 
 
 @define
@@ -335,7 +335,7 @@ class Finding:
             self.lost_turns += verdict.turns - verdict.kept_turns
 
 
-class Report:
+class ReplayReport:
     """Collects verdicts, and formats them as JSON or text."""
 
     def __init__(self) -> None:
@@ -374,7 +374,7 @@ class Report:
         return {
             "replayed": self.replayed,
             "counts": {outcome: self.counts[outcome] for outcome in SUMMARY},
-            "findings": [_facts(finding) for finding in self.findings],
+            "findings": [_finding_json(finding) for finding in self.findings],
             "skipped": [
                 {"reason": f.example.cause, "hint": f.example.hint, "rollouts": f.rollouts}
                 for f in self._sorted(skipped=True)
@@ -384,7 +384,7 @@ class Report:
 
     def lines(self, loop: str, width: int, *, every: bool) -> Iterator[str]:
         """Yield the text report. With `every`, list all findings and all of their rollouts."""
-        yield f"Replayed {_rollouts(self.replayed)} through {loop}."
+        yield f"Replayed {_format_rollout_count(self.replayed)} through {loop}."
         for outcome, words in SUMMARY.items():
             if self.counts[outcome]:
                 yield f"{self.counts[outcome]:>7,}  {words}"
@@ -392,18 +392,20 @@ class Report:
         shown = findings if every else findings[:SHOWN_FINDINGS]
         for finding in shown:
             yield ""
-            yield from _lines(finding, width, every)
+            yield from _finding_lines(finding, width, every)
         if more := len(findings) - len(shown):
             yield from ("", f"... and {more:,} rarer causes; --all shows them")
         for finding in self._sorted(skipped=True):
             yield ""
-            head = f"Skipped {_rollouts(len(finding.rollouts))}: {finding.example.cause}"
+            head = (
+                f"Skipped {_format_rollout_count(len(finding.rollouts))}: {finding.example.cause}"
+            )
             yield from _wrapped(head, width, first="")
             yield from _wrapped(finding.example.hint, width)
-            yield from _ids(finding, width, every) if every else ()
+            yield from _id_lines(finding, width, every) if every else ()
 
 
-def _facts(finding: Finding) -> dict[str, Any]:
+def _finding_json(finding: Finding) -> dict[str, Any]:
     """Return a group of rollouts with the same replay problem as JSON data."""
     example = finding.example
     return {
@@ -419,11 +421,13 @@ def _facts(finding: Finding) -> dict[str, Any]:
     }
 
 
-def _lines(finding: Finding, width: int, every: bool) -> Iterator[str]:
+def _finding_lines(finding: Finding, width: int, every: bool) -> Iterator[str]:
     """Yield the text for one replay problem: its cause, its rollouts, an example and a hint."""
     example, turns = finding.example, finding.turns
-    yield from _wrapped(f"{_rollouts(len(finding.rollouts))}: {example.cause}", width, first="")
-    yield from _ids(finding, width, every)
+    yield from _wrapped(
+        f"{_format_rollout_count(len(finding.rollouts))}: {example.cause}", width, first=""
+    )
+    yield from _id_lines(finding, width, every)
     if len(turns) > 1:
         yield f"  Between turns {min(turns)} and {max(turns)}."
     if finding.going_back:
@@ -442,7 +446,7 @@ def _lines(finding: Finding, width: int, every: bool) -> Iterator[str]:
     yield from _wrapped(example.hint, width)
 
 
-def _ids(finding: Finding, width: int, every: bool) -> list[str]:
+def _id_lines(finding: Finding, width: int, every: bool) -> list[str]:
     """Return wrapped lines that list the affected rollout ids, all of them if `every` is set."""
     shown = finding.rollouts if every else finding.rollouts[:SHOWN_IDS]
     more = len(finding.rollouts) - len(shown)
@@ -457,6 +461,6 @@ def _wrapped(text: str, width: int, first: str = "  ") -> list[str]:
     )  # fmt: skip
 
 
-def _rollouts(count: int) -> str:
+def _format_rollout_count(count: int) -> str:
     """Format a count of rollouts, such as "1 rollout" or "3 rollouts"."""
     return "1 rollout" if count == 1 else f"{count:,} rollouts"

@@ -120,7 +120,7 @@ class Served(ConformanceBase):
 
     async def observe(self, gym: ServedGym) -> Any:
         """Wherever it is."""
-        known = [item for agent in gym.agents.values() for item in agent._known.entries.items()]
+        known = [item for agent in gym.agents.values() for item in agent._rollouts.entries.items()]
         kept = {name: r for name, r in known if isinstance(r, RetainedResult)}
         results = {name: (r.reply.result, r.reply.rows) for name, r in kept.items()}
         return results, {name: n for counter in gym.counters for name, n in counter.counts.items()}

@@ -38,7 +38,7 @@ async def restored_turns(root, scratch):
     """0 without a snapshot."""
     sandbox = DictSandbox(program)
     async with World(root, sandbox, turns=0, scratch=scratch) as world:
-        if not world.server._known.entries:
+        if not world.server._rollouts.entries:
             return 0
         reply = await world.run()
     assert sandbox.boxes[0].files == files_after(reply.replayed)

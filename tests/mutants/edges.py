@@ -23,7 +23,7 @@ ROWS = (
     Safeguard(f"{POLICY}/upstream.py", "level + retried", "level + 1",
               "W12: passing trouble costs no tokens",
               f"{HEARD}::test_passing_trouble_costs_no_tokens"),
-    Safeguard("participants/gym/servers/agent/transport.py", "if _names(entry, url.netloc):", "if False:",
+    Safeguard("participants/gym/servers/agent/transport.py", "if _mentions_address(entry, url.netloc):", "if False:",
               "W38: an old link does not lead to the new owner of its port",
               f"{ADDRESSES}::test_links_and_redirects_of_earlier_lives_lead_to_their_server"),
 )

@@ -13,7 +13,7 @@ OF_OUTAGES = f"tests/unit/{CONTROLLER}/test_outages.py"
 # fmt: off
 ROWS = (
     Safeguard(f"{SERVERS}/agent/server.py",
-              "outages.verdict(run.journal.record(), error)", "error",
+              "outages.rollout_error(run.journal.record(), error)", "error",
               "W50: an outage that a loop swallowed is no result",
               f"{OF_ENDS}::test_a_failure_that_the_loop_swallowed_is_found"),
     Safeguard(f"{SERVERS}/runs/outages.py", "outcome.kind == Outage.__name__ and ", "",

@@ -24,7 +24,7 @@ ROWS = (
     Safeguard(RETIRING, "deque(maxlen=MAX_WAITING)", "deque()",
               "W3: a server that is away costs the trainer no memory",
               f"{OF_RETIRING}::test_of_what_waits_for_a_silent_server_the_newest_is_kept"),
-    Safeguard(f"{SERVERS}/runs/server.py", "and rollout_id not in self._known.entries", "",
+    Safeguard(f"{SERVERS}/runs/server.py", "and rollout_id not in self._rollouts.entries", "",
               "W3: a rollout of which a newer run lives is not over",
               "tests/unit/participants/gym/servers/agent/test_server.py::test_a_newer_run_of_an_acknowledged_rollout_is_not_said_to_be_over"),
     Safeguard(f"{SERVERS}/runs/server.py", "entries[name].run.incarnation <= message.incarnation",

@@ -42,7 +42,7 @@ def assert_same(end: End, whole: End) -> None:
 
 def assert_went_on(job: ProgramJob, end: End, way: str, turn: int) -> None:
     """The model saw the saved history to the letter, with the token of the first life."""
-    assert f"goes on after turn {turn} by {way}" in job.log("agent")
+    assert f"resumes after turn {turn} by {way}" in job.log("agent")
     assert {name: n for name, n in end.counts.items() if name.startswith("by_")} == {f"by_{way}": 1}
     assert end.row["restored_at"][-1] == turn
     assert end.row["handed_off_at"] == ([turn] if way == "handoff" else [])

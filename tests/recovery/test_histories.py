@@ -92,7 +92,7 @@ def test_a_displaced_rollout_does_not_change_the_path_of_calls_to_other_servers(
     urls = {"policy/0": "http://a", "policy/1": "http://b", "tools": "http://tools:8000/env"}
     neighbours = ServiceRouter(urls, httpx.AsyncBaseTransport(), "policy")
     lost = home("moved", ["policy/0", "policy/1"])
-    neighbours.go_without([lost])
+    neighbours.set_lost_servers([lost])
     assert neighbours.server_for("policy", "moved") != lost
     request = httpx.Request("POST", neighbours.url_for("tools", "other", b"/add"))
     neighbours.send_to("tools", request)

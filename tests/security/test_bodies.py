@@ -156,7 +156,7 @@ async def test_any_header_of_an_answer_reaches_the_loop(
         return [(*reply.headers.raw[0],) == header for reply in replies]
 
     world = World(tmp_path, loop, upstream=type("Model", (), {"app": staticmethod(app)}))
-    world.agent._neighbours.transports["tools"] = httpx.ASGITransport(app)
+    world.agent._router.transports["tools"] = httpx.ASGITransport(app)
     reply = await world.run(OTHER)
     assert (reply.result, reply.error) == ([True, True], None)
     tried()

@@ -228,6 +228,6 @@ def test_what_is_no_list_names_nobody(tmp_path, rollouts, tried):
             answer = await world.clients[kind].post(wire.RETIRE, content=body)
             assert code(answer) == (400, wire.BAD_REQUEST)
             tried()
-        assert list(world.agent._known.entries) == ["p1"]
+        assert list(world.agent._rollouts.entries) == ["p1"]
 
     run(tmp_path, main)

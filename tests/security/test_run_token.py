@@ -54,7 +54,7 @@ def test_without_it_nothing_starts(tmp_path, given, client):
     answer = post(server, client, **({"authorization": given} if given else {}))
     assert code(answer) == (401, "unauthorized")
     assert server.live_runs() == 0
-    assert server._known.entries == {}
+    assert server._rollouts.entries == {}
 
 
 def test_a_token_given_twice_is_none(tmp_path):

@@ -37,7 +37,7 @@ def test_no_token_leaves_an_agent_server(tmp_path: Any, header: str, tried: Any)
 
     async def main() -> None:
         world = World(tmp_path)
-        world.agent._neighbours.transports["tools"] = httpx.MockTransport(answer)
+        world.agent._router.transports["tools"] = httpx.MockTransport(answer)
         reply = await world.run(task={"turns": 1, "say": "x"})
         acknowledged = wire.ResultRef("p7_g2", 0, reply.result_digest)
         await world.ask(

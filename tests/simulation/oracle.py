@@ -110,7 +110,7 @@ async def check_leftovers(trainer: Trainer, inherited: set[str]) -> None:
                 state = [*server._ledgers.entries]
             else:
                 sandbox = cluster.sandboxes.get(name)
-                state = [*server._known.entries, *(sandbox.programs if sandbox else ())]
+                state = [*server._rollouts.entries, *(sandbox.programs if sandbox else ())]
             left.setdefault(f"rollouts on {name[:-2]}", []).extend(state)
     for what, names in left.items():
         if names:

@@ -63,7 +63,7 @@ class Watch:
         reason, detail = entry.reason if entry else "", f"{name} after {turns} turns"
         service = {"tool_server": "tools", "model_server": "policy"}.get(reason)
         agents = [it for key, it in self._cluster.servers.items() if key.startswith("agent")]
-        if service and any(service not in agent._neighbours.reached for agent in agents):
+        if service and any(service not in agent._router.reached for agent in agents):
             self._story.meet_limit("a server that an agent has never reached stays away", detail)
         else:
             self._story.fail(f"start-over: {reason}", detail)

@@ -147,7 +147,7 @@ class ObservedAgent(AgentServer):
         self.trace: Trace = []
         self.effects: list[TracedCall] = []
 
-    def _transport_of(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
+    def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
         """Create a transport for the run that writes to this server's trace and effects."""
         transport = ObservedTransport(run, self.gate, router)
         transport.trace, transport.effects = self.trace, self.effects

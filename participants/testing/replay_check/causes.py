@@ -23,12 +23,12 @@ HASH_SEED = (
 )
 BLANKED = "Journals blank credentials such as api_key and omit binary data. Send keys in headers."
 TIMERS = "A sleep, a timeout or a task that was added or removed changes what a loop waits for."
-RENAMED = "A journal knows a step by its module and its name, so neither may change."
-_HEARD = {REPLY: "a reply", TIMER: "a timer", JOB_EVENT: "a thread"}
+RENAMED = "A journal identifies a step by its module and name, so neither may change."
+_EVENT_NAMES = {REPLY: "a reply", TIMER: "a timer", JOB_EVENT: "a thread"}
 _ID = re.compile(r"(?<=/)(?!v\d+(/|$))[^/]*\d[^/]*")
 
 
-class Cause(TypedDict, total=False):
+class Explanation(TypedDict, total=False):
     """The fields of a `Verdict` that explain a difference."""
 
     cause: str
@@ -38,72 +38,80 @@ class Cause(TypedDict, total=False):
     now: Act
 
 
-def of_stop(history: History, stop: Stop) -> Cause:
+def explain_stop(history: History, stop: Stop) -> Explanation:
     """Explain why a loop diverged from its journal."""
-    left = history.journal.entries[stop.agreed :]
-    then = saved_act(history, stop.agreed)
-    if stop.asked is not None:
-        now = Act(describe(*stop.asked.kind), stop.asked.body)
-        return _of_call(stop, stop.asked, left, then, now) | Cause(then=then, now=now)
+    left = history.journal.entries[stop.matched_calls :]
+    then = saved_act(history, stop.matched_calls)
+    if stop.unmatched_call is not None:
+        now = Act(describe(*stop.unmatched_call.kind), stop.unmatched_call.body)
+        return _explain_call(stop, stop.unmatched_call, left, then, now) | Explanation(
+            then=then, now=now
+        )
     if stop.ended:
-        cause = f"ends early, before {_general(then.what)}"
-        return Cause(cause=cause, detail=stop.detail, then=then, now=ACT_RETURNS)
-    if stop.awaited is not None and stop.awaited.issued == stop.agreed:
-        heard = _HEARD.get(stop.awaited.kind, "another task")
-        then, cause = Act(f"waits for {heard}"), f"does not wait for {heard} as it did"
+        cause = f"ends early, before {_mask_ids(then.what)}"
+        return Explanation(cause=cause, detail=stop.detail, then=then, now=ACT_RETURNS)
+    if stop.awaited is not None and stop.awaited.issued == stop.matched_calls:
+        event = _EVENT_NAMES.get(stop.awaited.kind, "another task")
+        then, cause = Act(f"waits for {event}"), f"does not wait for {event} as it did"
     else:
-        cause = f"waits where it went on with {_general(then.what)}"
-    return Cause(cause=cause, detail=stop.detail, hint=TIMERS, then=then, now=ACT_WAITS)
+        cause = f"waits where the saved run continued with {_mask_ids(then.what)}"
+    return Explanation(cause=cause, detail=stop.detail, hint=TIMERS, then=then, now=ACT_WAITS)
 
 
-def of_end(history: History, result: Any, error: str | None) -> Cause:
+def explain_ending(history: History, result: Any, error: str | None) -> Explanation:
     """Explain why a finished rollout ends differently after the same calls."""
     then, now = end_act(history.result, history.error), end_act(result, error)
     if error is not None:
-        return Cause(cause="fails in another way", detail=error, then=then, now=now)
+        return Explanation(cause="fails in another way", detail=error, then=then, now=now)
     if history.error is not None:
-        return Cause(cause="no longer fails", then=then, now=now)
-    return of_values("another result", "result", then, now) | Cause(then=then, now=now)
+        return Explanation(cause="no longer fails", then=then, now=now)
+    return explain_bodies("another result", "result", then, now) | Explanation(then=then, now=now)
 
 
-def saved_act(history: History, agreed: int) -> Act:
-    """Return what the saved run did after its first `agreed` calls."""
-    for entry, body in islice(requests_of(history.journal), agreed, None):
+def saved_act(history: History, matched_calls: int) -> Act:
+    """Return what the saved run did after its first `matched_calls` calls."""
+    for entry, body in islice(requests_of(history.journal), matched_calls, None):
         return Act(describe(entry.server, entry.method, entry.route), body)
     return end_act(history.result, history.error) if history.finished else Act("(its history ends)")
 
 
-def _of_call(stop: Stop, asked: IssuedCall, left: Sequence[Entry], then: Act, now: Act) -> Cause:
+def _explain_call(
+    stop: Stop, call: IssuedCall, left: Sequence[Entry], then: Act, now: Act
+) -> Explanation:
     """Explain an unexpected call. `left` has the saved run's remaining calls."""
-    was, new = _general(then.what), _general(now.what)
-    if stop.awaited is not None and stop.agreed >= stop.awaited.issued:
-        heard = _HEARD.get(stop.awaited.kind, "another task")
-        if left and left[0].is_kind(*asked.kind):
-            return Cause(cause=f"{new} without waiting for {heard}", hint=TIMERS)
-        return Cause(cause=f"a call more: {new}, while it waited for {heard}")
+    was, new = _mask_ids(then.what), _mask_ids(now.what)
+    if stop.awaited is not None and stop.matched_calls >= stop.awaited.issued:
+        event = _EVENT_NAMES.get(stop.awaited.kind, "another task")
+        if left and left[0].is_kind(*call.kind):
+            return Explanation(cause=f"{new} without waiting for {event}", hint=TIMERS)
+        return Explanation(cause=f"an extra call: {new}, while the saved run waited for {event}")
     if not left:
-        return Cause(cause=f"a call more at the end: {new}")
-    later = next((entry for entry in left if entry.is_kind(*asked.kind)), None)
+        return Explanation(cause=f"an extra call at the end: {new}")
+    later = next((entry for entry in left if entry.is_kind(*call.kind)), None)
     together = later is not None and (stop.awaited is None or later.number <= stop.awaited.issued)
     if together:
-        return Cause(cause=f"calls in another order: {new} before {was}", hint=HASH_SEED)
+        return Explanation(cause=f"calls in another order: {new} before {was}", hint=HASH_SEED)
     if then.what != now.what:
         if later is not None and later.number == left[0].number + 1:
-            return Cause(cause=f"a call less: {was}")
+            return Explanation(cause=f"a missing call: {was}")
         if new == was:
-            return Cause(cause=f"another path or query for {new}")
-        hint = RENAMED if asked.kind[0] == left[0].server == STEP else ""
-        return Cause(cause=f"another call: {new} in place of {was}", hint=hint)
-    if asked.body is None:
-        return Cause(cause=f"other arguments for {new}", detail="journals have only their digest")
+            return Explanation(cause=f"another path or query for {new}")
+        hint = RENAMED if call.kind[0] == left[0].server == STEP else ""
+        return Explanation(cause=f"another call: {new} in place of {was}", hint=hint)
+    if call.body is None:
+        return Explanation(
+            cause=f"other arguments for {new}", detail="journals have only their digest"
+        )
     if then.body is None:
-        return Cause(cause=f"another body for {new}", detail="the saved body was not recorded")
+        return Explanation(
+            cause=f"another body for {new}", detail="the saved body was not recorded"
+        )
     if then.body == now.body:
-        return Cause(cause=f"another credential or binary body for {new}", hint=BLANKED)
-    return of_values(f"another body for {new}", "body", then, now)
+        return Explanation(cause=f"another credential or binary body for {new}", hint=BLANKED)
+    return explain_bodies(f"another body for {new}", "body", then, now)
 
 
-def of_values(cause: str, name: str, then: Act, now: Act) -> Cause:
+def explain_bodies(cause: str, name: str, then: Act, now: Act) -> Explanation:
     """Explain how two bodies differ, with a hint if only the order of their words does."""
     old, new = then.body or "", now.body or ""
     reordered = _words(old) != _words(new) and sorted(_words(old)) == sorted(_words(new))
@@ -111,12 +119,14 @@ def of_values(cause: str, name: str, then: Act, now: Act) -> Cause:
     try:
         before, after = json.loads(old), json.loads(new)
     except ValueError:
-        return Cause(cause=cause, hint=hint)
+        return Explanation(cause=cause, hint=hint)
     if (found := first_place(after, before)) is None:
         detail = "the values are equal, but a replay compares bytes"
-        return Cause(cause=f"{cause}, in key order, spacing or nulls", detail=detail, hint=hint)
-    at = f", at {_general_place(found[0])}" if found[0] else ""
-    return Cause(cause=f"{cause}{at}", detail=difference(after, before, name), hint=hint)
+        return Explanation(
+            cause=f"{cause}, in key order, spacing or nulls", detail=detail, hint=hint
+        )
+    at = f", at {_masked_json_path(found[0])}" if found[0] else ""
+    return Explanation(cause=f"{cause}{at}", detail=difference(after, before, name), hint=hint)
 
 
 def _words(text: str) -> list[str]:
@@ -136,12 +146,12 @@ def describe(server: str, method: str, route: str, _digest: str = "") -> str:
     return f"{STEP} {route}" if server == STEP else f"{method} {server}{route}"
 
 
-def _general(what: str) -> str:
+def _mask_ids(what: str) -> str:
     """Remove the query and mask the ids that are specific to one rollout."""
     return _ID.sub("*", what.partition("?")[0])
 
 
-def _general_place(place: Place) -> str:
+def _masked_json_path(place: Place) -> str:
     """Format a JSON path with indexes masked, except 0, which is the system prompt or the task."""
     steps = (f".{at}" if isinstance(at, str) else "[*]" if at else "[0]" for at in place)
     return "".join(steps).removeprefix(".")

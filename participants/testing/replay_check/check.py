@@ -14,9 +14,15 @@ from quiesce.participants.gym.servers.hold.routes import ControlPlane
 from quiesce.participants.gym.servers.program.server import ProgramServer
 from quiesce.participants.histories.history import NO_JOURNAL, History, requests_of
 from quiesce.participants.rollouts.journal import Kind
-from quiesce.participants.testing.replay_check import local_rollouts, programs, server
-from quiesce.participants.testing.replay_check.causes import ACT_RAISES, of_end, of_stop, saved_act
+from quiesce.participants.testing.replay_check import local_rollouts, programs
+from quiesce.participants.testing.replay_check.causes import (
+    ACT_RAISES,
+    explain_ending,
+    explain_stop,
+    saved_act,
+)
 from quiesce.participants.testing.replay_check.server import ReplayServer, Stop
+from quiesce.participants.testing.replay_check.user_frames import raised_at
 from quiesce.participants.testing.replay_check.verdict import (
     DIVERGES,
     GOES_ON,
@@ -34,7 +40,10 @@ from quiesce.participants.testing.replay_check.verdict import (
 )
 
 LIMIT_S = 30.0
-KEEP_THEM = "A restore needs none. To check such rollouts, give the controller keep_rollouts."
+NO_JOURNAL_HINT = (
+    "Finished rollouts are saved without journals. To check them, give the controller "
+    "keep_rollouts."
+)
 _OTHER_KIND: Mapping[Kind, tuple[str, str]] = {
     "loop": (
         "played by an agent server's loop",
@@ -46,7 +55,7 @@ _OTHER_KIND: Mapping[Kind, tuple[str, str]] = {
 _EXPECTED = "expected `async def loop(task, http)` or an AgentServer"
 _ARGUMENTS: Mapping[Kind, tuple[str, ...]] = {"loop": ("task", "http"), "local": ("task",)}
 Agent = Callable[..., Awaitable[Any]] | AgentServer | ProgramServer
-INTO_A_STEP = (
+UNREPEATABLE_HINT = (
     "No journal can repeat that, so it was stopped there. Move it into a step. If it calls a "
     "server of the job at a new address, replay the AgentServer in place of its loop."
 )
@@ -74,8 +83,8 @@ async def replay(history: History, loop: Agent, *, limit_s: float = LIMIT_S) -> 
     loop = _server_of(loop)
     kinds = kinds_played_by(loop)
     if kinds == {"local"} and history.journal.kind == "loop" and history.journal != NO_JOURNAL:
-        raise TypeError(f"{_EXPECTED}, because {history.rollout_id} is no local rollout")
-    if why := _why_not(history, kinds):
+        raise TypeError(f"{_EXPECTED}, because {history.rollout_id} is not a local rollout")
+    if why := _skip_reason(history, kinds):
         return skipped(history, *why)
     if isinstance(loop, ProgramServer):
         return await programs.replay(history, loop, limit_s)
@@ -85,15 +94,16 @@ async def replay(history: History, loop: Agent, *, limit_s: float = LIMIT_S) -> 
 
 
 async def _replay_loop(history: History, loop: Loop | AgentServer, limit_s: float) -> Verdict:
+    """Replay an agent loop's history on a server that sends nothing, and return the verdict."""
     verdict = Verdict(rollout_id=history.rollout_id, outcome=GOES_ON, turns=history.turns)
     server = ReplayServer(history, loop)
     end = await server.replay(limit_s)
     if isinstance(end, Stop):
-        verdict = _of_stop(verdict, history, end, limit_s)
+        verdict = _verdict_for_stop(verdict, history, end, limit_s)
     else:
-        verdict = _of_reply(verdict, history, end)
+        verdict = _verdict_for_reply(verdict, history, end)
     if server.raised is not None and not (history.finished and verdict):
-        return _of_error(history, server.raised, end)
+        return _verdict_for_error(history, server.raised, end)
     return verdict
 
 
@@ -121,11 +131,11 @@ def kinds_played_by(agent: Any) -> set[Kind]:
     return kinds
 
 
-def _why_not(history: History, kinds: Collection[Kind]) -> tuple[str, str] | None:
+def _skip_reason(history: History, kinds: Collection[Kind]) -> tuple[str, str] | None:
     """Return the reason and a hint if the history cannot be replayed, or else None."""
     if history.journal == NO_JOURNAL:
         if history.finished:
-            return "finished, and no journal was kept", KEEP_THEM
+            return "finished, and no journal was kept", NO_JOURNAL_HINT
         return "no journal", "A restore starts such rollouts from the top, with any code."
     if (kind := history.journal.kind) not in kinds:
         return _OTHER_KIND[kind]
@@ -141,32 +151,36 @@ def _why_not(history: History, kinds: Collection[Kind]) -> tuple[str, str] | Non
     return None
 
 
-def _of_stop(verdict: Verdict, history: History, stop: Stop, limit_s: float) -> Verdict:
+def _verdict_for_stop(verdict: Verdict, history: History, stop: Stop, limit_s: float) -> Verdict:
     """Fill in the verdict for a replay that was stopped before the loop's end."""
     if stop.outcome == GOES_ON:
         return verdict
-    verdict = verdict_at(history, stop.outcome, stop.agreed, where=stop.where)
+    verdict = verdict_at(history, stop.outcome, stop.matched_calls, where=stop.where)
     if stop.outcome == TIMED_OUT:
-        return verdict_at(history, TIMED_OUT, stop.agreed, where=stop.where, **timed_out(limit_s))
+        return verdict_at(
+            history, TIMED_OUT, stop.matched_calls, where=stop.where, **timed_out(limit_s)
+        )
     if stop.outcome == UNREPEATABLE:
         return evolve(
-            verdict, cause=f"the loop {stop.detail.partition(': <')[0]}", hint=INTO_A_STEP
+            verdict, cause=f"the loop {stop.detail.partition(': <')[0]}", hint=UNREPEATABLE_HINT
         )
     assert stop.outcome == DIVERGES
-    kept = None if history.finished else turns_in(history, stop.agreed)
-    return evolve(verdict, kept_turns=kept, **of_stop(history, stop))
+    kept_turns = None if history.finished else turns_in(history, stop.matched_calls)
+    return evolve(verdict, kept_turns=kept_turns, **explain_stop(history, stop))
 
 
-def _of_reply(verdict: Verdict, history: History, reply: RunReply) -> Verdict:
+def _verdict_for_reply(verdict: Verdict, history: History, reply: RunReply) -> Verdict:
     """Fill in the verdict for a loop that ended, comparing its result with any saved one."""
     if not history.finished:
         return verdict
     if (reply.result, reply.error) == (history.result, history.error):
         return evolve(verdict, outcome=SAME_RESULT)
-    return evolve(verdict, outcome=OTHER_RESULT, **of_end(history, reply.result, reply.error))
+    return evolve(
+        verdict, outcome=OTHER_RESULT, **explain_ending(history, reply.result, reply.error)
+    )
 
 
-def _of_error(history: History, error: BaseException, end: Stop | RunReply) -> Verdict:
+def _verdict_for_error(history: History, error: BaseException, end: Stop | RunReply) -> Verdict:
     """Return the verdict for a loop that raised.
 
     `kept_turns` is None, because after going back the loop would get the same responses and raise
@@ -174,10 +188,11 @@ def _of_error(history: History, error: BaseException, end: Stop | RunReply) -> V
     """
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
-    agreed = end.agreed if isinstance(end, Stop) else len(history.journal.entries)
-    kind, where = type(error).__name__, server.raised_at(error)
-    said = f"{kind}: {error}".removesuffix(": ")
+    matched_calls = end.matched_calls if isinstance(end, Stop) else len(history.journal.entries)
+    kind, where = type(error).__name__, raised_at(error)
+    message = f"{kind}: {error}".removesuffix(": ")
     return verdict_at(
-        history, RAISES, agreed, cause=f"raises {kind} {where and 'at '}{where}".rstrip(),
-        detail=said, where=where, then=saved_act(history, agreed), now=Act(ACT_RAISES.what, said),
+        history, RAISES, matched_calls, cause=f"raises {kind} {where and 'at '}{where}".rstrip(),
+        detail=message, where=where, then=saved_act(history, matched_calls),
+        now=Act(ACT_RAISES.what, message),
     )  # fmt: skip

@@ -22,11 +22,11 @@ from quiesce.participants.rollouts.journal import Entry
 from quiesce.participants.testing.replay_check.causes import (
     ACT_RAISES,
     ACT_RETURNS,
-    Cause,
-    of_end,
-    of_values,
+    Explanation,
+    explain_bodies,
+    explain_ending,
 )
-from quiesce.participants.testing.replay_check.server import raised_at
+from quiesce.participants.testing.replay_check.user_frames import raised_at
 from quiesce.participants.testing.replay_check.verdict import (
     DIVERGES,
     GOES_ON,
@@ -64,7 +64,7 @@ class _DryRun(LocalRun):
         super().__init__(history, RunOptions(goes_back=True))
         self.stopped_at, self.rerun = list[Act](), ""
         self.ending: _Ending | None = None
-        self.is_at_rest = False
+        self.has_settled = False
 
     def before_real_call(self, server: str, method: str, request: bytes, *, rerun: str) -> None:
         self.rerun = self.rerun or rerun
@@ -100,12 +100,12 @@ async def _play(
     report(run := _DryRun(imported(history, LocalHistory("replay", 0, "", history.journal))))
     with closing(ActiveRun(HistoryStore(limit_s), run)) as playing:
         with playing.recording():
-            main = asyncio.create_task(_note_ending(run, partial(loop, history.task)))
+            main = asyncio.create_task(_run_and_record_ending(run, partial(loop, history.task)))
         end_ms = run.elapsed_ms() + 1000 * limit_s
         while run.elapsed_ms() < end_ms:
             tasks = asyncio.all_tasks() - {asyncio.current_task()}
             if not tasks or run.ending or run.diverged or (run.stopped_at and not run.missed()):
-                run.is_at_rest = True
+                run.has_settled = True
                 break
             await asyncio.wait(tasks, timeout=POLL_S, return_when=asyncio.FIRST_COMPLETED)
         main.cancel()
@@ -119,7 +119,7 @@ async def _play(
         run.stopped_at, run.ending = stopped_at, ending
 
 
-async def _note_ending(run: _DryRun, loop: Callable[[], Awaitable[Any]]) -> None:
+async def _run_and_record_ending(run: _DryRun, loop: Callable[[], Awaitable[Any]]) -> None:
     try:
         ending = _Ending(readable_result(await loop()))
     except Exception as error:  # noqa: BLE001  the loop is user code
@@ -133,6 +133,7 @@ async def _note_ending(run: _DryRun, loop: Callable[[], Awaitable[Any]]) -> None
 
 
 def _verdict(history: History, run: _DryRun, limit_s: float) -> Verdict:
+    """Return the verdict for a finished dry run, by comparing it with the saved history."""
     if run.rerun:
         hint = f"A restore makes them again, with their effects, because {run.rerun}."
         return skipped(history, "its environment's calls cannot be skipped", hint)
@@ -141,58 +142,62 @@ def _verdict(history: History, run: _DryRun, limit_s: float) -> Verdict:
     error = run.ending and run.ending.error
     if run.diverged:
         return verdict_at(history, DIVERGES, matched, cause="starts over", detail=run.diverged)
-    if error and (missed or _text(error) != history.error):
+    if error and (missed or _error_text(error) != history.error):
         where = raised_at(error)
         cause = f"raises {type(error).__name__} {where and 'at '}{where}".rstrip()
-        now = Act(ACT_RAISES.what, _text(error))
+        now = Act(ACT_RAISES.what, _error_text(error))
         return verdict_at(
-            history, RAISES, matched, cause=cause, detail=_text(error), where=where, now=now
+            history, RAISES, matched, cause=cause, detail=_error_text(error), where=where, now=now
         )
-    if not (run.is_at_rest or run.stopped_at):
+    if not (run.has_settled or run.stopped_at):
         return verdict_at(history, TIMED_OUT, matched, **timed_out(limit_s))
     if missed:
-        kept = sum(
+        kept_turns = sum(
             entry.committed and entry.number in run.used for entry in history.journal.entries
         )
-        cause_of = _of_missed(history, missed[0], run.stopped_at)
+        cause_of = _explain_missed_call(history, missed[0], run.stopped_at)
         return verdict_at(
-            history, DIVERGES, matched, kept_turns=None if history.finished else kept, **cause_of
+            history,
+            DIVERGES,
+            matched,
+            kept_turns=None if history.finished else kept_turns,
+            **cause_of,
         )
-    return _of_ending(history, run)
+    return _verdict_for_ending(history, run)
 
 
-def _of_missed(history: History, entry: Entry, stopped_at: list[Act]) -> Cause:
+def _explain_missed_call(history: History, entry: Entry, stopped_at: list[Act]) -> Explanation:
     """Explain why the loop did not make this saved call."""
     body = next(body for saved, body in requests_of(history.journal) if saved is entry)
     then = Act(_describe(entry.server, entry.route), body)
     now = next((act for act in stopped_at if act.what == then.what), None)
     if now is None:
         now = next(iter(stopped_at), ACT_RETURNS)
-        cause = Cause(cause=f"another call: {now.what} in place of {then.what}")
-        cause = cause if stopped_at else Cause(cause=f"ends early, before {then.what}")
+        cause = Explanation(cause=f"another call: {now.what} in place of {then.what}")
+        cause = cause if stopped_at else Explanation(cause=f"ends early, before {then.what}")
     elif now.body == then.body:
-        cause = Cause(cause=f"the same {then.what}, after other calls or with other objects")
+        cause = Explanation(cause=f"the same {then.what}, after other calls or with other objects")
     else:
-        cause = of_values(f"another request for {then.what}", "request", then, now)
-    return cause | Cause(then=then, now=now)
+        cause = explain_bodies(f"another request for {then.what}", "request", then, now)
+    return cause | Explanation(then=then, now=now)
 
 
-def _of_ending(history: History, run: _DryRun) -> Verdict:
+def _verdict_for_ending(history: History, run: _DryRun) -> Verdict:
     """Return the verdict for a loop that has made all saved calls."""
     verdict = Verdict(rollout_id=history.rollout_id, outcome=GOES_ON, turns=history.turns)
     if run.ending is None:
         if not history.finished or history.error:  # a call that ended the loop is not saved (E1)
             return verdict
         now, calls = run.stopped_at[0], len(history.journal.entries)
-        cause = f"a call more at the end: {now.what}"
+        cause = f"an extra call at the end: {now.what}"
         return verdict_at(history, DIVERGES, calls, cause=cause, then=ACT_RETURNS, now=now)
     result, raised = run.ending
-    error = None if raised is None else _text(raised)
+    error = None if raised is None else _error_text(raised)
     if (history.result, history.error) == (None, None):  # only kept rollouts have their results
         return verdict
     if (result, error) == (history.result, history.error):
         return evolve(verdict, outcome=SAME_RESULT)
-    return evolve(verdict, outcome=OTHER_RESULT, **of_end(history, result, error))
+    return evolve(verdict, outcome=OTHER_RESULT, **explain_ending(history, result, error))
 
 
 def _describe(server: str, method: str) -> str:
@@ -200,5 +205,5 @@ def _describe(server: str, method: str) -> str:
     return RECORDED if server == RECORDED else f"{server.partition(':')[0]}.{method}"
 
 
-def _text(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     return f"{type(error).__name__}: {error}"

@@ -46,7 +46,7 @@ class _DryAttempt(ProgramAttempt):
     def first_state(self) -> None:
         return None
 
-    async def _put(self) -> None:
+    async def _restore_save_point(self) -> None:
         self.diverge(_ARRIVED)
 
 
@@ -56,11 +56,11 @@ class _DryServer(ProgramServer):
     def __init__(self, real: ProgramServer, root: Path) -> None:
         super().__init__(
             real.name, ["true"], {"policy": "http://policy.invalid"}, root, None,
-            sandbox=real._sandbox, resume=real._ways, door_host=real._door_address[1],
+            sandbox=real._sandbox, resume=real._resume_methods, door_host=real._gateway_address[1],
             inner=httpx.MockTransport(lambda _: httpx.Response(200, json=_NO_MODEL)),
         )  # fmt: skip
         self._command_line = real._command_line
-        self._setting = evolve(self._setting, patterns=real._setting.patterns)
+        self._context = evolve(self._context, patterns=real._context.patterns)
 
     def _warn(self, _: str) -> None:
         """Stay silent, because the real server warns about its arguments."""
@@ -70,12 +70,12 @@ class _DryServer(ProgramServer):
         run = self._restored(history)
         try:
             async with asyncio.timeout(limit_s):
-                await self._live(run, method)
+                await self._run_once(run, method)
         except TimeoutError:
             return verdict_at(history, TIMED_OUT, self._matched(history), **timed_out(limit_s))
         except ReplayMismatch as mismatch:
             if str(mismatch) != _ARRIVED:
-                cause = f"the program leaves its saved calls in a {method}"
+                cause = f"the program diverges from its saved calls in a {method}"
                 return verdict_at(
                     history, DIVERGES, self._matched(history), cause=cause, detail=str(mismatch)
                 )
@@ -88,7 +88,9 @@ class _DryServer(ProgramServer):
             rollout_id=history.rollout_id, attempt_index=1, incarnation=1, lineage=0,
             expect="continuation", task=task,
         )  # fmt: skip
-        point = SavePoint(State(None), self._new_contents(), _last_calls(journal), self._ways)
+        point = SavePoint(
+            State(None), self._new_contents(), _last_calls(journal), self._resume_methods
+        )
         saved = SavedProgram(history.rollout_id, request.run, 0, "", Journal(journal), point)
         return ProgramRun(request, ResumePlan(journal=journal), saved, lambda _: None)
 
@@ -98,7 +100,7 @@ class _DryServer(ProgramServer):
 
     def _matched(self, history: History) -> int:
         """Return how many entries precede the first model call that was not made again."""
-        left = self._attempt.past.left
+        left = self._attempt.recorded.left
         return left[0].number - 1 if left else len(history.journal.entries)
 
 
@@ -112,7 +114,7 @@ def _last_calls(journal: Record) -> tuple[int, ...]:
 async def replay(history: History, server: ProgramServer, limit_s: float) -> Verdict:
     """Return the verdict of the first resume method that works, or else that of the first."""
     open_calls, verdicts = _last_calls(history.journal), list[Verdict]()
-    methods = [way for way in server._ways if way != "handoff" or len(open_calls) == 1]
+    methods = [name for name in server._resume_methods if name != "handoff" or len(open_calls) == 1]
     if not open_calls or not methods:
         return skipped(history, "no save point", "A restore starts such rollouts from the top.")
     with tempfile.TemporaryDirectory(prefix="quiesce-replay-") as root:
@@ -122,8 +124,8 @@ async def replay(history: History, server: ProgramServer, limit_s: float) -> Ver
                 verdicts.append(await dry.try_method(history, method, limit_s))
                 if verdicts[-1]:
                     note = "".join(
-                        f"Its first method fails: {one.detail or one.cause}"
-                        for one in verdicts[:-1]
+                        f"Its first method fails: {failed.detail or failed.cause}"
+                        for failed in verdicts[:-1]
                     )
                     return evolve(verdicts[-1], detail=note)
         except SandboxError as error:

@@ -2,6 +2,9 @@
 
 This code runs outside the run's context, so the run's clock, timeouts and cancellations do not
 affect it. The loop receives each outcome through its scheduler.
+
+A loop receives a stream only once it is complete. Endless streams, which subscribe to a server's
+future messages, are refused (W21).
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.servers.agent.rebuilding import (
-    AnsweredOtherwise,
     CannotAlign,
+    SessionDiverged,
     SessionRebuilder,
     revision_of,
 )
@@ -31,9 +34,9 @@ from quiesce.participants.gym.servers.http.asgi import encoded
 from quiesce.participants.gym.servers.runs.calls import (
     DELAYED,
     UNSENDABLE,
-    Calls,
+    CallSender,
     Outcome,
-    replaced,
+    replace_headers,
 )
 from quiesce.participants.gym.servers.runs.rollout_states import RESOURCE, RETRY, STATELESS, STEP
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
@@ -45,17 +48,24 @@ from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply
 
 log = logger("quiesce.gym.agent")
 
-# --------------------------------------------------------------------------------------------------
-# Turns journaled replies, including streamed ones, into the responses that a loop receives.
-#
-# A loop receives a stream only once it is complete. Endless streams, which subscribe to a server's
-# future messages, are refused (W21).
-
-
 _DECODING_HEADERS = frozenset({"content-encoding", "content-length", "transfer-encoding"})
 
+NO_SUBSCRIPTION = Reply(
+    405,
+    (("allow", "POST, DELETE"), ("content-type", "text/plain")),
+    b"Agent loops cannot subscribe to a server's event stream. Send messages in responses.",
+)
 
-class Replayed(httpx.AsyncByteStream):
+ModelOutcome = tuple[Outcome, str | None]  # with the key of the call's row of captured tokens
+SLACK_S = 0.01  # tolerance, because the two clocks are not read at the same instant
+
+OutcomeOrError = Outcome | httpx.TransportError
+
+
+# -- responses for the loop ------------------------------------------------------------------------
+
+
+class _BufferedEventStream(httpx.AsyncByteStream):
     """A buffered event stream that yields one event at a time, so the loop can stop anywhere."""
 
     def __init__(self, body: bytes) -> None:
@@ -65,19 +75,12 @@ class Replayed(httpx.AsyncByteStream):
         return yielding_chunks(sse.split_events(self._body))
 
 
-NO_SUBSCRIPTION = Reply(
-    405,
-    (("allow", "POST, DELETE"), ("content-type", "text/plain")),
-    b"a loop hears of a server in the answers to its calls, not in a stream beside them",
-)
-
-
 def response_of(reply: Reply) -> httpx.Response:
     """Build the httpx response that the loop receives for a reply."""
-    headers, body, named = encoded(reply.headers), reply.body, dict(reply.headers[::-1])
-    if is_stream(named):
-        return httpx.Response(reply.status, headers=headers, stream=Replayed(body))
-    if not _DECODING_HEADERS.isdisjoint(named):
+    headers, body, by_name = encoded(reply.headers), reply.body, dict(reply.headers[::-1])
+    if is_stream(by_name):
+        return httpx.Response(reply.status, headers=headers, stream=_BufferedEventStream(body))
+    if not _DECODING_HEADERS.isdisjoint(by_name):
         return httpx.Response(reply.status, headers=headers, content=body)
     # This builds the same response faster, by skipping httpx's decoders.
     if body:
@@ -88,15 +91,10 @@ def response_of(reply: Reply) -> httpx.Response:
     return response
 
 
-# --------------------------------------------------------------------------------------------------
-# Excludes the time for which a run is held from the timeouts of its calls (U7, H21).
+# -- timeouts that exclude holds (U7, H21) ---------------------------------------------------------
 
 
-Asked = tuple[Outcome, str | None]
-SLACK_S = 0.01  # tolerance, because the two clocks are not read at the same instant
-
-
-async def stand_still(gate: ServerGate, runs: Iterable[LoopRun]) -> None:
+async def pause_clocks(gate: ServerGate, runs: Iterable[LoopRun]) -> None:
     """Stop the clocks of the parked runs until the gate opens.
 
     Runs that park later stop their own clocks. A save skips this, because it is too short to
@@ -110,38 +108,38 @@ async def stand_still(gate: ServerGate, runs: Iterable[LoopRun]) -> None:
         clock.start()
 
 
-async def in_own_time(
+async def _retry_until_read_timeout(
     run: LoopRun,
     request: httpx.Request,
     at_gate: Callable[[], Awaitable[None]],
-    ask: Callable[[], Awaitable[Asked]],
-) -> Asked:
-    """Call `ask`, and retry after a read timeout until the run's own clock has used it up.
+    send: Callable[[], Awaitable[ModelOutcome]],
+) -> ModelOutcome:
+    """Call `send`, and retry after a read timeout until the run's own clock has used it up.
 
     The policy server attaches a retry to the generation that is already in flight.
     """
     limit_s = request.extensions.get("timeout", {}).get("read")
     if limit_s is None:
-        return await ask()
+        return await send()
     clock = run.scheduler.clock
     now_s: Callable[[], float] = run.scheduler.loop.real_time
 
-    def stood_s() -> float:
+    def paused_s() -> float:
         """Return a total that grows by the seconds for which the run's clock is stopped."""
         return now_s() - clock.elapsed_us() / 1e6
 
     silent_s = 0.0
     while True:
         await at_gate()  # no timeout runs at the gate, so that wait must not extend one
-        before_s = stood_s()
-        outcome, row = await ask()
-        silent_s += max(0.0, limit_s - (stood_s() - before_s))
+        before_s = paused_s()
+        outcome, row = await send()
+        silent_s += max(0.0, limit_s - (paused_s() - before_s))
         timed_out = isinstance(outcome, Failure) and outcome.kind == httpx.ReadTimeout.__name__
         if not timed_out or silent_s >= limit_s - SLACK_S:
             return outcome, row
 
 
-async def within_read_timeout(
+async def _send_with_read_timeout(
     run: LoopRun, request: httpx.Request, send: Callable[[], Awaitable[Outcome]]
 ) -> Outcome:
     """Send a request once, and measure its read timeout on the run's clock, which a hold stops."""
@@ -159,14 +157,10 @@ async def within_read_timeout(
         sending.cancel()
 
 
-# --------------------------------------------------------------------------------------------------
-# Sends a run's outgoing calls, parks them at the gate, retries them and records their outcomes.
+# -- sending calls ---------------------------------------------------------------------------------
 
 
-Told = Outcome | httpx.TransportError
-
-
-class OutgoingCalls(Calls):
+class OutgoingCalls(CallSender):
     """The model calls, tool calls and steps of one agent loop."""
 
     _run: LoopRun
@@ -177,17 +171,21 @@ class OutgoingCalls(Calls):
         self._sent: set[int] = set()  # steps and resource server calls that may have had an effect
         self._stateless: set[int] = set()  # calls in flight to stateless servers
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by resource server
-        self._rebuilding = SessionRebuilder(run, self._until_known) if run.recovering else None
+        self._rebuilder = SessionRebuilder(run, self._send_with_retries) if run.recovering else None
         self._live = run.scheduler.replayed  # calls are sent once this is set
         if not run.aligned:
             self._live = asyncio.Event()
             aligning = run.scheduler.loop.create_task(self._align(), context=Context())
             self._tasks[ALIGNING] = aligning
 
-    def remember(self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes) -> None:
+    def store_request(
+        self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes
+    ) -> None:
         """Store a tool request, even a replayed one, as a recovered run may have to resend it."""
-        if self._rebuilding is not None and entry.call is None:
-            self._rebuilding.requests[entry.number] = outgoing = _outgoing(url, request, body)
+        if self._rebuilder is not None and entry.call is None:
+            self._rebuilder.requests[entry.number] = outgoing = _outgoing_request(
+                url, request, body
+            )
             outgoing.extensions.pop("timeout", None)
 
     def begin(self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes) -> None:
@@ -201,11 +199,13 @@ class OutgoingCalls(Calls):
         self._sent.add(entry.number)
         self._detach(entry, partial(self._step, entry, work), context)
 
-    def _detach(self, entry: Entry, work: Callable[[], Awaitable[Told]], context: Context) -> None:
+    def _detach(
+        self, entry: Entry, work: Callable[[], Awaitable[OutcomeOrError]], context: Context
+    ) -> None:
         """Start a call's work in a task of its own, which runs in `context`."""
         scheduler = self._run.scheduler
-        to_its_end = self._to_its_end(entry, work, in_replay=not self._live.is_set())
-        task = scheduler.loop.create_task(to_its_end, context=context)
+        delivery = self._run_and_deliver(entry, work, in_replay=not self._live.is_set())
+        task = scheduler.loop.create_task(delivery, context=context)
         self._tasks[entry.number] = task
         task.add_done_callback(lambda _: self._tasks.pop(entry.number), context=Context())
 
@@ -237,20 +237,22 @@ class OutgoingCalls(Calls):
         This happens before any new call is sent, so that an impossible fork costs no generation.
         """
         run = self._run
-        assert self._rebuilding is not None
+        assert self._rebuilder is not None
         await run.scheduler.replayed.wait()
         try:
             if run.scheduler.unrepeatable is not None:
                 raise CannotAlign(f"its loop {run.scheduler.unrepeatable}")
             for server in sorted(run.plan.stale_sessions):
-                url = self._neighbours.url_for(server, run.rollout_id, b"/")
-                await self._rebuilding.align(server, url)
+                url = self._router.url_for(server, run.rollout_id, b"/")
+                await self._rebuilder.align(server, url)
         except CannotAlign as problem:
             run.cancel(run.divergence_code, str(problem))
         except Refused as refusal:
             run.cancel(refusal.code, refusal.detail)
         except Exception as error:
-            log.exception("the sessions of %s", run.rollout_id)
+            log.exception(
+                "Could not rebuild the tool sessions of the forked rollout %s.", run.rollout_id
+            )
             run.cancel(wire.UNCERTAIN, repr(error))
         else:
             run.aligned = True
@@ -258,8 +260,8 @@ class OutgoingCalls(Calls):
         run.leave(ALIGNING)
         self._gate.wake_drain()
 
-    async def _to_its_end(
-        self, entry: Entry, work: Callable[[], Awaitable[Told]], *, in_replay: bool
+    async def _run_and_deliver(
+        self, entry: Entry, work: Callable[[], Awaitable[OutcomeOrError]], *, in_replay: bool
     ) -> None:
         """Do a call's work once the replay is over, and pass its outcome to the scheduler."""
         run = self._run
@@ -288,26 +290,29 @@ class OutgoingCalls(Calls):
 
     async def _call(
         self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes
-    ) -> Told:
+    ) -> OutcomeOrError:
         """Make a model or tool call. If the run ends, return an error instead of raising."""
-        outgoing = _outgoing(url, request, body)
+        outgoing = _outgoing_request(url, request, body)
         live = self._resource_call if entry.call is None else self._model_call
         try:
             return await live(entry, outgoing)
         except Exception as error:
             if not isinstance(error, Refused):  # a bug, so the call's outcome is unknown
-                log.exception("a call of %s", self._run.rollout_id)
+                log.exception(
+                    "A call of rollout %s raised an unexpected error. The rollout starts over.",
+                    self._run.rollout_id,
+                )
                 error = self._run.cancel(wire.UNCERTAIN, repr(error))
             return httpx.TransportError(str(error), request=request)
 
     async def _model_call(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Send a model call and journal its outcome, waiting out any pause on the way."""
-        if self._run.ahead is not None:
+        if self._run.write_ahead is not None:
             self._move(entry, RETRY)
-            await self._run.ahead.caught_up(self._run)
+            await self._run.write_ahead.wait_until_written(self._run)
         at_gate = partial(self._wait_at_gate, entry, lambda: not self._gate.closed)
-        ask = partial(self.ask_model, entry, request)
-        outcome, row = await in_own_time(self._run, request, at_gate, ask)
+        send = partial(self.call_model, entry, request)
+        outcome, row = await _retry_until_read_timeout(self._run, request, at_gate, send)
         if isinstance(outcome, Failure) and outcome.kind == httpx.ReadTimeout.__name__:
             self.abandon(entry)
         await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
@@ -322,18 +327,20 @@ class OutgoingCalls(Calls):
             self.settle(entry, NO_SUBSCRIPTION)
             return NO_SUBSCRIPTION
         try:
-            async with self._in_turn(entry, request):
+            async with self._server_lock(entry, request):
                 if entry.server in self._gate.stateless:
                     return await self._stateless_call(entry, request)
                 await self._wait_at_gate(entry, lambda: not self._gate.drained)
                 self._sent.add(entry.number)
-                outcome = await self._on_its_session(entry, request)
+                outcome = await self._send_to_session(entry, request)
                 await self._wait_at_gate(entry, lambda: not self._gate.drained)
                 await self._check_refusal(outcome)
                 self.settle(entry, outcome, revision=revision_of(outcome))
                 return outcome
         except TimeoutError:
-            failure = Failure("PoolTimeout", f"an earlier call to {entry.server} is under way")
+            failure = Failure(
+                "PoolTimeout", f"An earlier call to {entry.server} is still in flight."
+            )
             self.settle(entry, failure)
             return failure
 
@@ -346,8 +353,8 @@ class OutgoingCalls(Calls):
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         self._stateless.add(entry.number)
         try:
-            send = partial(self._until_known, entry, request, {})
-            outcome = await within_read_timeout(self._run, request, send)
+            send = partial(self._send_with_retries, entry, request, {})
+            outcome = await _send_with_read_timeout(self._run, request, send)
         finally:
             self._stateless.discard(entry.number)
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
@@ -358,20 +365,20 @@ class OutgoingCalls(Calls):
         """Record where a call is waiting. One to a stateless server stays at STATELESS."""
         super()._move(entry, STATELESS if entry.number in self._stateless else place)
 
-    async def _on_its_session(self, entry: Entry, request: httpx.Request) -> Outcome:
+    async def _send_to_session(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Send a call to its session, which a recovered run rebuilds first if necessary."""
-        if self._rebuilding is None:
-            return await self._until_known(entry, request, {})
+        if self._rebuilder is None:
+            return await self._send_with_retries(entry, request, {})
         try:
-            return await self._rebuilding.outcome_of(entry, request)
-        except AnsweredOtherwise as other:  # go back, so that the loop gets the new response (L5)
-            code, number = wire.REVISION_MISMATCH, other.entry.number
+            return await self._rebuilder.outcome_of(entry, request)
+        except SessionDiverged as diverged:  # go back, so that the loop gets the new response (L5)
+            code, number = wire.REVISION_MISMATCH, diverged.entry.number
             if self._run.journal.is_inherited(number):  # it would no longer be the same fork (B5)
-                raise self._run.cancel(code, str(other)) from None
-            raise await self._run.suspend(code, str(other), before=number) from None
+                raise self._run.cancel(code, str(diverged)) from None
+            raise await self._run.suspend(code, str(diverged), before=number) from None
 
     @contextlib.asynccontextmanager
-    async def _in_turn(self, entry: Entry, request: httpx.Request) -> AsyncIterator[None]:
+    async def _server_lock(self, entry: Entry, request: httpx.Request) -> AsyncIterator[None]:
         """Serialize calls to a server, because each expects the revision that the last one left.
 
         Waiting behind a call that the loop abandoned counts as waiting for a connection, so it is
@@ -381,7 +388,9 @@ class OutgoingCalls(Calls):
             TimeoutError: The pool timeout expired.
         """
         lock = self._locks[entry.server]
-        limits = request.extensions.get("timeout", {}) if self._lingers(entry.server) else {}
+        limits = (
+            request.extensions.get("timeout", {}) if self._has_abandoned_call(entry.server) else {}
+        )
         async with asyncio.timeout(limits.get("pool")):
             await lock.acquire()
         try:
@@ -389,16 +398,16 @@ class OutgoingCalls(Calls):
         finally:
             lock.release()
 
-    def _lingers(self, server: str) -> bool:
+    def _has_abandoned_call(self, server: str) -> bool:
         """Return whether an abandoned or timed-out call to `server` is still in flight."""
         sent = [self._run.journal.entry(number) for number in self._sent & self._tasks.keys()]
-        told = [entry for entry in sent if entry.abandoned or entry.outcome is not None]
-        return any(entry.server == server for entry in told)
+        abandoned = [entry for entry in sent if entry.abandoned or entry.outcome is not None]
+        return any(entry.server == server for entry in abandoned)
 
-    async def _until_known(
-        self, entry: Entry, request: httpx.Request, more: Mapping[str, str]
+    async def _send_with_retries(
+        self, entry: Entry, request: httpx.Request, extra_headers: Mapping[str, str]
     ) -> Outcome:
-        """Send a call with the extra headers `more`, and retry it if the connection fails.
+        """Send a call with the extra headers `extra_headers`, and retry it if the connection fails.
 
         Retries have the same request id, so a server that already applied the call returns its
         recorded response. If it remains unknown whether the call was applied, the run is cancelled
@@ -408,23 +417,26 @@ class OutgoingCalls(Calls):
         if entry.number == ALIGNING:  # park here, so a hold does not wait for hundreds of these
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
         for pause_s in RETRY_PAUSES_S:
-            outcome, _, never_sent = await self._send(entry, RESOURCE, request, more)
+            outcome, _, never_sent = await self._send(entry, RESOURCE, request, extra_headers)
             if isinstance(outcome, Reply) or outcome.kind == UNSENDABLE:
                 return outcome
             maybe_applied, kind = maybe_applied or not never_sent, outcome.kind
             if kind.endswith("Timeout") and not never_sent:
-                self._tell_of_time_out(entry, request, outcome)
+                self._deliver_timeout(entry, request, outcome)
             if pause_s is not None:
                 self._delayed.add(entry.number)
                 self._move(entry, RETRY)
                 await asyncio.sleep(pause_s)
-        await self._check_away(entry)
+        await self._suspend_if_unreachable(entry)
         if maybe_applied:
-            detail = f"{entry.method} {entry.server}{entry.route}: {kind}: unknown outcome"
+            detail = (
+                f"{entry.method} {entry.server}{entry.route} failed with {kind}, and it is "
+                "unknown whether the server applied it."
+            )
             raise self._run.cancel(wire.UNCERTAIN, detail)
         return outcome
 
-    def _tell_of_time_out(self, entry: Entry, request: httpx.Request, failure: Failure) -> None:
+    def _deliver_timeout(self, entry: Entry, request: httpx.Request, failure: Failure) -> None:
         """Deliver the loop's own timeout to it, and remove the timeout from the request.
 
         The loop continues, while retries find out whether the call was applied (H5).
@@ -434,10 +446,12 @@ class OutgoingCalls(Calls):
         self._run.scheduler.enqueue_outcome(entry.number, failure)
 
 
-def _outgoing(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Request:
+def _outgoing_request(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Request:
     """Return a copy of the request for `url`, with this body and headers to match."""
     # A loop may send its body in chunks, but here it is complete.
-    headers = replaced(request.headers.raw, UNCOMPRESSED, without=(b"host", b"transfer-encoding"))
+    headers = replace_headers(
+        request.headers.raw, UNCOMPRESSED, without=(b"host", b"transfer-encoding")
+    )
     headers.insert(0, (b"host", url.netloc))
     has_length = any(name.lower() == b"content-length" for name, _ in headers)
     if not has_length and (body or request.method in ("POST", "PUT", "PATCH")):

@@ -27,7 +27,7 @@ from quiesce.participants.rollouts.reply import Reply, parse_unsigned
 Send = Callable[[Entry, httpx.Request, Mapping[str, str]], Awaitable[Outcome]]
 
 
-class AnsweredOtherwise(Exception):
+class SessionDiverged(Exception):
     """A resent call got a different response from the one that the loop received."""
 
     def __init__(self, entry: Entry) -> None:
@@ -61,11 +61,13 @@ class SessionRebuilder:
             return outcome
         self._clock.stop()  # the loop's timeouts allow for one call, not for a rebuild
         try:
-            return await self._rebuilt(entry, request, outcome)
+            return await self._rebuild_and_send(entry, request, outcome)
         finally:
             self._clock.start()
 
-    async def _rebuilt(self, entry: Entry, request: httpx.Request, outcome: Outcome) -> Outcome:
+    async def _rebuild_and_send(
+        self, entry: Entry, request: httpx.Request, outcome: Outcome
+    ) -> Outcome:
         """Rewind the session ever further and resend the calls since, until `entry` is accepted."""
         limit = self._journal.revisions.get(entry.server, 0)
         while code_of(outcome) == wire.REVISION_MISMATCH and limit >= 0:
@@ -73,7 +75,7 @@ class SessionRebuilder:
             revision = revision_of(outcome)
             if revision is None or code_of(outcome) != wire.REVISION_MISMATCH:
                 break
-            if await self._ask_again(entry, revision):
+            if await self._resend_mutations(entry, revision):
                 outcome = await self._send(entry, request, {})
             limit = min(limit, revision) - 1  # that state belonged to a different history
         return outcome
@@ -94,40 +96,42 @@ class SessionRebuilder:
         self._clock.stop()
         try:
             for limit in (len(entries), 0):
-                asked = {recovery.REWIND: str(limit), branching.BRANCH: "yes"}
-                outcome = await self._send(carrier, httpx.Request("POST", url), asked)
+                headers = {recovery.REWIND: str(limit), branching.BRANCH: "yes"}
+                outcome = await self._send(carrier, httpx.Request("POST", url), headers)
                 if (revision := revision_of(outcome)) is None:
-                    raise CannotAlign(f"{server}: {_why_not(outcome)}")
+                    raise CannotAlign(f"{server}: {_rewind_failure(outcome)}")
                 if chains.get(revision, "") in ("", chain_of(outcome)):
                     break
-            if not await self._ask_again(carrier, revision or 0):
-                raise Refused(wire.SERVER_LOST, f"{server} has lost the session that it was making")
-        except AnsweredOtherwise as other:
+            if not await self._resend_mutations(carrier, revision or 0):
+                raise Refused(
+                    wire.SERVER_LOST, f"{server} lost the rollout's session while rebuilding it."
+                )
+        except SessionDiverged as diverged:
             raise CannotAlign(
-                f"{other} (call {other.entry.number}), and there is no saved state of {server} "
-                "for this turn. Give the server a codec and fork at a turn whose state was saved, "
-                "or make its responses depend only on the session's requests."
+                f"{diverged} (call {diverged.entry.number}), and there is no saved state of "
+                f"{server} for this turn. Give the server a codec and fork at a turn whose state "
+                "was saved, or make its responses depend only on the session's requests."
             ) from None
         finally:
             self._clock.start()
 
-    async def _ask_again(self, waiting: Entry, since: int) -> bool:
+    async def _resend_mutations(self, waiting: Entry, since: int) -> bool:
         """Resend the mutations from revision `since` onwards, on behalf of the call `waiting`.
 
         Return False if the session belongs to a different history.
         """
         for entry, revision, chain in self._mutations(waiting.server):
             if revision >= since:
-                as_then = {
+                original_headers = {
                     wire.REQUEST: request_id(self._lineage, entry),
                     wire.EXPECT_REVISION: str(revision),
                     recovery.EXPECT_CHAIN: chain,
                 }
-                outcome = await self._send(waiting, self.requests[entry.number], as_then)
+                outcome = await self._send(waiting, self.requests[entry.number], original_headers)
                 if revision_of(outcome) is None:
                     return False
-                if not _is_as_heard(outcome, entry.outcome):
-                    raise AnsweredOtherwise(entry)
+                if not _matches_recorded(outcome, entry.outcome):
+                    raise SessionDiverged(entry)
         return True
 
     def _mutations(self, server: str) -> Iterator[tuple[Entry, int, str]]:
@@ -145,7 +149,7 @@ def revision_of(outcome: Outcome) -> int | None:
     return parse_unsigned(headers.get(wire.REVISION, ""))
 
 
-def _why_not(outcome: Outcome) -> str:
+def _rewind_failure(outcome: Outcome) -> str:
     """Explain why a server did not rewind a session, given the outcome of that request."""
     if isinstance(outcome, Failure):
         return f"{outcome.kind}: {outcome.message}"
@@ -153,10 +157,10 @@ def _why_not(outcome: Outcome) -> str:
     return detail_of(outcome) if ours else "it cannot reset a session to an earlier turn"
 
 
-def _is_as_heard(now: Outcome, then: Outcome | None) -> bool:
+def _matches_recorded(resent: Outcome, recorded: Outcome | None) -> bool:
     """Return whether a resent call's outcome agrees with the one that the loop received."""
-    if not (isinstance(now, Reply) and isinstance(then, Reply)):
+    if not (isinstance(resent, Reply) and isinstance(recorded, Reply)):
         return True  # the loop received a timeout, so there is no response to compare
-    return (now.status, now.body) == (then.status, then.body) and (
-        chain_of(then) in ("", chain_of(now))
+    return (resent.status, resent.body) == (recorded.status, recorded.body) and (
+        chain_of(recorded) in ("", chain_of(resent))
     )

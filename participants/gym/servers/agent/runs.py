@@ -18,7 +18,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     RESOURCE,
     STATELESS,
     STEP,
-    Run,
+    ServerRun,
 )
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.event_loop import make_run_aware
@@ -28,10 +28,10 @@ from quiesce.participants.rollouts.resume import ResumePlan
 
 ALIGNING = -1  # a pseudo call number, in flight until a branch's sessions match its journal
 PARKED_AT = (GATE, STATELESS)
-REST_PAUSES_S = (0.0, *[0.01] * 100, *[1.0] * 30)
+IDLE_POLL_PAUSES_S = (0.0, *[0.01] * 100, *[1.0] * 30)
 
 
-class LoopRun(Run):
+class LoopRun(ServerRun):
     """A run of an agent loop.
 
     Attributes:
@@ -45,29 +45,31 @@ class LoopRun(Run):
         request: wire.RunRequest,
         plan: ResumePlan,
         gate: GateView,
-        stir: Callable[[str], None],
+        mark_dirty: Callable[[str], None],
         *,
         sources: bool = True,
-        ahead: WriteAhead | None = None,
+        write_ahead: WriteAhead | None = None,
     ) -> None:
         loop = make_run_aware(asyncio.get_running_loop())
-        super().__init__(request, plan, Journal(plan.journal or Record(loop.beginning())), stir)
-        self._gate, self.ahead = gate, ahead
+        super().__init__(
+            request, plan, Journal(plan.journal or Record(loop.beginning())), mark_dirty
+        )
+        self._gate, self.write_ahead = gate, write_ahead
         self._since_s: dict[int, float] = {}  # when each call in flight left the gate
         self.left_out = False  # a straggler that is left out of the current snapshot
         self.go_back: Callable[[LoopRun, str], object] | None = None
         if not self.aligned:
-            self.under_way[ALIGNING] = RESOURCE
+            self.in_flight[ALIGNING] = RESOURCE
         self.scheduler = self.scheduler_class(
             self.journal,
             loop,
             gate,
-            on_active=self._stir,
-            on_idle=self._came_to_rest,
+            on_active=self._mark_dirty,
+            on_idle=self._on_idle,
             on_mismatch=self.diverge,
             sources=sources,
         )
-        self._stir()
+        self._mark_dirty()
 
     def finish(self, reply: wire.RunReply) -> None:
         """End the run with this result, and shut down its scheduler."""
@@ -93,7 +95,7 @@ class LoopRun(Run):
 
     def move(self, number: int, place: str) -> None:
         """Record where call `number` is waiting, and start timing it when it is sent."""
-        if self.under_way.get(number, GATE) == GATE and number != ALIGNING:
+        if self.in_flight.get(number, GATE) == GATE and number != ALIGNING:
             self._since_s[number] = self.scheduler.loop.real_time()
         super().move(number, place)
 
@@ -102,15 +104,15 @@ class LoopRun(Run):
         self._since_s.pop(number, None)
         super().leave(number)
 
-    async def _comes_to_rest(self) -> bool:
+    async def _wait_until_idle(self) -> bool:
         """Wait a limited time for the run to be idle with no step running; return if it is idle.
 
         Only an idle run's journal is complete, and a step that is still running would run twice.
         """
         if not self.aligned:
             return False
-        for pause_s in REST_PAUSES_S:  # poll, because threads send no notification
-            if self.over or (self.scheduler.is_idle and STEP not in self.under_way.values()):
+        for pause_s in IDLE_POLL_PAUSES_S:  # poll, because threads send no notification
+            if self.over or (self.scheduler.is_idle and STEP not in self.in_flight.values()):
                 break
             await asyncio.sleep(pause_s)
         return self.scheduler.is_idle
@@ -132,12 +134,12 @@ class LoopRun(Run):
             replies_held: Model replies are being held back, so a model call in flight also counts
                 as parked (H5).
         """
-        if self.kept is not None:
+        if self.suspended_state is not None:
             return True
-        for place in self.under_way.values():  # no generator: a pause checks thousands of runs
+        for place in self.in_flight.values():  # no generator: a pause checks thousands of runs
             if place not in PARKED_AT and not (replies_held and place == MODEL):
                 return False
-        return self.scheduler.is_idle and bool(self.under_way or self.scheduler.clock.timers)
+        return self.scheduler.is_idle and bool(self.in_flight or self.scheduler.clock.timers)
 
     @property
     def is_replaying(self) -> bool:
@@ -145,42 +147,47 @@ class LoopRun(Run):
 
     @property
     def waits_for_stateless_call(self) -> bool:
-        return STATELESS in self.under_way.values()
+        return STATELESS in self.in_flight.values()
 
     def longest_call(self, *, replies_held: bool) -> tuple[Entry, str, float] | None:
         """Return the oldest call that keeps the run from parking, its place and its age in seconds.
 
         Return None if there is no such call, which means that the loop itself is busy.
         """
-        moving = [
+        unparked = [
             (since_s, number)
             for number, since_s in self._since_s.items()
-            if (place := self.under_way[number]) not in PARKED_AT
+            if (place := self.in_flight[number]) not in PARKED_AT
             and not (replies_held and place == MODEL)
         ]
-        if not moving:
+        if not unparked:
             return None
-        since_s, number = min(moving)
+        since_s, number = min(unparked)
         took_s = self.scheduler.loop.real_time() - since_s
-        return self.journal.entry(number), self.under_way[number], took_s
+        return self.journal.entry(number), self.in_flight[number], took_s
 
-    def stand_still_if_parked(self) -> None:
+    def pause_clock_if_parked(self) -> None:
         """Stop the run's clock until the gate opens, if a hold has parked the run (H6)."""
         gate = self._gate
         parked = gate.closed and self.parked(replies_held=gate.holds_replies)
         if parked and self.scheduler.clock.stop():
-            self.scheduler.loop.create_task(self._go_on(), context=Context())
+            self.scheduler.loop.create_task(self._resume_clock(), context=Context())
 
-    async def _go_on(self) -> None:
+    async def _resume_clock(self) -> None:
         """Restart the run's clock once the pause ends."""
         await self._gate.until_open()
         self.scheduler.clock.start()
 
-    def _came_to_rest(self) -> None:
+    def _on_idle(self) -> None:
         """React to the loop going idle: queue its journal for disk, and wake a waiting save."""
-        if self.ahead is not None and self.aligned and not self.over and self.scheduler.is_idle:
-            self.ahead.note(self)
-        self.stand_still_if_parked()
+        if (
+            self.write_ahead is not None
+            and self.aligned
+            and not self.over
+            and self.scheduler.is_idle
+        ):
+            self.write_ahead.enqueue(self)
+        self.pause_clock_if_parked()
         self._gate.wake_drain()
 
     def start_over_reason(self) -> str | None:
@@ -192,7 +199,9 @@ class LoopRun(Run):
         return wire.NOT_PARKED if self.left_out else None
 
 
-def error_of(kind: str, message: str, request: httpx.Request) -> httpx.TransportError:
+def rebuild_transport_error(
+    kind: str, message: str, request: httpx.Request
+) -> httpx.TransportError:
     """Rebuild the httpx error that a journal recorded, so that the loop can receive it."""
     found = getattr(httpx, kind, httpx.TransportError)
     if not (isinstance(found, type) and issubclass(found, httpx.TransportError)):

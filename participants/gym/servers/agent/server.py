@@ -19,7 +19,7 @@ from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import branching, weights, wire
 from quiesce.participants.gym.servers.agent import control_messages
-from quiesce.participants.gym.servers.agent.calls import stand_still
+from quiesce.participants.gym.servers.agent.calls import pause_clocks
 from quiesce.participants.gym.servers.agent.runs import PARKED_AT, LoopRun
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.hold.part import PartExport, Read
@@ -36,7 +36,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     RetainedResult,
     SavedRun,
 )
-from quiesce.participants.gym.servers.runs.saved import AgentPart, checked
+from quiesce.participants.gym.servers.runs.saved import AgentPart, read_part
 from quiesce.participants.gym.servers.runs.server import NO_RUN_TOKEN, Mode, RunServer
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
@@ -108,10 +108,12 @@ class AgentServer(RunServer[LoopRun]):
         self.mode = mode
         # The runs that may have become active since they were found parked. A pause checks only
         # these, not the thousands that are still parked.
-        self._restless = self._known.changes()
-        self._at_model = False  # some runs may count as parked only because replies are held
+        self._maybe_active = self._rollouts.changes()
+        self._parked_on_held_replies = (
+            False  # some runs may count as parked only because replies are held
+        )
         self._left_out: dict[LoopRun, Set[int]] = {}  # with the calls that made each a straggler
-        self._part = AgentPart(self._known, saves_runs=mode == "export")
+        self._part = AgentPart(self._rollouts, saves_runs=mode == "export")
         self.app.routes[weights.STOP_CLOCKS] = Route(wire.Control, self._stop_clocks)
         self.app.routes[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, self._drain)
         precopy = f"{wire.CHECKPOINT}/precopy"
@@ -119,7 +121,7 @@ class AgentServer(RunServer[LoopRun]):
         self.isolation, self._loop, self._sources, self._app = isolation, loop, sources, app
         self._records_requests = record_requests
         if write_ahead and mode == "export":
-            self._ahead = WriteAhead(self.gate.root)
+            self._write_ahead = WriteAhead(self.gate.root)
         thread_pools.install()
         sockets.install()
 
@@ -132,16 +134,16 @@ class AgentServer(RunServer[LoopRun]):
         Returns:
             A description for error messages and logs.
         """
-        run = self._known.entries.get(blocker)
+        run = self._rollouts.entries.get(blocker)
         if not isinstance(run, LoopRun):
             return blocker
         longest = run.longest_call(replies_held=self.gate.holds_replies)
         if longest is None:
-            return f"the loop of {blocker} is at work"
+            return f"the loop of {blocker} is still running its own code"
         call, place, took_s = longest
         if place == STEP:
             return f"step {call.route!r} of {blocker} has not ended for {took_s:.0f} s"
-        server = self._neighbours.server_for(call.server, blocker)
+        server = self._router.server_for(call.server, blocker)
         return (
             f"{server} has not answered {blocker} for {took_s:.0f} s ({call.method} {call.route})"
         )
@@ -152,9 +154,9 @@ class AgentServer(RunServer[LoopRun]):
         if self._app is None or request is None or wire.ROLLOUT in request.headers:
             await super()._serve(scope, receive, send)
         else:
-            await self._pass_on(self._app, request, send)
+            await self._forward(self._app, request, send)
 
-    async def _pass_on(self, app: App, request: Request, send: Any) -> None:
+    async def _forward(self, app: App, request: Request, send: Any) -> None:
         """Forward a request without quiesce's headers to the agent's own app.
 
         The work that such a request starts is not saved, and holds do not affect it (H7).
@@ -179,8 +181,8 @@ class AgentServer(RunServer[LoopRun]):
         if self._sources:
             clocks.install()
         run = LoopRun(
-            request, plan, self.gate.seen_by(request.during_pause), self._known.mark_dirty,
-            sources=self._sources, ahead=self._ahead,
+            request, plan, self.gate.seen_by(request.during_pause), self._rollouts.mark_dirty,
+            sources=self._sources, write_ahead=self._write_ahead,
         )  # fmt: skip
         if plan.go_backs_left:
             # The successor must not inherit this run's context, or its loop's changes to the task.
@@ -195,25 +197,25 @@ class AgentServer(RunServer[LoopRun]):
         The swap is atomic, so no snapshot misses the rollout. The diverged run has sent nothing, so
         its successor takes its run number and responds to its caller.
         """
-        whole = run.journal
+        journal = run.journal
         run.scheduler.save_reads()
-        successor = self._new_run(request, run.plan.going_back(whole))
-        successor.journal.note_going_back(whole)
+        successor = self._new_run(request, run.plan.going_back(journal))
+        successor.journal.note_going_back(journal)
         successor.reply, run.reply = run.reply, successor.reply
         run.scheduler.superseded = True
-        self._succeeds(run, successor)
+        self._inherit_left_out(run, successor)
         self._launch(successor, run)
-        turns = len(whole.committed()), len(successor.journal.committed())
+        turns = len(journal.committed()), len(successor.journal.committed())
         log.info("%s goes back from turn %d to turn %d: %s", run.rollout_id, *turns, detail)
 
     async def _play(self, run: LoopRun) -> tuple[Any, str | None]:
         """Run the loop and return its result and error. An outage overrides its outcome (W50)."""
         result, error = await self._call_loop(run)
-        return result, outages.verdict(run.journal.record(), error)
+        return result, outages.rollout_error(run.journal.record(), error)
 
     async def _call_loop(self, run: LoopRun) -> tuple[Any, str | None]:
         """Call the loop, and return its result and error. Cancelling itself counts as an error."""
-        transport = self._transport_of(run, self._neighbours)
+        transport = self._new_transport(run, self._router)
         transport.records_requests = self._records_requests
         run.scheduler.transport = transport
         run.scheduler.adopt_this_task()
@@ -226,18 +228,18 @@ class AgentServer(RunServer[LoopRun]):
         except Exception as error:  # noqa: BLE001  # the loop is user code
             if not run.scheduler.over:
                 log_raised(log, f"the loop of {run.rollout_id}", error)
-            return None, outages.raised(error) or f"{type(error).__name__}: {error}"
+            return None, outages.outage_in(error) or f"{type(error).__name__}: {error}"
         finally:
             transport.calls.close()
 
-    def _transport_of(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
+    def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
         return JournalTransport(run, self.gate.seen_by(run.during_pause), router)
 
     # -- holds and saves -------------------------------------------------------------------------
 
     async def _precopy(self, message: wire.Precopy) -> wire.Report:
         """Wait for replays to finish first, so that they do not lengthen the pause."""
-        runs = map(self._known.entries.get, self._restless)
+        runs = map(self._rollouts.entries.get, self._maybe_active)
         replaying = [run for run in runs if isinstance(run, LoopRun) and run.is_replaying]
         end_s = now_s() + message.timeout_s / 3
         while replaying and not self.gate.closed and now_s() < end_s:
@@ -248,63 +250,63 @@ class AgentServer(RunServer[LoopRun]):
     async def _stop_clocks(self, message: wire.Control) -> wire.Report:
         """Stop the clocks of the parked runs until the current hold ends."""
         if self.gate.closed and self.gate.fence == message.fence:
-            runs = (run for run in self._known.entries.values() if isinstance(run, LoopRun))
-            self._detach(stand_still(self.gate, runs))
+            runs = (run for run in self._rollouts.entries.values() if isinstance(run, LoopRun))
+            self._detach(pause_clocks(self.gate, runs))
         return self.gate.status()
 
     # At the start of a pause, reset which runs count as left out or as parked.
     def begin(self) -> None:
         for run, calls in list(self._left_out.items()):
             # A run stays left out while the same call hangs, so only one save waits for it (H8).
-            if not self.gate.skips_stragglers or calls.isdisjoint(run.under_way):
+            if not self.gate.skips_stragglers or calls.isdisjoint(run.in_flight):
                 del self._left_out[run]
                 self._leave_out(run, left_out=False)
-        if self._at_model and not self.gate.holds_replies:
-            self._restless.update(dict.fromkeys(self._known.entries))
-            self._at_model = False
+        if self._parked_on_held_replies and not self.gate.holds_replies:
+            self._maybe_active.update(dict.fromkeys(self._rollouts.entries))
+            self._parked_on_held_replies = False
 
     # Return the ids of the rollouts that a save still has to wait for.
     def blockers(self) -> list[str]:
         if self.mode == "restart_only":
             return []  # no runs are saved, so none can block a save
-        return self._moving()
+        return self._unparked_rollouts()
 
     async def _drain(self, message: wire.Drain) -> wire.Report:
         """Drain, and report the stateless calls in flight, which a weight update needs to know."""
-        report, entries = await self.gate.drain(message), self._known.entries
-        runs = (entries.get(name) for name in self._restless)
+        report, entries = await self.gate.drain(message), self._rollouts.entries
+        runs = (entries.get(name) for name in self._maybe_active)
         calls = sum(isinstance(run, LoopRun) and run.waits_for_stateless_call for run in runs)
         return evolve(report, counts={weights.STATELESS_CALLS: calls}) if calls else report
 
-    def _moving(self) -> list[str]:
-        """Return the ids of the saveable runs that are not parked, and prune `_restless`."""
-        moving, replies_held = list[LoopRun](), self.gate.holds_replies
-        for name in list(self._restless):
-            run = self._known.entries.get(name)
+    def _unparked_rollouts(self) -> list[str]:
+        """Return the ids of the saveable runs that are not parked, and prune `_maybe_active`."""
+        unparked, replies_held = list[LoopRun](), self.gate.holds_replies
+        for name in list(self._maybe_active):
+            run = self._rollouts.entries.get(name)
             threaded = isinstance(run, LoopRun) and run.scheduler.jobs.any
             if threaded and self.gate.drained:
                 continue  # the drain found it parked, and its journal cannot change now (H5)
             if isinstance(run, LoopRun) and not run.parked(replies_held=replies_held):
-                moving.append(run)
+                unparked.append(run)
             elif isinstance(run, LoopRun) and run.waits_for_stateless_call:
-                run.stand_still_if_parked()  # it stays listed, since every hold must stop its clock
+                run.pause_clock_if_parked()  # it stays listed, since every hold must stop its clock
             elif not threaded:  # threads send no notification, so their runs stay listed
-                del self._restless[name]
-                self._at_model = self._at_model or replies_held
-        return sorted(run.rollout_id for run in moving if run.start_over_reason() is None)
+                del self._maybe_active[name]
+                self._parked_on_held_replies = self._parked_on_held_replies or replies_held
+        return sorted(run.rollout_id for run in unparked if run.start_over_reason() is None)
 
     # Stop waiting: hold back model replies, and leave busy runs out of the snapshot.
     def give_up(self) -> None:
         self.gate.hold_replies()  # this parks the runs that only wait for a model reply
         for rollout_id in self.blockers():
-            known = self._known.entries[rollout_id]
-            if isinstance(known, LoopRun):
-                self._leave_out(known, left_out=True)
+            state = self._rollouts.entries[rollout_id]
+            if isinstance(state, LoopRun):
+                self._leave_out(state, left_out=True)
                 # A model call can be parked, so it is no reason to leave the run out again.
-                places = known.under_way.items()
-                self._left_out[known] = {n for n, at in places if at not in (*PARKED_AT, MODEL)}
+                places = state.in_flight.items()
+                self._left_out[state] = {n for n, at in places if at not in (*PARKED_AT, MODEL)}
 
-    def _succeeds(self, run: LoopRun, successor: LoopRun) -> None:
+    def _inherit_left_out(self, run: LoopRun, successor: LoopRun) -> None:
         """Leave the successor out of the snapshot if the run that it replaces was left out."""
         if self._left_out.pop(run, None) is not None:
             successor.left_out, self._left_out[successor] = True, frozenset()
@@ -312,23 +314,27 @@ class AgentServer(RunServer[LoopRun]):
     def _leave_out(self, run: LoopRun, *, left_out: bool) -> None:
         """Set whether the run is left out of the snapshot that is being taken."""
         run.left_out = left_out
-        self._known.mark_dirty(run.rollout_id)
+        self._rollouts.mark_dirty(run.rollout_id)
 
     # Return the runs and results to save. Raises Refused if a run is still active.
     def export(self, _: wire.Commit) -> PartExport:
-        if self.mode != "restart_only" and (moving := self._moving()):
-            raise Refused(wire.BUSY, f"not parked: {', '.join(moving[:100])}")
+        if self.mode != "restart_only" and (unparked := self._unparked_rollouts()):
+            raise Refused(
+                wire.BUSY,
+                "Cannot save yet, because these rollouts have not paused: "
+                f"{', '.join(unparked[:100])}",
+            )
         self._part.refresh_changed()
         return self._part.export()
 
-    def _stands_still(self, rollout_id: str) -> bool:
+    def _is_idle(self, rollout_id: str) -> bool:
         """Return whether the rollout cannot change without its journal's version changing.
 
         That holds for an idle run, which changes nothing until it receives an event.
         """
-        known = self._known.entries.get(rollout_id)
-        return known is not None and (not isinstance(known, LoopRun) or known.scheduler.is_idle)
+        state = self._rollouts.entries.get(rollout_id)
+        return state is not None and (not isinstance(state, LoopRun) or state.scheduler.is_idle)
 
     # Read and validate this server's snapshot files, and return rollouts and a report.
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
-        return checked(read)
+        return read_part(read)

@@ -3,6 +3,9 @@
 The loop sees a plain `httpx.AsyncClient`. URLs such as `http://policy/...` and `http://tools/...`
 address the agent server's configured services by name. Clients that a loop creates itself are
 routed here too.
+
+A server's address can change with each restart, and a restored loop still sees the old one in
+replayed links and redirects. Calls to it go to the current address.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from attrs import evolve
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.calls import OutgoingCalls, response_of
-from quiesce.participants.gym.servers.agent.runs import LoopRun, error_of
+from quiesce.participants.gym.servers.agent.runs import LoopRun, rebuild_transport_error
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.context import CURRENT, JOB
@@ -29,25 +32,21 @@ from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpt
 from quiesce.participants.rollouts.journal import STEP, Address, Entry, Failure, ReplayMismatch
 from quiesce.participants.rollouts.reply import Reply
 
-# --------------------------------------------------------------------------------------------------
-# Redirects calls from a server's former addresses to its current one (W38).
-#
-# Addresses can change with each restart, and a restored loop still sees the old ones in replayed
-# links and redirects.
+# -- former addresses (W38) ------------------------------------------------------------------------
 
 
-class Addresses:
+class AddressResolver:
     """Resolves URLs to services for one run, and records their current addresses in its journal."""
 
     def __init__(self, run: LoopRun, router: ServiceRouter) -> None:
-        self._journal, self._neighbours = run.journal, router
-        before = self._in_run(run.run.attempt_index)
+        self._journal, self._router = run.journal, router
+        before = self._addresses_in_run(run.run.attempt_index)
         for service in router.services:
             base = router.urls[router.server_for(service, run.rollout_id)]
-            now = Address(service, run.run.attempt_index, *_of_base(base))
+            now = Address(service, run.run.attempt_index, *_base_fingerprint(base))
             if service not in before or before[service].digest != now.digest:
                 self._journal.note_address(now)
-        present = self._in_run(run.run.attempt_index)
+        present = self._addresses_in_run(run.run.attempt_index)
         self._earlier = [
             address
             for address in self._journal.addresses
@@ -56,17 +55,17 @@ class Addresses:
 
     def find(self, url: httpx.URL) -> tuple[str, bytes] | None:
         """Return a URL's service and route like `ServiceRouter.find`, also for a former address."""
-        now = self._neighbours.find(url)
-        if not self._earlier or url.host in self._neighbours.services:
+        now = self._router.find(url)
+        if not self._earlier or url.host in self._router.services:
             return now
         routes = {a.service: route for a in self._earlier if (route := _route(url, a)) is not None}
         routes.update([now] if now else [])
-        meant = self._meant(url) if len(routes) > 1 else None
-        if meant in routes:
-            return meant, routes[meant]
+        service = self._resolve_ambiguous(url) if len(routes) > 1 else None
+        if service in routes:
+            return service, routes[service]
         return now or next(iter(routes.items()), None)
 
-    def _meant(self, url: httpx.URL) -> str | None:
+    def _resolve_ambiguous(self, url: httpx.URL) -> str | None:
         """Choose the service for an address that more than one service has had.
 
         A replayed call goes where it went before. A new call goes to the service that had the
@@ -76,18 +75,18 @@ class Addresses:
         if journal.unreplayed:
             return journal.entry(journal.issued + 1).server
         for entry in map(journal.entry, range(journal.issued, 0, -1)):
-            if _names(entry, url.netloc):
-                then = self._in_run(entry.attempt_index).values()
+            if _mentions_address(entry, url.netloc):
+                then = self._addresses_in_run(entry.attempt_index).values()
                 return next((a.service for a in then if _route(url, a) is not None), None)
         return None
 
-    def _in_run(self, attempt_index: int) -> dict[str, Address]:
+    def _addresses_in_run(self, attempt_index: int) -> dict[str, Address]:
         """Return the address that each service had in the run with this index."""
         return {a.service: a for a in self._journal.addresses if a.attempt_index <= attempt_index}
 
 
 @functools.cache
-def _of_base(base: httpx.URL) -> tuple[int, str]:
+def _base_fingerprint(base: httpx.URL) -> tuple[int, str]:
     """Return the length of a base URL's path, and the digest of the URL."""
     length = len(base.raw_path.rstrip(b"/"))
     return length, _digest(base, length)
@@ -106,7 +105,7 @@ def _route(url: httpx.URL, address: Address) -> bytes | None:
     return route if is_there else None
 
 
-def _names(entry: Entry, netloc: bytes) -> bool:
+def _mentions_address(entry: Entry, netloc: bytes) -> bool:
     """Return whether the reply of a tool or step mentions this host and port.
 
     Model replies do not count, because a model only repeats addresses from any earlier run.
@@ -117,11 +116,10 @@ def _names(entry: Entry, netloc: bytes) -> bool:
     return netloc in reply.body or any(netloc.decode() in value for _, value in reply.headers)
 
 
-# --------------------------------------------------------------------------------------------------
-# Makes a server's cookies valid for a loop that calls it as `http://NAME` (W55).
+# -- cookies for `http://NAME` (W55) ---------------------------------------------------------------
 
 
-def for_service_name(reply: Reply, base: httpx.URL) -> Reply:
+def _rewrite_cookies(reply: Reply, base: httpx.URL) -> Reply:
     """Remove from each cookie what ties it to the server's real address, `base`.
 
     The loop's client would otherwise reject the cookie, or never send it back.
@@ -130,27 +128,26 @@ def for_service_name(reply: Reply, base: httpx.URL) -> Reply:
         return reply
     prefix = base.raw_path.decode("latin-1").rstrip("/")
     headers = (
-        (name, _rewritten(value, prefix) if name == "set-cookie" else value)
+        (name, _rewrite_cookie(value, prefix) if name == "set-cookie" else value)
         for name, value in reply.headers
     )
     return evolve(reply, headers=tuple(headers))
 
 
-def _rewritten(cookie: str, prefix: str) -> str:
+def _rewrite_cookie(cookie: str, prefix: str) -> str:
     """Return the cookie without Domain and Secure, and with `prefix` removed from its Path."""
     pair, *attributes = cookie.split(";")
-    kept = [pair]
+    parts = [pair]
     for attribute in attributes:
         name, _, value = (part.strip() for part in attribute.partition("="))
         if name.lower() == "path" and prefix and f"{value}/".startswith(f"{prefix}/"):
-            kept.append(f" Path={value.removeprefix(prefix) or '/'}")
+            parts.append(f" Path={value.removeprefix(prefix) or '/'}")
         elif name.lower() not in ("domain", "secure"):
-            kept.append(attribute)
-    return ";".join(kept)
+            parts.append(attribute)
+    return ";".join(parts)
 
 
-# --------------------------------------------------------------------------------------------------
-# The httpx transport that records and replays all calls of an agent loop.
+# -- the transport ---------------------------------------------------------------------------------
 
 
 class JournalTransport(httpx.AsyncBaseTransport):
@@ -159,8 +156,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
     records_requests = True
 
     def __init__(self, run: LoopRun, gate: GateView, router: ServiceRouter) -> None:
-        self._run, self._neighbours = run, router
-        self._addresses = Addresses(run, router)
+        self._run, self._router = run, router
+        self._addresses = AddressResolver(run, router)
         self._bodies, self._digests = Patcher(), BodyDigests()
         self.calls = OutgoingCalls(run, gate, router)
 
@@ -182,21 +179,21 @@ class JournalTransport(httpx.AsyncBaseTransport):
         body = await request.aread()
         control_messages.check(request)
         server, route = self._find(request)
-        if server == self._neighbours.itself:
-            return await self._neighbours.transports[server].handle_async_request(request)
+        if server == self._router.itself:
+            return await self._router.transports[server].handle_async_request(request)
         try:
-            url = self._neighbours.url_for(server, self._run.rollout_id, route)
+            url = self._router.url_for(server, self._run.rollout_id, route)
         except Refused as refusal:
             raise httpx.ConnectError(f"{server}: {refusal.detail}", request=request) from None
         entry = self._issue(server, route, request, body)
-        self.calls.remember(entry, url, request, body)
+        self.calls.store_request(entry, url, request, body)
         begin = functools.partial(self.calls.begin, entry, url, request, body)
         outcome = await self._outcome_of(entry, begin)
         if isinstance(outcome, Failure):
-            raise error_of(outcome.kind, outcome.message, request)
+            raise rebuild_transport_error(outcome.kind, outcome.message, request)
         if request.url.host == server:  # addressed by service name, not by real address
-            outcome = for_service_name(
-                outcome, self._neighbours.url_for(server, self._run.rollout_id, b"/")
+            outcome = _rewrite_cookies(
+                outcome, self._router.url_for(server, self._run.rollout_id, b"/")
             )
         return response_of(outcome)
 
@@ -206,7 +203,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
             raise httpx.TransportError(str(self._run.refusal), request=request)
         found = self._addresses.find(request.url)
         if found is None:
-            known = ", ".join(self._neighbours.services)
+            known = ", ".join(self._router.services)
             raise httpx.ConnectError(
                 f"no server {request.url.host!r} here (known: {known})", request=request
             )
@@ -219,7 +216,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
                 "makes a call from a task or thread that it did not start"
             )
         self._run.scheduler.skip_missing_jobs()
-        model, path = server == self._neighbours.policy, route.decode("ascii")
+        model, path = server == self._router.policy, route.decode("ascii")
         journal = self._run.journal
         expected = journal.entry(journal.issued + 1).digest if journal.unreplayed else ""
         digest, patch = self._digests.digest(body, expected), self._patch_of(body)

@@ -11,13 +11,13 @@ import httpx
 
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.servers.program.budget import OwnLimits
-from quiesce.participants.gym.servers.program.commands import Commands
+from quiesce.participants.gym.servers.program.commands import ShellCommands
 from quiesce.participants.gym.servers.program.history_guard import HistoryGuard
 from quiesce.participants.gym.servers.program.recorded_history import RecordedHistory, ResumeMethod
 from quiesce.participants.gym.servers.program.runs import STARTING, ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import Saver, ServerContext
-from quiesce.participants.gym.servers.runs.calls import Calls, Outcome
-from quiesce.participants.gym.servers.runs.outages import failure_of, is_unsupported
+from quiesce.participants.gym.servers.runs.calls import CallSender, Outcome
+from quiesce.participants.gym.servers.runs.outages import describe_failure, is_unsupported
 from quiesce.participants.gym.servers.runs.rollout_states import GATE
 from quiesce.participants.rollouts.journal import Entry, ReplayMismatch
 from quiesce.participants.rollouts.model_apis.requests import Request
@@ -33,7 +33,7 @@ class ProgramAttempt:
     """One start of a program in a new sandbox. A run has one for each attempt to resume it.
 
     Args:
-        way: How the program gets back to the run's save point, or None to start from the image.
+        method: How the program gets back to the run's save point, or None to start from the image.
 
     Attributes:
         name: The name of its sandbox.
@@ -44,30 +44,32 @@ class ProgramAttempt:
     def __init__(
         self,
         run: ProgramRun,
-        way: ResumeMethod | None,
-        setting: ServerContext,
+        method: ResumeMethod | None,
+        context: ServerContext,
         contents: Contents,
-        own: OwnLimits,
+        own_limits: OwnLimits,
     ) -> None:
         self.name = f"{run.rollout_id[:40]}-{secrets.token_hex(6)}"
-        self.run, self._way, self._setting, self._point = run, way, setting, run.saved.point
-        self.saver = Saver(run, self.name, setting, contents)
+        self.run, self._method, self._context, self._point = run, method, context, run.saved.point
+        self.saver = Saver(run, self.name, context, contents)
         self.budget, self.lost_calls = self.saver.budget, self.saver.lost_calls
-        self.patterns, self._own_limits = setting.patterns, own
+        self.patterns, self._own_limits = context.patterns, own_limits
         self.mismatch: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.live = asyncio.Event()  # set once the program is at or past its save point
-        self._calls = Calls(run, self.saver.gate, setting.router)
-        self._steps = self._point.steps if self._point and way == "replay" else None
-        self._step, self._putting = 0, asyncio.Lock()
-        self._memory = HistoryGuard(run.journal, run.restored, same_files=self._steps is not None)
+        self._calls = CallSender(run, self.saver.gate, context.router)
+        self._steps = self._point.steps if self._point and method == "replay" else None
+        self._step, self._files_lock = 0, asyncio.Lock()
+        self._history_guard = HistoryGuard(
+            run.journal, run.restored, same_files=self._steps is not None
+        )
         self._open_calls = () if self._point is None else self._point.open_calls
-        self.past = RecordedHistory(run.journal, run.saved.record().entries, self._open_calls)
-        self.commands = Commands(run, self.saver, self.past, self.live)
+        self.recorded = RecordedHistory(run.journal, run.saved.record().entries, self._open_calls)
+        self.commands = ShellCommands(run, self.saver, self.recorded, self.live)
         # The saved calls that the program hung up on, by `Request.end`.
-        self._unheard: dict[str, Entry] = {}
-        self._arriving: asyncio.Task[None] | None = None
+        self._abandoned: dict[str, Entry] = {}
+        self._finishing_replay: asyncio.Task[None] | None = None
         run.stopwatch.reset(0.0 if self._point is None else self._point.active_s)
-        if way is None:
+        if method is None:
             self.live.set()
 
     @property
@@ -89,7 +91,7 @@ class ProgramAttempt:
 
     def tasks(self) -> list[asyncio.Task[None]]:
         """Return the background tasks that restore or copy the program's files."""
-        return [task for task in (self._arriving, self.run.copying) if task is not None]
+        return [task for task in (self._finishing_replay, self.run.copying) if task is not None]
 
     async def call(
         self, request: Request, target: bytes, headers: Mapping[str, str], body: bytes
@@ -100,12 +102,14 @@ class ProgramAttempt:
         Refused if the rollout has to start over.
         """
         self.commands.in_setup = False
-        if unknown := self.saver.conversations.asked(request):
-            self.bypassed(f"its history has {unknown} replies that the door did not give")
+        if unknown := self.saver.conversations.record_request(request):
+            self.warn_of_bypass(
+                f"its history has {unknown} replies that did not come through quiesce"
+            )
         lost, stopwatch = self.lost_calls, self.run.stopwatch
         sequence, began_s, stopped_s = lost.begin(request), now_s(), stopwatch.stopped_s
         try:
-            outcome = lost.deferred(request) or await self._recorded(request)
+            outcome = lost.deferred(request) or await self._recorded_outcome(request)
             outcome = outcome or await self._generate(request, target, headers, body)
         except asyncio.CancelledError:
             if not self.budget.reached:  # after a limit, the rollout is over and needs no reply
@@ -113,117 +117,130 @@ class ProgramAttempt:
                 lost.hung_up(request, sequence, now_s() - began_s, held=held)
             raise
         if isinstance(outcome, Reply):
-            self.saver.conversations.answered(request, outcome)
-        if failure := failure_of(outcome, model=True):
+            self.saver.conversations.record_reply(request, outcome)
+        if failure := describe_failure(outcome, model=True):
             lost.failed(request, failure, unsupported=is_unsupported(outcome))
         else:
-            lost.answered(request, sequence)
+            lost.record_reply(request, sequence)
         return outcome
 
     def check_own_limits(self) -> None:
         """Raise ReplayMismatch if a restore has let the program exceed its own limit (P16)."""
         own, advice = self._own_limits, "which the restore has reset. Set the server's"
-        if self._way == "handoff" and self.budget.turns > own.turns:
+        if self._method == "handoff" and self.budget.turns > own.turns:
             raise ReplayMismatch(
-                f"it exceeds its own limit of {own.turns} turns, {advice} max_turns"
+                f"the program exceeds its own limit of {own.turns} turns, {advice} max_turns"
             )
-        if self._way is not None and self.run.stopwatch.active_s > own.timeout_s:
-            raise ReplayMismatch(f"it exceeds `timeout {own.timeout_s:g}`, {advice} max_active_s")
+        if self._method is not None and self.run.stopwatch.active_s > own.timeout_s:
+            raise ReplayMismatch(
+                f"the program exceeds `timeout {own.timeout_s:g}`, {advice} max_active_s"
+            )
 
-    def to_policy(
+    def policy_request(
         self, method: str, target: bytes, headers: Mapping[str, str], body: bytes
     ) -> httpx.Request:
         """Build a request to this rollout's policy server. `target` is the path and query."""
-        router = self._setting.router
+        router = self._context.router
         url = router.url_for(router.policy, self.run.rollout_id, target)
         return httpx.Request(method, url, headers=headers, content=body)
 
-    def bypassed(self, sign: str) -> None:
+    def warn_of_bypass(self, evidence: str) -> None:
         """Warn once that the program seems to call a model without using the gateway (P13)."""
-        what = "Calls past the URL are neither captured nor saved"
-        if self.run.warn("bypass", f"the program seems to ask another model: {sign}. {what}"):
-            self._setting.counts["bypassed"] += 1
+        what = "Only calls to the URL in OPENAI_BASE_URL or ANTHROPIC_BASE_URL are saved"
+        if self.run.warn("bypass", f"the program seems to ask another model: {evidence}. {what}"):
+            self._context.counts["bypassed"] += 1
 
     # -- recorded calls ------------------------------------------------------------------------
 
-    async def _recorded(self, request: Request) -> Outcome | None:
+    async def _recorded_outcome(self, request: Request) -> Outcome | None:
         """Return the recorded outcome, or None if the request must go to the model."""
-        if self._way == "handoff" and (side_call := self.past.side_call(request)):
+        if self._method == "handoff" and (side_call := self.recorded.side_call(request)):
             return side_call.outcome
-        entry = self._unheard.pop(request.end, None)
-        if entry is None and self.past.left and (entry := self._claim(request)) is None:
+        entry = self._abandoned.pop(request.end, None)
+        if entry is None and self.recorded.left and (entry := self._claim(request)) is None:
             return None
         try:
             if entry is None or entry.number in self._open_calls:
                 await self.live.wait()
             else:
-                await self.put_step(entry.number)
+                await self.restore_turn_files(entry.number)
         except asyncio.CancelledError:
-            self._unheard |= {} if entry is None else {request.end: entry}
+            self._abandoned |= {} if entry is None else {request.end: entry}
             raise
         return None if entry is None else entry.outcome
 
     def _claim(self, request: Request) -> Entry | None:
         """Match the request to a saved call. At an open call, begin restoring the save point."""
-        entry = (self.past.replay if self._way == "replay" else self.past.hand_off)(request)
+        entry = (self.recorded.replay if self._method == "replay" else self.recorded.hand_off)(
+            request
+        )
         if entry is not None:
-            self._memory.recalled(request, entry.number)
-            if self._way == "handoff":
-                self._memory.hand_off()
-            if self._arriving is not None:
-                self._arriving.cancel()
-            if self._arriving is not None or entry.number in self._open_calls:
-                self._arriving = asyncio.create_task(self._arrive())
+            self._history_guard.record_match(request, entry.number)
+            if self._method == "handoff":
+                self._history_guard.hand_off()
+            if self._finishing_replay is not None:
+                self._finishing_replay.cancel()
+            if self._finishing_replay is not None or entry.number in self._open_calls:
+                self._finishing_replay = asyncio.create_task(self._finish_replay())
         return entry
 
-    async def put_step(self, number: int) -> None:
+    async def restore_turn_files(self, number: int) -> None:
         """Restore the files as they were at this saved call, if they changed there (P20)."""
-        async with self._putting:
+        async with self._files_lock:
             if self._steps is None or number <= self._step or number not in self._steps.states:
                 return
             self._step, contents = number, self.saver.contents
             try:
                 state = self._steps.state(number, contents)
-                await self._setting.sandbox.put(self.name, state, contents)
+                await self._context.sandbox.put(self.name, state, contents)
             except Exception as error:  # noqa: BLE001  the sandbox is user code
                 # Only the files at the save point must be right. `HistoryGuard` catches the rest.
-                self._memory.same_files = False
-                log.info("%s is replayed on the files of another turn: %s", self.name, error)
+                self._history_guard.same_files = False
+                log.info(
+                    "Could not restore one turn's files in sandbox %s (%s). The replay continues "
+                    "without them.",
+                    self.name,
+                    error,
+                )
 
-    async def _arrive(self) -> None:
+    async def _finish_replay(self) -> None:
         """Wait for the remaining saved calls, then restore the save point's files.
 
         This runs once a conversation waits at its open call. It is cancelled and started again each
         time another saved call arrives.
         """
-        if self.past.left:
-            await asyncio.sleep(NESTED_PATIENCE_S if self.past.may_be_over else PATIENCE_S)
-            if not self.past.may_be_over:
-                self.diverge(f"it waits, and has not made {self.past.left[0].call} again")
+        if self.recorded.left:
+            await asyncio.sleep(NESTED_PATIENCE_S if self.recorded.may_be_over else PATIENCE_S)
+            if not self.recorded.may_be_over:
+                missing = self.recorded.left[0].call
+                self.diverge(f"the program is waiting, but has not repeated {missing}")
                 return
-            self.past.left.clear()
-        await self._put()
+            self.recorded.left.clear()
+        await self._restore_save_point()
 
-    async def _put(self) -> None:
+    async def _restore_save_point(self) -> None:
         """Restore the save point's files, and let the program continue (P9).
 
         The program's built-in tools ran again in the replay, and may have changed files twice.
         """
         assert self._point is not None
         try:
-            async with self._putting:
+            async with self._files_lock:
                 self._steps = None
-                await self._setting.sandbox.put(self.name, self._point.state, self.saver.contents)
+                await self._context.sandbox.put(self.name, self._point.state, self.saver.contents)
         except Exception as error:  # noqa: BLE001  the sandbox is user code
-            self.diverge(f"its files cannot be put back: {error}")
+            self.diverge(f"the program's files could not be restored ({error})")
             return
-        talk = self.run.journal
-        talk.replayed_turns = len(self.run.saved.journal.committed())
-        if self._way == "handoff":
-            talk.note_resumption("handed_off")
-        self._setting.counts[f"by_{self._way}"] += 1
+        journal = self.run.journal
+        journal.replayed_turns = len(self.run.saved.journal.committed())
+        if self._method == "handoff":
+            journal.note_resumption("handed_off")
+        self._context.counts[f"by_{self._method}"] += 1
         log.info(
-            "%s goes on after turn %d by %s", self.run.rollout_id, talk.replayed_turns, self._way
+            "%s resumes after turn %d by %s",
+            self.run.rollout_id,
+            journal.replayed_turns,
+            self._method,
         )
         self.run.stopwatch.set(STARTING, stopped=False)
         self.live.set()
@@ -238,24 +255,26 @@ class ProgramAttempt:
         outcome = None
         try:
             self.check_own_limits()
-            seen = self._memory.corrected(request)
+            seen = self._history_guard.corrected(request)
             body = body if seen is request else json.dumps(seen.body).encode()
-            policy, nested = self._setting.router.policy, bool(self.saver.commands)
+            policy, nested = self._context.router.policy, bool(self.saver.commands)
             entry = self.run.journal.add_model_call(policy, seen, nested=nested)
-            self._memory.sent(request, entry.number)
-            outcome = await self._ask(entry, self.to_policy("POST", target, headers, body))
+            self._history_guard.sent(request, entry.number)
+            outcome = await self._send_and_save(
+                entry, self.policy_request("POST", target, headers, body)
+            )
         finally:
             self.budget.release(outcome)
         return outcome
 
-    async def _ask(self, entry: Entry, outgoing: httpx.Request) -> Outcome:
+    async def _send_and_save(self, entry: Entry, outgoing: httpx.Request) -> Outcome:
         """Send a call to the model, and take a save point while it generates."""
         run, saver, gate = self.run, self.saver, self.saver.gate
         saver.calls.add(entry.number)
         if self.live.is_set():
             saver.begin()
         try:
-            outcome, row = await self._calls.ask_model(entry, outgoing)
+            outcome, row = await self._calls.call_model(entry, outgoing)
             run.move(entry.number, GATE)  # count as parked, so that no save waits for a copy (P1)
             gate.wake_drain()
             await run.until_copied()  # the program must wait until the copy is complete (P2)
@@ -270,6 +289,6 @@ class ProgramAttempt:
             saver.calls.discard(entry.number)
             run.leave(entry.number)
             gate.wake_drain()
-        run.answered(entry.number)
-        saver.tell_if_behind()
+        run.save_reply(entry.number)
+        saver.warn_if_behind()
         return outcome

@@ -61,8 +61,8 @@ class OwnLimits:
         variables = (f"{name}={value}" for name, value in line.env.items())
         text = " ".join([*line.command, *variables, *line.files.values()])
         turns = math.inf
-        for name, given in _OWN_TURNS.findall(text):
-            value = str(task.get(given.strip("{}"), given))
+        for name, written in _OWN_TURNS.findall(text):
+            value = str(task.get(written.strip("{}"), written))
             if value.isdecimal() and int(value):  # 0 means no limit
                 # OpenCode changes its request in the last of its steps.
                 turns = min(turns, int(value) - (name.lower() in ('"steps', "maxsteps")))
@@ -138,8 +138,8 @@ class Budget:
                 tokens = math.ceil(len(replies.text_in(outcome)) / CHARS_PER_TOKEN)
                 self._run.warn(
                     "usage",
-                    "its replies report no usage, so max_tokens counts an estimate. Have the "
-                    "program set stream_options.include_usage",
+                    "the model's replies report no usage, so max_tokens counts an estimate. Have "
+                    "the program set stream_options.include_usage",
                 )
             self._tokens += tokens
 

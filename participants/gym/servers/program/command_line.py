@@ -1,4 +1,4 @@
-"""A program's arguments, environment variables and files, with placeholders for task fields."""
+"""A program's arguments, environment variables and files, and patterns for its shell commands."""
 
 from __future__ import annotations
 
@@ -88,10 +88,6 @@ class CommandLine:
         )
 
 
-# --------------------------------------------------------------------------------------------------
-# The user's regular expressions that help to replay a program's shell commands.
-
-
 @frozen
 class CommandPatterns:
     """The compiled `random_names` and `helper_commands` arguments of `ProgramServer`.
@@ -124,10 +120,10 @@ class CommandPatterns:
         return flags + separator + command
 
 
-def _compiled(argument: str, given: str | Sequence[str]) -> list[re.Pattern[bytes]]:
+def _compiled(argument: str, texts: str | Sequence[str]) -> list[re.Pattern[bytes]]:
     """Compile the patterns of the option `argument`. Raises ValueError for a bad one."""
     patterns = []
-    for text in [given] if isinstance(given, str) else given:
+    for text in [texts] if isinstance(texts, str) else texts:
         try:
             patterns.append(re.compile(text.encode()))
         except (re.error, AttributeError) as error:

@@ -35,7 +35,7 @@ from quiesce.participants.gym.servers.http.asgi import (
 from quiesce.participants.gym.servers.program import commands
 from quiesce.participants.gym.servers.program.attempt import ProgramAttempt
 from quiesce.participants.gym.servers.program.budget import LimitReached
-from quiesce.participants.gym.servers.runs.outages import failure_of
+from quiesce.participants.gym.servers.runs.outages import describe_failure
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.rollouts.journal import ReplayMismatch
 from quiesce.participants.rollouts.json_values import json_of
@@ -43,12 +43,20 @@ from quiesce.participants.rollouts.model_apis import PATHS, UNKNOWN, api_of, mes
 from quiesce.participants.rollouts.model_apis.requests import Request
 from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, parse_unsigned, reply_headers
 
-# --------------------------------------------------------------------------------------------------
-# Keeps a program's connection alive while its model call takes long (P19).
-
-
 INTERVAL_S = 10.0
 LATEST_START_S = 200.0  # Node and Bun wait 300 s for a response, whatever the client's timeout is
+
+MAX_REQUESTS = 128  # concurrent requests per program
+_PLAIN_PATH = re.compile(r"(/[\w-][\w.:-]*)+/?", re.ASCII)
+# An allowlist, because a model server also has routes that change its weights, for example.
+_HARMLESS = re.compile(
+    r"GET (/v1)?/models(/.+)?|POST .*/(count_tokens|input_tokens|tokenize|detokenize)"
+)
+_RUNNING = re.compile(r"/commands/([0-9a-f]{64})/((?:[0-9a-f]{2})*)")
+_FORWARDED = re.compile("content-type|accept|authorization|(x-)?api-key|(anthropic|openai)-.*")
+_STATUS = {"record": 201, "setup": 202, "unrecorded": 204}
+
+# -- keep-alives for slow model calls (P19) --------------------------------------------------------
 
 
 class KeepAlive:
@@ -112,26 +120,14 @@ def _filler(request: Request, headers: Mapping[str, str]) -> tuple[bytes, bytes]
     return b"text/event-stream", filler
 
 
-# --------------------------------------------------------------------------------------------------
-# The gateway, which is the only part of quiesce that a sandbox can reach (P10).
-
-
-MAX_REQUESTS = 128  # concurrent requests per program
-_PLAIN_PATH = re.compile(r"(/[\w-][\w.:-]*)+/?", re.ASCII)
-# An allowlist, because a model server also has routes that change its weights, for example.
-_HARMLESS = re.compile(
-    r"GET (/v1)?/models(/.+)?|POST .*/(count_tokens|input_tokens|tokenize|detokenize)"
-)
-_RUNNING = re.compile(r"/commands/([0-9a-f]{64})/((?:[0-9a-f]{2})*)")
-_FORWARDED = re.compile("content-type|accept|authorization|(x-)?api-key|(anthropic|openai)-.*")
-_STATUS = {"record": 201, "setup": 202, "unrecorded": 204}
+# -- the gateway -----------------------------------------------------------------------------------
 
 
 @define
-class _Guest:
+class _Client:
     """A program that may use the gateway, and its requests in flight."""
 
-    life: ProgramAttempt
+    attempt: ProgramAttempt
     requests: set[asyncio.Task[Response]] = field(factory=set)
 
 
@@ -139,19 +135,19 @@ class SandboxGateway:
     """The gateway's ASGI app."""
 
     def __init__(self, router: ServiceRouter) -> None:
-        self._neighbours = router
-        self._guests: dict[str, _Guest] = {}
+        self._router = router
+        self._clients: dict[str, _Client] = {}
 
     @contextlib.asynccontextmanager
-    async def opened(self, life: ProgramAttempt) -> AsyncIterator[str]:
+    async def opened(self, attempt: ProgramAttempt) -> AsyncIterator[str]:
         """Admit a program and yield its key. On exit, cancel its requests and background tasks."""
         key = secrets.token_hex(16)
-        self._guests[key] = guest = _Guest(life)
+        self._clients[key] = client = _Client(attempt)
         try:
             yield key
         finally:
-            del self._guests[key]
-            tasks = [*guest.requests, *life.tasks()]
+            del self._clients[key]
+            tasks = [*client.requests, *attempt.tasks()]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -161,51 +157,55 @@ class SandboxGateway:
             await send({"type": "websocket.close"})
             return
         keep_alive = KeepAlive(send)
-        response = await handle_errors(self._answer(Incoming(scope, receive), keep_alive))
+        response = await handle_errors(self._dispatch(Incoming(scope, receive), keep_alive))
         await keep_alive.finish(response, scope, receive)
 
-    async def _answer(self, incoming: Incoming, keep_alive: KeepAlive) -> Response:
+    async def _dispatch(self, incoming: Incoming, keep_alive: KeepAlive) -> Response:
         """Find the program by the key in the URL, and serve its request in a cancellable task."""
         key, _, path = incoming.scope["path"].removeprefix("/").partition("/")
-        guest = self._guests.get(key)
-        if guest is None:
-            raise Refused(wire.UNAUTHORIZED, "this URL belongs to no program that runs here")
-        if len(guest.requests) >= MAX_REQUESTS:
-            raise Refused(wire.BUSY, f"this program has {MAX_REQUESTS} requests under way")
-        task = asyncio.create_task(self._serve(guest.life, f"/{path}", incoming, keep_alive))
-        guest.requests.add(task)
-        task.add_done_callback(guest.requests.discard)
+        client = self._clients.get(key)
+        if client is None:
+            raise Refused(
+                wire.UNAUTHORIZED, "The key in this URL does not belong to a running program."
+            )
+        if len(client.requests) >= MAX_REQUESTS:
+            raise Refused(
+                wire.BUSY, f"This program is at its limit of {MAX_REQUESTS} concurrent requests."
+            )
+        task = asyncio.create_task(self._serve(client.attempt, f"/{path}", incoming, keep_alive))
+        client.requests.add(task)
+        task.add_done_callback(client.requests.discard)
         await asyncio.wait([task])
         if task.cancelled():
-            raise Refused(wire.STALE_ATTEMPT, "this run is over")
+            raise Refused(wire.STALE_ATTEMPT, "The program's run has ended.")
         return task.result()
 
     async def _serve(
-        self, life: ProgramAttempt, path: str, incoming: Incoming, keep_alive: KeepAlive
+        self, attempt: ProgramAttempt, path: str, incoming: Incoming, keep_alive: KeepAlive
     ) -> Response:
         """Serve a shell report or a model call. A replay mismatch never gets a response."""
         try:
             if incoming.method == "POST" and path.startswith("/commands"):
-                return await _command(life, path, incoming)
-            return await self._model(life, path, incoming, keep_alive)
+                return await _serve_command(attempt, path, incoming)
+            return await self._serve_model_call(attempt, path, incoming, keep_alive)
         except LimitReached as limit:
             # Use 403, because clients retry 409, 429 and 5xx, and some retry 400.
             error = {"type": "permission_error", "code": "limit_reached", "message": str(limit)}
             return json_response({"type": "error", "error": error}, httpx.codes.FORBIDDEN)
         except ReplayMismatch as mismatch:
-            life.diverge(str(mismatch))
+            attempt.diverge(str(mismatch))
             # Never respond, because the program would act on the response before it is stopped.
             await asyncio.Event().wait()
             raise
 
-    async def _model(
-        self, life: ProgramAttempt, path: str, incoming: Incoming, keep_alive: KeepAlive
+    async def _serve_model_call(
+        self, attempt: ProgramAttempt, path: str, incoming: Incoming, keep_alive: KeepAlive
     ) -> Response:
         """Serve a program's request to the model API, and refuse routes that are not allowed."""
         method, query = incoming.method, incoming.scope["query_string"]
         generates = method == "POST" and api_of(path) is not UNKNOWN
-        known = generates or _HARMLESS.fullmatch(f"{method} {path}")
-        if not known or not _PLAIN_PATH.fullmatch(path) or asgi.is_control(path.encode()):
+        allowed = generates or _HARMLESS.fullmatch(f"{method} {path}")
+        if not allowed or not _PLAIN_PATH.fullmatch(path) or asgi.is_control(path.encode()):
             why = f"a program may call {PATHS}, list models and count tokens"
             raise Refused(wire.NO_ROUTE, f"there is no {method} {path[:200]} here: {why}")
         target = path.encode() + (b"?" + query if re.fullmatch(rb"[\w=&.-]+", query) else b"")
@@ -216,50 +216,62 @@ class SandboxGateway:
         } | UNCOMPRESSED
         body = await read_body(incoming, limits.CALL_BYTES)
         if not generates:
-            return await self._pass_on(life, life.to_policy(method, target, headers, body))
-        request = await offload_if_long(body, lambda: _request(path, body))
-        beating = asyncio.create_task(keep_alive.run(request, incoming.headers))
+            return await self._forward(
+                attempt, attempt.policy_request(method, target, headers, body)
+            )
+        request = await offload_if_long(body, lambda: _parse_request(path, body))
+        keeping_alive = asyncio.create_task(keep_alive.run(request, incoming.headers))
         try:
-            outcome = await _while_heard(incoming, life.call(request, target, headers, body))
+            outcome = await _until_disconnect(
+                incoming, attempt.call(request, target, headers, body)
+            )
         finally:
-            beating.cancel()
+            keeping_alive.cancel()
         if isinstance(outcome, Reply):
-            if keep_alive.begun and not outcome.good and not failure_of(outcome, model=True):
-                life.lost_calls.defer(request, outcome)
-            return _response(outcome)
-        return error_response(Refused(wire.UNREACHABLE, f"the policy server: {outcome.kind}"))
+            if keep_alive.begun and not outcome.good and not describe_failure(outcome, model=True):
+                attempt.lost_calls.defer(request, outcome)
+            return _asgi_response(outcome)
+        return error_response(
+            Refused(wire.UNREACHABLE, f"Could not reach the policy server ({outcome.kind}).")
+        )
 
-    async def _pass_on(self, life: ProgramAttempt, request: httpx.Request) -> Response:
+    async def _forward(self, attempt: ProgramAttempt, request: httpx.Request) -> Response:
         """Forward a call that generates nothing. It is not recorded, so no hold delays it (H7)."""
-        server = self._neighbours.server_for(self._neighbours.policy, life.run.rollout_id)
+        server = self._router.server_for(self._router.policy, attempt.run.rollout_id)
         try:
-            answer = await self._neighbours.transports[server].handle_async_request(request)
+            answer = await self._router.transports[server].handle_async_request(request)
             async with contextlib.aclosing(answer):
                 body = await answer.aread()
         except httpx.TransportError as error:
-            raise Refused(wire.UNREACHABLE, f"the policy server: {type(error).__name__}") from None
-        return _response(Reply(answer.status_code, reply_headers(answer.headers.raw), body))
+            raise Refused(
+                wire.UNREACHABLE, f"Could not reach the policy server ({type(error).__name__})."
+            ) from None
+        return _asgi_response(Reply(answer.status_code, reply_headers(answer.headers.raw), body))
 
 
-async def _command(life: ProgramAttempt, path: str, incoming: Incoming) -> Response:
+async def _serve_command(attempt: ProgramAttempt, path: str, incoming: Incoming) -> Response:
     """Serve the shell stand-in, which first asks how to run a command and then streams output."""
     if path == "/commands":
         arguments = await read_body(incoming, limits.CALL_BYTES)
-        if life.patterns.is_helper(arguments):
+        if attempt.patterns.is_helper(arguments):
             return Response(status_code=_STATUS["unrecorded"])
-        arguments = life.patterns.without_random_names(arguments)
-        verdict = await life.commands.decide(arguments)
-        if isinstance(verdict, bytes):
+        arguments = attempt.patterns.without_random_names(arguments)
+        mode = await attempt.commands.decide(arguments)
+        if isinstance(mode, bytes):
             # If this was the last command of its turn, restore the files as the turn left them.
-            await life.put_step(life.past.last_command + 1)
-            return Response(verdict)
-        name = commands.shown(arguments).encode().hex()
-        route = "" if verdict == "unrecorded" else f"{path}/{commands.digest_of(arguments)}/{name}"
-        return Response(route, _STATUS[verdict])
-    if (running := _RUNNING.fullmatch(path)) is None or not life.commands.has_room:
-        raise Refused(wire.NO_ROUTE, "no such command")
-    name = bytes.fromhex(running[2]).decode(errors="replace")[: commands.SHOWN]
-    await life.commands.record(running[1], name, _frames(incoming))
+            await attempt.restore_turn_files(attempt.recorded.last_command + 1)
+            return Response(mode)
+        name = commands.command_excerpt(arguments).encode().hex()
+        route = "" if mode == "unrecorded" else f"{path}/{commands.digest_of(arguments)}/{name}"
+        return Response(route, _STATUS[mode])
+    if (running := _RUNNING.fullmatch(path)) is None or not attempt.commands.has_room:
+        raise Refused(
+            wire.NO_ROUTE,
+            "Cannot record the shell command. Its URL is invalid, or the run has recorded too "
+            "much output.",
+        )
+    name = bytes.fromhex(running[2]).decode(errors="replace")[: commands.SHOWN_CHARS]
+    await attempt.commands.record(running[1], name, _frames(incoming))
     return Response()
 
 
@@ -270,7 +282,7 @@ async def _frames(incoming: Incoming) -> AsyncIterator[bytes]:
             yield piece
 
 
-def _request(path: str, body: bytes) -> Request:
+def _parse_request(path: str, body: bytes) -> Request:
     """Parse a model call's body. Raises Refused unless it is a JSON object."""
     data = json_of(body)
     if not isinstance(data, dict):
@@ -278,7 +290,7 @@ def _request(path: str, body: bytes) -> Request:
     return Request.of(path, data)
 
 
-async def _while_heard(incoming: Incoming, work: Awaitable[Any]) -> Any:
+async def _until_disconnect(incoming: Incoming, work: Awaitable[Any]) -> Any:
     """Await `work`, and cancel it if the program disconnects, so that it is no turn (P4)."""
     task, gone = asyncio.ensure_future(work), asyncio.ensure_future(incoming.receive())
     try:
@@ -290,7 +302,7 @@ async def _while_heard(incoming: Incoming, work: Awaitable[Any]) -> Any:
     return task.result()
 
 
-def _response(reply: Reply) -> Response:
+def _asgi_response(reply: Reply) -> Response:
     """Return the reply as an ASGI response, without the header that names its token row."""
     response = Response(reply.body, reply.status)
     response.raw_headers += encoded(pair for pair in reply.headers if pair[0] != wire.ROW)

@@ -28,7 +28,7 @@ SHORT_WORD = 5  # words up to this length also occur inside others by chance
 
 
 @frozen
-class _Known:
+class _SeenRequest:
     """A request that the program has sent since it started.
 
     Attributes:
@@ -47,15 +47,15 @@ class HistoryGuard:
     they differ, a request passes only if it cannot depend on the difference.
 
     Args:
-        talk: The run's journal.
+        journal: The run's journal.
         saved: The journal in the snapshot, which is longer if the run has fallen back.
         same_files: Whether the replay shows the program each turn's files. If so, differing words
             that contain digits can only be noise, such as ids and durations.
     """
 
-    def __init__(self, talk: ProgramJournal, saved: ProgramJournal, *, same_files: bool) -> None:
-        self._talk, self._saved, self.same_files = talk, saved, same_files
-        self._known: dict[str, _Known] = {}  # by `Request.end`
+    def __init__(self, journal: ProgramJournal, saved: ProgramJournal, *, same_files: bool) -> None:
+        self._journal, self._saved, self.same_files = journal, saved, same_files
+        self._seen: dict[str, _SeenRequest] = {}  # by `Request.end`
         self._tips = set[str]()  # the newest request of each conversation
         self._differs = False
         self._noise: set[str] | None = set()  # the differing words; None if more than noise differs
@@ -65,13 +65,13 @@ class HistoryGuard:
         self._max_items = self._detour_items = math.inf
         self._detour_after = 0
 
-    def recalled(self, request: Request, number: int) -> None:
+    def record_match(self, request: Request, number: int) -> None:
         """Record that this request matches saved call `number`, and how the two differ."""
-        talk = self._talk
-        if (request.end, request.head) != (talk.end(number), talk.head(number)):
-            self._differs, count = True, self._longest_known(request)
+        journal = self._journal
+        if (request.end, request.head) != (journal.end(number), journal.head(number)):
+            self._differs, count = True, self._longest_seen_prefix(request)
             now = request.head, request.items[count:]
-            then = talk.head(number), talk.items(number)[count:]
+            then = journal.head(number), journal.items(number)[count:]
             words = _differing_words(now, then) if self._noise is not None else None
             self._noise = None if words is None or self._noise is None else self._noise | words
         self.sent(request, number)
@@ -84,15 +84,15 @@ class HistoryGuard:
         """
         line = MainConversation(self._saved)
         self._max_items = line.summarized_at or math.inf
-        if self._saved is not self._talk and line.tip != line.last:
+        if self._saved is not self._journal and line.tip != line.last:
             self._detour_after, self._detour_items = line.tip, self._saved.length(line.tip)
 
     def sent(self, request: Request, number: int) -> None:
         """Record that entry `number` holds what the model saw for this request."""
-        count = self._longest_known(request)
+        count = self._longest_seen_prefix(request)
         if count and request.turns_after(count):
             self._tips.discard(request.prefixes[count - 1])
-        self._known[request.end] = _Known(request.head, number)
+        self._seen[request.end] = _SeenRequest(request.head, number)
         self._tips.add(request.end)
 
     def corrected(self, request: Request) -> Request:
@@ -102,7 +102,7 @@ class HistoryGuard:
         """
         if not self._differs or request.body.get("previous_response_id"):
             return request
-        count = self._longest_known(request) if request.has_history else 0
+        count = self._longest_seen_prefix(request) if request.has_history else 0
         spliced = self._spliced(request, count)
         if count and self._is_next_turn(request, count):
             if self._was_sent(spliced):
@@ -117,27 +117,30 @@ class HistoryGuard:
         if self.same_files and self._noise is not None and not self._quotes_noise(spliced, count):
             return spliced
         raise ReplayMismatch(
-            f"it sends {len(request.items)} messages that are more than its next turn, as for "
-            "a summary or a sub-agent, and it remembers the turns before the restore differently"
+            f"the program sent {len(request.items)} messages that are not simply its next turn (a "
+            "summary or a sub-agent, for example), and it remembers the turns before the restore "
+            "differently"
         )
 
-    def _longest_known(self, request: Request) -> int:
+    def _longest_seen_prefix(self, request: Request) -> int:
         """Return the length of the longest earlier request that this one begins with, or 0."""
         counts = range(len(request.items), 0, -1)
-        return next((count for count in counts if request.prefixes[count - 1] in self._known), 0)
+        return next((count for count in counts if request.prefixes[count - 1] in self._seen), 0)
 
     def _spliced(self, request: Request, count: int) -> Request:
         """Return the request with its first `count` items replaced by what the model saw."""
         if not count:
             return request
-        known = self._known[request.prefixes[count - 1]]
-        head = self._talk.head(known.number) if request.head == known.head else request.head
-        return request.with_history(head, [*self._talk.items(known.number), *request.items[count:]])
+        seen = self._seen[request.prefixes[count - 1]]
+        head = self._journal.head(seen.number) if request.head == seen.head else request.head
+        return request.with_history(
+            head, [*self._journal.items(seen.number), *request.items[count:]]
+        )
 
     def _is_next_turn(self, request: Request, count: int) -> bool:
         """Return whether it adds one reply and its results to a conversation's newest request."""
         end = request.prefixes[count - 1]
-        is_newest = end in self._tips and request.head == self._known[end].head
+        is_newest = end in self._tips and request.head == self._seen[end].head
         return is_newest and request.continues_from(count) and request.turns_after(count) <= 1
 
     def _was_sent(self, request: Request) -> bool:
@@ -152,8 +155,9 @@ class HistoryGuard:
         length, limit = len(spliced.items), min(self._max_items, self._detour_items)
         if length > len(request.items) and length > limit:
             raise ReplayMismatch(
-                f"its history has grown to {length} messages. The saved run did something else "
-                f"after {limit}, and the new program has counted only {len(request.items)}"
+                f"the conversation has grown to {length} messages, but the restarted program "
+                f"knows of only {len(request.items)}. The saved run changed course at {limit} "
+                "messages (to summarize, for example), and this one would not"
             )
 
     def _quotes_noise(self, spliced: Request, count: int) -> bool:

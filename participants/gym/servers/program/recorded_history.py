@@ -1,4 +1,9 @@
-"""Matches a restored program's calls and commands to those in its saved journal. No I/O."""
+"""Matches a restored program's calls and commands to those in its saved journal. No I/O.
+
+A handoff is possible only in the main conversation, which is the one that the program began with.
+A handed-off program believes that it is in its first turn. That is harmless only if the program
+has so far done nothing but answer the model (P7).
+"""
 
 from __future__ import annotations
 
@@ -19,15 +24,9 @@ from quiesce.participants.rollouts.model_apis.requests import (
 from quiesce.participants.rollouts.program_journal import SHELL, ProgramJournal
 from quiesce.participants.rollouts.reply import Reply
 
-# --------------------------------------------------------------------------------------------------
-# Follows a program's main conversation, to find the calls that allow a handoff. No I/O.
-#
-# The main conversation is the one that the program began with. A handed-off program believes that
-# it is in its first turn. That is harmless only at a call of the main conversation, and only if the
-# program has so far done nothing but answer the model (P7).
-
-
 _SYSTEM = ("system", "developer")
+
+ResumeMethod = Literal["replay", "handoff"]
 
 
 class MainConversation:
@@ -40,33 +39,33 @@ class MainConversation:
             summary, or None if it never has.
     """
 
-    def __init__(self, talk: ProgramJournal) -> None:
-        self._talk = talk
+    def __init__(self, journal: ProgramJournal) -> None:
+        self._journal = journal
         self.tip = self.last = self._last_turn = 0
         self.summarized_at: int | None = None
         self.update()
 
     def update(self) -> None:
         """Process the calls that were made since the last update."""
-        talk = self._talk
-        for number in talk.calls_after(self.last):
-            if self.last and talk.entry(self.last).committed:
+        journal = self._journal
+        for number in journal.calls_after(self.last):
+            if self.last and journal.entry(self.last).committed:
                 self._last_turn = self.last
             self.last = number
             # Early calls without tools, such as for a title, are not the main conversation.
-            if not self.tip or (talk.tools(number) and not talk.tools(self.tip)):
+            if not self.tip or (journal.tools(number) and not journal.tools(self.tip)):
                 self.tip = number
-            elif talk.tools(number) != talk.tools(self.tip):
+            elif journal.tools(number) != journal.tools(self.tip):
                 continue
-            elif talk.extends(number, self.tip):
+            elif journal.extends(number, self.tip):
                 self.tip = number if self._only_answers(number) else self.tip
             elif self._follows_a_summary(number):
-                length = talk.length(self.tip)
+                length = journal.length(self.tip)
                 self.tip, self.summarized_at = number, min(self.summarized_at or length, length)
 
     def _reply(self, number: int) -> Reply | None:
         """Return the successful reply of journal entry `number`, or None if it has none."""
-        outcome = self._talk.entry(number).outcome if number else None
+        outcome = self._journal.entry(number).outcome if number else None
         return outcome if isinstance(outcome, Reply) and outcome.good else None
 
     def _only_answers(self, number: int) -> bool:
@@ -75,30 +74,31 @@ class MainConversation:
         A program that continues after a final answer, or adds an instruction of its own, has
         entered a phase that a new start would not be in.
         """
-        talk, reply = self._talk, self._reply(self.tip)
-        if talk.tools(number) and reply is not None and not replies.calls_tools(reply):
+        journal, reply = self._journal, self._reply(self.tip)
+        if journal.tools(number) and reply is not None and not replies.calls_tools(reply):
             return False
         # A reminder in a system message does not change what the reply is for.
-        items = [item for item in talk.items(number) if mapping(item).get("role") not in _SYSTEM]
+        items = [item for item in journal.items(number) if mapping(item).get("role") not in _SYSTEM]
         return not adds_an_instruction(items)
 
     def _follows_a_summary(self, number: int) -> bool:
         """Return whether this call continues the main conversation from a summary of it."""
-        talk, summary = self._talk, self._reply(self._last_turn)
+        journal, summary = self._journal, self._reply(self._last_turn)
         if self._last_turn <= self.tip or summary is None or replies.calls_tools(summary):
             return False
-        before, after = talk.items(self.tip), talk.items(number)
+        before, after = journal.items(self.tip), journal.items(number)
         text = "\n".join(texts_in(after))
-        summarized = "\n".join(texts_in(talk.items(self._last_turn)))
+        summarized = "\n".join(texts_in(journal.items(self._last_turn)))
         newest = _last_line(max(texts_in(mapping(before[-1]).get("content")), key=len, default=""))
         return (
-            _system(talk.head(self.tip), before) == _system(talk.head(number), after)
+            _system_prompt(journal.head(self.tip), before)
+            == _system_prompt(journal.head(number), after)
             and _last_line(replies.text_in(summary)) in text
             and (newest in summarized or newest in text)
         )
 
 
-def _system(head: dict[str, Any], items: Sequence[Any]) -> str:
+def _system_prompt(head: dict[str, Any], items: Sequence[Any]) -> str:
     """Return the system prompt, which is the longest text before the conversation."""
     first = items[0] if mapping(items[0]).get("role") in _SYSTEM else None
     return max(texts_in([head, first]), key=len, default="")
@@ -111,13 +111,6 @@ def _last_line(text: str) -> str:
     """
     lines = [line.strip() for line in re.split(r"<[^<>]*>|\n", text)]
     return next(filter(None, reversed(lines)), "\0")
-
-
-# --------------------------------------------------------------------------------------------------
-# Matches a restored program's calls and commands to those in its saved journal. No I/O.
-
-
-ResumeMethod = Literal["replay", "handoff"]
 
 
 class RecordedHistory:
@@ -133,13 +126,13 @@ class RecordedHistory:
     """
 
     def __init__(
-        self, talk: ProgramJournal, entries: Sequence[Entry], open_calls: Collection[int]
+        self, journal: ProgramJournal, entries: Sequence[Entry], open_calls: Collection[int]
     ) -> None:
-        self._talk, self._open_calls = talk, open_calls
+        self._journal, self._open_calls = journal, open_calls
         calls = [entry for entry in entries if entry.call is not None]
         self.left = [e for e in calls if e.number in open_calls or e.outcome is not None]
         self._side_calls = [
-            entry for entry in calls if entry.committed and not talk.tools(entry.number)
+            entry for entry in calls if entry.committed and not journal.tools(entry.number)
         ]
         self._commands = defaultdict[str, deque[tuple[int, bytes]]](deque)
         self.last_command = 0
@@ -151,7 +144,7 @@ class RecordedHistory:
     def may_be_over(self) -> bool:
         """Whether shell commands may have made all remaining calls. Commands do not run again."""
         left = [entry.number for entry in self.left]
-        return all(self._talk.is_nested(at) and at not in self._open_calls for at in left)
+        return all(self._journal.is_nested(at) and at not in self._open_calls for at in left)
 
     def command(self, digest: str) -> bytes | None:
         """Consume and return the next recorded output of this command, or None if none is left."""
@@ -162,13 +155,13 @@ class RecordedHistory:
 
     def replay(self, request: Request) -> Entry:
         """Consume and return the saved call that matches, or raise ReplayMismatch (P6)."""
-        key, talk = request.key, self._talk
+        key, journal = request.key, self._journal
         alike = [entry for entry in self.left if entry.digest == key]
         # The first requests of sub-agents have the same key, so compare their contents too.
-        if len({talk.end(entry.number) for entry in alike}) > 1:
+        if len({journal.end(entry.number) for entry in alike}) > 1:
             last = without_cache_marks(request.items[-1])
-            same = [entry for entry in alike if talk.end(entry.number) == request.end]
-            alike = same or [entry for entry in alike if talk.items(entry.number)[-1] == last]
+            same = [entry for entry in alike if journal.end(entry.number) == request.end]
+            alike = same or [entry for entry in alike if journal.items(entry.number)[-1] == last]
         if not alike:
             raise ReplayMismatch(self._difference(request))
         self.left.remove(alike[0])
@@ -180,16 +173,18 @@ class RecordedHistory:
         Return None for a side request without tools, such as for a title. Raises ReplayMismatch.
         """
         [entry] = [entry for entry in self.left if entry.number in self._open_calls]
-        talk, tools = self._talk, self._talk.tools(entry.number)
+        journal, tools = self._journal, self._journal.tools(entry.number)
         if tools and not request.tools and not request.turns_after(0):
             return None
         if (request.path, request.tools) != (entry.route, tools) or not request.has_history:
             raise ReplayMismatch(
-                f"it asks {request.path} with the tools {request.tools}, and the saved history is "
-                f"for {entry.route} with {tools}"
+                f"the program calls {request.path} with the tools {request.tools}, but the saved "
+                f"conversation uses {entry.route} with {tools}"
             )
-        if MainConversation(talk).tip != entry.number:
-            raise ReplayMismatch(f"{entry.call} is not of the conversation that it begins with")
+        if MainConversation(journal).tip != entry.number:
+            raise ReplayMismatch(
+                f"the saved call {entry.call} is not part of the program's main conversation"
+            )
         self.left.clear()
         return entry
 
@@ -198,10 +193,10 @@ class RecordedHistory:
 
         Sending it to the model again would add a turn.
         """
-        talk = self._talk
-        if not request.tools and all(map(talk.tools, self._open_calls)):
+        journal = self._journal
+        if not request.tools and all(map(journal.tools, self._open_calls)):
             for entry in self._side_calls:
-                if (entry.route, talk.end(entry.number)) == (request.path, request.end):
+                if (entry.route, journal.end(entry.number)) == (request.path, request.end):
                     self._side_calls.remove(entry)
                     return entry
         return None
@@ -209,12 +204,15 @@ class RecordedHistory:
     def _difference(self, request: Request) -> str:
         """Describe a mismatch without quoting messages, since logs must hold no prompts (W29)."""
         entry = self.left[0]
-        then = len(self._talk.items(entry.number)), self._talk.tools(entry.number)
+        then = len(self._journal.items(entry.number)), self._journal.tools(entry.number)
         now = len(request.items), request.tools
         what = "{} messages and the tools {}"
         if (entry.route, then) == (request.path, now):
-            return f"its request has other replies of the model in it than {entry.call} had"
+            return (
+                "the program's request has different model replies in it than the saved call "
+                f"{entry.call}"
+            )
         return (
-            f"it asks {request.path} with {what.format(*now)}; {entry.call} asked {entry.route} "
-            f"with {what.format(*then)}"
+            f"the program calls {request.path} with {what.format(*now)}, but the saved call "
+            f"{entry.call} went to {entry.route} with {what.format(*then)}"
         )

@@ -11,7 +11,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.program.saved import SavedProgram, SavePoint
-from quiesce.participants.gym.servers.runs.rollout_states import RETRY, Run, SavedRun
+from quiesce.participants.gym.servers.runs.rollout_states import RETRY, SavedRun, ServerRun
 from quiesce.participants.rollouts.journal import Journal, Record, new_record
 from quiesce.participants.rollouts.program_journal import ProgramJournal
 from quiesce.participants.rollouts.resume import ResumePlan
@@ -49,7 +49,7 @@ class Stopwatch:
         (self._reasons.add if stopped else self._reasons.discard)(reason)
 
 
-class ProgramRun(Run):
+class ProgramRun(ServerRun):
     """One run of a rollout whose agent is a program.
 
     Attributes:
@@ -67,45 +67,45 @@ class ProgramRun(Run):
         request: wire.RunRequest,
         plan: ResumePlan,
         saved: SavedRun | None,
-        stir: Callable[[str], None],
+        mark_dirty: Callable[[str], None],
     ) -> None:
         record, self.stopwatch = plan.journal or new_record("program"), Stopwatch()
-        super().__init__(request, plan, self._timed_journal(record), stir)
+        super().__init__(request, plan, self._timed_journal(record), mark_dirty)
         self.restored = self.journal
         self.newest: State | None = None
         self.copying: asyncio.Task[None] | None = None
         self._warned = set[str]()
-        self._stand(record, saved.point if isinstance(saved, SavedProgram) else None)
+        self._set_saved(record, saved.point if isinstance(saved, SavedProgram) else None)
 
     def _timed_journal(self, record: Record) -> ProgramJournal:
         """Return a journal that dates its calls by the program's active time."""
         stopwatch = self.stopwatch
         return ProgramJournal(record, lambda: stopwatch.active_s)
 
-    def standing(self) -> SavedRun:
+    def state_to_save(self) -> SavedRun:
         """Return what a snapshot saves, which is the run as of its last save point."""
         return self.saved
 
     def move(self, number: int, place: str) -> None:
         """Record where call `number` is waiting. Active time stops while any awaits a retry."""
         super().move(number, place)
-        self.stopwatch.set(RETRYING, stopped=RETRY in self.under_way.values())
+        self.stopwatch.set(RETRYING, stopped=RETRY in self.in_flight.values())
 
     def leave(self, number: int) -> None:
         """Record that call `number` has ended, and resume active time if none awaits a retry."""
         super().leave(number)
-        self.stopwatch.set(RETRYING, stopped=RETRY in self.under_way.values())
+        self.stopwatch.set(RETRYING, stopped=RETRY in self.in_flight.values())
 
     async def until_copied(self) -> None:
         """Wait until no copy of the sandbox's files is in progress."""
         while self.copying is not None and not self.copying.done():
             await asyncio.wait([self.copying])
 
-    def reach(self, point: SavePoint) -> None:
+    def set_save_point(self, point: SavePoint) -> None:
         """Make `point` the save point. The journal must not have changed since it was taken."""
-        self._stand(self.journal.record(), point)
+        self._set_saved(self.journal.record(), point)
 
-    def answered(self, number: int) -> None:
+    def save_reply(self, number: int) -> None:
         """Add a good reply to an open call to the save point.
 
         An error is not added, so a restored program sends that call again.
@@ -115,7 +115,7 @@ class ProgramRun(Run):
             record = self.saved.record()
             entries = (*record.entries[: number - 1], entry, *record.entries[number:])
             point = evolve(point, active_s=self.stopwatch.active_s)
-            self._stand(evolve(record, entries=entries), point)
+            self._set_saved(evolve(record, entries=entries), point)
 
     def fall_back(self, fallback: SavePoint) -> None:
         """Go back to an earlier save point, and drop the turns after it (P18)."""
@@ -130,16 +130,16 @@ class ProgramRun(Run):
         record = evolve(record, entries=entries)
         # Call ids will be reused, which the policy server allows in a recovery.
         self.plan = evolve(self.plan, sessions="rebuild_on_demand")
-        whole, self.journal = self.journal, self._timed_journal(record)
-        self.journal.note_going_back(whole)
-        self._stand(record, point)
+        previous, self.journal = self.journal, self._timed_journal(record)
+        self.journal.note_going_back(previous)
+        self._set_saved(record, point)
 
-    def _stand(self, record: Record, point: SavePoint | None) -> None:
+    def _set_saved(self, record: Record, point: SavePoint | None) -> None:
         """Replace what snapshots contain of this run."""
         self.saved = SavedProgram(
             self.rollout_id, self.run, self.lineage, self.task_digest, Journal(record), point
         )
-        self._stir()
+        self._mark_dirty()
 
     @property
     def unsaved_turns(self) -> int:

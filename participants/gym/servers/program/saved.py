@@ -30,18 +30,18 @@ from quiesce.participants.gym.servers.runs import saved as of_runs
 from quiesce.participants.gym.servers.runs.rollout_states import (
     RetainedResult,
     RolloutState,
-    Run,
     SavedRun,
+    ServerRun,
 )
 from quiesce.participants.rollouts.program_journal import ProgramJournal
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import State
 
-# --------------------------------------------------------------------------------------------------
-# The files of a program's earlier turns, which a replay shows to its built-in tools (P20).
-
-
 MAX_BYTES = 1 << 26  # limit on the replaced versions of one rollout's files
+
+SAVE_POINTS, CONTENTS, EXTERNAL = "save_points", "contents", "external"
+
+# -- the files of earlier turns, for a program's built-in tools in a replay (P20) ------------------
 
 
 @runtime_checkable
@@ -75,7 +75,7 @@ class TurnFiles:
     replaced_bytes: int = 0
     newest: frozenset[str] = frozenset()
 
-    def then(self, number: int, home: State, files: State, contents: Contents) -> TurnFiles:
+    def with_turn(self, number: int, home: State, files: State, contents: Contents) -> TurnFiles:
         """Return a copy with one more step. This reads and writes `contents`, so it blocks."""
         digest, states = contents.add(json.dumps(files.value).encode()), dict(self.states)
         if not states or states[max(states)] != digest:
@@ -92,11 +92,7 @@ class TurnFiles:
         return State(value, self.contents, external=False)
 
 
-# --------------------------------------------------------------------------------------------------
-# A program server's part of a snapshot: the files of an agent server, and three more.
-
-
-SAVE_POINTS, CONTENTS, EXTERNAL = "save_points", "contents", "external"
+# -- save points -----------------------------------------------------------------------------------
 
 
 @frozen(eq=False)
@@ -139,14 +135,14 @@ class SavedProgram(SavedRun):
 
 
 @frozen
-class _Steps:
+class _StoredTurnFiles:
     home: Any
     states: tuple[tuple[int, str], ...]
     replaced_bytes: int
 
 
 @frozen(kw_only=True)
-class _Place:
+class _StoredSavePoint:
     """The fields that save_points.jsonl stores for a save point and for each of its fallbacks."""
 
     state: Any
@@ -155,20 +151,20 @@ class _Place:
     ways: tuple[ResumeMethod, ...]
     entries: int = 0
     active_s: float = 0.0
-    steps: _Steps | None = None
+    steps: _StoredTurnFiles | None = None
 
 
 @frozen
 class _Fallback:
     """A stored fallback, whose state has the newest one's digests plus `more`, minus `fewer`."""
 
-    place: _Place
+    place: _StoredSavePoint
     more: tuple[str, ...]
     fewer: tuple[str, ...]
 
 
 @frozen(kw_only=True)
-class _Point(_Place):
+class _SavePointLine(_StoredSavePoint):
     """A line of save_points.jsonl. `contents` is the number of its records in contents.jsonl."""
 
     rollout_id: str
@@ -177,7 +173,7 @@ class _Point(_Place):
 
 
 @frozen
-class _Content:
+class _ContentLine:
     rollout_id: str
     digest: str
     data: str
@@ -186,23 +182,23 @@ class _Content:
 class ProgramPart(of_runs.AgentPart):
     """Builds a program server's part of a snapshot."""
 
-    def __init__(self, known: TrackedDict[RolloutState]) -> None:
-        super().__init__(known, saves_runs=True)
+    def __init__(self, rollouts: TrackedDict[RolloutState]) -> None:
+        super().__init__(rollouts, saves_runs=True)
         self.points = TrackedDict[SavePoint]()
         self._contents = TrackedDict[None]()  # by `<rollout>/<digest>`; contents never change
 
-    def _stand(self, run: Run | SavedRun) -> None:
+    def _cache_run(self, run: ServerRun | SavedRun) -> None:
         """Cache an unfinished rollout's journal and save point for the next snapshot."""
-        super()._stand(run)
+        super()._cache_run(run)
         assert isinstance(run, SavedProgram)
-        self._move(run.rollout_id, run.point)
+        self._replace_save_point(run.rollout_id, run.point)
 
     def _forget(self, name: str) -> None:
         """Remove the rollout, its save point and its files from what is saved."""
         super()._forget(name)
-        self._move(name, None)
+        self._replace_save_point(name, None)
 
-    def _move(self, name: str, point: SavePoint | None) -> None:
+    def _replace_save_point(self, name: str, point: SavePoint | None) -> None:
         """Replace a rollout's save point, and update the set of contents to store."""
         before = self.points.entries.get(name)
         if point is before:
@@ -234,10 +230,12 @@ class ProgramPart(of_runs.AgentPart):
         newest, fallbacks = point.state.contents, []
         for earlier in point.with_fallbacks()[1:]:
             more, fewer = earlier.state.contents - newest, newest - earlier.state.contents
-            fallbacks.append(_Fallback(_place(earlier), tuple(sorted(more)), tuple(sorted(fewer))))
-        line = _Point(
+            fallbacks.append(
+                _Fallback(_to_stored(earlier), tuple(sorted(more)), tuple(sorted(fewer)))
+            )
+        line = _SavePointLine(
             rollout_id=name, contents=len(point.needed()), fallbacks=tuple(fallbacks),
-            **asdict(_place(point), recurse=False),
+            **asdict(_to_stored(point), recurse=False),
         )  # fmt: skip
         return point, trusted_json_line(asdict(line))
 
@@ -245,7 +243,7 @@ class ProgramPart(of_runs.AgentPart):
         """Return no version, and the contents.jsonl line for the key `<rollout>/<digest>`."""
         name, _, digest = key.partition("/")
         data = base64.b64encode(self.points.entries[name].contents.get(digest))
-        return None, trusted_json_line(_Content(name, digest, data.decode()))
+        return None, trusted_json_line(_ContentLine(name, digest, data.decode()))
 
     def export(self) -> PartExport:
         """Return the journals, results, save points and sandbox files for a snapshot."""
@@ -263,75 +261,84 @@ class ProgramPart(of_runs.AgentPart):
         return evolve(export, records={**export.records, **records})
 
 
-def _place(point: SavePoint) -> _Place:
+def _to_stored(point: SavePoint) -> _StoredSavePoint:
     """Convert a save point to the fields that save_points.jsonl stores."""
     steps = None
-    if (kept := point.steps) is not None:
-        steps = _Steps(kept.home.value, tuple(kept.states.items()), kept.replaced_bytes)
-    return _Place(
+    if (turn_files := point.steps) is not None:
+        steps = _StoredTurnFiles(
+            turn_files.home.value, tuple(turn_files.states.items()), turn_files.replaced_bytes
+        )
+    return _StoredSavePoint(
         state=point.state.value, external=point.state.external, open_calls=point.open_calls,
         ways=point.ways, entries=point.entries, active_s=point.active_s, steps=steps,
     )  # fmt: skip
 
 
-def checked(
+def read_part(
     read: Read, new_contents: Callable[[], Contents] | None = None
 ) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
     """Read and validate a saved part, and return its rollouts and a report. Raises ValueError.
 
     Without `new_contents`, file contents are verified but not retained.
     """
-    known, report = of_runs.checked(read)
-    points = dict(_points(read, new_contents))
-    for name, saved in known.items():
+    rollouts, report = of_runs.read_part(read)
+    points = dict(_read_save_points(read, new_contents))
+    for name, saved in rollouts.items():
         if isinstance(saved, SavedRun):
             point = points.pop(name, None)
-            _check(saved, point)
-            known[name] = SavedProgram(**asdict(saved, recurse=False), point=point)
+            _check_save_point(saved, point)
+            rollouts[name] = SavedProgram(**asdict(saved, recurse=False), point=point)
     if points:
-        raise ValueError(f"{next(iter(points))}: a save point, and no journal")
-    return known, report
+        raise ValueError(f"Rollout {next(iter(points))} has a save point but no journal.")
+    return rollouts, report
 
 
-def _check(saved: SavedRun, point: SavePoint | None) -> None:
+def _check_save_point(saved: SavedRun, point: SavePoint | None) -> None:
     """Raise ValueError unless the saved journal is valid and fits the save point."""
     record = saved.record()
     ProgramJournal(record)
     calls = {entry.number for entry in record.entries if entry.call is not None}
     if point is None and record.entries:
-        raise ValueError(f"{saved.rollout_id}: a journal, and no save point")
-    for one in point.with_fallbacks() if point else ():
-        is_whole = one is point or max(one.open_calls, default=0) <= one.entries
-        if not (one.open_calls and calls.issuperset(one.open_calls) and is_whole):
-            raise ValueError(f"{saved.rollout_id}: its save point is at no call of its journal")
+        raise ValueError(f"Rollout {saved.rollout_id} has a journal but no save point.")
+    for candidate in point.with_fallbacks() if point else ():
+        is_complete = (
+            candidate is point or max(candidate.open_calls, default=0) <= candidate.entries
+        )
+        if not (candidate.open_calls and calls.issuperset(candidate.open_calls) and is_complete):
+            raise ValueError(
+                f"The save point of {saved.rollout_id} does not match the model calls in its "
+                "journal."
+            )
 
 
-def _points(
+def _read_save_points(
     read: Read, new_contents: Callable[[], Contents] | None
 ) -> Iterator[tuple[str, SavePoint]]:
     """Read and verify the saved points and files, and yield each rollout's id and save point."""
     contents = defaultdict[str, Contents](new_contents or Contents)
     digests = defaultdict[str, set[str]](set)
     for number, record in enumerate(read(CONTENTS), start=1):
-        line = strict.read(_Content, record, f"{CONTENTS}.jsonl:{number}")
+        line = strict.read(_ContentLine, record, f"{CONTENTS}.jsonl:{number}")
         data = base64.b64decode(line.data, validate=True)
-        kept = contents[line.rollout_id].add(data) if new_contents else None
-        if (kept or hashlib.sha256(data).hexdigest()) != line.digest:
-            raise ValueError(f"{CONTENTS}.jsonl:{number}: its digest is not that of its data")
+        stored_digest = contents[line.rollout_id].add(data) if new_contents else None
+        if (stored_digest or hashlib.sha256(data).hexdigest()) != line.digest:
+            raise ValueError(f"The data at {CONTENTS}.jsonl:{number} does not match its digest.")
         digests[line.rollout_id].add(line.digest)
     for number, record in enumerate(read(SAVE_POINTS), start=1):
-        point = strict.read(_Point, record, f"{SAVE_POINTS}.jsonl:{number}")
-        name, here = point.rollout_id, frozenset(digests.pop(point.rollout_id, ()))
-        if len(here) != point.contents:
-            raise ValueError(f"{name}: {len(here)} of {point.contents} contents are here")
-        newest, fallback = here.difference(*(earlier.more for earlier in point.fallbacks)), None
+        point = strict.read(_SavePointLine, record, f"{SAVE_POINTS}.jsonl:{number}")
+        name, present = point.rollout_id, frozenset(digests.pop(point.rollout_id, ()))
+        if len(present) != point.contents:
+            raise ValueError(
+                f"The snapshot has {len(present)} of {point.contents} sandbox files of {name}."
+            )
+        newest, fallback = present.difference(*(earlier.more for earlier in point.fallbacks)), None
         for earlier in reversed(point.fallbacks):
             own = newest.difference(earlier.fewer).union(earlier.more)
             fallback = evolve(_save_point(earlier.place, own, contents[name]), fallback=fallback)
         yield name, evolve(_save_point(point, newest, contents[name]), fallback=fallback)
 
 
-def _save_point(place: _Place, digests: frozenset[str], contents: Contents) -> SavePoint:
+def _save_point(place: _StoredSavePoint, digests: frozenset[str], contents: Contents) -> SavePoint:
     """Build a save point from its stored form.
 
     Snapshots do not record which digests belong to the steps, so each state gets all of them.

@@ -1,4 +1,9 @@
-"""Takes the save points of one running program (P2, P3)."""
+"""Takes the save points of one running program (P2, P3).
+
+It may be saved only while none of its conversations is using tools, which is inferred from requests
+and replies. It must also have repeated each model call whose reply it never got, or else it gets no
+reward either (P15).
+"""
 
 from __future__ import annotations
 
@@ -25,11 +30,13 @@ from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import IncompleteState, Sandbox, State
 
-# --------------------------------------------------------------------------------------------------
-# Infers from requests and replies which of a program's conversations are using tools (P3).
+DELIBERATE_S = 60.0  # a program that hangs up later than this is assumed to have timed out
+
+SAVE_TIMEOUT_S = 900.0  # a reply waits for the copy, so a copy that hangs must time out
+UNSAVED_TURNS = 10  # turns without a save point before a warning is logged
 
 
-class Conversations:
+class ConversationTracker:
     """Tracks a program's conversations, each identified by the digest of its last request.
 
     Attributes:
@@ -41,33 +48,26 @@ class Conversations:
         self.working: dict[str, set[str]] = {}
         self._ends, self._replies = set[str](), 0
 
-    def asked(self, request: Request) -> int:
+    def record_request(self, request: Request) -> int:
         """Record a request, and return how many replies in its history bypassed the gateway."""
-        known = [at for at, prefix in enumerate(request.prefixes, 1) if prefix in self._ends]
+        seen_lengths = [at for at, prefix in enumerate(request.prefixes, 1) if prefix in self._ends]
         self._ends.add(request.end)
-        back = self.working.keys() & request.prefixes
-        if not back:  # some programs shorten old messages
+        waiting = self.working.keys() & request.prefixes
+        if not waiting:  # some programs shorten old messages
             answers = request.last_ids
-            back = {end for end, ids in self.working.items() if not ids.isdisjoint(answers)}
-        if not back and not known and request.tools:
+            waiting = {end for end, ids in self.working.items() if not ids.isdisjoint(answers)}
+        if not waiting and not seen_lengths and request.tools:
             # A new conversation with tools is taken for their sub-agent, so they are waiting.
-            back = set(self.working)
-        for end in back:
+            waiting = set(self.working)
+        for end in waiting:
             del self.working[end]
-        return max(0, request.turns_after(known[0]) - self._replies) if known else 0
+        return max(0, request.turns_after(seen_lengths[0]) - self._replies) if seen_lengths else 0
 
-    def answered(self, request: Request, reply: Reply) -> None:
+    def record_reply(self, request: Request, reply: Reply) -> None:
         """Record a reply, and mark its conversation as working if the reply calls a tool."""
         self._replies += reply.good
         if replies.calls_tools(reply):
             self.working[request.end] = replies.ids_in(reply)
-
-
-# --------------------------------------------------------------------------------------------------
-# Tracks model calls whose reply a program never got. It must repeat them to get a reward (P15).
-
-
-DELIBERATE_S = 60.0  # a program that hangs up later than this is assumed to have timed out
 
 
 class LostCalls:
@@ -101,7 +101,7 @@ class LostCalls:
             self._lost[end] = "it hung up"
         return next(self._sequence)
 
-    def answered(self, request: Request, sequence: int) -> None:
+    def record_reply(self, request: Request, sequence: int) -> None:
         """Record a reply. Its route works, so earlier failures on it now count as lost calls."""
         self._last_answered = max(self._last_answered, sequence)
         self._working_paths.add(request.path)
@@ -149,14 +149,6 @@ class LostCalls:
         return ""
 
 
-# --------------------------------------------------------------------------------------------------
-# Takes the save points of one running program (P2, P3).
-
-
-SAVE_TIMEOUT_S = 900.0  # a reply waits for the copy, so a copy that hangs must time out
-UNSAVED_TURNS = 10  # turns without a save point before a warning is logged
-
-
 @frozen
 class ServerContext:
     """What all programs of one server share. `saved` is called with each state of a sandbox."""
@@ -182,17 +174,17 @@ class Saver:
     """
 
     def __init__(
-        self, run: ProgramRun, name: str, setting: ServerContext, contents: Contents
+        self, run: ProgramRun, name: str, context: ServerContext, contents: Contents
     ) -> None:
-        self._run, self._name, self._setting, self.contents = run, name, setting, contents
-        self.gate = setting.gate.seen_by(run.during_pause)
+        self._run, self._name, self._context, self.contents = run, name, context, contents
+        self.gate = context.gate.seen_by(run.during_pause)
         self.calls, self.commands = set[int](), dict[int, str]()
-        self.conversations, point = Conversations(), run.saved.point
+        self.conversations, point = ConversationTracker(), run.saved.point
         self.replayable = point is None or "replay" in point.ways
-        self.lost_calls, self.budget = LostCalls(), Budget(run, setting.limits)
-        self._main_line, self._failure = MainConversation(run.journal), ""
+        self.lost_calls, self.budget = LostCalls(), Budget(run, context.limits)
+        self._main_conversation, self._failure = MainConversation(run.journal), ""
 
-    def _all_wait(self) -> bool:
+    def _is_waiting_for_model(self) -> bool:
         """Return whether the whole program is waiting for the model, and so may be saved."""
         # The journal records neither condition, so a restored program would escape it.
         if self.lost_calls or self.budget.reached:
@@ -206,16 +198,16 @@ class Saver:
 
     async def _save(self) -> None:
         """Copy the sandbox into a save point, again if the journal changed. Log failures."""
-        run, gate, counts = self._run, self.gate, self._setting.counts
+        run, gate, counts = self._run, self.gate, self._context.counts
         version = None
-        while version != run.journal.version and self._all_wait():
+        while version != run.journal.version and self._is_waiting_for_model():
             version = run.journal.version
             try:
-                point = await self._point()
+                point = await self._take_save_point()
                 # No save point may change while the server is held (H9).
                 await gate.until(lambda: not gate.drained)
                 if run.journal.version == version:  # no call or command has begun or ended (P2)
-                    run.reach(self._with_fallback(point))
+                    run.set_save_point(self._with_fallback(point))
                     self._failure = ""
                     counts["save_points"] += 1
                 needed = point.needed() | (run.saved.point or point).needed()
@@ -231,32 +223,32 @@ class Saver:
                 run.warn("files", f"{self._failure}. It keeps its last save point")
                 return
 
-    async def _point(self) -> SavePoint:
+    async def _take_save_point(self) -> SavePoint:
         """Copy the sandbox's files, and return a save point that lists no way to resume yet."""
         open_calls, entries = tuple(sorted(self.calls)), self._run.journal.issued
-        active_s, state = self._run.stopwatch.active_s, await self._state()
-        earlier = await self._steps(open_calls[-1])
+        active_s, state = self._run.stopwatch.active_s, await self._save_sandbox()
+        earlier = await self._turn_files(open_calls[-1])
         return SavePoint(state, self.contents, open_calls, (), entries, active_s, earlier)
 
-    async def _state(self) -> State:
+    async def _save_sandbox(self) -> State:
         """Save the sandbox within a time limit, and register and return its state."""
         async with asyncio.timeout(SAVE_TIMEOUT_S):
-            state = await self._setting.sandbox.save(self._name, self.contents)
+            state = await self._context.sandbox.save(self._name, self.contents)
         value, contents = as_json(state.value, "state"), frozenset(state.contents)
         self._run.newest = state = evolve(state, value=value, contents=contents)
-        self._setting.saved(state)
+        self._context.saved(state)
         return state
 
-    async def _steps(self, number: int) -> saved.TurnFiles | None:
+    async def _turn_files(self, number: int) -> saved.TurnFiles | None:
         """Return the files of all turns so far, or None if any turn's were not retained (P20)."""
-        sandbox, last = self._setting.sandbox, self._run.saved.point
-        is_of_use = self.replayable and "replay" in self._setting.resume
+        sandbox, last = self._context.sandbox, self._run.saved.point
+        is_of_use = self.replayable and "replay" in self._context.resume
         if not (is_of_use and isinstance(sandbox, saved.Splitting)) or (last and not last.steps):
             return None
         if (parts := await sandbox.split(self._name, self.contents)) is None:
             return None
         before = (last and last.steps) or saved.TurnFiles(parts[0])
-        now = await to_daemon(before.then, number, *parts, self.contents)
+        now = await to_daemon(before.with_turn, number, *parts, self.contents)
         if now.replaced_bytes <= saved.MAX_BYTES:
             return now
         self._run.warn(
@@ -268,16 +260,16 @@ class Saver:
 
     def _with_fallback(self, point: SavePoint) -> SavePoint:
         """Fill in the ways to resume from this save point, and fallbacks for the missing ones."""
-        self._main_line.update()
-        can_hand_off = point.open_calls == (self._main_line.tip,)
+        self._main_conversation.update()
+        can_hand_off = point.open_calls == (self._main_conversation.tip,)
         possible: dict[ResumeMethod, bool] = {"replay": self.replayable, "handoff": can_hand_off}
-        ways = tuple(way for way in possible if possible[way])
-        missing = set(self._setting.resume).difference(ways)
+        ways = tuple(method for method in possible if possible[method])
+        missing = set(self._context.resume).difference(ways)
         return evolve(point, ways=ways, fallback=_newest_with(missing, self._run.saved.point))
 
-    def tell_if_behind(self) -> None:
+    def warn_if_behind(self) -> None:
         """Warn if the save point is many turns old. Call this after each turn."""
-        turns, counts = self._run.unsaved_turns, self._setting.counts
+        turns, counts = self._run.unsaved_turns, self._context.counts
         counts["most_unsaved_turns"] = max(counts["most_unsaved_turns"], turns)
         if turns >= UNSAVED_TURNS:
             running = [f"`{command}` still runs" for command in self.commands.values()]

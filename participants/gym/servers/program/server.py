@@ -50,12 +50,12 @@ from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import Exit, Launch, Program, Sandbox, SandboxError, State
 from quiesce.storage.folder.location import root_path
 
-SHOWN = 500  # characters of a program's output that an error or a result shows
+SHOWN_CHARS = 500  # characters of a program's output that an error or a result shows
 STILL_RUNNING = Exit(124, "")  # for a program that runs on after a limit; `timeout`'s exit code
 CHECK_LIMITS_S = 0.5
 
 
-class _Unfaithful(Exception):
+class _DivergedAfterResume(Exception):
     """A restored program has passed its save point, but cannot continue as it would have."""
 
 
@@ -156,10 +156,10 @@ class ProgramServer(RunServer[ProgramRun]):
         scratch: Path | str | None = None,
         inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
     ) -> None:
-        self._ways = (resume,) if isinstance(resume, str) else tuple(resume)
-        for way in self._ways:
-            check_choice("resume", way, ResumeMethod)
-        _check(sandbox, reward, door_host)
+        self._resume_methods = (resume,) if isinstance(resume, str) else tuple(resume)
+        for method in self._resume_methods:
+            check_choice("resume", method, ResumeMethod)
+        _check_arguments(sandbox, reward, door_host)
         super().__init__(name, ServiceRouter(servers, inner, policy), root, token, run_token)
         self._command_line = CommandLine.of(command, env or {}, files or {})
         self._sandbox, self._reward, self.counts = sandbox, reward, Counter[str]()
@@ -167,16 +167,18 @@ class ProgramServer(RunServer[ProgramRun]):
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
         self._new_contents = partial(Contents, folder)
-        self._part = self._programs = saved.ProgramPart(self._known)
+        self._part = self._programs = saved.ProgramPart(self._rollouts)
         service = placement.service_of(name)
-        self._forgetting = StateCollector(sandbox, root_path(root), service, folder, self._states)
-        self._setting = ServerContext(
-            sandbox, self.gate, self._neighbours, self.counts, self._forgetting.note, self._ways,
-            Limits(max_turns, max_tokens, max_active_s),
+        self._state_collector = StateCollector(
+            sandbox, root_path(root), service, folder, self._states
+        )
+        self._context = ServerContext(
+            sandbox, self.gate, self._router, self.counts, self._state_collector.note,
+            self._resume_methods, Limits(max_turns, max_tokens, max_active_s),
             CommandPatterns.of(random_names, helper_commands),
         )  # fmt: skip
-        self._door, self._door_address = SandboxGateway(self._neighbours), (door_port, door_host)
-        self._door_url, self._listening = "", contextlib.AsyncExitStack()
+        self._gateway, self._gateway_address = SandboxGateway(self._router), (door_port, door_host)
+        self._gateway_url, self._listening = "", contextlib.AsyncExitStack()
         self._busy = set[asyncio.Task[Any]]()  # tasks that own a sandbox
         self.app.routes[f"{wire.CHECKPOINT}/status"] = Route(wire.Control, self._status)
         self._warned = set[str]()
@@ -185,13 +187,13 @@ class ProgramServer(RunServer[ProgramRun]):
 
     def _warn_of_arguments(self) -> None:
         """Warn about arguments that have no effect, and about limits that a restore resets."""
-        setting, own = self._setting, OwnLimits.of(self._command_line, {})
-        if unused := sorted(self._neighbours.services.keys() - {self._neighbours.policy}):
+        context, own = self._context, OwnLimits.of(self._command_line, {})
+        if unused := sorted(self._router.services.keys() - {self._router.policy}):
             self._warn(f"servers {unused} are ignored: a program reaches only the policy server")
-        patterns = setting.patterns.random_names or setting.patterns.helper_commands
-        if patterns and "replay" not in self._ways:
+        patterns = context.patterns.random_names or context.patterns.helper_commands
+        if patterns and "replay" not in self._resume_methods:
             self._warn('random_names and helper_commands do nothing unless resume has "replay"')
-        if "handoff" in self._ways and own.turns < (setting.limits.max_turns or math.inf):
+        if "handoff" in self._resume_methods and own.turns < (context.limits.max_turns or math.inf):
             self._warn(
                 f"a handoff resets the program's own limit of {own.turns} turns, so a rollout that "
                 "then exceeds it starts over. Set max_turns instead"
@@ -217,7 +219,7 @@ class ProgramServer(RunServer[ProgramRun]):
         if self._holding is not None:
             self._holding.cancel()
         await self._listening.aclose()
-        await self._forgetting.aclose()
+        await self._state_collector.aclose()
         await super().aclose()
 
     async def _status(self, _: wire.Control) -> wire.Report:
@@ -237,7 +239,7 @@ class ProgramServer(RunServer[ProgramRun]):
         if request.go_back:
             instead = "One that diverges tries the next method in resume, and then starts over."
             self._warn(f"{recorder.explain('go_back')} {instead}")
-        return ProgramRun(request, plan, saved, self._known.mark_dirty)
+        return ProgramRun(request, plan, saved, self._rollouts.mark_dirty)
 
     async def _play(self, run: ProgramRun) -> tuple[Any, str | None]:
         """Start or resume the program, and return its result and its error message."""
@@ -245,7 +247,7 @@ class ProgramServer(RunServer[ProgramRun]):
         self._track(run.work)
         try:
             if run.saved.point is None:
-                return await self._live(run, None), None
+                return await self._run_once(run, None), None
             return await self._resume(run), None
         except asyncio.CancelledError:
             return None, "CancelledError"
@@ -256,7 +258,7 @@ class ProgramServer(RunServer[ProgramRun]):
         except Exception as error:  # noqa: BLE001  sandbox and reward are user code
             if not isinstance(error, Outage):
                 log_raised(log, f"the sandbox or the reward of {run.rollout_id}", error)
-            return None, outages.raised(error) or f"{type(error).__name__}: {error}"
+            return None, outages.outage_in(error) or f"{type(error).__name__}: {error}"
 
     async def _resume(self, run: ProgramRun) -> Any:
         """Try each way to resume, then the fallbacks, and finally make the rollout start over.
@@ -265,20 +267,27 @@ class ProgramServer(RunServer[ProgramRun]):
         """
         newest = run.saved.point
         assert newest is not None
-        why = f"its save point allows {list(newest.ways)}, and resume is {list(self._ways)}"
-        usable = [p for p in newest.with_fallbacks() if any(way in p.ways for way in self._ways)]
+        why = (
+            f"its save point supports the resume methods {list(newest.ways)}, but the server has "
+            f"resume={list(self._resume_methods)}"
+        )
+        usable = [
+            p
+            for p in newest.with_fallbacks()
+            if any(method in p.ways for method in self._resume_methods)
+        ]
         try:
             for point in usable:
                 if point is not newest:
                     await self._fall_back(run, point, why)
-                for way in (way for way in self._ways if way in point.ways):
+                for method in (method for method in self._resume_methods if method in point.ways):
                     try:
-                        return await self._live(run, way)
+                        return await self._run_once(run, method)
                     except ReplayMismatch as mismatch:
-                        why = f"{way}: {mismatch}"
+                        why = f"{method}: {mismatch}"
                         self.counts[wire.REPLAY_MISMATCH] += 1
                         log.warning("%s: %s in its %s", run.rollout_id, wire.REPLAY_MISMATCH, why)
-        except _Unfaithful as problem:
+        except _DivergedAfterResume as problem:
             why = str(problem)
         self.counts["started_over"] += 1
         log.warning("%s starts over: %s", run.rollout_id, why)
@@ -292,54 +301,59 @@ class ProgramServer(RunServer[ProgramRun]):
         turns = len(run.saved.journal.committed())
         run.fall_back(point)
         self.counts["fell_back"] += 1
-        kept = len(run.saved.journal.committed())
-        log.warning("%s falls back from turn %d to turn %d: %s", run.rollout_id, turns, kept, why)
+        retained_turns = len(run.saved.journal.committed())
+        log.warning(
+            "%s falls back from turn %d to turn %d: %s", run.rollout_id, turns, retained_turns, why
+        )
 
-    async def _live(self, run: ProgramRun, way: ResumeMethod | None) -> Any:
-        """Start the program once and return its result. Raises ReplayMismatch or _Unfaithful."""
+    async def _run_once(self, run: ProgramRun, method: ResumeMethod | None) -> Any:
+        """Start the program once and return its result. Raises ReplayMismatch if it diverges."""
         point, own = run.saved.point, OwnLimits.of(self._command_line, run.task)
         contents = point.contents if point else self._new_contents()
-        life = self._new_attempt(run, way, self._setting, contents, own)
-        if way == "handoff" and self._setting.limits.max_turns is None:
+        attempt = self._new_attempt(run, method, self._context, contents, own)
+        if method == "handoff" and self._context.limits.max_turns is None:
             self._warn(
                 "a handoff resets any limit that the program keeps on its turns or cost. If it has "
                 'one, set max_turns or max_tokens instead, or resume="replay"'
             )
-        self._door_url = self._door_url or await self._listening.enter_async_context(
-            serving(self._door, *self._door_address)
+        self._gateway_url = self._gateway_url or await self._listening.enter_async_context(
+            serving(self._gateway, *self._gateway_address)
         )
         try:
-            async with self._door.opened(life) as key:
-                launch = self._command_line.launch(life.name, run.task, f"{self._door_url}/{key}")
-                program = await self._start_program(life, launch, contents)
-                ended = await _wait(life, program)
+            async with self._gateway.opened(attempt) as key:
+                launch = self._command_line.launch(
+                    attempt.name, run.task, f"{self._gateway_url}/{key}"
+                )
+                program = await self._start_program(attempt, launch, contents)
+                ended = await _wait_for_exit(attempt, program)
             # The gateway has closed for this program, so calls left open now count as lost.
-            _check_end(life, ended)
-            limit = _limit_of(life, ended)
+            _check_end(attempt, ended)
+            limit = _ending_limit(attempt, ended)
             if limit is not None:
                 self.counts[f"ended_by_{limit}"] += 1
             return await self._result(Finished(run.task, ended.code, ended.output, program, limit))
         except ReplayMismatch as mismatch:
-            if life.live.is_set():  # its journal has advanced, so no other way can be tried
-                raise _Unfaithful(f"after its {way}, {mismatch}") from None
+            if attempt.live.is_set():  # its journal has advanced, so no other way can be tried
+                raise _DivergedAfterResume(f"after its {method}, {mismatch}") from None
             raise
         finally:
-            await self._stop(life.name)
+            await self._stop(attempt.name)
 
     def _new_attempt(self, *arguments: Any) -> ProgramAttempt:
+        """Create the object for one start of the program. The replay check overrides this."""
         return ProgramAttempt(*arguments)
 
     async def _start_program(
-        self, life: ProgramAttempt, launch: Launch, contents: Contents
+        self, attempt: ProgramAttempt, launch: Launch, contents: Contents
     ) -> Program:
         """Start the program's sandbox. A failure with saved files raises ReplayMismatch."""
-        state = life.first_state
+        state = attempt.first_state
         try:
             program = await self._sandbox.start(launch, state, contents)
         except SandboxError as error:
             raise error if state is None else ReplayMismatch(str(error)) from None
-        life.started(program)
-        if not program.records_commands and self._ways == ("replay",):
+        attempt.started(program)
+        if not program.records_commands and self._resume_methods == ("replay",):
             self._warn(
                 'the sandbox records no commands, so with resume="replay" every restored rollout '
                 'starts over. Add "handoff"'
@@ -353,7 +367,9 @@ class ProgramServer(RunServer[ProgramRun]):
             try:
                 await self._sandbox.stop(name)
             except Exception as error:  # noqa: BLE001  this must not lose the result
-                log.warning("the sandbox %s may be left behind: %r", name, error)
+                log.warning(
+                    "Could not stop the sandbox %s, so it may be left behind: %r", name, error
+                )
 
         await asyncio.shield(self._track(asyncio.create_task(stop())))
 
@@ -367,7 +383,7 @@ class ProgramServer(RunServer[ProgramRun]):
         """Call the reward function, if there is one, and return the rollout's result."""
         limit = {} if finished.limit is None else {"limit": finished.limit}
         if self._reward is None:
-            return {"code": finished.code, "output": finished.output[-SHOWN:], **limit}
+            return {"code": finished.code, "output": finished.output[-SHOWN_CHARS:], **limit}
         if inspect.iscoroutinefunction(self._reward):
             result = self._reward(finished)
         else:
@@ -382,7 +398,7 @@ class ProgramServer(RunServer[ProgramRun]):
 
     # At the start of a pause, stop counting active time and collect old sandbox states.
     def begin(self) -> None:
-        self._forgetting.sweep_soon()
+        self._state_collector.sweep_soon()
         self._hold_stopwatches(held=True)
         if self._holding is None or self._holding.done():
             self._holding = asyncio.create_task(self._release_stopwatches())
@@ -407,12 +423,12 @@ class ProgramServer(RunServer[ProgramRun]):
         return sorted(
             run.rollout_id
             for run in self._running()
-            if any(place != GATE for place in run.under_way.values())
+            if any(place != GATE for place in run.in_flight.values())
         )
 
     # Say that this rollout is waiting for the policy server.
     def waits_for(self, blocker: str) -> str:
-        return f"{self._neighbours.policy} has not answered {blocker}"
+        return f"{self._router.policy} has not answered {blocker}"
 
     # Stop making the save wait for model calls, and hold back their replies instead.
     def give_up(self) -> None:
@@ -425,14 +441,14 @@ class ProgramServer(RunServer[ProgramRun]):
 
     # Read and validate this server's snapshot files, and return rollouts and a report.
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
-        return saved.checked(read, self._new_contents)
+        return saved.read_part(read, self._new_contents)
 
     # Replace the live rollouts with the restored ones, and track their sandbox states.
     def activate(self, incarnation: int) -> None:
         super().activate(incarnation)
         for state in self._states():
             with contextlib.suppress(OSError, SandboxError):  # the state's creator has a note too
-                self._forgetting.note(state, made_here=False)
+                self._state_collector.note(state, made_here=False)
 
     def _running(self) -> list[ProgramRun]:
         """Return the runs that have not ended yet."""
@@ -441,60 +457,68 @@ class ProgramServer(RunServer[ProgramRun]):
     def _states(self) -> Iterator[State]:
         """Yield the sandbox states that may still go into a snapshot."""
         yield from (run.newest for run in self._running() if run.newest is not None)
-        standing = [run.kept or run.standing() for run in self._runs() if run.kept or not run.over]
+        to_save = [
+            run.suspended_state or run.state_to_save()
+            for run in self._runs()
+            if run.suspended_state or not run.over
+        ]
         waiting = (*self._staged.values(), *self._recovery_cache.by_rollout.values())
-        known = (*standing, *self._known.entries.values(), *waiting)
-        points = [one.point for one in known if isinstance(one, saved.SavedProgram) and one.point]
+        states = (*to_save, *self._rollouts.entries.values(), *waiting)
+        points = [
+            state.point for state in states if isinstance(state, saved.SavedProgram) and state.point
+        ]
         for newest in (*self._programs.points.entries.values(), *points):
             yield from (point.state for point in newest.with_fallbacks())
 
 
-async def _wait(life: ProgramAttempt, program: Program) -> Exit:
+async def _wait_for_exit(attempt: ProgramAttempt, program: Program) -> Exit:
     """Wait until the program ends, or until its grace period after a limit is over.
 
     Raises ReplayMismatch or SandboxError.
     """
     waiting = asyncio.ensure_future(program.wait())
-    either: list[asyncio.Future[Any]] = [waiting, life.mismatch]
-    timeout_s = CHECK_LIMITS_S if life.budget.is_limited else None
+    either: list[asyncio.Future[Any]] = [waiting, attempt.mismatch]
+    timeout_s = CHECK_LIMITS_S if attempt.budget.is_limited else None
     try:
-        while not life.mismatch.done():
+        while not attempt.mismatch.done():
             if waiting.done():
                 return waiting.result()
-            if life.budget.is_overdue(runs_commands=bool(life.saver.commands)):
+            if attempt.budget.is_overdue(runs_commands=bool(attempt.saver.commands)):
                 return STILL_RUNNING
             await asyncio.wait(either, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
     finally:
         waiting.cancel()
-    raise ReplayMismatch(life.mismatch.result())
+    raise ReplayMismatch(attempt.mismatch.result())
 
 
-def _limit_of(life: ProgramAttempt, ended: Exit) -> Limit | None:
+def _ending_limit(attempt: ProgramAttempt, ended: Exit) -> Limit | None:
     """Return the limit that ended the program, if any.
 
     A failure with no turns left counts as `max_turns`, because a program that has the same limit of
     its own exits before the server refuses a call.
     """
-    stopped_itself = ended.code != 0 and not life.budget.has_turns_left
-    return life.budget.reached or ("max_turns" if stopped_itself else None)
+    stopped_itself = ended.code != 0 and not attempt.budget.has_turns_left
+    return attempt.budget.reached or ("max_turns" if stopped_itself else None)
 
 
-def _check_end(life: ProgramAttempt, ended: Exit) -> None:
+def _check_end(attempt: ProgramAttempt, ended: Exit) -> None:
     """Raise ReplayMismatch, Outage or _NoTurn if the program's end must not get a reward."""
-    if not life.live.is_set():
-        raise ReplayMismatch(f"it ended with code {ended.code} before it reached its save point")
-    life.check_own_limits()
-    if outage := life.lost_calls.outage:  # a lost call was not repeated (P15)
+    if not attempt.live.is_set():
+        raise ReplayMismatch(
+            f"the program ended with code {ended.code} before it reached its save point"
+        )
+    attempt.check_own_limits()
+    if outage := attempt.lost_calls.outage:  # a lost call was not repeated (P15)
         raise Outage(MODEL_SERVER, outage)
-    if not life.run.journal.committed():
-        life.bypassed("it ended without a reply from the door")
+    if not attempt.run.journal.committed():
+        attempt.warn_of_bypass("it ended without receiving a model reply through quiesce")
         raise _NoTurn(
             f"the program ended with code {ended.code} before its first turn. Does it use the URL "
-            f"in OPENAI_BASE_URL or ANTHROPIC_BASE_URL? It printed: {ended.output[-SHOWN:]!r}"
+            f"in OPENAI_BASE_URL or ANTHROPIC_BASE_URL? It printed: {ended.output[-SHOWN_CHARS:]!r}"
         )
 
 
-def _check(sandbox: Sandbox, reward: object, door_host: str) -> None:
+def _check_arguments(sandbox: Sandbox, reward: object, door_host: str) -> None:
     """Raise ValueError if one of these `ProgramServer` arguments is invalid."""
     methods = ("start", "save", "put", "stop", "forget")
     if missing := [name for name in methods if not hasattr(sandbox, name)]:

@@ -75,22 +75,24 @@ class StateCollector:
             if not self._scratch.path.exists():
                 return
             folder = self._folder()
-            noted = await to_daemon(self._noted, folder)
+            noted = await to_daemon(self._collect_notes, folder)
             # Check `in_use` before and after reading the snapshots, because a state can move from
             # this process into a snapshot, and back.
             noted -= {digest(state.value) for state in self._in_use()}
-            named, all_read = await to_daemon(self._named)
+            named, all_read = await to_daemon(self._states_in_snapshots)
             noted -= named | {digest(state.value) for state in self._in_use()}
-            over = sorted(noted if all_read else noted & self._made_here)
-            if states := await to_daemon(_states, [folder / name for name in over]):
+            unused = sorted(noted if all_read else noted & self._made_here)
+            if states := await to_daemon(_read_notes, [folder / name for name in unused]):
                 await self._sandbox.forget(states)
-            for name in over:
+            for name in unused:
                 (folder / name).unlink()
-            self._made_here.difference_update(over)
+            self._made_here.difference_update(unused)
         except Exception as error:  # noqa: BLE001  the sandbox is user code
-            log.warning("old sandbox states are kept until the next save: %r", error)
+            log.warning(
+                "Could not delete old sandbox states (%r). Retrying at the next save.", error
+            )
 
-    def _noted(self, folder: Path) -> set[str]:
+    def _collect_notes(self, folder: Path) -> set[str]:
         """Take over the notes of dead servers, and return the names of all notes."""
         for claim in self._scratch.abandoned():
             for note in claim.path.iterdir():
@@ -98,7 +100,7 @@ class StateCollector:
             claim.remove()
         return {note.name for note in folder.iterdir()}
 
-    def _named(self) -> tuple[set[str], bool]:
+    def _states_in_snapshots(self) -> tuple[set[str], bool]:
         """Return the digests of the states that snapshots name, and whether all could be read.
 
         A snapshot in a bucket may not have its files on this host.
@@ -112,13 +114,13 @@ class StateCollector:
                     digest(json.loads(line)["state"]) for line in file.read_bytes().splitlines()
                 }
         # Read again if the folders changed, since a snapshot published meanwhile was missed.
-        return (named, all_read) if self._folders() == listed else self._named()
+        return (named, all_read) if self._folders() == listed else self._states_in_snapshots()
 
     def _folders(self) -> list[Path]:
         """Return the snapshot folders in the root, including unpublished ones."""
         return sorted(path for path in self._root.iterdir() if names.is_folder(path.name))
 
 
-def _states(notes: Iterable[Path]) -> list[State]:
+def _read_notes(notes: Iterable[Path]) -> list[State]:
     """Read the notes, skipping empty ones, which a server leaves if it dies while writing."""
     return [State(json.loads(text)) for note in notes if (text := note.read_bytes())]

@@ -15,7 +15,7 @@ from quiesce.participants.gym.protocol import branching, recovery, weights, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.http import correction
-from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, Run
+from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, ServerRun
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.json_values import json_of, mapping
@@ -32,43 +32,46 @@ _QUOTED_HEADER = re.compile("(?<=^Illegal header value).*")
 Outcome = Reply | Failure
 
 
-class Calls:
+class CallSender:
     """Makes the calls of one run."""
 
-    def __init__(self, run: Run, gate: GateView, router: ServiceRouter) -> None:
-        self._run, self._gate, self._neighbours = run, gate, router
+    def __init__(self, run: ServerRun, gate: GateView, router: ServiceRouter) -> None:
+        self._run, self._gate, self._router = run, gate, router
         self._delayed = set[int]()  # the calls that were retried because their server failed
 
-    async def ask_model(self, entry: Entry, request: httpx.Request) -> tuple[Outcome, str | None]:
-        """Send a model call, and return its outcome and the key of its token-capture row.
+    async def call_model(self, entry: Entry, request: httpx.Request) -> tuple[Outcome, str | None]:
+        """Send a model call, and return its outcome and the key under which its tokens are stored.
 
         The call waits while the gate is closed. Retries are safe, because the policy server
         recognizes calls by their number.
         """
         try:
-            return await self._ask_until_answered(entry, request)
+            return await self._call_model_with_retries(entry, request)
         except asyncio.CancelledError:
             self.abandon(entry)
             raise
 
     def abandon(self, entry: Entry) -> None:
         """Have the policy server cancel a generation whose reply is no longer needed (W54)."""
-        if self._run.under_way.get(entry.number) == MODEL and not self._run.over:
-            router, rollout_id = self._neighbours, self._run.rollout_id
+        if self._run.in_flight.get(entry.number) == MODEL and not self._run.over:
+            router, rollout_id = self._router, self._run.rollout_id
             url = router.url_for(entry.server, rollout_id, wire.ABANDON.encode())
-            request = httpx.Request("DELETE", url, headers=self._identity(entry))
+            request = httpx.Request("DELETE", url, headers=self._identity_headers(entry))
             router.notify(router.server_for(entry.server, rollout_id), request)
 
-    async def _ask_until_answered(
+    async def _call_model_with_retries(
         self, entry: Entry, request: httpx.Request
     ) -> tuple[Outcome, str | None]:
         """Send a model call with retries, and return its outcome and its token row's key."""
         reached, failures = set[str](), 0
         for pause_s in RETRY_PAUSES_S:
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
-            server = self._neighbours.server_for(entry.server, self._run.rollout_id)
+            server = self._router.server_for(entry.server, self._run.rollout_id)
             if reached - {server}:  # the earlier server may still write this call's row (L10)
-                raise await self._run.suspend(wire.SERVER_LOST, f"{min(reached)} is given up")
+                raise await self._run.suspend(
+                    wire.SERVER_LOST,
+                    f"The model server {min(reached)} was declared lost during a call.",
+                )
             outcome, headers, never_sent = await self._send(entry, MODEL, request)
             await self._check_refusal(outcome)
             code = error_code_of(outcome)
@@ -77,28 +80,30 @@ class Calls:
             repeats = code in _NOT_GENERATED and failures < FAILED_GENERATIONS
             reached |= set() if never_sent or code in _NOT_GENERATED else {server}
             lost = isinstance(outcome, Failure) and not outcome.kind.endswith(_FINAL)
-            lost = lost or (never_sent and self._was_there(entry))
+            lost = lost or (never_sent and self._is_server_known(entry))
             if pause_s is None or not (repeats or lost):
                 break
             if code != wire.PARKED:
                 self._delayed.add(entry.number)
             # Between attempts the run is not parked, but it parks at once if our own gate closes
             # (H5).
-            await self._pause(entry, pause_s)
+            await self._sleep_before_retry(entry, pause_s)
         if lost:
-            await self._check_away(entry)
+            await self._suspend_if_unreachable(entry)
         return outcome, headers.get(wire.ROW)
 
-    async def _check_away(self, entry: Entry) -> None:
+    async def _suspend_if_unreachable(self, entry: Entry) -> None:
         """Suspend the run if its server is known to exist, so the loop sees no outage (L1)."""
-        if self._was_there(entry):
-            raise await self._run.suspend(wire.SERVER_AWAY, f"{entry.server} does not answer")
+        if self._is_server_known(entry):
+            raise await self._run.suspend(
+                wire.SERVER_AWAY, f"The server {entry.server} does not respond."
+            )
 
-    def _was_there(self, entry: Entry) -> bool:
+    def _is_server_known(self, entry: Entry) -> bool:
         """Return whether the server is known to exist. One never reached may have a wrong URL."""
-        return entry.server in self._neighbours.reached or self._run.recovering
+        return entry.server in self._router.reached or self._run.recovering
 
-    async def _pause(self, entry: Entry, pause_s: float) -> None:
+    async def _sleep_before_retry(self, entry: Entry, pause_s: float) -> None:
         """Sleep before a retry, but return as soon as the server is paused."""
         if self._gate.closed:
             return  # a commit at this instant must find the run parked
@@ -109,22 +114,33 @@ class Calls:
     # -- one attempt ---------------------------------------------------------------------------
 
     async def _send(
-        self, entry: Entry, place: str, request: httpx.Request, more: Mapping[str, str] = {}
+        self,
+        entry: Entry,
+        place: str,
+        request: httpx.Request,
+        extra_headers: Mapping[str, str] = {},
     ) -> tuple[Outcome, dict[str, str], bool]:
         """Send once. Return the outcome, the headers, and True if the request never left."""
         self._move(entry, place)
-        router = self._neighbours
-        ours, stale = {**self._identity(entry), **more}, (recovery.REWIND.encode(),)
-        request.headers = httpx.Headers(replaced(request.headers.raw, ours, without=stale))
+        router = self._router
+        ours, stale = (
+            {**self._identity_headers(entry), **extra_headers},
+            (recovery.REWIND.encode(),),
+        )
+        request.headers = httpx.Headers(replace_headers(request.headers.raw, ours, without=stale))
         server = router.server_for(entry.server, self._run.rollout_id)
         router.send_to(server, request)
         try:
-            async with router.cutoff.calling(server):
+            async with router.canceller.calling(server):
                 response = await router.transports[server].handle_async_request(request)
                 content = await response.aread()
                 await response.aclose()
         except TimeoutError:
-            return Failure(httpx.ReadError.__name__, f"{server} is given up"), {}, False
+            return (
+                Failure(httpx.ReadError.__name__, f"The server {server} was declared lost."),
+                {},
+                False,
+            )
         except httpx.TransportError as error:
             failure = Failure(type(error).__name__, _QUOTED_HEADER.sub("", str(error)))
             if isinstance(error, httpx.ReadError | httpx.RemoteProtocolError):
@@ -138,7 +154,7 @@ class Calls:
             reply = correction.apply(reply)
         return reply, dict(reply.headers), False
 
-    def _identity(self, entry: Entry) -> dict[str, str]:
+    def _identity_headers(self, entry: Entry) -> dict[str, str]:
         """Return the headers that identify the run and this call."""
         run, journal = self._run, self._run.journal
         headers = {
@@ -166,7 +182,7 @@ class Calls:
         return headers
 
     def _chain(self, server: str) -> str:
-        """Return the chain digest that the journal expects this server's session to have."""
+        """Return the digest of the session's call history that this server last reported."""
         journal = self._run.journal
         if server not in journal.revisions:
             return ""
@@ -185,27 +201,29 @@ class Calls:
         """Wait until the condition holds, and count the call as parked meanwhile."""
         if not condition():
             self._move(entry, GATE)
-            self._run.stand_still_if_parked()
+            self._run.pause_clock_if_parked()
             await self._gate.until(condition)
 
-    def settle(self, entry: Entry, outcome: Outcome, **named: Any) -> None:
+    def settle(self, entry: Entry, outcome: Outcome, **fields: Any) -> None:
         """Record the call's outcome in the journal."""
         run = self._run
-        run.journal.settle(entry, outcome, run.run.attempt_index, **named)
+        run.journal.settle(entry, outcome, run.run.attempt_index, **fields)
         self._gate.touch()
 
     async def _check_refusal(self, outcome: Outcome) -> None:
         """Raise if one of our servers refused the call so that this run cannot continue."""
         code = code_of(outcome)
         if code in (wire.REVISION_MISMATCH, wire.SERVER_LOST):
-            raise await self._run.suspend(code, "a server does not have its session")
+            raise await self._run.suspend(code, "A server has lost the rollout's session.")
         if code == branching.NOT_FORKABLE and self._run.journal.forks:
             raise self._run.cancel(code, detail_of(outcome))
         if code in wire.LOST or (code == wire.RESTART_ONLY and self._run.recovering):
-            raise self._run.cancel(code, "a server refused to go on with this history")
+            raise self._run.cancel(
+                code, "A server refused to continue the rollout, so it has to start over."
+            )
 
 
-def replaced(
+def replace_headers(
     headers: Iterable[tuple[bytes, bytes]], new: Mapping[str, str], *, without: Iterable[bytes]
 ) -> list[tuple[bytes, bytes]]:
     """Set the `new` headers and remove those in `without`, in one pass. Use lower-case names."""
@@ -220,7 +238,7 @@ def request_id(lineage: int, entry: Entry) -> str:
 
 
 def chain_of(outcome: Outcome | None) -> str:
-    """Return the session's chain digest from a response, or "" if it is unknown."""
+    """Return the digest of the session's call history from a response's header, or ""."""
     return dict(outcome.headers).get(recovery.CHAIN, "") if isinstance(outcome, Reply) else ""
 
 

@@ -12,18 +12,18 @@ from quiesce.participants.rollouts.journal import REPLY, STEP, Entry, Failure, R
 from quiesce.participants.rollouts.reply import Reply
 
 # 500 is not included, because a tool also raises on an agent's bad arguments.
-_AWAY = frozenset({429, 502, 503, 504})
+_UNAVAILABLE = frozenset({429, 502, 503, 504})
 _UNSUPPORTED = frozenset({401, 403, 404, 405, 501})  # on a route that has never worked
 _POLICY_FAILURES = frozenset({wire.TOKENS_MISSING, wire.GENERATION_FAILED, wire.UNREACHABLE})
 
 
-def failure_of(outcome: Outcome, *, model: bool) -> str:
+def describe_failure(outcome: Outcome, *, model: bool) -> str:
     """Describe how a call failed through no fault of its caller, or return "" if it did not."""
     if isinstance(outcome, Failure):
         return "" if outcome.kind == UNSENDABLE else outcome.kind
     if model and wire.MODEL_ERROR in dict(outcome.headers):
         return f"an error with status {outcome.status}"
-    failed = _is_model_failure(outcome) if model else outcome.status in _AWAY
+    failed = _is_model_failure(outcome) if model else outcome.status in _UNAVAILABLE
     return f"status {outcome.status}" if failed else ""
 
 
@@ -36,25 +36,27 @@ def _is_model_failure(reply: Reply) -> bool:
     return not caused_by_request(reply.status, reply.body.decode(errors="replace"))
 
 
-def raised(error: BaseException) -> str | None:
+def outage_in(error: BaseException) -> str | None:
     """Return the message of an `Outage` in this error, its causes or its exception group.
 
     Task groups and agent frameworks wrap what a tool raises.
     """
-    return next((str(one) for one in _inside(error, set()) if isinstance(one, Outage)), None)
+    return next(
+        (str(item) for item in _nested_errors(error, set()) if isinstance(item, Outage)), None
+    )
 
 
-def _inside(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:
+def _nested_errors(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:
     """Yield the error, its causes and its group members, skipping the ids in `seen`."""
     if error is not None and id(error) not in seen:
         seen.add(id(error))
         yield error
         members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
         for inner in (*members, error.__cause__):
-            yield from _inside(inner, seen)
+            yield from _nested_errors(inner, seen)
 
 
-def verdict(record: Record, error: str | None) -> str | None:
+def rollout_error(record: Record, error: str | None) -> str | None:
     """Return `RunReply.error` for a loop, given its journal and the error that it raised."""
     if ends.end_of(error) in ends.OUTAGES:
         return error
@@ -70,9 +72,11 @@ def model_outage(record: Record, error: str | None = None) -> str | None:
     A failure has no effect if the agent sends the same request again and gets a response. Anything
     else that it does, such as skipping a turn, it would not have done with a healthy model server.
     """
-    calls = [(entry, outcome) for entry, outcome in _answered(record) if entry.call is not None]
+    calls = [
+        (entry, outcome) for entry, outcome in _completed_calls(record) if entry.call is not None
+    ]
     issued = {event.number: event.issued for event in record.events if event.kind == REPLY}
-    failures = {entry.number: failure_of(outcome, model=True) for entry, outcome in calls}
+    failures = {entry.number: describe_failure(outcome, model=True) for entry, outcome in calls}
     healthy = [entry for entry, _ in calls if not failures[entry.number]]
     last_answer = {(entry.route, entry.digest): entry.number for entry in healthy}
     working_routes = {entry.route for entry in healthy}
@@ -84,9 +88,14 @@ def model_outage(record: Record, error: str | None = None) -> str | None:
             continue
         # No outage if the agent only probed for an API, or if a wrong setup made it raise.
         never_worked = is_unsupported(outcome) and entry.route not in working_routes
-        if never_worked and (error is not None or any(one.committed for one in healthy)):
+        if never_worked and (error is not None or any(item.committed for item in healthy)):
             continue
-        return str(Outage(ends.MODEL_SERVER, f"{_call(entry)} was not answered later: {failure}"))
+        return str(
+            Outage(
+                ends.MODEL_SERVER,
+                f"{_describe_call(entry)} failed ({failure}), and no retry of it succeeded",
+            )
+        )
     return None
 
 
@@ -100,22 +109,28 @@ def _tool_outage(record: Record) -> str | None:
     """Describe a tool server whose last call failed, if there is one."""
     last = {
         entry.server: (entry, outcome)
-        for entry, outcome in _answered(record)
+        for entry, outcome in _completed_calls(record)
         if entry.call is None and entry.server != STEP
     }
     for entry, outcome in last.values():
         answered_late = isinstance(outcome, Failure) and entry.revision is not None
-        if (failure := failure_of(outcome, model=False)) and not answered_late:
-            return str(Outage(ends.TOOL_SERVER, f"{_call(entry)}, the last call to it: {failure}"))
+        if (failure := describe_failure(outcome, model=False)) and not answered_late:
+            return str(
+                Outage(
+                    ends.TOOL_SERVER,
+                    f"{_describe_call(entry)} failed ({failure}), and no later call to that "
+                    "server succeeded",
+                )
+            )
     return None
 
 
 def _reported_outage(record: Record) -> str | None:
     """Return the first outage that a call in the journal reports explicitly, if any."""
-    return next(filter(None, starmap(_reported, _answered(record))), None)
+    return next(filter(None, starmap(_reported, _completed_calls(record))), None)
 
 
-def _answered(record: Record) -> Iterator[tuple[Entry, Outcome]]:
+def _completed_calls(record: Record) -> Iterator[tuple[Entry, Outcome]]:
     """Yield each call with its outcome, except those abandoned without a server failure."""
     for entry in record.entries:
         if entry.outcome is not None and (not entry.abandoned or _was_delayed(entry.outcome)):
@@ -130,18 +145,22 @@ def _was_delayed(outcome: Outcome) -> bool:
 def _reported(entry: Entry, outcome: Outcome) -> str | None:
     """Return the outage that this call's outcome reports explicitly, if any."""
     if _was_delayed(outcome) and entry.call is None:
-        return str(Outage(ends.TOOL_SERVER, f"{_call(entry)} timed out while it was unreachable"))
+        return str(
+            Outage(ends.TOOL_SERVER, f"{_describe_call(entry)} timed out while it was unreachable")
+        )
     if not isinstance(outcome, Reply):
         is_ours = outcome.kind == Outage.__name__ and ends.end_of(outcome.message) in ends.OUTAGES
         return outcome.message if is_ours else None
-    said = next((value for name, value in outcome.headers if name == ends.HEADER), None)
-    if said is None:
+    reported = next((value for name, value in outcome.headers if name == ends.HEADER), None)
+    if reported is None:
         return None
     # A misspelt cause must not turn an outage into a reward.
-    cause: ends.Cause = next((one for one in ends.OUTAGES if one == said), ends.TOOL_SERVER)
-    return str(Outage(cause, f"{_call(entry)} answered with {ends.HEADER}: {said[:80]}"))
+    cause: ends.Cause = next((item for item in ends.OUTAGES if item == reported), ends.TOOL_SERVER)
+    return str(
+        Outage(cause, f"{_describe_call(entry)} answered with {ends.HEADER}: {reported[:80]}")
+    )
 
 
-def _call(entry: Entry) -> str:
+def _describe_call(entry: Entry) -> str:
     """Describe a call for a message, without its query, which may contain a prompt (W29)."""
     return f"{entry.method} {entry.server}{entry.route.partition('?')[0]}"

@@ -9,8 +9,8 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.runs.rollout_states import (
     RetainedResult,
     RolloutState,
-    Run,
     SavedRun,
+    ServerRun,
     digest_of,
 )
 from quiesce.participants.rollouts.json_values import mapping
@@ -43,7 +43,7 @@ def plan_for(request: wire.RunRequest, saved: SavedRun | None) -> ResumePlan:
     )
 
 
-def expected_state(request: wire.RunRequest, known: RolloutState | None) -> SavedRun | None:
+def expected_state(request: wire.RunRequest, state: RolloutState | None) -> SavedRun | None:
     """Return the saved run that the request expects, or None for a fresh run.
 
     Raises `Refused` if it is not here, instead of silently starting over (R7).
@@ -52,20 +52,28 @@ def expected_state(request: wire.RunRequest, known: RolloutState | None) -> Save
         if request.lineage != request.attempt_index:
             raise Refused(wire.BAD_REQUEST, "A fresh run's lineage must equal its attempt_index.")
         return None
-    if request.expect == "continuation" and isinstance(known, SavedRun):
-        last = known.journal.last_call()
+    if request.expect == "continuation" and isinstance(state, SavedRun):
+        last = state.journal.last_call()
         call = None if last is None else last.call
-        if (request.expect_call, request.lineage) == (call, known.lineage):
-            if digest_of(request.task) != known.task_digest:
-                raise Refused(wire.REPLAY_MISMATCH, f"{request.rollout_id}: another task")
-            return known
+        if (request.expect_call, request.lineage) == (call, state.lineage):
+            if digest_of(request.task) != state.task_digest:
+                raise Refused(
+                    wire.REPLAY_MISMATCH,
+                    f"Cannot continue {request.rollout_id}, because it was saved with another "
+                    "task.",
+                )
+            return state
     expected = f"{request.expect} {request.expect_call or ''}".rstrip()
-    raise Refused(wire.NO_CONTINUATION, f"{request.rollout_id}: no {expected} here")
+    raise Refused(
+        wire.NO_CONTINUATION,
+        f"Cannot continue {request.rollout_id}. This server does not have the saved state that "
+        f"the request expects ({expected}).",
+    )
 
 
 def recovered_state(
     request: wire.RunRequest,
-    known: RolloutState | None,
+    state: RolloutState | None,
     logged: SavedRun | None,
     in_snapshot: Saved | None,
 ) -> Saved | None:
@@ -73,16 +81,16 @@ def recovered_state(
 
     It prefers this server's own state, then the write-ahead journal, and then the snapshot (L6).
     """
-    own = known.kept if isinstance(known, Run) else known
+    own = state.suspended_state if isinstance(state, ServerRun) else state
     best_first: Iterable[Saved | None] = (
         (own, in_snapshot)
         if isinstance(in_snapshot, RetainedResult)
         else (own, logged, in_snapshot)
     )
-    return next((found for found in best_first if found and _is_of(found, request)), None)
+    return next((found for found in best_first if found and _matches_request(found, request)), None)
 
 
-def _is_of(found: SavedRun | RetainedResult, request: wire.RunRequest) -> bool:
+def _matches_request(found: SavedRun | RetainedResult, request: wire.RunRequest) -> bool:
     """Return whether the state belongs to the history that the request continues."""
     if isinstance(found, RetainedResult):
         return found.run.attempt_index >= request.lineage

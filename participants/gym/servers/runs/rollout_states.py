@@ -26,11 +26,11 @@ STATELESS = "stateless"  # counts as parked too, because a restore can make the 
 RESULT = 0  # a call number for the loop's result, which waits at the gate like a call (H6)
 
 
-class Run:
+class ServerRun:
     """One live run of a rollout, with its journal and the place of each call in flight.
 
     Args:
-        stir: Called with the rollout id whenever the run's state may have changed.
+        mark_dirty: Called with the rollout id whenever the run's state may have changed.
     """
 
     def __init__(
@@ -38,19 +38,21 @@ class Run:
         request: wire.RunRequest,
         plan: ResumePlan,
         journal: Journal,
-        stir: Callable[[str], None],
+        mark_dirty: Callable[[str], None],
     ) -> None:
         self.rollout_id, self.run, self.lineage = request.rollout_id, request.run, request.lineage
         self.task, self.task_digest = request.task, digest_of(request.task)
-        self.journal, self._stir = journal, partial(stir, request.rollout_id)
-        self.under_way: dict[int, str] = {}  # the place of each call in flight, by its number
+        self.journal, self._mark_dirty = journal, partial(mark_dirty, request.rollout_id)
+        self.in_flight: dict[int, str] = {}  # the place of each call in flight, by its number
         self.refusal: Refused | None = None  # why it was cancelled, if it was
         self.plan, self.with_journal = plan, request.with_journal
         self.during_pause = request.during_pause
         self.aligned = (
             plan.sessions != "rebuild_first"
         )  # whether its sessions match its journal (B3)
-        self.kept: SavedRun | None = None  # the state to recover from, once it is suspended
+        self.suspended_state: SavedRun | None = (
+            None  # the state to recover from, once it is suspended
+        )
         self.work: asyncio.Task[Any] | None = None  # the task that runs the rollout
         self.reply: asyncio.Future[wire.RunReply] = asyncio.get_running_loop().create_future()
         self.reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
@@ -91,18 +93,18 @@ class Run:
         Args:
             before: If given, rewind the journal to just before the response to this call.
         """
-        if await self._comes_to_rest() and not self.over:
-            self.kept = self._saved(before)
+        if await self._wait_until_idle() and not self.over:
+            self.suspended_state = self._saved(before)
         return self.cancel(code, detail)
 
-    async def _comes_to_rest(self) -> bool:
+    async def _wait_until_idle(self) -> bool:
         """Wait until the journal is complete enough to keep, and return whether it is."""
         return True
 
     def _saved(self, before: int | None) -> SavedRun:
         """Return the run as a `SavedRun`, rewound to before call `before`'s response if given."""
-        if isinstance(standing := self.standing(), SavedRun):
-            return standing
+        if isinstance(saved := self.state_to_save(), SavedRun):
+            return saved
         record = self.record() if before is None else rewound(self.record(), before)
         return SavedRun(self.rollout_id, self.run, self.lineage, self.task_digest, Journal(record))
 
@@ -113,30 +115,30 @@ class Run:
 
     def _stop(self) -> None:
         """Mark the run as changed, and cancel its task."""
-        self._stir()
+        self._mark_dirty()
         if self.work is not None:
             self.work.cancel()
 
     def move(self, number: int, place: str) -> None:
         """Record the place that a call in flight has reached."""
-        self.under_way[number] = place
-        self._stir()
+        self.in_flight[number] = place
+        self._mark_dirty()
 
     def leave(self, number: int) -> None:
         """Record that a call has ended."""
-        self.under_way.pop(number, None)
-        self._stir()
+        self.in_flight.pop(number, None)
+        self._mark_dirty()
 
-    def stand_still_if_parked(self) -> None:
+    def pause_clock_if_parked(self) -> None:
         """Let a subclass react when one of the run's calls has stopped at the gate."""
 
     def start_over_reason(self) -> str | None:
         """Return the reason why the run cannot be saved, or None if it can."""
-        return None if self.refusal is None or self.kept else self.refusal.code
+        return None if self.refusal is None or self.suspended_state else self.refusal.code
 
-    def standing(self) -> Run | SavedRun:
+    def state_to_save(self) -> ServerRun | SavedRun:
         """Return what a snapshot saves: the retained state if it is suspended, or else the run."""
-        return self.kept or self
+        return self.suspended_state or self
 
     def record(self) -> Record:
         """Return an immutable copy of the journal's contents."""
@@ -159,7 +161,7 @@ class SavedRun:
     journal: Journal
     lines: SavedIncrements[Record] | None = field(default=None, kw_only=True, repr=False)
 
-    def standing(self) -> SavedRun:
+    def state_to_save(self) -> SavedRun:
         """Return what a snapshot saves, which is this object itself."""
         return self
 
@@ -196,7 +198,7 @@ class RetainedResult:
         return wire.ResultRef(reply.rollout_id, reply.attempt_index, reply.result_digest)
 
 
-RolloutState = Run | SavedRun | RetainedResult
+RolloutState = ServerRun | SavedRun | RetainedResult
 
 
 def digest_of(value: Any) -> str:
@@ -204,7 +206,7 @@ def digest_of(value: Any) -> str:
     return hashlib.sha256(canonical(value)).hexdigest()
 
 
-def result_of(run: Run, result: Any, error: str | None) -> wire.RunReply:
+def build_run_reply(run: ServerRun, result: Any, error: str | None) -> wire.RunReply:
     """Build the response to /run.
 
     A result that no snapshot could hold becomes an error. Any other is stored as the caller
@@ -228,15 +230,16 @@ def result_of(run: Run, result: Any, error: str | None) -> wire.RunReply:
     )
 
 
-def continuation_of(known: Run | SavedRun) -> wire.Continuation:
-    """Return the run's continuation. Its `capture_key` is of the run that made the last call."""
-    last = known.journal.last_call()
-    made_by = known.run.attempt_index if last is None else last.attempt_index
+def continuation_of(state: ServerRun | SavedRun) -> wire.Continuation:
+    """Summarize where a saved run stopped: its last model call and its tool sessions' revisions."""
+    last = state.journal.last_call()
+    # The tokens are stored under the key of the run that made the last call.
+    made_by = state.run.attempt_index if last is None else last.attempt_index
     return wire.Continuation(
         schema_version=wire.SCHEMA_VERSION,
-        rollout_id=known.rollout_id,
-        attempt_index=known.run.attempt_index,
-        capture_key=wire.capture_key(known.rollout_id, made_by),
+        rollout_id=state.rollout_id,
+        attempt_index=state.run.attempt_index,
+        capture_key=wire.capture_key(state.rollout_id, made_by),
         last_committed_model_call_id=None if last is None else last.call,
-        resource_state_revisions=dict(known.journal.revisions),
+        resource_state_revisions=dict(state.journal.revisions),
     )

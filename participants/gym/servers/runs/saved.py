@@ -32,8 +32,8 @@ from quiesce.participants.gym.servers.hold.part import (
 from quiesce.participants.gym.servers.runs.rollout_states import (
     RetainedResult,
     RolloutState,
-    Run,
     SavedRun,
+    ServerRun,
     continuation_of,
 )
 from quiesce.participants.rollouts.journal import Entry, Journal, Record
@@ -61,10 +61,10 @@ _Line = tuple[int, _SavedJournal, tuple[int, int]]  # the line's number, its dat
 class AgentPart(ExportCache):
     """The cached state that an agent server saves in a snapshot."""
 
-    def __init__(self, known: TrackedDict[RolloutState], *, saves_runs: bool) -> None:
-        super().__init__(known)
-        self._known, self._saves_runs = known, saves_runs
-        self._runs: dict[str, Run | SavedRun] = {}
+    def __init__(self, rollouts: TrackedDict[RolloutState], *, saves_runs: bool) -> None:
+        super().__init__(rollouts)
+        self._rollouts, self._saves_runs = rollouts, saves_runs
+        self._runs: dict[str, ServerRun | SavedRun] = {}
         self._lines: dict[str, bytes] = {}  # the serialized continuation of each run
         self._journals = GrowingRecords[Record](self._journal, self._journal_line)
         self._aligning = set[str]()
@@ -73,28 +73,28 @@ class AgentPart(ExportCache):
 
     def _refresh(self, name: str) -> None:
         """Update what is saved of this rollout, or note why it has to start over."""
-        known = self._known.entries.get(name)
-        reason = None if known is None else self._start_over_reason(known)
+        state = self._rollouts.entries.get(name)
+        reason = None if state is None else self._start_over_reason(state)
         if reason is None:
             self._restarts.pop(name, None)
         else:
             self._restarts[name] = wire.Restart(name, reason)
-        if known is None or reason is not None:
+        if state is None or reason is not None:
             self._forget(name)
-        elif isinstance(known, RetainedResult):
-            self._keep(known)
+        elif isinstance(state, RetainedResult):
+            self._cache_result(state)
         else:
-            self._stand(known.standing())
-        if isinstance(known, Run) and reason is None and not known.aligned:
+            self._cache_run(state.state_to_save())
+        if isinstance(state, ServerRun) and reason is None and not state.aligned:
             self._aligning.add(name)
         else:
             self._aligning.discard(name)
 
-    def _start_over_reason(self, known: RolloutState) -> str | None:
+    def _start_over_reason(self, state: RolloutState) -> str | None:
         """Return the reason why the rollout cannot be saved, or None if it can."""
-        if isinstance(known, RetainedResult):
+        if isinstance(state, RetainedResult):
             return None
-        reason = known.start_over_reason() if isinstance(known, Run) else None
+        reason = state.start_over_reason() if isinstance(state, ServerRun) else None
         return reason if reason is not None or self._saves_runs else wire.RESTART_ONLY
 
     def _forget(self, name: str) -> None:
@@ -102,19 +102,19 @@ class AgentPart(ExportCache):
         self._runs.pop(name, None)
         self._lines.pop(name, None)
         self._journals.drop(name)
-        for book in (self._results, *self._lists.values()):
-            book.drop(name)
+        for table in (self._results, *self._lists.values()):
+            table.drop(name)
 
-    def _keep(self, kept: RetainedResult) -> None:
+    def _cache_result(self, retained: RetainedResult) -> None:
         """Cache a finished rollout's result, if it has changed."""
-        name = kept.rollout_id
-        if self._results.entries.get(name) is not kept.reply:
+        name = retained.rollout_id
+        if self._results.entries.get(name) is not retained.reply:
             self._forget(name)
-            self._results.put(name, kept.reply)
-            self._lists["finished"].put(name, kept.finished())
-            self._lists["rows"].put(name, kept.reply.rows)
+            self._results.put(name, retained.reply)
+            self._lists["finished"].put(name, retained.finished())
+            self._lists["rows"].put(name, retained.reply.rows)
 
-    def _stand(self, run: Run | SavedRun) -> None:
+    def _cache_run(self, run: ServerRun | SavedRun) -> None:
         """Cache an unfinished rollout's continuation and journal version, if they have changed."""
         name, version = run.rollout_id, _version(run)
         if self._journals.version(name) != version:
@@ -171,12 +171,12 @@ def _counts(runs: Sized, results: Sized, restarts: Sized) -> dict[str, int]:
     }
 
 
-def _version(run: Run | SavedRun) -> Any:
+def _version(run: ServerRun | SavedRun) -> Any:
     """Return a value that changes whenever the run's number or journal does."""
     return run.run, run.journal.version
 
 
-def journal_line(run: Run | SavedRun, journal: Record, number: int) -> bytes:
+def journal_line(run: ServerRun | SavedRun, journal: Record, number: int) -> bytes:
     """Serialize a `_SavedJournal`, or its increment with this `number`, as one line."""
     return trusted_json_line(
         increment_key(number, journal)
@@ -195,30 +195,30 @@ def _result_line(reply: wire.RunReply) -> bytes:
     return jsontext.line(wire.to_json_data(reply), "finished.jsonl")
 
 
-def checked(read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
+def read_part(read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
     """Read and validate a saved part, and return its rollouts and its report. Raises ValueError."""
     lines, runs = list[wire.Continuation](), list[SavedRun]()
-    for line, run in _saved_runs(read):
+    for line, run in _read_continuations(read):
         lines.append(line)
         runs.append(run)
-    kept = list(_results(read("finished")))
-    found: list[SavedRun | RetainedResult] = [*runs, *kept]
-    known = {saved.rollout_id: saved for saved in found}
-    if len(known) != len(found):
-        raise ValueError("a rollout is there twice")
+    retained = list(_parse_results(read("finished")))
+    found: list[SavedRun | RetainedResult] = [*runs, *retained]
+    rollouts = {saved.rollout_id: saved for saved in found}
+    if len(rollouts) != len(found):
+        raise ValueError("The snapshot lists a rollout twice.")
     rows = {run.rollout_id: run.journal.rows() for run in runs}
-    return known, wire.Report(
+    return rollouts, wire.Report(
         phase="",
-        counts=_counts(runs, kept, ()),
+        counts=_counts(runs, retained, ()),
         continuations=tuple(lines),
-        rows={**rows, **{result.rollout_id: result.reply.rows for result in kept}},
-        finished=tuple(result.finished() for result in kept),
+        rows={**rows, **{result.rollout_id: result.reply.rows for result in retained}},
+        finished=tuple(result.finished() for result in retained),
     )
 
 
-def runs_in(read: Read) -> dict[str, SavedRun]:
+def read_runs(read: Read) -> dict[str, SavedRun]:
     """Read the saved runs from journals.jsonl. Raises ValueError."""
-    lines = list(_journals(read))
+    lines = list(_decode_journals(read))
     # Lines of earlier releases may hold credentials and whole prompts, so they are written again.
     outdated = {name for name, _, saved, _ in lines if saved.journal["version"] != VERSION}
     return {
@@ -234,25 +234,36 @@ def runs_in(read: Read) -> dict[str, SavedRun]:
     }
 
 
-def _saved_runs(read: Read) -> Iterator[tuple[wire.Continuation, SavedRun]]:
+def _read_continuations(read: Read) -> Iterator[tuple[wire.Continuation, SavedRun]]:
     """Yield each saved continuation with its run. Raises ValueError if they disagree."""
-    runs = runs_in(read)
+    runs = read_runs(read)
     for number, record in enumerate(read("continuations"), start=1):
         line = strict.read(wire.Continuation, record, f"continuations.jsonl:{number}")
         run = runs.pop(line.rollout_id, None)
         if run is None:
-            raise ValueError(f"{line.rollout_id}: a continuation, and no journal")
+            raise ValueError(
+                f"Rollout {line.rollout_id} is in continuations.jsonl, but missing from "
+                "journals.jsonl."
+            )
         if line != continuation_of(run):
-            raise ValueError(f"{line.rollout_id}: its continuation is not what its journal says")
+            raise ValueError(
+                f"The line of {line.rollout_id} in continuations.jsonl does not match its journal."
+            )
         last = run.journal.last_call()
         if last is not None and last.attempt_index > line.attempt_index:
-            raise ValueError(f"{line.rollout_id}: {last.call} is of a later run")
+            raise ValueError(
+                f"The journal of {line.rollout_id} has call {last.call} from a later run than the "
+                "saved one."
+            )
         yield line, run
     if runs:
-        raise ValueError(f"{next(iter(runs))}: a journal, and no continuation")
+        raise ValueError(
+            f"Rollout {next(iter(runs))} is in journals.jsonl, but missing from "
+            "continuations.jsonl."
+        )
 
 
-def _journals(read: Read) -> Iterator[tuple[str, int, _SavedJournal, Record]]:
+def _decode_journals(read: Read) -> Iterator[tuple[str, int, _SavedJournal, Record]]:
     """Decode the parts in their order, because each may quote the replies of those before it."""
     latest: dict[str, tuple[Entry, ...]] = {}
     for number, saved, kept in _in_order(_journal_lines(read)):
@@ -282,7 +293,7 @@ def _journal_lines(read: Read) -> Iterator[_Line]:
         yield part, strict.read(_SavedJournal, line, where), (entries, events)
 
 
-def _results(records: Iterable[Any]) -> Iterator[RetainedResult]:
+def _parse_results(records: Iterable[Any]) -> Iterator[RetainedResult]:
     """Parse the records of finished.jsonl into results that await acknowledgement."""
     for number, record in enumerate(records, start=1):
         reply = strict.read(wire.RunReply, record, f"finished.jsonl:{number}")

@@ -37,9 +37,9 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     RESULT,
     RetainedResult,
     RolloutState,
-    Run,
     SavedRun,
-    result_of,
+    ServerRun,
+    build_run_reply,
 )
 from quiesce.participants.gym.servers.runs.saved import AgentPart
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
@@ -47,11 +47,11 @@ from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.rollouts.records import encode_journal
 from quiesce.participants.rollouts.resume import ResumePlan
 
-R = TypeVar("R", bound=Run)
+R = TypeVar("R", bound=ServerRun)
 Mode = Literal["export", "restart_only"]
 NO_RUN_TOKEN = (
-    "POST /run has no token, so that only this host may start rollouts: give the agent server and "
-    "the coordinator a run_token"
+    "Only this host may start rollouts, because POST /run has no token. Give the agent server "
+    "and the coordinator a run_token."
 )
 MAX_CLOSED = 65_536  # how many ended rollouts are remembered
 CLOSE_TIMEOUT_S = 30.0  # for a cancelled run to end before the next run of its rollout begins
@@ -67,7 +67,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     mode: Mode = "export"
     isolation: wire.Isolation = "per_session"
     _part: AgentPart
-    _ahead: WriteAhead | None = None
+    _write_ahead: WriteAhead | None = None
     _records_requests = True
 
     def __init__(
@@ -78,16 +78,16 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         token: str | None,
         run_token: str | None,
     ) -> None:
-        self.name, self._neighbours = name, router
+        self.name, self._router = name, router
         self._run_admission = Admission(run_token, "run_token")
-        self._known = TrackedDict[RolloutState]()
+        self._rollouts = TrackedDict[RolloutState]()
         # the last run of each ended rollout
         self._closed: OrderedDict[str, wire.RunId] = OrderedDict()
         self._oldest_incarnation = 0
         self._staged = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self.gate = ServerGate(self, root)
-        self._recovery_cache = RecoveryCache[SavedRun | RetainedResult](self.gate, self._heed)
+        self._recovery_cache = RecoveryCache[SavedRun | RetainedResult](self.gate, self._on_recall)
         extra = {
             recovery.RECALL: self._recovery_cache.route,
             recovery.LINKS: Route(
@@ -105,7 +105,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     # Describe this server to the trainer, including the servers that it calls.
     def capabilities(self) -> wire.Capabilities:
-        calls = tuple(sorted(self._neighbours.urls))
+        calls = tuple(sorted(self._router.urls))
         return self.gate.capabilities(self.mode, self.isolation, calls=calls)
 
     @abstractmethod
@@ -124,7 +124,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     async def aclose(self) -> None:
         """Close the connections to the servers that this one calls."""
-        for transport in set(self._neighbours.transports.values()):
+        for transport in set(self._router.transports.values()):
             await transport.aclose()
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
@@ -134,19 +134,26 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             return
         request = Request(scope, receive)
         serves = (request.method, scope["path"]) == ("POST", "/run")
-        response = await handle_errors(self._answer_run(request) if serves else not_found(request))
+        response = await handle_errors(self._serve_run(request) if serves else not_found(request))
         await response(scope, receive, send)
 
-    async def _answer_run(self, request: Request) -> Response:
+    async def _serve_run(self, request: Request) -> Response:
         """Authenticate and parse POST /run, and respond with the rollout's result."""
         self._run_admission.check(request, NO_RUN_TOKEN)  # before the body is read (W13)
         what = "the body of /run"
         self.gate.receive_context(request.headers)
-        asked = await read_message(request, wire.RunRequest, what, limits.CALL_BYTES)
-        if recovery.REPEAT in request.headers and asked.rollout_id not in self._known.entries:
-            self._check_not_stale(asked)
-            raise Refused(wire.SERVER_LOST, f"{asked.rollout_id}: no run {asked.run} here")
-        reply = await self.run(asked)
+        run_request = await read_message(request, wire.RunRequest, what, limits.CALL_BYTES)
+        if (
+            recovery.REPEAT in request.headers
+            and run_request.rollout_id not in self._rollouts.entries
+        ):
+            self._check_not_stale(run_request)
+            raise Refused(
+                wire.SERVER_LOST,
+                f"This server does not have run {run_request.run} of {run_request.rollout_id}. "
+                "It may have restarted.",
+            )
+        reply = await self.run(run_request)
         return json_response(wire.to_json_data(reply))
 
     async def run(self, request: wire.RunRequest) -> wire.RunReply:
@@ -160,56 +167,68 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         """
         check_rollout_id(request.rollout_id)
         if request.attempt_index < 0 or not 0 <= request.lineage <= request.attempt_index:
-            raise Refused(wire.BAD_REQUEST, "attempt_index and lineage do not fit together")
+            raise Refused(
+                wire.BAD_REQUEST, "The request's lineage must be between 0 and its attempt_index."
+            )
         recovers = request.expect == "recovery"
-        written = await self._ahead.read(request) if recovers and self._ahead else None
+        written = await self._write_ahead.read(request) if recovers and self._write_ahead else None
         gate = self.gate.seen_by(request.during_pause)
         while True:
             self._check_not_stale(request)
-            known = self._known.entries.get(request.rollout_id)
-            if isinstance(known, Run) and known.run == request.run:
-                return await asyncio.shield(known.reply)
-            if isinstance(known, RetainedResult) and self._is_for(known, request):
-                return self._hand_out(known, request)
+            state = self._rollouts.entries.get(request.rollout_id)
+            if isinstance(state, ServerRun) and state.run == request.run:
+                return await asyncio.shield(state.reply)
+            if isinstance(state, RetainedResult) and self._answers_request(state, request):
+                return self._deliver_result(state, request)
             if len(self._tasks) >= limits.RUNS:
-                raise Refused(wire.BUSY, f"{limits.RUNS} runs are under way; start another server")
+                raise Refused(
+                    wire.BUSY,
+                    f"This server is at its limit of {limits.RUNS} running rollouts. Start "
+                    "another server.",
+                )
             if not gate.closed:
-                found = self._state_for(request, known, written)
+                found = self._state_for(request, state, written)
                 if isinstance(found, RetainedResult):
-                    return self._hand_out(found, request)
-                return await asyncio.shield(self._start(request, known, found).reply)
+                    return self._deliver_result(found, request)
+                return await asyncio.shield(self._start(request, state, found).reply)
             await gate.until_open()  # no run starts during a hold (H6)
 
     def _check_not_stale(self, request: wire.RunRequest) -> None:
         """Raise Refused if the requested run has been closed or superseded."""
-        known = self._known.entries.get(request.rollout_id)
+        state = self._rollouts.entries.get(request.rollout_id)
         closed = self._closed.get(request.rollout_id)
-        newer = known is not None and known.run > request.run
+        newer = state is not None and state.run > request.run
         over = closed is not None and closed >= request.run
         if newer or over or request.incarnation < self._oldest_incarnation:
-            raise Refused(wire.STALE_ATTEMPT, f"{request.rollout_id}: run {request.run} is over")
+            raise Refused(
+                wire.STALE_ATTEMPT,
+                f"Run {request.run} of {request.rollout_id} has ended, or a newer run has "
+                "replaced it.",
+            )
 
     @staticmethod
-    def _is_for(kept: RetainedResult, request: wire.RunRequest) -> bool:
+    def _answers_request(retained: RetainedResult, request: wire.RunRequest) -> bool:
         """Return whether the retained result answers this request.
 
         It does for a retry of the finished run, and for a restored controller that expects it.
         """
-        return request.expect == "finished" or (kept.run == request.run and not kept.restored)
+        return request.expect == "finished" or (
+            retained.run == request.run and not retained.restored
+        )
 
-    def _hand_out(self, kept: RetainedResult, request: wire.RunRequest) -> wire.RunReply:
+    def _deliver_result(self, retained: RetainedResult, request: wire.RunRequest) -> wire.RunReply:
         """Return a retained result under the request's run number, and keep retaining it."""
-        reply = evolve(kept.reply, attempt_index=request.attempt_index)
-        self._known.put(kept.rollout_id, RetainedResult(reply, request.incarnation))
+        reply = evolve(retained.reply, attempt_index=request.attempt_index)
+        self._rollouts.put(retained.rollout_id, RetainedResult(reply, request.incarnation))
         return reply
 
     def _start(
-        self, request: wire.RunRequest, known: RolloutState | None, saved: SavedRun | None
-    ) -> Run:
-        """Cancel the rollout's `known` run, and start a new one, from `saved` if given."""
-        older = known if isinstance(known, Run) else None
+        self, request: wire.RunRequest, state: RolloutState | None, saved: SavedRun | None
+    ) -> ServerRun:
+        """Cancel the rollout's `state` run, and start a new one, from `saved` if given."""
+        older = state if isinstance(state, ServerRun) else None
         if older is not None:
-            older.cancel(wire.STALE_ATTEMPT, f"run {request.run} was started")
+            older.cancel(wire.STALE_ATTEMPT, f"It was replaced by run {request.run}.")
         plan = plan_for(request, saved)
         run = self._new_run(request, plan, saved)
         if self._records_requests and not run.journal.task:
@@ -218,9 +237,9 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             run.journal.note_resumption(plan.cause)
         return self._launch(run, older)
 
-    def _launch(self, run: R, older: Run | None) -> R:
+    def _launch(self, run: R, older: ServerRun | None) -> R:
         """Register the run, and execute it in the background once `older` has ended."""
-        self._known.put(run.rollout_id, run)
+        self._rollouts.put(run.rollout_id, run)
         self._detach(self._execute(run, older))
         self.gate.touch()
         return run
@@ -232,25 +251,29 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         task.add_done_callback(self._tasks.discard)
 
     def _state_for(
-        self, request: wire.RunRequest, known: RolloutState | None, logged: SavedRun | None
+        self, request: wire.RunRequest, state: RolloutState | None, logged: SavedRun | None
     ) -> SavedRun | RetainedResult | None:
         """Return the state that the run continues from, or None to run from the beginning."""
         if request.expect != "recovery":
-            return expected_state(request, known)
-        if self.mode == "restart_only" or (isinstance(known, Run) and not known.repeatable):
-            raise Refused(wire.RESTART_ONLY, f"{request.rollout_id}: it cannot be replayed")
+            return expected_state(request, state)
+        if self.mode == "restart_only" or (isinstance(state, ServerRun) and not state.repeatable):
+            raise Refused(
+                wire.RESTART_ONLY,
+                f"Cannot recover {request.rollout_id}, because its agent cannot be replayed. It "
+                "has to start over.",
+            )
         in_snapshot = self._recovery_cache.by_rollout.pop(request.rollout_id, None)
-        return recovered_state(request, known, logged, in_snapshot)
+        return recovered_state(request, state, logged, in_snapshot)
 
-    def _heed(self, message: recovery.Recall) -> None:
+    def _on_recall(self, message: recovery.Recall) -> None:
         """Stop calling the lost servers, and drop all rollouts if this one was declared lost."""
-        self._neighbours.go_without(message.lost)
+        self._router.set_lost_servers(message.lost)
         if message.forget:
             for run in self._runs():
                 run.cancel(wire.SERVER_LOST, "its server was declared lost")
-            self._forget(list(self._known.entries), over=False)
+            self._forget(list(self._rollouts.entries), over=False)
 
-    async def _execute(self, run: R, older: Run | None) -> None:
+    async def _execute(self, run: R, older: ServerRun | None) -> None:
         """Wait for `older` to end, run the rollout, and retain and deliver its result."""
         if older is not None and older.work is not None:
             await asyncio.wait([older.work], timeout=CLOSE_TIMEOUT_S)
@@ -270,8 +293,8 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             )
             run.diverge(detail)
             return
-        reply = result_of(run, *run.work.result())
-        self._known.put(run.rollout_id, RetainedResult(reply, run.run.incarnation))
+        reply = build_run_reply(run, *run.work.result())
+        self._rollouts.put(run.rollout_id, RetainedResult(reply, run.run.incarnation))
         run.finish(reply)
         self.gate.touch()
 
@@ -279,65 +302,68 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     async def _lookup(self, message: branching.Lookup) -> branching.Copy:
         """Return a copy of the rollout's journal, or its result if it has finished."""
-        known = self._known.entries.get(message.rollout_id)
-        if known is None or isinstance(known, RetainedResult):
-            return branching.Copy(reply=known.reply if known else None)
-        journal = encode_journal(known.standing().record())
-        return branching.Copy(journal=journal, attempt_index=known.run.attempt_index)
+        state = self._rollouts.entries.get(message.rollout_id)
+        if state is None or isinstance(state, RetainedResult):
+            return branching.Copy(reply=state.reply if state else None)
+        journal = encode_journal(state.state_to_save().record())
+        return branching.Copy(journal=journal, attempt_index=state.run.attempt_index)
 
     async def _acknowledge(self, message: wire.Acknowledge) -> wire.Report:
         """Drop these results, and report which rollouts have ended here, also on a retry (W3)."""
         if message.incarnation >= self._oldest_incarnation:
-            here = filter(self._has, message.results)
-            self._forget(list({result.rollout_id for result in here}))
+            retained_results = filter(self._has_result, message.results)
+            self._forget(list({result.rollout_id for result in retained_results}))
         over = tuple(result for result in message.results if self._is_over(result.rollout_id))
         return evolve(self.gate.status(), finished=over)
 
-    def _has(self, result: wire.ResultRef) -> bool:
+    def _has_result(self, result: wire.ResultRef) -> bool:
         """Return whether this result is retained. Compare digests, as a restore renumbers runs."""
-        known = self._known.entries.get(result.rollout_id)
+        state = self._rollouts.entries.get(result.rollout_id)
         return (
-            isinstance(known, RetainedResult) and known.reply.result_digest == result.result_digest
+            isinstance(state, RetainedResult) and state.reply.result_digest == result.result_digest
         )
 
     def _is_over(self, rollout_id: str) -> bool:
         """Return whether the rollout recently ended here, and has not been started again."""
-        return rollout_id in self._closed and rollout_id not in self._known.entries
+        return rollout_id in self._closed and rollout_id not in self._rollouts.entries
 
     async def _retire(self, message: wire.Retire) -> wire.Report:
         """Cancel and drop the message's rollouts, and remove their journal files."""
-        entries = self._known.entries
-        known = {
+        entries = self._rollouts.entries
+        current = {
             name: entries[name]
             for name in message.rollouts
             if name in entries and entries[name].run.incarnation <= message.incarnation
         }
-        for rollout in known.values():
-            if isinstance(rollout, Run):
+        for rollout in current.values():
+            if isinstance(rollout, ServerRun):
                 rollout.cancel(wire.STALE_ATTEMPT, "its group was dropped")
-        self._forget(list(known))
-        if self._ahead is not None and message.incarnation >= self._oldest_incarnation:
+        self._forget(list(current))
+        if self._write_ahead is not None and message.incarnation >= self._oldest_incarnation:
             # A lost server may have written their journals.
             unknown = (name for name in message.rollouts if name not in entries)
-            self._ahead.forget([(name, message.incarnation) for name in unknown])
-            self._ahead.begin_anew(message.incarnation)
+            self._write_ahead.forget([(name, message.incarnation) for name in unknown])
+            self._write_ahead.remove_older_than(message.incarnation)
         return self.gate.status()
 
     async def _inventory(self, incarnation: int) -> list[str]:
         """Return the rollouts in memory or in journal files, up to this trainer incarnation."""
-        written = await self._ahead.rollouts(incarnation) if self._ahead else []
-        known = self._known.entries.items()
-        return [*written, *(name for name, it in known if it.run.incarnation <= incarnation)]
+        written = await self._write_ahead.rollouts(incarnation) if self._write_ahead else []
+        current = self._rollouts.entries.items()
+        return [
+            *written,
+            *(name for name, rollout in current if rollout.run.incarnation <= incarnation),
+        ]
 
     def _forget(self, rollouts: Sequence[str], *, over: bool = True) -> None:
         """Drop these rollouts and close their runs. If `over`, also remove their journal files."""
-        if over and rollouts and self._ahead is not None:
-            entries = self._known.entries
-            self._ahead.forget([(name, entries[name].run.incarnation) for name in rollouts])
+        if over and rollouts and self._write_ahead is not None:
+            entries = self._rollouts.entries
+            self._write_ahead.forget([(name, entries[name].run.incarnation) for name in rollouts])
         for rollout_id in rollouts:
-            self._closed[rollout_id] = self._known.entries[rollout_id].run
-            self._known.drop(rollout_id)
-            self._neighbours.forget(rollout_id)
+            self._closed[rollout_id] = self._rollouts.entries[rollout_id].run
+            self._rollouts.drop(rollout_id)
+            self._router.forget(rollout_id)
             self._closed.move_to_end(rollout_id)
             self.gate.touch()
         while len(self._closed) > MAX_CLOSED:
@@ -351,16 +377,16 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     # Refresh what is saved of each idle rollout before a pause, yielding after each one.
     def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
-        yield from self._part.refresh_all(self._stands_still)
+        yield from self._part.refresh_all(self._is_idle)
 
     # Return the state to write before the pause, which skips busy rollouts.
     def ahead(self, _: wire.Precopy) -> PartExport:
-        self._part.refresh_changed(self._stands_still)
-        return evolve(self._part.export(), is_idle=self._stands_still)
+        self._part.refresh_changed(self._is_idle)
+        return evolve(self._part.export(), is_idle=self._is_idle)
 
-    def _stands_still(self, rollout_id: str) -> bool:
+    def _is_idle(self, rollout_id: str) -> bool:
         """Return whether the rollout may be saved without a pause, as any known one may."""
-        return rollout_id in self._known.entries
+        return rollout_id in self._rollouts.entries
 
     # Cancel all runs, and replace the live rollouts with the restored ones.
     def activate(self, incarnation: int) -> None:
@@ -369,10 +395,10 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self._oldest_incarnation = incarnation
         self._closed.clear()
         self._recovery_cache.clear()
-        self._neighbours.go_home()
-        if self._ahead is not None:
-            self._ahead.begin_anew(incarnation)
-        self._known.replace_all(
+        self._router.reset_routes()
+        if self._write_ahead is not None:
+            self._write_ahead.remove_older_than(incarnation)
+        self._rollouts.replace_all(
             {name: _next_run(staged, incarnation) for name, staged in self._staged.items()}
         )
         self._staged = {}
@@ -385,16 +411,16 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     def live_runs(self) -> int:
         return sum(not run.over for run in self._runs())
 
-    def _runs(self) -> list[Run]:
+    def _runs(self) -> list[ServerRun]:
         """Return the runs started in this process, without saved runs and finished results."""
-        return [known for known in self._known.entries.values() if isinstance(known, Run)]
+        return [state for state in self._rollouts.entries.values() if isinstance(state, ServerRun)]
 
 
-def _next_run(known: SavedRun | RetainedResult, incarnation: int) -> SavedRun | RetainedResult:
+def _next_run(state: SavedRun | RetainedResult, incarnation: int) -> SavedRun | RetainedResult:
     """Renumber a staged rollout, so that run n of the snapshot continues as run n+1 (R3)."""
-    attempt_index = known.run.attempt_index + 1
-    if isinstance(known, SavedRun):  # updated in place, because thousands are activated at once
-        known.run = wire.RunId(incarnation, attempt_index)
-        return known
-    reply = evolve(known.reply, attempt_index=attempt_index)
+    attempt_index = state.run.attempt_index + 1
+    if isinstance(state, SavedRun):  # updated in place, because thousands are activated at once
+        state.run = wire.RunId(incarnation, attempt_index)
+        return state
+    reply = evolve(state.reply, attempt_index=attempt_index)
     return RetainedResult(reply, incarnation, restored=True)

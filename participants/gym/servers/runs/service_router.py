@@ -58,7 +58,7 @@ class ServiceRouter:
         if policy not in self.services:
             known = ", ".join(self.services)
             raise ValueError(f"policy {policy!r} is not one of the servers: {known}")
-        self.reached, self.cutoff = set[str](), CallCanceller()
+        self.reached, self.canceller = set[str](), CallCanceller()
         self.failing = set[str]()  # servers that have not responded since a call or probe failed
         self._lost = frozenset[str]()
         self._displaced: dict[str, dict[str, str]] = {}  # the replacement, by rollout and service
@@ -137,21 +137,21 @@ class ServiceRouter:
             else:
                 self.failing.discard(server)
 
-        suspects = sorted((self.cutoff.servers_in_flight() | self.failing) & self.urls.keys())
+        suspects = sorted((self.canceller.servers_in_flight() | self.failing) & self.urls.keys())
         await asyncio.gather(*map(probe, suspects))
         return recovery.Links(tuple(name for name in suspects if name in self.failing))
 
-    def go_without(self, lost: Iterable[str]) -> None:
+    def set_lost_servers(self, lost: Iterable[str]) -> None:
         """Set which servers are lost, and end the calls in flight to them."""
         self._lost = frozenset(lost)
         for server in self._lost:
-            self.cutoff.interrupt(server)
+            self.canceller.interrupt(server)
 
     def forget(self, rollout_id: str) -> None:
         """Forget which replacement replicas the rollout was moved to."""
         self._displaced.pop(rollout_id, None)
 
-    def go_home(self) -> None:
+    def reset_routes(self) -> None:
         """Route every rollout to its home replica again, after a restore."""
         self._lost, self._displaced = frozenset(), {}
 

@@ -1,4 +1,11 @@
-"""Keeps each run's journal on the shared disk, at most one turn behind (L12)."""
+"""Keeps each run's journal on the shared disk, at most one turn behind (L12).
+
+The files are at `journals/<incarnation>/<rollout>.d/<run>.jsonl` below the root. Each run has its
+own file, so a run that continues after it was declared lost cannot corrupt that of its successor.
+
+Nothing is fsynced. A closed file survives a crash of its process, and on a shared file system also
+a crash of its machine.
+"""
 
 from __future__ import annotations
 
@@ -17,39 +24,34 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.wire import RunId
-from quiesce.participants.gym.servers.runs.rollout_states import Run, SavedRun
-from quiesce.participants.gym.servers.runs.saved import journal_line, runs_in
+from quiesce.participants.gym.servers.runs.rollout_states import SavedRun, ServerRun
+from quiesce.participants.gym.servers.runs.saved import journal_line, read_runs
 from quiesce.participants.rollouts.journal import Record
 from quiesce.storage.disk import durable, tree
 
 log = logger("quiesce.gym.agent")
 
-# --------------------------------------------------------------------------------------------------
-# The write-ahead journal files of agent servers (L12).
-#
-# They are at `journals/<incarnation>/<rollout>.d/<run>.jsonl` below the root. Each run has its own
-# file, so a run that continues after it was declared lost cannot corrupt that of its successor.
-#
-# These functions block, and do not fsync. A closed file survives a crash of its process, and on a
-# shared file system also a crash of its machine.
-
-
 FOLDER = "journals"
 
+WRITE_WAIT_S = 5.0  # a disk that hangs must not stop the rollouts
 
-def append(root: Path, rollout_id: str, run: RunId, lines: bytes, *, first: bool) -> None:
+
+# -- blocking file operations ----------------------------------------------------------------------
+
+
+def _append_lines(root: Path, rollout_id: str, run: RunId, lines: bytes, *, first: bool) -> None:
     """Append lines to a run's journal file, which is created if they are the `first`."""
-    name, place = f"{run.attempt_index}.jsonl", _place(rollout_id, run.incarnation)
+    name, place = f"{run.attempt_index}.jsonl", _folder_parts(rollout_id, run.incarnation)
     with durable.closing(durable.open_below(root, place, make_from=0 if first else None)) as folder:
         opening = durable.create_file if first else durable.append_to
         with durable.closing(opening(name, folder)) as file:
             durable.write_all(file, lines, name)
 
 
-def last_before(root: Path, rollout_id: str, run: RunId, lineage: int) -> list[bytes]:
+def _read_previous_lines(root: Path, rollout_id: str, run: RunId, lineage: int) -> list[bytes]:
     """Return the complete lines of the latest earlier run of this history that has any."""
     with contextlib.suppress(FileNotFoundError):
-        place = _place(rollout_id, run.incarnation)
+        place = _folder_parts(rollout_id, run.incarnation)
         with durable.closing(durable.open_below(root, place)) as folder:
             for attempt_index in reversed(range(lineage, run.attempt_index)):
                 with contextlib.suppress(FileNotFoundError):
@@ -59,23 +61,25 @@ def last_before(root: Path, rollout_id: str, run: RunId, lineage: int) -> list[b
     return []
 
 
-def rollouts_up_to(root: Path, incarnation: int) -> list[str]:
+def _list_rollouts(root: Path, incarnation: int) -> list[str]:
     """Return the ids of rollouts with journal files of this or an earlier incarnation."""
     found = list[str]()
     with contextlib.suppress(OSError):  # Other replicas remove folders meanwhile.
         for name in durable.names_in(root / FOLDER):
             if name.isdecimal() and int(name) <= incarnation:
-                found += (it.removesuffix(".d") for it in durable.names_in(root / FOLDER / name))
+                found += (
+                    folder.removesuffix(".d") for folder in durable.names_in(root / FOLDER / name)
+                )
     return found
 
 
-def remove(root: Path, rollouts: Iterable[tuple[str, int]]) -> None:
+def _remove_rollouts(root: Path, rollouts: Iterable[tuple[str, int]]) -> None:
     """Remove the files of these (rollout id, incarnation) pairs."""
     for rollout in rollouts:
-        tree.remove_tree(root.joinpath(*_place(*rollout)))
+        tree.remove_tree(root.joinpath(*_folder_parts(*rollout)))
 
 
-def remove_older(root: Path, incarnation: int) -> None:
+def _remove_older(root: Path, incarnation: int) -> None:
     """Remove the files of earlier incarnations, ignoring errors since all replicas race here."""
     with contextlib.suppress(OSError):
         for name in durable.names_in(root / FOLDER):
@@ -83,28 +87,24 @@ def remove_older(root: Path, incarnation: int) -> None:
                 tree.remove_tree(root / FOLDER / name)
 
 
-def _place(rollout_id: str, incarnation: int) -> tuple[str, ...]:
+def _folder_parts(rollout_id: str, incarnation: int) -> tuple[str, ...]:
     """Return the path components of a rollout's journal folder, relative to the root."""
     return FOLDER, str(incarnation), f"{rollout_id}.d"
 
 
-# --------------------------------------------------------------------------------------------------
-# Keeps each run's journal on the shared disk, at most one turn behind (L12).
-
-
-PATIENCE_S = 5.0  # a disk that hangs must not stop the rollouts
+# -- the background writer -------------------------------------------------------------------------
 
 
 @define
-class _Written:
+class _FileProgress:
     """The progress of one run's journal file.
 
     Attributes:
-        whole: The journal that its lines add up to.
+        record: The journal that its lines add up to.
         broken: Whether a write has failed, after which no more lines are written.
     """
 
-    whole: Record | None = None
+    record: Record | None = None
     version: int = -1
     lines: int = 0
     broken: bool = False
@@ -114,31 +114,31 @@ class WriteAhead:
     """Writes journals in batches. One thread at a time writes everything that is queued."""
 
     def __init__(self, root: Path) -> None:
-        self._root, self._trouble = root, ThrottledLog(log)
-        self._written = WeakKeyDictionary[Run, _Written]()
-        self._waiting: dict[Run, list[bytes]] = {}
-        self._over: list[tuple[str, int]] = []
+        self._root, self._error_log = root, ThrottledLog(log)
+        self._written = WeakKeyDictionary[ServerRun, _FileProgress]()
+        self._waiting: dict[ServerRun, list[bytes]] = {}
+        self._to_remove: list[tuple[str, int]] = []
         self._incarnation = 0  # if not 0, the files of older incarnations have to be removed
-        self._done: dict[Run, asyncio.Event] = {}
+        self._done: dict[ServerRun, asyncio.Event] = {}
         self._writing: asyncio.Task[None] | None = None
 
-    def note(self, run: Run) -> None:
+    def enqueue(self, run: ServerRun) -> None:
         """Queue what is new in the journal of a run that has just become idle."""
-        written = self._written.setdefault(run, _Written())
+        written = self._written.setdefault(run, _FileProgress())
         if written.broken or written.version == run.journal.version or not run.repeatable:
             return
-        whole = run.record()
-        part = whole if written.whole is None else whole.since(written.whole)
+        record = run.record()
+        part = record if written.record is None else record.since(written.record)
         if part is not None:
             self._waiting.setdefault(run, []).append(journal_line(run, part, written.lines))
-            written.whole, written.version = whole, run.journal.version
+            written.record, written.version = record, run.journal.version
             written.lines += 1
-            self._begin()
+            self._start_flushing()
 
-    async def caught_up(self, run: Run) -> None:
+    async def wait_until_written(self, run: ServerRun) -> None:
         """Wait until the run's queued lines are written, for at most PATIENCE_S."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WRITE_WAIT_S):
                 if run in self._waiting:
                     self._done.setdefault(run, asyncio.Event())
                 if (done := self._done.get(run)) is not None:
@@ -149,30 +149,34 @@ class WriteAhead:
         try:
             return await to_daemon(self._read, request)
         except (OSError, ValueError) as error:
-            log.warning("%s: what was written ahead cannot be read: %s", request.rollout_id, error)
+            log.warning(
+                "Could not read the write-ahead journal of %s (%s). Recovering without it.",
+                request.rollout_id,
+                error,
+            )
             return None
 
     def _read(self, request: wire.RunRequest) -> SavedRun | None:
         """Load the journal that the latest earlier run wrote, or return None. This blocks."""
         name = request.rollout_id
-        lines = last_before(self._root, name, request.run, request.lineage)
-        return runs_in(lambda _: map(json.loads, lines)).get(name)
+        lines = _read_previous_lines(self._root, name, request.run, request.lineage)
+        return read_runs(lambda _: map(json.loads, lines)).get(name)
 
     async def rollouts(self, incarnation: int) -> list[str]:
         """Return the rollouts that have files of this incarnation or an earlier one."""
-        return await to_daemon(rollouts_up_to, self._root, incarnation)
+        return await to_daemon(_list_rollouts, self._root, incarnation)
 
     def forget(self, rollouts: Sequence[tuple[str, int]]) -> None:
         """Remove the files of ended rollouts, given as (rollout id, incarnation) pairs."""
-        self._over += rollouts
-        self._begin()
+        self._to_remove += rollouts
+        self._start_flushing()
 
-    def begin_anew(self, incarnation: int) -> None:
+    def remove_older_than(self, incarnation: int) -> None:
         """Remove the files of earlier incarnations."""
         self._incarnation = max(incarnation, self._incarnation)
-        self._begin()
+        self._start_flushing()
 
-    def _begin(self) -> None:
+    def _start_flushing(self) -> None:
         """Start the task that flushes the queue, unless it is running."""
         if self._writing is None or self._writing.done():
             self._writing = asyncio.get_running_loop().create_task(
@@ -181,35 +185,40 @@ class WriteAhead:
 
     async def _flush_queue(self) -> None:
         """Write queued lines and remove obsolete files in batches, until none are left."""
-        while self._waiting or self._over or self._incarnation:
+        while self._waiting or self._to_remove or self._incarnation:
             batch = [
                 (run, lines, self._written[run].lines == len(lines))
                 for run, lines in self._waiting.items()
                 if not self._written[run].broken
             ]
             done = {run: self._done.setdefault(run, asyncio.Event()) for run in self._waiting}
-            over, incarnation = self._over, self._incarnation
-            self._waiting, self._over, self._incarnation = {}, [], 0
-            for run, error in (await to_daemon(self._write, batch, over, incarnation)).items():
+            ended, incarnation = self._to_remove, self._incarnation
+            self._waiting, self._to_remove, self._incarnation = {}, [], 0
+            for run, error in (await to_daemon(self._write, batch, ended, incarnation)).items():
                 self._written[run].broken = True
-                self._trouble.record("Could not write journals ahead", error, "Rollouts continue.")
+                self._error_log.record(
+                    "Could not write journals ahead", error, "Rollouts continue."
+                )
             for run, event in done.items():
                 del self._done[run]
                 event.set()
 
     def _write(
-        self, batch: list[tuple[Run, list[bytes], bool]], over: list[tuple[str, int]], older: int
-    ) -> dict[Run, OSError]:
+        self,
+        batch: list[tuple[ServerRun, list[bytes], bool]],
+        ended: list[tuple[str, int]],
+        older: int,
+    ) -> dict[ServerRun, OSError]:
         """Write one batch and remove old files, in a thread. Return the errors by run."""
-        failed: dict[Run, OSError] = {}
+        failed: dict[ServerRun, OSError] = {}
         for run, lines, first in batch:
             try:
                 data = b"".join(lines)
-                append(self._root, run.rollout_id, run.run, data, first=first)
+                _append_lines(self._root, run.rollout_id, run.run, data, first=first)
             except OSError as error:
                 failed[run] = error
         with contextlib.suppress(OSError):  # the next restore removes any leftovers
-            remove(self._root, over)
+            _remove_rollouts(self._root, ended)
         if older:
-            remove_older(self._root, older)
+            _remove_older(self._root, older)
         return failed

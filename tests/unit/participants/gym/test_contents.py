@@ -65,7 +65,11 @@ def test_where_each_rollout_stands() -> None:
     [
         (SESSIONS, lambda record: {"revision": str(record["revision"])}, "expected int, got '1'"),
         ("policy/policy/rows", lambda _: {"rows": []}, "rows.jsonl and ledger.jsonl"),
-        ("agent/agent.0/continuations", lambda _: {"attempt_index": 4}, "what its journal says"),
+        (
+            "agent/agent.0/continuations",
+            lambda _: {"attempt_index": 4},
+            "does not match its journal",
+        ),
     ],
 )
 def test_what_its_server_would_refuse_is_refused(

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.runs.rollout_states import SavedRun
-from quiesce.participants.gym.servers.runs.saved import journal_line, runs_in
+from quiesce.participants.gym.servers.runs.saved import journal_line, read_runs
 from quiesce.participants.histories.history import requests_of
 from quiesce.participants.rollouts import deltas
 from quiesce.participants.rollouts.deltas import PatchedReply, Patcher, find_repeats
@@ -93,7 +93,7 @@ def test_calls_come_back_exactly_in_any_order_of_answers_and_after_any_cut(calls
         before = whole
     told = [(request.decode(), body) for request, body in calls]
     dice.shuffle(lines)
-    from_parts = runs_in(lambda _: map(json.loads, lines))["r"].record()
+    from_parts = read_runs(lambda _: map(json.loads, lines))["r"].record()
     assert contents(whole) == contents(saved(whole)) == contents(from_parts) == told
     assert whole == saved(whole) == from_parts
     count = dice.randint(1, len(calls))

@@ -136,5 +136,5 @@ async def test_an_older_snapshot_that_recorded_a_process_left_running_starts_ove
     sandbox = DictSandbox(lambda box: box.talk(tool=lambda _: box.sh("serve &", leaves)))
     await saved_at(root, sandbox, 2)
     async with World(root, sandbox) as world:
-        with pytest.raises(Refused, match=r"processes that it had left \(sleep, node\)"):
+        with pytest.raises(Refused, match=r"left running \(sleep, node\)"):
             await world.run()

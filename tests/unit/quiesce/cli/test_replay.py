@@ -112,7 +112,7 @@ def replay(capfd: pytest.CaptureFixture[str], *words: object) -> tuple[int, str,
 
 def test_unchanged_code_passes(root: Path, capfd: pytest.CaptureFixture[str]) -> None:
     code, out, err = replay(capfd, root, "--loop", SAME)
-    assert (code, out.splitlines()[1].strip()) == (0, f"{ROLLOUTS}  would go on after a restore")
+    assert (code, out.splitlines()[1].strip()) == (0, f"{ROLLOUTS}  would continue after a restore")
     assert "several agents (coder, writer)" in err
 
 

@@ -135,7 +135,7 @@ async def test_a_message_of_older_books_ends_no_newer_run(tmp_path: Any, kind: w
     servers = [server for name, server in cluster.servers.items() if cluster.kinds[name] == kind]
     for incarnation, left in ((1, 1), (2, 0)):
         for server in servers:
-            known = server._known if kind == "agent" else None
+            known = server._rollouts if kind == "agent" else None
             message = wire.Retire(incarnation=incarnation, rollouts=("p7_g2",))
             await server._retire(message)
             assert (server.live_runs() if known is None else len(known.entries)) == left

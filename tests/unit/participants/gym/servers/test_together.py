@@ -133,7 +133,7 @@ async def test_a_slow_call_to_a_stateless_server_costs_its_own_rollout_only(tmp_
     world, by = World(tmp_path, codec=None, mode="stateless"), fence(1)
     world.counter.open.clear()
     slow = world.start()
-    await until(lambda: world.upstream.asked and not world.agent.gate.part._stands_still("p7_g2"))
+    await until(lambda: world.upstream.asked and not world.agent.gate.part._is_idle("p7_g2"))
     await world.prepare(by, straggler="start_over", timeout_s=0.0)
     await world.drain(by)
     saved = await world.commit(by)

@@ -113,7 +113,7 @@ async def saved(loop: Any, folder: Path) -> tuple[History, Reports]:
     running = life.run(0, expect="fresh")
     await model.reached.wait()
     reports = await life.save(model)
-    history = History(rollout_id=ROLLOUT, journal=life.agent._known.entries[ROLLOUT].record())
+    history = History(rollout_id=ROLLOUT, journal=life.agent._rollouts.entries[ROLLOUT].record())
     await life.end(running)
     return history, reports
 

@@ -113,10 +113,15 @@ CHANGES: list[tuple[dict[str, Any], str, int | None, int | None]] = [
     ({"think": other_key_order}, f"another body for {CHAT}, in key order, spacing or nulls", 1, 0),
     ({"act": swapped}, "calls in another order: POST tools/add before POST tools/add", 1, 1),
     ({"act": other_route}, "another call: POST tools/look in place of POST tools/add", 1, 1),
-    ({"act": one_more}, "a call more: POST tools/look, while it waited for a reply", 1, 1),
-    ({"act": in_sequence}, "waits where it went on with POST tools/add", 1, 1),
+    (
+        {"act": one_more},
+        "an extra call: POST tools/look, while the saved run waited for a reply",
+        1,
+        1,
+    ),
+    ({"act": in_sequence}, "waits where the saved run continued with POST tools/add", 1, 1),
     ({"rest": no_sleep}, f"step {loops.__name__}.note without waiting for a timer", 1, 1),
-    ({"rest": no_note}, f"a call less: step {loops.__name__}.note", 1, 1),
+    ({"rest": no_note}, f"a missing call: step {loops.__name__}.note", 1, 1),
     ({"rest": other_note}, f"other arguments for step {loops.__name__}.note", 1, 1),
     ({"turns": lambda _: 2, "end": just_return}, f"ends early, before {CHAT}", 3, 2),
 ]
@@ -183,7 +188,7 @@ async def test_a_rollout_that_failed_may_fail_again(tmp_path: Path) -> None:
     failed = await loops.finished(changed(act=bug_in_turn_2), tmp_path)
     assert (await replay(failed, changed(act=bug_in_turn_2))).outcome == "same_result"
     verdict = await replay(failed, Agent())
-    assert verdict.cause == "a call more at the end: POST tools/add"
+    assert verdict.cause == "an extra call at the end: POST tools/add"
     assert (verdict.then.body, verdict.kept_turns) == ("KeyError: 2", None)
 
 

@@ -25,9 +25,7 @@ LIVES = {  # the addresses of the policy server and of the tools, in each
 def life(root, loop, policy, tools, **options):
     """The tools name their own address, which they know from their configuration."""
     world = World(root, loop, **options)
-    world.agent._neighbours = ServiceRouter(
-        {"policy": policy, "tools": tools}, world.inner, "policy"
-    )
+    world.agent._router = ServiceRouter({"policy": policy, "tools": tools}, world.inner, "policy")
     page = str(httpx.URL(f"{tools}/page", userinfo=b""))
     answers = {
         "link": JSONResponse(page),

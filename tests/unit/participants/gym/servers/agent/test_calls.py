@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.runs.calls import Calls
+from quiesce.participants.gym.servers.runs.calls import CallSender
 from tests.gym_world import TIMED, World, code, drain, fence, settle, until
 from tests.unit.participants.gym.servers.agent.test_server import (
     ASK,
@@ -36,7 +36,7 @@ async def test_a_tool_that_lost_its_session_is_noticed(tmp_path, monkeypatch, ch
     """The server was started anew: a second call must not be applied to an empty session. One in
     another language may have no chains."""
     if not chains:
-        monkeypatch.setattr(Calls, "_chain", lambda *_: "")
+        monkeypatch.setattr(CallSender, "_chain", lambda *_: "")
     go = asyncio.Event()
 
     async def loop(task, http):
@@ -47,7 +47,7 @@ async def test_a_tool_that_lost_its_session_is_noticed(tmp_path, monkeypatch, ch
     world, anew = World(tmp_path, loop), World(tmp_path)
     task = world.start()
     await until(lambda: world.counter.applied and not _places(world))
-    world.agent._neighbours.transports["tools"] = anew.inner["tools"]
+    world.agent._router.transports["tools"] = anew.inner["tools"]
     go.set()
     assert code(await task) == (409, wire.REVISION_MISMATCH)
     assert anew.counter.applied == []
@@ -85,7 +85,7 @@ def test_a_call_that_ends_with_a_bug_ends_its_run(tmp_path, caplog):
         assert code(await asyncio.wait_for(world.start(), 20)) == (409, wire.UNCERTAIN)
 
     asyncio.run(main())
-    assert "a call of p7_g2" in caplog.text
+    assert "call of rollout p7_g2" in caplog.text
 
 
 # -- replies under a hold ----------------------------------------------------------------------
@@ -131,7 +131,7 @@ async def test_a_models_reply_waits_for_the_release(tmp_path):
     world, by = World(tmp_path, loop), fence(1)
     policy = world.inner["policy"]
 
-    world.agent._neighbours.transports["policy"] = UnderWay()
+    world.agent._router.transports["policy"] = UnderWay()
     task = world.start()
     await arrived.wait()
     assert (await parked(world, by, drain="none")).quiet
@@ -279,7 +279,7 @@ async def sent_to(root, server, answer):
         await http.post(f"http://{server}/x", headers={"accept-encoding": "zstd, br"})
 
     world = World(root, loop)
-    world.agent._neighbours.transports[server] = httpx.MockTransport(neighbour)
+    world.agent._router.transports[server] = httpx.MockTransport(neighbour)
     return sent, await world.run()
 
 

@@ -40,8 +40,8 @@ async def test_a_cookie_for_the_servers_own_address_is_sent_back(tmp_path, loop,
         await response(scope, receive, send)
 
     world = World(tmp_path, loop)
-    world.agent._neighbours.urls["tools"] = httpx.URL("https://env.example/v2/")
-    world.agent._neighbours.transports["tools"] = InProcess(game)
+    world.agent._router.urls["tools"] = httpx.URL("https://env.example/v2/")
+    world.agent._router.transports["tools"] = InProcess(game)
     assert (await world.run()).result == [1, 2, 3]
 
 

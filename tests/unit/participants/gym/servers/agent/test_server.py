@@ -206,7 +206,7 @@ async def test_tool_calls_of_the_turn_under_way_go_through(tmp_path):
 
 
 def _places(world: World) -> set[str]:
-    return {place for run in world.agent._runs() for place in run.under_way.values()}
+    return {place for run in world.agent._runs() for place in run.in_flight.values()}
 
 
 async def test_drain_none_does_not_wait_for_the_model(tmp_path):
@@ -365,7 +365,7 @@ class Flaky(httpx.AsyncBaseTransport):
 
 def _flaky(world: World, server: str, path: str, times: int) -> Flaky:
     flaky = Flaky(world.inner[server], path, times)
-    world.agent._neighbours.transports[server] = flaky
+    world.agent._router.transports[server] = flaky
     return flaky
 
 
@@ -439,7 +439,7 @@ async def test_what_became_of_a_call_is_asked_for_without_its_time_out(tmp_path,
     world = World(tmp_path, loop)
     tools = world.inner["tools"]
 
-    world.agent._neighbours.transports["tools"] = TakesLonger()
+    world.agent._router.transports["tools"] = TakesLonger()
     assert (await world.run()).result == 3
 
 
@@ -455,7 +455,7 @@ async def test_a_server_that_is_down_for_good_is_told_to_the_loop(tmp_path, no_p
             raise httpx.ConnectError("refused")
 
     world = World(tmp_path, loop)
-    world.agent._neighbours.transports["tools"] = Down()
+    world.agent._router.transports["tools"] = Down()
     assert (await world.run()).result == "down"
 
 
@@ -740,7 +740,7 @@ async def test_a_tool_that_hangs_holds_up_the_loop_no_longer_than_its_own_time_o
         first = asyncio.create_task(http.post("http://tools/add", json={"n": 1}))
         await until(lambda: "resource" in _places(worlds[0]))
         first.cancel()
-        with pytest.raises(httpx.PoolTimeout, match="an earlier call to tools is under way"):
+        with pytest.raises(httpx.PoolTimeout, match="earlier call to tools"):
             await http.post("http://tools/add", json={"n": 2}, timeout=0.001)
         worlds[0].counter.open.set()
         return (await http.post("http://tools/add", json={"n": 3})).json()["count"]

@@ -119,7 +119,7 @@ async def test_a_journal_that_cannot_be_written_costs_its_own_rollout(
     _, reports = await world.save(fence(1), drain="none")
     assert restarts(reports) == {}
     await world.release(fence(1))
-    journal = world.agent._known.entries[ODD].journal
+    journal = world.agent._rollouts.entries[ODD].journal
     journal.abandon(journal.entry(1))  # it has changed
     well = saved.journal_line
     monkeypatch.setattr(

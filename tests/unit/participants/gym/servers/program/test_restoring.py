@@ -94,9 +94,9 @@ async def ends_early(box):
 @pytest.mark.parametrize(
     ("program", "said"),
     [
-        (other_command, "it runs `rm -r .`, and the saved run did not"),
+        (other_command, "`rm -r .`"),
         (one_more_message, "with 2 messages and the tools ['bash']; call-1 asked"),
-        (ends_early, "it ended with code 3 before it reached its save point"),
+        (ends_early, "code 3 before it reached its save point"),
     ],
 )
 async def test_a_replay_that_goes_another_way_is_handed_off(root, program, said, caplog):
@@ -136,7 +136,7 @@ async def test_a_save_point_that_claims_a_handoff_to_a_sub_agent_is_refused(root
     with monkeypatch.context() as patch:
         patch.setattr(Saver, "_with_fallback", lambda _, point: evolve(point, ways=("handoff",)))
         await saved_at(root, sandbox, 2)
-    await starts_over(root, sandbox, "not of the conversation that it begins")
+    await starts_over(root, sandbox, "main conversation")
 
 
 @pytest.mark.parametrize("method", ["start", "put"])
@@ -160,7 +160,7 @@ async def test_a_saved_call_that_never_comes_is_a_mismatch(root, monkeypatch):
     monkeypatch.setattr(attempt, "PATIENCE_S", 0.0)
     sandbox = DictSandbox(program)
     await saved_at(root, sandbox, 3)
-    await starts_over(root, sandbox, "has not made call-1 again", resume="replay")
+    await starts_over(root, sandbox, "not repeated call-1", resume="replay")
 
 
 async def test_a_call_beside_the_conversation_does_not_get_the_handoff(root):
@@ -221,7 +221,7 @@ async def test_a_program_that_hangs_up_at_its_save_point_still_gets_the_saved_re
             first = asyncio.create_task(box.ask([{"role": "user", "content": "fix it"}]))
             await putting.wait()
             first.cancel()
-            [guest] = again.server._door._guests.values()
+            [guest] = again.server._gateway._clients.values()
             await until(lambda: not guest.requests)
             hung_up.set()
         await box.talk(tool=lambda at: box.sh(f"fix it {at}", None if box.start else stand))

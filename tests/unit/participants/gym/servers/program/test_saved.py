@@ -93,12 +93,14 @@ def request_from_nowhere(records):
 
 
 DAMAGE = {
-    "its digest is not that of its data": other_data,
-    "0 of 1 contents are here": lambda records: records["contents"].clear(),
-    "a journal, and no save point": lambda records: records["save_points"].clear(),
-    "at no call of its journal": lambda records: records["save_points"][0].update(open_calls=[2]),
+    "does not match its digest": other_data,
+    "0 of 1": lambda records: records["contents"].clear(),
+    "no save point": lambda records: records["save_points"].clear(),
+    "does not match the model calls": lambda records: records["save_points"][0].update(
+        open_calls=[2]
+    ),
     "a request goes on from item 1 of entry 3": request_from_nowhere,
-    "a save point, and no journal": lambda r: (r["journals"].clear(), r["continuations"].clear()),
+    "no journal": lambda r: (r["journals"].clear(), r["continuations"].clear()),
 }
 
 
@@ -109,10 +111,10 @@ async def test_a_part_that_does_not_fit_together_is_refused(root, said):
         path.stem: [json.loads(line) for line in path.read_bytes().splitlines()]
         for path in root.glob("snapshot_*/gym/agent/agent/*.jsonl")
     }
-    assert saved.checked(lambda name: iter(records[name]))[1].counts["continuations"] == 1
+    assert saved.read_part(lambda name: iter(records[name]))[1].counts["continuations"] == 1
     DAMAGE[said](records)
     with pytest.raises(ValueError, match=said):
-        saved.checked(lambda name: iter(records[name]))
+        saved.read_part(lambda name: iter(records[name]))
 
 
 # -- states that a service keeps -------------------------------------------------------------------
@@ -120,7 +122,7 @@ async def test_a_part_that_does_not_fit_together_is_refused(root, said):
 
 async def swept(world):
     """Sweeps begin with a save, and run beside it."""
-    forgetting = world.server._forgetting
+    forgetting = world.server._state_collector
     await forgetting._task
     forgetting.sweep_soon()
     await forgetting._task
@@ -174,4 +176,4 @@ async def test_a_service_that_fails_to_forget_is_asked_again(root, caplog):
         await world.stop_at(2)
         await world.save()
         assert await swept(world) == [0]
-    assert "old sandbox states are kept until the next save" in caplog.text
+    assert "old sandbox states" in caplog.text

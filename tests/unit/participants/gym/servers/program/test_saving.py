@@ -183,7 +183,7 @@ async def test_a_call_that_its_program_gave_up_is_no_turn(root):
 
     async def answer_late():
         world.model.hold(1, "too slow").set()
-        await until(lambda: not world.live().under_way)
+        await until(lambda: not world.live().in_flight)
 
     async with World(root, DictSandbox(program), turns=1) as world:
         world.model.hold(1, "too slow")

@@ -208,7 +208,7 @@ async def test_a_run_that_is_retired_leaves_no_sandbox(root, when):
         with pytest.raises(Refused, match="stale_attempt"):
             await running
         await until(lambda: not world.server._busy)
-        assert (len(stopped), sandbox.running, world.server._door._guests) == (1, {}, {})
+        assert (len(stopped), sandbox.running, world.server._gateway._clients) == (1, {}, {})
 
 
 async def test_going_back_ends_the_living_program(root):

@@ -127,7 +127,7 @@ async def played(root, then, *, held=False):
         if held:
             await world.save()
         call.cancel()
-        await until(lambda: not world.live().under_way)
+        await until(lambda: not world.live().in_flight)
         world.model.hold(1).set()
         await then(box)
 
