@@ -40,7 +40,8 @@ if TYPE_CHECKING:
     from quiesce.participants.testing.local_check import check_local_loop
     from quiesce.participants.testing.loop_check import LoopReport, ToolCall, check_loop
     from quiesce.participants.testing.program_check import ProgramReport, check_program
-    from quiesce.participants.testing.replay_check import Verdict, replay
+    from quiesce.participants.testing.replay_check.check import replay
+    from quiesce.participants.testing.replay_check.verdict import Verdict
     from quiesce.participants.testing.session_check import check_sessions
 
 __all__ = [
@@ -65,12 +66,12 @@ _LAZY_NAMES = {
     "LoopReport": "participants.testing.loop_check",
     "ProgramReport": "participants.testing.program_check",
     "ToolCall": "participants.testing.loop_check",
-    "Verdict": "participants.testing.replay_check",
+    "Verdict": "participants.testing.replay_check.verdict",
     "check_local_loop": "participants.testing.local_check",
     "check_loop": "participants.testing.loop_check",
     "check_program": "participants.testing.program_check",
     "check_sessions": "participants.testing.session_check",
-    "replay": "participants.testing.replay_check",
+    "replay": "participants.testing.replay_check.check",
 }
 
 

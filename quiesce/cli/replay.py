@@ -87,7 +87,8 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 def _run(arguments: argparse.Namespace) -> int:
     """Run `quiesce replay`, and return its exit code."""
     try:
-        from quiesce.participants.testing.replay_check.containment import is_any_still_running
+        # `check` is imported here so that a missing extra is reported before any work.
+        from quiesce.participants.testing.replay_check import check, containment  # noqa: F401
     except ModuleNotFoundError as error:
         raise Failed(str(missing_extra("quiesce replay", "server", error)), USAGE) from None
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
@@ -100,7 +101,7 @@ def _run(arguments: argparse.Namespace) -> int:
         if not report.replayed:
             raise Failed(f"nothing was replayed, so {arguments.loop} was not checked")
         code = REFUSED if report.findings else OK
-        if is_any_still_running():
+        if containment.is_any_still_running():
             os._exit(code)
         return code
 
