@@ -93,11 +93,11 @@ class LocalJob(LocalRollouts):
             choice = self._if_diverged
             anchor = (await self.engine.restore(if_none="start", if_diverged=choice)).anchor
             if step is None:
-                kept = self._checkpoints()
-                known = (anchor.step if anchor else None, self._logged_checkpoint())
-                step = max([one for one in kept if one in known] or kept)
-                if step < max(kept):
-                    log.warning("checkpoint %d has no snapshot: resuming from %d", max(kept), step)
+                steps = self._checkpoints()
+                saved_steps = (anchor.step if anchor else None, self._logged_checkpoint())
+                step = max([candidate for candidate in steps if candidate in saved_steps] or steps)
+                if step < max(steps):
+                    log.warning("checkpoint %d has no snapshot: resuming from %d", max(steps), step)
             if anchor and anchor.step > step:
                 await self.engine.restore(
                     anchor=lambda older: older.step <= step, if_diverged=choice

@@ -50,9 +50,9 @@ class RolloutArchive:
     ) -> None:
         self.folder, self._limit_s = resolve_user_path(folder), limit_s
         self._segments = _Segments(self.folder, segment_bytes)
-        self._turn = asyncio.Lock()  # held for as long as a thread writes
+        self._write_lock = asyncio.Lock()  # held for as long as a thread writes
         self._overdue = False
-        self._trouble = ThrottledLog(log)
+        self._errors = ThrottledLog(log)
 
     async def keep(self, history: History, incarnation: int) -> None:
         """Append the history, or log a warning if that fails.
@@ -62,15 +62,16 @@ class RolloutArchive:
         try:
             await self._write(partial(self._segments.append, history, incarnation))
         except (OSError, TypeError, ValueError, RecursionError) as error:
-            self._trouble.record(
+            self._errors.record(
                 f"Could not archive finished rollouts in {self.folder}", error, "Check that disk."
             )
         else:
-            if lost := self._trouble.count:
+            if lost := self._errors.count:
                 log.warning(
-                    "%s works again; up to %d rollouts are missing there", self.folder, lost
+                    "Archiving in %s works again. Up to %d rollouts are missing there.",
+                    *(self.folder, lost),
                 )
-            self._trouble.reset()
+            self._errors.reset()
 
     async def _write(self, append: Callable[[], None]) -> None:
         """Run `append` in a thread after earlier writes, or raise TimeoutError if it is slow."""
@@ -79,10 +80,10 @@ class RolloutArchive:
             raise too_slow
         try:
             async with asyncio.timeout(self._limit_s):
-                await self._turn.acquire()
+                await self._write_lock.acquire()
                 await asyncio.shield(self._begin(append))
         except TimeoutError:
-            self._overdue = self._turn.locked()
+            self._overdue = self._write_lock.locked()
             raise too_slow from None
 
     def _begin(self, append: Callable[[], None]) -> asyncio.Future[None]:
@@ -91,17 +92,17 @@ class RolloutArchive:
         try:
             writing = loop.run_in_executor(DAEMONS, append)
         except OSError:
-            self._end_turn()
+            self._end_write()
             raise
-        writing.add_done_callback(self._end_turn)
+        writing.add_done_callback(self._end_write)
         return writing
 
-    def _end_turn(self, writing: asyncio.Future[None] | None = None) -> None:
+    def _end_write(self, writing: asyncio.Future[None] | None = None) -> None:
         """Release the write lock after a write has ended or failed to start."""
         if writing is not None and not writing.cancelled():
             writing.exception()  # otherwise asyncio logs the error of an overdue write
         self._overdue = False
-        self._turn.release()
+        self._write_lock.release()
 
 
 class _Segments:
@@ -115,20 +116,20 @@ class _Segments:
         self._folder, self._segment_bytes = folder, segment_bytes
         self._writer = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}_{secrets.token_hex(4)}"
         self._incarnation, self._number = -1, 0
-        self._whole_bytes = 0  # the current file's size up to the end of its last complete line
+        self._complete_bytes = 0  # the current file's size up to the end of its last complete line
 
     def append(self, history: History, incarnation: int) -> None:
         """Write the history as one line, in a new file if the size or incarnation requires it."""
         line = encode_line(history, incarnation)
-        if incarnation != self._incarnation or self._whole_bytes >= self._segment_bytes:
-            self._incarnation, self._number, self._whole_bytes = incarnation, self._number + 1, 0
+        if incarnation != self._incarnation or self._complete_bytes >= self._segment_bytes:
+            self._incarnation, self._number, self._complete_bytes = incarnation, self._number + 1, 0
         name = f"rollouts_{incarnation:06d}_{self._writer}_{self._number:06d}.jsonl"
         with open(self._open(name), "ab", buffering=0) as file:  # NFS reports errors at close
             size_bytes = os.fstat(file.fileno()).st_size
-            if size_bytes > self._whole_bytes:  # a failed write has left a partial line
-                file.truncate(self._whole_bytes)
+            if size_bytes > self._complete_bytes:  # a failed write has left a partial line
+                file.truncate(self._complete_bytes)
             durable.write_all(file.fileno(), line, name)
-        self._whole_bytes = min(size_bytes, self._whole_bytes) + len(line)
+        self._complete_bytes = min(size_bytes, self._complete_bytes) + len(line)
 
     def _open(self, name: str) -> int:
         """Open the file for appending, creating it and the archive folder if necessary.

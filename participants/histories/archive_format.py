@@ -101,24 +101,24 @@ def decode_head(line: bytes) -> Head:
     """Return which run a line holds. Raises ValueError if the line is invalid."""
     if found := _HEAD.match(line):
         return Head(found[1].decode(), int(found[2]), int(found[3]))
-    kept = _decoded(line, _Figures)
-    return Head(kept.rollout_id, kept.incarnation, kept.run)
+    parsed = _decoded(line, _Figures)
+    return Head(parsed.rollout_id, parsed.incarnation, parsed.run)
 
 
 def decode_line(line: bytes, source: str, depth: Depth) -> StoredHistory:
     """Parse a line of the file `source` to the given depth. Raises ValueError if it is invalid."""
-    kept = _decoded(line, _KINDS[depth])
-    journal = _journal(kept) if isinstance(kept, _WithJournal) else NO_JOURNAL
+    parsed = _decoded(line, _KINDS[depth])
+    journal = _journal(parsed) if isinstance(parsed, _WithJournal) else NO_JOURNAL
     history = History(
-        rollout_id=kept.rollout_id, run=kept.run, prompt=kept.prompt, agent=kept.agent,
-        journal=journal, finished=True, result=kept.result, error=kept.error,
-        sessions=kept.sessions if isinstance(kept, _WithJournal) else {},
-        rows=dict(_decode_rows(kept)) if isinstance(kept, _WithRows) else {},
+        rollout_id=parsed.rollout_id, run=parsed.run, prompt=parsed.prompt, agent=parsed.agent,
+        journal=journal, finished=True, result=parsed.result, error=parsed.error,
+        sessions=parsed.sessions if isinstance(parsed, _WithJournal) else {},
+        rows=dict(_decode_rows(parsed)) if isinstance(parsed, _WithRows) else {},
     )  # fmt: skip
     return StoredHistory(
-        history=history, state="finished", source=source, incarnation=kept.incarnation,
+        history=history, state="finished", source=source, incarnation=parsed.incarnation,
         kind=journal.kind,
-        turns=kept.turns, tokens=kept.tokens,
+        turns=parsed.turns, tokens=parsed.tokens,
     )  # fmt: skip
 
 
@@ -129,7 +129,7 @@ def _decoded(line: bytes, kind: type[_Figures]) -> _Figures:
             return msgspec.json.decode(line, type=kind)  # it skips what `kind` does not have
     record = jsontext.loads(line)
     if not isinstance(record, dict) or "version" not in record:
-        raise ValueError("not a kept rollout")
+        raise ValueError("the line is not an archived rollout")
     if (version := record["version"]) not in READABLE_VERSIONS:
         raise ValueError(f"it has version {version!r:.20}, and this release reads up to {VERSION}")
     return msgspec.convert(record, kind)
@@ -156,17 +156,17 @@ def _take_prompts(journal: dict[str, Any]) -> list[Patch]:
     return patches
 
 
-def _journal(kept: _WithJournal) -> Record:
+def _journal(parsed: _WithJournal) -> Record:
     """Rebuild the journal, putting back the prompt ids that `_take_prompts` removed."""
-    if kept.journal is None:
+    if parsed.journal is None:
         return NO_JOURNAL
-    prompts = map(Patcher().text, count(1), kept.reply_prompts)
+    prompts = map(Patcher().text, count(1), parsed.reply_prompts)
     try:
-        for reply in _replies(kept.journal):
+        for reply in _replies(parsed.journal):
             reply["body"] = _IN_REPLY.sub(lambda at: f"{at[1]}{next(prompts)}]", reply["body"])
     except (KeyError, TypeError, AttributeError, StopIteration) as error:
         raise ValueError(f"its journal is damaged: {error!r}") from None
-    return decode_journal(kept.journal)
+    return decode_journal(parsed.journal)
 
 
 def _encode_rows(rows: Mapping[str, Row]) -> dict[str, Any]:
@@ -179,10 +179,10 @@ def _encode_rows(rows: Mapping[str, Row]) -> dict[str, Any]:
     return {"rows": records, "chunks": list(map(encoding.encode_chunk, chunks.values()))}
 
 
-def _decode_rows(kept: _WithRows) -> Iterator[tuple[str, Row]]:
+def _decode_rows(parsed: _WithRows) -> Iterator[tuple[str, Row]]:
     """Yield each token row of a parsed line with its key, with its token ids restored."""
-    prompts, chunks = Patcher(), encoding.decode_chunks(kept.chunks)
-    for number, row in enumerate(kept.rows, start=1):
+    prompts, chunks = Patcher(), encoding.decode_chunks(parsed.chunks)
+    for number, row in enumerate(parsed.rows, start=1):
         if row.prompt:
             row.columns[PROMPT] = msgspec.json.decode(prompts.text(number, row.prompt))
         yield row.key, row.columns | unpack_row(encoding.decode_columns(row.packed, chunks))

@@ -28,14 +28,19 @@ from quiesce.participants.rollouts.model_apis.requests import Request
 from quiesce.participants.rollouts.program_journal import SHELL, ProgramJournal
 from quiesce.participants.rollouts.reply import Reply
 
-# --------------------------------------------------------------------------------------------------
-# Converts journal entries to readable calls, with their requests, results and timing.
-
-
 Kind = Literal["tool", "step", "command", "model"]
 State = Literal["answered", "failed", "abandoned", "open"]
 # a frame header in command output (sandbox/inside/shell.py)
 _FRAME = re.compile(rb"(\w) (\d{1,9})\n")
+SHORTEST_REPEAT = 80  # characters; shorter text is quicker to read than a reference to it
+NO_JOURNAL = "This history has no calls: none were made or kept."
+NO_REQUESTS = (
+    "Only replies were recorded. An older release saved this rollout, or its agent server has "
+    "record_requests=False."
+)
+
+
+# -- calls ---------------------------------------------------------------------------------------
 
 
 class Call(TypedDict):
@@ -65,7 +70,7 @@ class Call(TypedDict):
     result: str | None
 
 
-class Times:
+class _Times:
     """Computes when calls were made and how long they took, in seconds on the rollout's clock.
 
     The entries of programs and local rollouts have their times. For an agent server's loop, the
@@ -75,29 +80,31 @@ class Times:
 
     def __init__(self, journal: Record) -> None:
         events, begun = journal.events, journal.beginning
-        self._known = bool(begun.seed)
+        self._has_event_times = bool(begun.seed)
         self._issued = [event.issued for event in events]
         self._at_s = [0.0, *((event.at_us - begun.at_us) / 1e6 for event in events)]
-        heard = zip(events, self._at_s[1:], strict=True)
-        self._heard_s = {event.number: at_s for event, at_s in heard if event.kind == REPLY}
+        delivered = zip(events, self._at_s[1:], strict=True)
+        self._received_s = {event.number: at_s for event, at_s in delivered if event.kind == REPLY}
         times_s = [time_ms / 1000 for entry in journal.entries for time_ms in entry.times_ms]
-        self.last_s = self._at_s[-1] if self._known else max(times_s, default=None)
+        self.last_s = self._at_s[-1] if self._has_event_times else max(times_s, default=None)
 
     def at_s(self, entry: Entry) -> float | None:
         """Return when the call was made, in seconds since the rollout began, if known."""
         if entry.times_ms:
             return entry.times_ms[0] / 1000
-        return self._at_s[bisect_left(self._issued, entry.number)] if self._known else None
+        return (
+            self._at_s[bisect_left(self._issued, entry.number)] if self._has_event_times else None
+        )
 
     def took_s(self, entry: Entry) -> float | None:
         """Return the seconds until the loop received the call's response, if known."""
         if len(entry.times_ms) > 1:
             return (entry.times_ms[1] - entry.times_ms[0]) / 1000
-        at_s, heard_s = self.at_s(entry), self._heard_s.get(entry.number)
-        return None if at_s is None or heard_s is None else round(heard_s - at_s, 6)
+        at_s, received_s = self.at_s(entry), self._received_s.get(entry.number)
+        return None if at_s is None or received_s is None else round(received_s - at_s, 6)
 
 
-def call_of(entry: Entry, body: str | None, times: Times) -> Call:
+def _readable_call(entry: Entry, body: str | None, times: _Times) -> Call:
     """Convert a journal entry and its request body to a readable `Call`."""
     kind, outcome = _kind(entry), entry.outcome
     status, result, good = None, None, outcome is not None and outcome.good
@@ -147,16 +154,7 @@ def _printed(frames: bytes) -> tuple[int | None, str]:
     return status, without_base64(output.decode(errors="backslashreplace"))
 
 
-# --------------------------------------------------------------------------------------------------
-# Presents a history as JSON data, turn by turn, showing only what is new in each turn.
-
-
-SHORTEST_REPEAT = 80  # characters; shorter text is quicker to read than a reference to it
-NO_JOURNAL = "This history has no calls: none were made or kept."
-NO_REQUESTS = (
-    "Only replies are on record: an older release saved this rollout, or its agent server has "
-    "record_requests=False."
-)
+# -- turns ---------------------------------------------------------------------------------------
 
 
 class Turn(TypedDict):
@@ -275,7 +273,7 @@ class _Reader:
     """Sorts a journal's entries into setup calls and turns, and notes what cannot be read."""
 
     def __init__(self, journal: Record) -> None:
-        self._journal, self.times = journal, Times(journal)
+        self._journal, self.times = journal, _Times(journal)
         self.notes, self.setup, self.turns = list[str](), list[Call](), list[Turn]()
         self._conversations, self._tools = (
             ConversationTracker(),
@@ -302,7 +300,9 @@ class _Reader:
         journal, count = self._journal, 0
         of_program = journal.kind == "program"
         try:
-            for body in _asked(journal) if of_program else (b for _, b in requests_of(journal)):
+            for body in (
+                _program_requests(journal) if of_program else (b for _, b in requests_of(journal))
+            ):
                 yield body
                 count += 1
         except (ValueError, TypeError) as error:
@@ -316,55 +316,55 @@ class _Reader:
 
     def _call(self, entry: Entry, body: Any) -> Call:
         """Convert an entry that is not a turn, with its request body, to a readable `Call`."""
-        call = call_of(entry, body if isinstance(body, str) else None, self.times)
+        call = _readable_call(entry, body if isinstance(body, str) else None, self.times)
         if entry.call is not None and (prompt := _prompt(entry, self._request(body))) is not None:
             call["request"] = None
             if self._last[entry.digest] == entry.number:
-                call["messages"] = self._news(prompt).messages
+                call["messages"] = self._diff(prompt).messages
         return call
 
     def _turn(self, entry: Entry, body: Any) -> Turn:
         """Convert a finished model call to the next `Turn`, with only its new messages."""
-        number, whole = len(self.turns) + 1, replies.parsed(_response_body(entry))
+        number, parsed = len(self.turns) + 1, replies.parsed(_response_body(entry))
         request = self._request(body)
-        reply = replies.messages_in(whole, _response_body(entry))
+        reply = replies.messages_in(parsed, _response_body(entry))
         if (prompt := _prompt(entry, request)) is not None:
-            news = self._news(prompt)
-            self._conversations.add(number, prompt, news, reply, mapping(whole).get("id"))
+            diff = self._diff(prompt)
+            self._conversations.add(number, prompt, diff, reply, mapping(parsed).get("id"))
         else:
-            news = PromptDiff([message("request", text_of(body))] if body else [])
+            diff = PromptDiff([message("request", text_of(body))] if body else [])
         tools = self._tools[number] = Request(entry.route, request, (), ()).tools
         return Turn(
             turn=number, route=entry.route,
             at_s=self.times.at_s(entry), took_s=self.times.took_s(entry), tokens=_tokens(entry),
-            messages=None if body is None else news.messages,
-            continues=news.continues, dropped=news.dropped,
-            tools=None if tools == self._tools[news.continues] else tools,
-            reply=reply, stop=replies.stop_of(whole),
+            messages=None if body is None else diff.messages,
+            continues=diff.continues, dropped=diff.dropped,
+            tools=None if tools == self._tools[diff.continues] else tools,
+            reply=reply, stop=replies.stop_of(parsed),
             given=entry.supplied, shared=entry.shared, calls=[],
         )  # fmt: skip
 
-    def _news(self, prompt: Prompt) -> PromptDiff:
+    def _diff(self, prompt: Prompt) -> PromptDiff:
         """Return what is new in the prompt, marking text that repeats a call's result."""
-        news = self._conversations.news(prompt)
-        since = [turn["calls"] for turn in self.turns[(news.continues or len(self.turns)) - 1 :]]
+        diff = self._conversations.diff(prompt)
+        since = [turn["calls"] for turn in self.turns[(diff.continues or len(self.turns)) - 1 :]]
         calls = [call for calls in since or [self.setup] for call in calls]
-        for one in news.messages:
-            one["repeats"] = _repeat(one["text"], calls)
-        return news
+        for new_message in diff.messages:
+            new_message["repeats"] = _repeat(new_message["text"], calls)
+        return diff
 
 
-def _asked(journal: Record) -> Iterator[dict[str, Any] | None]:
+def _program_requests(journal: Record) -> Iterator[dict[str, Any] | None]:
     """Yield a program's requests, as far as they were recorded. Raises ValueError if damaged."""
-    talk = ProgramJournal(journal)
+    program = ProgramJournal(journal)
     for entry in journal.entries:
         if entry.call is None:
             yield None
             continue
-        name, items = api_of(_route_without_query(entry)).prompt, talk.items(entry.number)
-        asked = items if name in ("messages", "input") else text_of(items)
-        tools = [{"name": tool} for tool in talk.tools(entry.number)]
-        yield {**talk.head(entry.number), name: asked, "tools": tools}
+        name, items = api_of(_route_without_query(entry)).prompt, program.items(entry.number)
+        prompt = items if name in ("messages", "input") else text_of(items)
+        tools = [{"name": tool} for tool in program.tools(entry.number)]
+        yield {**program.head(entry.number), name: prompt, "tools": tools}
 
 
 def _prompt(entry: Entry, request: dict[str, Any]) -> Prompt | None:
@@ -380,10 +380,10 @@ def _repeat(text: str, calls: Sequence[Call]) -> Repeat | None:
     """Find the longest part of a message that repeats a call's result, or a string within it."""
     if len(text) < SHORTEST_REPEAT:
         return None
-    found, said = list[Repeat](), value_of(text)
+    found, parsed = list[Repeat](), value_of(text)
     for call in reversed(calls):
         number, result = call["number"], call["result"] or ""
-        if (value := value_of(result)) == said:
+        if (value := value_of(result)) == parsed:
             return Repeat(call=number, start=0, end=len(text))
         found += [
             Repeat(call=number, start=at, end=at + len(part))

@@ -70,16 +70,16 @@ class ForkPoint:
         """
         check_forkable(parent, "loop")
         name, turns, turn = parent.rollout_id, turns_of(parent.journal), shared_turns(parent, turn)
-        coming = turns[turn] if turn < len(turns) else _under_way(parent.journal, turns)
-        journal = _up_to(parent.journal, coming)
+        next_call = turns[turn] if turn < len(turns) else _next_model_call(parent.journal, turns)
+        journal = _up_to(parent.journal, next_call)
         services = {e.server: None for e in parent.journal.entries if e.revision is not None}
         return cls(
             parent=name,
             turns=turn,
             task=parent.task or {},
             journal=encode_journal(journal),
-            asked=coming is not None,
-            replies=tuple(_replies(name, turn, journal if coming else None, actions)),
+            asked=next_call is not None,
+            replies=tuple(_replies(name, turn, journal if next_call else None, actions)),
             rows=tuple(entry.row for entry in turns[:turn] if entry.row),
             sessions={service: parent.sessions.get(service) for service in services},
             seed=os.urandom(SEED_BYTES).hex(),
@@ -87,12 +87,12 @@ class ForkPoint:
 
     def inherited_history(self, rollout_id: str, index: int) -> dict[str, Any]:
         """Return the `RunRequest.past` for fork number `index`."""
-        record, given = decode_journal(self.journal), self.replies[index]
-        if given is None:
-            record = _before_drawing(record, len(record.entries) - self.asked)
+        record, supplied = decode_journal(self.journal), self.replies[index]
+        if supplied is None:
+            record = _before_next_seed(record, len(record.entries) - self.asked)
         entries = [_inherited(entry, rollout_id) for entry in record.entries]
-        if given is not None:
-            reply = Reply(200, (("content-type", given[0]), SUPPLIED), given[1].encode())
+        if supplied is not None:
+            reply = Reply(200, (("content-type", supplied[0]), SUPPLIED), supplied[1].encode())
             entries[-1] = evolve(entries[-1], outcome=reply, no_turn=True)
         # Switch to the fork's own seed at the first event where that changes no shared call (B5).
         delivered, issued = len(record.events), record.events[-1].issued if record.events else 0
@@ -121,10 +121,12 @@ class ForkPoint:
 def actions_for(n: int | None, actions: Sequence[Action | None] | None) -> list[Action | None]:
     """Return one action for each fork from the caller's arguments, or raise ValueError."""
     if isinstance(actions, str | Mapping | ToolCall):
-        raise ValueError("actions is a list with one action for each fork: write [action]")
+        raise ValueError("actions must be a list with one action for each fork. Write [action].")
     listed = list[Action | None]([None] * (1 if n is None else n) if actions is None else actions)
     if not listed or n not in (None, len(listed)):
-        raise ValueError(f"n is {n!r}, with {len(listed)} actions: give n >= 1, or one action each")
+        raise ValueError(
+            f"n is {n!r}, with {len(listed)} actions. Pass n >= 1, or one action for each fork."
+        )
     return listed
 
 
@@ -151,11 +153,13 @@ def shared_turns(parent: History, turn: int | None) -> int:
     if turn is None:
         return turns
     if isinstance(turn, bool) or turn not in range(turns + 1):
-        raise ValueError(f"{parent.rollout_id} has {turns} finished turns: turn cannot be {turn!r}")
+        raise ValueError(
+            f"{parent.rollout_id} has {turns} finished turns, so turn cannot be {turn!r}."
+        )
     return int(turn)
 
 
-def _under_way(journal: Record, turns: Sequence[Entry]) -> Entry | None:
+def _next_model_call(journal: Record, turns: Sequence[Entry]) -> Entry | None:
     """Return the model call after the last turn: one that is in flight, or else one that failed."""
     later = [e for e in journal.entries[turns[-1].number if turns else 0 :] if e.call]
     waited_for = (e for e in later if e.outcome is None and not e.abandoned)
@@ -163,7 +167,7 @@ def _under_way(journal: Record, turns: Sequence[Entry]) -> Entry | None:
     return next(chain(waited_for, failed), None)
 
 
-def _before_drawing(journal: Record, issued: int) -> Record:
+def _before_next_seed(journal: Record, issued: int) -> Record:
     """Truncate the journal to `issued` calls, before the loop could draw the next call's seed.
 
     If the last of those calls has its response, or there are none, the trailing sleeps and thread
@@ -177,13 +181,13 @@ def _before_drawing(journal: Record, issued: int) -> Record:
     return truncated(journal, issued, delivered)
 
 
-def _up_to(journal: Record, coming: Entry | None) -> Record:
-    """Return the journal as it was just after the loop made the call `coming`, or all of it."""
-    if coming is None:
+def _up_to(journal: Record, next_call: Entry | None) -> Record:
+    """Return the journal as it was just after the loop made the call `next_call`, or all of it."""
+    if next_call is None:
         return truncated(journal, len(journal.entries), len(journal.events))
-    delivered = sum(event.issued < coming.number for event in journal.events)
-    before = truncated(journal, coming.number - 1, delivered)
-    open_again = evolve(coming, outcome=None, row=None, no_turn=False, abandoned=False)
+    delivered = sum(event.issued < next_call.number for event in journal.events)
+    before = truncated(journal, next_call.number - 1, delivered)
+    open_again = evolve(next_call, outcome=None, row=None, no_turn=False, abandoned=False)
     return evolve(before, entries=(*before.entries, open_again))
 
 
@@ -194,7 +198,10 @@ def _replies(
     if all(action is None for action in actions):
         return [None] * len(actions)
     if journal is None:
-        raise ValueError(f"{name} has not asked for turn {turn + 1}: no action can answer it")
+        raise ValueError(
+            f"{name} made no model call for turn {turn + 1}, so an action has nothing to answer. "
+            "Fork at an earlier turn, or without actions."
+        )
     # This is imported here because it needs httpx, which `import quiesce` does not load.
     from quiesce.participants.rollouts.model_apis.scripted import response_to
 
@@ -204,8 +211,10 @@ def _replies(
     def reply(action: Action) -> tuple[str, str]:
         """Return the content type and body of a model response that carries this action."""
         calls = action if isinstance(action, list | tuple) else [action]
-        if not (isinstance(action, str | Mapping) or all(type(one) is ToolCall for one in calls)):
-            raise ValueError(f"an action is a text, ToolCalls or a whole reply, not {action!r:.80}")
+        if not (isinstance(action, str | Mapping) or all(type(call) is ToolCall for call in calls)):
+            raise ValueError(
+                f"An action must be a text, ToolCalls or a complete reply, not {action!r:.80}"
+            )
         response = response_to(path, request, action, call_number(entry.call or ""), tokens=False)
         return response.headers["content-type"], response.text
 

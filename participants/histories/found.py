@@ -61,7 +61,7 @@ class StoredHistory:
 
 
 def generated(*rows: Mapping[str, Any]) -> int | None:
-    """Count the generated tokens in capture or training rows. Return None if there are none."""
+    """Count the `token_ids` in these data plane rows. Return None if there are none."""
     columns = [row.get("token_ids") for row in rows]
     return (
         sum(len(ids) for ids in columns if isinstance(ids, Sequence) and type(ids) is not str)

@@ -57,7 +57,7 @@ def with_plain_rows(history: History) -> History:
 
 
 async def existing_rows(plane: DataPlane, keys: Iterable[str]) -> dict[str, Row]:
-    """Return the packed rows that still exist. A rollout's rows are deleted when it finishes."""
+    """Fetch the token records of these model calls, skipping batches that were deleted."""
     rows: dict[str, Row] = {}
     for some in batches(list(keys)):
         with contextlib.suppress(KeyError):

@@ -29,6 +29,7 @@ def with_json_replies(journal: Record) -> Record:
 
 
 def _readable(entry: Entry, pickled: bytes | None) -> Entry:
+    """Return the entry with its pickled result or exception converted to JSON or a `Failure`."""
     if entry.call is None:
         entry = evolve(entry, server=entry.server.partition(":")[0], route=f".{entry.route}")
     match pickled and json_of_pickle(pickled):
@@ -70,6 +71,7 @@ def as_model_request(value: Any) -> dict[str, Any]:
 
 
 def _id_lists(value: Any) -> Iterator[tuple[str, list[int]]]:
+    """Yield each list of integers in a JSON value, with the key that it stands under."""
     lists = _lists(value)
     return ((name, items) for name, items in lists if all(type(item) is int for item in items))
 

@@ -46,13 +46,13 @@ class Prompt:
         name = next((name for name in names if body.get(name) is not None), None)
         if name is None:
             return None
-        asked = body[name]
+        content = body[name]
         if name not in ("messages", "input"):
-            are_ids = isinstance(asked, list) and all(type(one) is int for one in asked)
-            return cls(text=ids_text(asked) if are_ids else text_of(asked))
+            are_ids = isinstance(content, list) and all(type(token) is int for token in content)
+            return cls(text=ids_text(content) if are_ids else text_of(content))
         system = body.get("system") or body.get("instructions")
         head = [{"role": "system", "content": system}] if system else []
-        items = asked if isinstance(asked, list) else [asked]
+        items = content if isinstance(content, list) else [content]
         return cls([*head, *items], after=body.get("previous_response_id"))
 
 
@@ -91,20 +91,20 @@ class ConversationTracker:
         self._turns: list[_Turn] = []  # the newest first, so that it wins a tie
         self._keys: dict[str, int] = {}
 
-    def news(self, prompt: Prompt) -> PromptDiff:
+    def diff(self, prompt: Prompt) -> PromptDiff:
         """Return what the prompt adds to the earlier turn that it most resembles."""
         return self._in_items(prompt) if prompt.items else self._in_text(prompt.text)
 
     def add(
-        self, number: int, prompt: Prompt, news: PromptDiff, reply: Sequence[Message], reply_id: Any
+        self, number: int, prompt: Prompt, diff: PromptDiff, reply: Sequence[Message], reply_id: Any
     ) -> None:
         """Record a turn. It replaces the turn whose response it includes."""
         others = [
-            turn for turn in self._turns if not news.answered or turn.number != news.continues
+            turn for turn in self._turns if not diff.answered or turn.number != diff.continues
         ]
         if len(others) == CONVERSATIONS:
             others.remove(min(reversed(others), key=lambda turn: len(turn.keys)))
-        self._turns = [_Turn(number, prompt, news.keys, reply, reply_id), *others]
+        self._turns = [_Turn(number, prompt, diff.keys, reply, reply_id), *others]
 
     def _in_items(self, prompt: Prompt) -> PromptDiff:
         """Diff a prompt that is a list of messages against the most similar earlier turn."""
@@ -131,12 +131,12 @@ class ConversationTracker:
         base = max(self._turns, key=likeness, default=None)
         if base is None or not likeness(base)[0]:
             return PromptDiff(_flatten_to_messages(items), keys=keys)
-        kept, answered = _kept(base.keys, keys), likeness(base)[1]
+        carried, answered = _carried_over(base.keys, keys), likeness(base)[1]
         # What the model has to answer is always new, even if an older message is identical.
-        old = kept - {*range(last + 1 if answered else len(items) - 1, len(items))}
+        old = carried - {*range(last + 1 if answered else len(items) - 1, len(items))}
         new = _flatten_to_messages(item for at, item in enumerate(items) if at not in old)
-        unheard = [one for one in new if not _is_echo(one, base.reply)]
-        return PromptDiff(unheard, base.number, len(base.keys) - len(kept), answered, keys)
+        unseen = [candidate for candidate in new if not _is_echo(candidate, base.reply)]
+        return PromptDiff(unseen, base.number, len(base.keys) - len(carried), answered, keys)
 
     def _keys_of(self, items: Sequence[Any]) -> list[int]:
         """Return a key for each item, reusing those of a prefix shared with an earlier turn.
@@ -144,9 +144,9 @@ class ConversationTracker:
         Converting every item again would be slow.
         """
         starts = [turn.keys[: _common(turn.prompt.items, items)] for turn in self._turns]
-        known = max(starts, key=len, default=())
-        said = (json.dumps(messages_of(item)) for item in items[len(known) :])
-        return [*known, *(self._keys.setdefault(text, len(self._keys)) for text in said)]
+        reused = max(starts, key=len, default=())
+        texts = (json.dumps(messages_of(item)) for item in items[len(reused) :])
+        return [*reused, *(self._keys.setdefault(text, len(self._keys)) for text in texts)]
 
     def _in_text(self, text: str) -> PromptDiff:
         """Diff a text prompt against the earlier turn with the longest common prefix."""
@@ -157,20 +157,24 @@ class ConversationTracker:
             if not old or not text.startswith(old):
                 lines = old.splitlines(keepends=True)
                 return sum(map(len, lines[: _common(lines, text.splitlines(keepends=True))])), 0
-            echoes = (one["text"] for one in turn.reply if text.startswith(one["text"], len(old)))
+            echoes = (
+                part["text"] for part in turn.reply if text.startswith(part["text"], len(old))
+            )
             return len(old), len(next(echoes, ""))
 
         base = max(self._turns, key=shared, default=None)
-        kept, echoed = (0, 0) if base is None else shared(base)
-        rest = without_base64(text[kept + echoed :])
+        carried, echoed = (0, 0) if base is None else shared(base)
+        rest = without_base64(text[carried + echoed :])
         new = [message("prompt", rest)] if rest else []
-        if base is None or not kept:
+        if base is None or not carried:
             return PromptDiff(new)
-        return PromptDiff(new, base.number, len(base.prompt.text[kept:].splitlines()), bool(echoed))
+        return PromptDiff(
+            new, base.number, len(base.prompt.text[carried:].splitlines()), bool(echoed)
+        )
 
 
 def _flatten_to_messages(items: Iterable[Any]) -> list[Message]:
-    return [one for item in items for one in messages_of(item)]
+    return [part for item in items for part in messages_of(item)]
 
 
 def _first_message(item: Any) -> Message:
@@ -179,10 +183,10 @@ def _first_message(item: Any) -> Message:
 
 def _common(old: Sequence[Any], new: Sequence[Any]) -> int:
     """Return the length of the common prefix."""
-    return sum(takewhile(bool, (one == other for one, other in zip(old, new, strict=False))))
+    return sum(takewhile(bool, (item == other for item, other in zip(old, new, strict=False))))
 
 
-def _kept(old: Sequence[int], new: Sequence[int]) -> set[int]:
+def _carried_over(old: Sequence[int], new: Sequence[int]) -> set[int]:
     """Return the indexes in `new` of the items that were carried over from `old`."""
     start = _common(old, new)
     old, new = old[start:], new[start:]
@@ -191,15 +195,15 @@ def _kept(old: Sequence[int], new: Sequence[int]) -> set[int]:
     return {*range(start), *(start + at + n for _, at, size in blocks for n in range(size))}
 
 
-def _is_echo(one: Message, reply: Sequence[Message]) -> bool:
+def _is_echo(candidate: Message, reply: Sequence[Message]) -> bool:
     """Return whether the message is the model's response, sent back by the loop.
 
     Partial copies count too, because loops may strip the reasoning or send it item by item.
     """
-    return one["role"] == ASSISTANT and any(
-        one["text"].strip() in ("", *_parts(said["text"]))
-        and all(call in _calls(said) for call in _calls(one))
-        for said in reply
+    return candidate["role"] == ASSISTANT and any(
+        candidate["text"].strip() in ("", *_parts(generated["text"]))
+        and all(call in _calls(generated) for call in _calls(candidate))
+        for generated in reply
     )
 
 
@@ -208,6 +212,6 @@ def _parts(text: str) -> list[str]:
     return [part.strip() for part in (text, text.rpartition("</think>")[2])]
 
 
-def _calls(one: Message) -> list[tuple[str, Any]]:
+def _calls(candidate: Message) -> list[tuple[str, Any]]:
     """Return the name and the parsed arguments of each tool call in the message."""
-    return [(call["name"], value_of(call["arguments"] or "{}")) for call in one["tool_calls"]]
+    return [(call["name"], value_of(call["arguments"] or "{}")) for call in candidate["tool_calls"]]

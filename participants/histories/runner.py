@@ -29,7 +29,7 @@ from quiesce.participants.histories.live import (
 from quiesce.participants.rollouts.journal import SHARED
 from quiesce.participants.rollouts.model_apis.api import Action
 
-_OF_A_FORK = re.compile(r"\.f[0-9a-f]{10}$")
+_FORK_SUFFIX = re.compile(r"\.f[0-9a-f]{10}$")
 
 
 class Runner:
@@ -58,7 +58,7 @@ class Runner:
     ) -> None:
         self._gym, self._plane = as_local_actor(gym), plane
         self._agent, self.incarnation = agent, incarnation
-        self._kept = None if keep_rollouts is None else RolloutArchive(keep_rollouts)
+        self._archive = None if keep_rollouts is None else RolloutArchive(keep_rollouts)
 
     async def run(self, task: Mapping[str, Any]) -> History:
         """Run one rollout of this task to its end, and return its history.
@@ -99,7 +99,7 @@ class Runner:
         actions = actions_for(n, actions)
         history = await self.history(parent) if isinstance(parent, str) else parent
         point = ForkPoint.of(history, turn, actions)
-        stem = _OF_A_FORK.sub("", history.rollout_id)
+        stem = _FORK_SUFFIX.sub("", history.rollout_id)
 
         async def play(index: int) -> History:
             """Run fork number `index` under a new id, and return its history."""
@@ -132,10 +132,10 @@ class Runner:
             own = await existing_rows(self._plane, (k for k in reply.rows if SHARED not in k))
             sessions = await self._gym.sessions(name, TIMEOUT_S)
         finally:
-            await self._clear_away(name, reply)
+            await self._clean_up(name, reply)
         history = History.of_reply(reply, rows={**shared, **own}, sessions=sessions)
-        if self._kept is not None:
-            await self._kept.keep(history, self.incarnation)
+        if self._archive is not None:
+            await self._archive.keep(history, self.incarnation)
         return with_plain_rows(history)
 
     async def _server_for(self, rollout_id: str) -> str:
@@ -144,10 +144,10 @@ class Runner:
         replicas = [name for name in servers if self._agent in (None, service_of(name))]
         if len(set(map(service_of, replicas))) != 1:
             agents = ", ".join(sorted(set(map(service_of, servers))))
-            raise ValueError(f"agent is {self._agent!r}: give the Runner one of {agents}")
+            raise ValueError(f"agent is {self._agent!r}, but the Runner needs one of {agents}.")
         return home(rollout_id, replicas)
 
-    async def _clear_away(self, rollout_id: str, reply: RunReply | None) -> None:
+    async def _clean_up(self, rollout_id: str, reply: RunReply | None) -> None:
         """Retire the rollout on the servers, and delete its capture rows.
 
         A server that misses the message only retains a session for longer.

@@ -62,7 +62,9 @@ class LostCallTracker:
     def unsaved_calls(self, histories: Mapping[str, LocalHistory]) -> int:
         """Return how many calls a crash would lose now."""
         saved = self._in_snapshot
-        return sum(max(0, one.call_count - saved.get(name, 0)) for name, one in histories.items())
+        return sum(
+            max(0, history.call_count - saved.get(name, 0)) for name, history in histories.items()
+        )
 
     # -- the trainer ---------------------------------------------------------------------------
 

@@ -61,7 +61,7 @@ class CatchUp:
         self._timeout_s = timeout_s
         self._timer: asyncio.TimerHandle | None = None
         self._step = min(self.consumed.values(), default=inf)  # the next one to be repeated
-        self._left = len(self.finished), self._step
+        self._progress = len(self.finished), self._step
         self._advance()
 
     def holds(self, name: str) -> bool:
@@ -71,7 +71,7 @@ class CatchUp:
     def begins(self, name: str, *, known: bool) -> None:
         """Note that a rollout begins. One that the snapshot lacks may abandon the catch-up."""
         if not known and self.consumed:
-            self._give_up(f"the trainer plays {name}, which the snapshot lacks")
+            self._abandon(f"the trainer plays {name}, which the snapshot lacks")
         elif not self.over.is_set():
             self._restart_timeout()
 
@@ -121,8 +121,8 @@ class CatchUp:
         if not self.finished and not self.consumed:
             self.unfinished.clear()
             self.over.set()
-        before, self._left = self._left, (len(self.finished), self._step)
-        if self._timer is not None and self._left != before:
+        before, self._progress = self._progress, (len(self.finished), self._step)
+        if self._timer is not None and self._progress != before:
             self._restart_timeout()
 
     def _restart_timeout(self) -> None:
@@ -134,9 +134,9 @@ class CatchUp:
             if due := self._next_due_rollout():
                 limit_s, awaited = min(limit_s, ROLLOUT_TIMEOUT_S), f"rollout {due}"
             why = f"waited {limit_s:g} s for {awaited}"
-            self._timer = asyncio.get_running_loop().call_later(limit_s, self._give_up, why)
+            self._timer = asyncio.get_running_loop().call_later(limit_s, self._abandon, why)
 
-    def _give_up(self, why: str) -> None:
+    def _abandon(self, why: str) -> None:
         """Log a warning, and let all rollouts proceed without waiting for their saved order."""
         log.warning(
             "Stopped waiting for the trainer to repeat its saved steps: %s. Saved turns are still "

@@ -19,12 +19,12 @@ from quiesce.participants.rollouts.journal import SHARED, Fork, Resumption
 from quiesce.participants.rollouts.session_state import SessionStates
 
 
-def exported(history: LocalHistory, **known: Any) -> History:
+def exported(history: LocalHistory, **fields: Any) -> History:
     """Return the history in the form that all kinds of rollout share, with these further fields."""
     labels = {key: history.labels.get(key, Label()) for key in history.calls}
     return History(
         rollout_id=history.name, run=history.restores, journal=history.journal,
-        rows=msgspec.to_builtins(labels), sessions=msgspec.to_builtins(history.states), **known,
+        rows=msgspec.to_builtins(labels), sessions=msgspec.to_builtins(history.states), **fields,
     )  # fmt: skip
 
 
@@ -67,15 +67,17 @@ def forked(parent: History, turn: int | None, empty: LocalHistory) -> LocalHisto
         empty.journal, entries=entries, forks=(*earlier, Fork(parent.rollout_id, turn, 0, "")),
         resumptions=(Resumption("forked", turn),),
     )  # fmt: skip
-    whole = imported(parent, empty)
+    complete = imported(parent, empty)
     calls = Counter(entry.server for entry in entries if not entry.abandoned)
-    states = {name: saved.up_to(calls[name]) for name, saved in whole.states.items() if calls[name]}
-    keys = whole.labels.keys() & {entry.digest for entry in entries}
-    labels = {key: evolve(whole.labels[key], restores=0) for key in keys}
+    states = {
+        name: saved.up_to(calls[name]) for name, saved in complete.states.items() if calls[name]
+    }
+    keys = complete.labels.keys() & {entry.digest for entry in entries}
+    labels = {key: evolve(complete.labels[key], restores=0) for key in keys}
     return evolve(empty, journal=journal, states=states, labels=labels)
 
 
-def not_a_fork(history: LocalHistory, why: str) -> Refused:
+def fork_diverged_error(history: LocalHistory, why: str) -> Refused:
     """Return the error for a fork whose loop does not follow its saved history."""
     fork = history.journal.forks[-1]
     return Refused(

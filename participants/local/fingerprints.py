@@ -24,16 +24,16 @@ _MARSHAL_VERSION = 2  # later versions depend on reference counts and interning
 _CONTAINERS = (dict, MappingProxyType, list, tuple, set, frozenset)
 
 
-def attributes(thing: Any) -> dict[str, Any]:
+def attributes(obj: Any) -> dict[str, Any]:
     """Return the instance dict and the slots, whatever `__getstate__` the class has."""
-    state: Any = object.__getstate__(thing)
+    state: Any = object.__getstate__(obj)
     own, slots = state if isinstance(state, tuple) else (state, {})
     return {**(own or {}), **slots}
 
 
-def sorted_attributes(thing: Any, leave_out: Collection[str] = ()) -> dict[str, Any]:
+def sorted_attributes(obj: Any, leave_out: Collection[str] = ()) -> dict[str, Any]:
     """Return the attributes sorted by name, since `__setstate__` may assign them in any order."""
-    return {name: part for name, part in sorted(attributes(thing).items()) if name not in leave_out}
+    return {name: part for name, part in sorted(attributes(obj).items()) if name not in leave_out}
 
 
 class Fingerprint:
@@ -57,63 +57,63 @@ class Fingerprint:
         self._hash, self._budget = sha256(), max_objects
         # The objects stay referenced, so that no id is used twice.
         self._seen: dict[int, tuple[object, object]] = {
-            id(thing): (name, thing) for name, thing in (named or {}).items()
+            id(obj): (name, obj) for name, obj in (named or {}).items()
         }
         stack = [value]
         while stack and self._spend(1):
-            thing = stack.pop()
+            obj = stack.pop()
             try:
-                stack += self._visit(thing)
+                stack += self._visit(obj)
             except Exception:  # noqa: BLE001  user classes may raise anything
-                self._cannot_read(thing)
+                self._cannot_read(obj)
         self.digest = self._hash.hexdigest()[:32]
 
-    def _visit(self, thing: Any) -> list[Any]:
+    def _visit(self, obj: Any) -> list[Any]:
         """Add one object to the digest, and return its parts."""
-        kind = type(thing)
+        kind = type(obj)
         if kind in SCALARS:
-            size = len(thing) if isinstance(thing, str | bytes) else 0
-            self._add(thing if self._spend(size // _BYTES_PER_OBJECT) else size)
+            size = len(obj) if isinstance(obj, str | bytes) else 0
+            self._add(obj if self._spend(size // _BYTES_PER_OBJECT) else size)
             return []
         if libraries.is_stateless(kind):
             self._add(["stateless"])
             return []
-        if id(thing) in self._seen:
-            self._add(["seen", self._seen[id(thing)][0]])
+        if id(obj) in self._seen:
+            self._add(["seen", self._seen[id(obj)][0]])
             return []
-        if not libraries.is_constant(thing):
-            self._seen[id(thing)] = len(self._seen), thing
+        if not libraries.is_constant(obj):
+            self._seen[id(obj)] = len(self._seen), obj
         self._add(kind.__qualname__)
         if kind in _CONTAINERS:
-            return self._members(thing)
+            return self._members(obj)
         if libraries.is_handle(kind):
-            self.handle = self.handle or _described(thing)
-            return self._cannot_read(thing)
-        return self._parts(thing)
+            self.handle = self.handle or _described(obj)
+            return self._cannot_read(obj)
+        return self._parts(obj)
 
-    def _parts(self, thing: Any) -> list[Any]:
+    def _parts(self, obj: Any) -> list[Any]:
         """Return the values to hash for an object that is not a scalar or a plain container."""
-        kind = type(thing)
-        if isinstance(thing, Enum):
-            return [thing.name]
-        if isinstance(thing, type) or inspect.ismodule(thing) or inspect.isroutine(thing):
-            return [thing.__name__, *_captured(thing)]
-        if isinstance(thing, weakref.ref):
-            return [thing()]
+        kind = type(obj)
+        if isinstance(obj, Enum):
+            return [obj.name]
+        if isinstance(obj, type) or inspect.ismodule(obj) or inspect.isroutine(obj):
+            return [obj.__name__, *_captured(obj)]
+        if isinstance(obj, weakref.ref):
+            return [obj()]
         self.classes.add(kind)
         if hasattr(kind, "nbytes") and hasattr(kind, "tolist") and not hasattr(kind, "keys"):
-            return self._elements(thing)
-        own = sorted_attributes(thing)
-        if isinstance(thing, _CONTAINERS):
-            return [*self._members(thing), own]
-        if isinstance(thing, BaseException):
-            return [thing.args, own]
+            return self._elements(obj)
+        own = sorted_attributes(obj)
+        if isinstance(obj, _CONTAINERS):
+            return [*self._members(obj), own]
+        if isinstance(obj, BaseException):
+            return [obj.args, own]
         if not libraries.is_native(kind) and not libraries.is_library(kind):
             return [own]
         if libraries.has_custom_pickling(kind):
-            return self._cannot_read(thing)
-        reduce: Any = copyreg.dispatch_table.get(kind) or (lambda one: one.__reduce_ex__(4))
-        parts = [list(part) if isinstance(part, Iterator) else part for part in reduce(thing)]
+            return self._cannot_read(obj)
+        reduce: Any = copyreg.dispatch_table.get(kind) or (lambda value: value.__reduce_ex__(4))
+        parts = [list(part) if isinstance(part, Iterator) else part for part in reduce(obj)]
         return parts if libraries.is_library(kind) else [*parts, own]
 
     def _members(self, container: Any) -> list[Any]:
@@ -152,9 +152,9 @@ class Fingerprint:
         self._budget -= objects
         return True
 
-    def _cannot_read(self, thing: Any) -> list[Any]:
+    def _cannot_read(self, obj: Any) -> list[Any]:
         """Note that the digest does not cover this object, and return no parts to visit."""
-        self.unreadable = self.unreadable or _described(thing)
+        self.unreadable = self.unreadable or _described(obj)
         return []
 
 
@@ -166,6 +166,6 @@ def _captured(routine: Any) -> list[Any]:
     return [] if owner is None else [owner]
 
 
-def _described(thing: Any) -> str:
+def _described(obj: Any) -> str:
     """Name the object's class for a message, such as "a socket.socket"."""
-    return f"a {libraries.module_of(type(thing))}.{type(thing).__qualname__}"
+    return f"a {libraries.module_of(type(obj))}.{type(obj).__qualname__}"

@@ -233,6 +233,7 @@ def _abandoning(journal: Record, numbers: Collection[int]) -> Record:
 
 
 def _noting(journal: Record, resumption: Resumption) -> Record:
+    """Return the journal with one more restore or going back on record."""
     return evolve(journal, resumptions=(*journal.resumptions, resumption))
 
 

@@ -45,7 +45,7 @@ class HistoryStore:
         *,
         record_requests: bool = True,
     ) -> None:
-        self._run_options = RunOptions(record_requests, keeps=archive is not None)
+        self._run_options = RunOptions(record_requests, archives=archive is not None)
         self._rollout_archive, self._incarnation = archive, 0
         self._catch_up_timeout_s = catch_up_timeout_s
         self.lost_calls = LostCallTracker()
@@ -85,10 +85,10 @@ class HistoryStore:
         A group with a failed rollout may behave differently next time, so the catch-up does not
         wait for it (E7).
         """
-        left = self._catch_up
-        consumed = left.consumed | self._consumed
-        finished = dict.fromkeys([*self._finished, *left.finished])
-        unfinished = sorted({*self._playing, *left.unfinished} - finished.keys())
+        catch_up = self._catch_up
+        consumed = catch_up.consumed | self._consumed
+        finished = dict.fromkeys([*self._finished, *catch_up.finished])
+        unfinished = sorted({*self._playing, *catch_up.unfinished} - finished.keys())
         free = self._failed | consumed.keys()
         return Schedule(
             consumed,
@@ -130,7 +130,8 @@ class HistoryStore:
             self._logged.pop(name, None)
         for name in filter(self._histories.__contains__, changed.rollouts):
             # After a crash during a pause, it is unknown whether the weights changed.
-            history, before = self._without_certainty(self._histories[name]), self._logged.get(name)
+            history = self._with_unknown_versions(self._histories[name])
+            before = self._logged.get(name)
             if before is None or (gained := history.since(before)) is None:
                 entry.replaced.append(stored_form(history))
             else:
@@ -157,7 +158,7 @@ class HistoryStore:
         self._mark_rollback(version)
         if version != self._policy.current:
             for name in {name for name, _ in self._overlapping} & self._histories.keys():
-                self._put(self._without_certainty(self._histories[name]))
+                self._put(self._with_unknown_versions(self._histories[name]))
         self._policy.set(version)
         self._note_schedule()
         if not self._played:
@@ -171,7 +172,7 @@ class HistoryStore:
                 if (marked := with_rollback(history, checkpoint_version)) is not history:
                     self._put(marked)
 
-    def _without_certainty(self, history: LocalHistory) -> LocalHistory:
+    def _with_unknown_versions(self, history: LocalHistory) -> LocalHistory:
         """Return the history with an unknown version for calls that overlap the pause (E13)."""
         if not self._overlapping:
             return history
@@ -205,7 +206,7 @@ class HistoryStore:
             ValueError: `step` is not an int, or `groups` is not a collection of strings.
         """
         self._reach(step)
-        names = _checked(groups)
+        names = _group_names(groups)
         self.lost_calls.consumed(step, names)
         self._consumed = dict.fromkeys(names, step) | self._consumed
         self._catch_up.reached(step)
@@ -230,12 +231,12 @@ class HistoryStore:
         last_step = self._step
         self._reach(step)
         if step > last_step and not self._played:
-            self._policy.doubt()
+            self._policy.mark_unknown()
         if step < self._saved_step:
             raise ValueError(
-                f"the trainer is at its checkpoint of step {step}, but these rollouts belong to "
-                f"that of step {self._saved_step}: resume from that one, or go back with "
-                f"restore(anchor=lambda anchor: anchor.step == {step}) or an empty root"
+                f"The trainer is at its checkpoint of step {step}, but the restored rollouts "
+                f"belong to that of step {self._saved_step}. Resume from that checkpoint, go back "
+                f"with restore(anchor=lambda anchor: anchor.step == {step}), or use an empty root."
             )
         self._saved_step = step
         self._note_schedule()
@@ -263,7 +264,7 @@ class HistoryStore:
         Raises:
             ValueError: `groups` is not a collection of strings.
         """
-        gone = _checked(groups)
+        gone = _group_names(groups)
         self._consumed = {g: step for g, step in self._consumed.items() if g not in gone}
         self._failed -= gone
         self._changing().forgotten |= gone
@@ -285,8 +286,8 @@ class HistoryStore:
         """
         if (name := f"{group}/{member}") not in self._finished:
             raise ValueError(
-                f"member {member} of group {group!r} is no finished rollout. Ask after play() has "
-                "returned, and before saved() or forget() drops its group"
+                f"Member {member} of group {group!r} has not finished, or was dropped. Call this "
+                "after play() has returned, and before saved() or forget() drops its group."
             )
         return self._policy.provenance(self._with_final_labels(name), self._finished[name])
 
@@ -309,7 +310,7 @@ class HistoryStore:
 
     def _with_final_labels(self, name: str) -> LocalHistory:
         """Return a history whose labels reflect the current pause and the last restore."""
-        history = self._without_certainty(self._histories[name])
+        history = self._with_unknown_versions(self._histories[name])
         if self._policy.is_rollback_pending:
             history = with_rollback(history, self._policy.of_checkpoint(self._saved_step))
         return history
@@ -345,7 +346,7 @@ class HistoryStore:
         return self._run_options
 
     # Archive a run that has ended with this result or error.
-    async def keep_run(
+    async def archive_run(
         self, name: str, changes: Sequence[Change], result: Any, error: str | None
     ) -> None:
         await self.add(name, changes)
@@ -361,8 +362,8 @@ class HistoryStore:
         name = empty.name
         if name in self._playing or name in self._finished:
             raise ValueError(
-                f"member {empty.member} of group {empty.group!r} has been played already: give "
-                "each group a name of its own, with the epoch in it if prompts come again"
+                f"Member {empty.member} of group {empty.group!r} has been played already. Give "
+                "each group a unique name, and include the epoch if prompts repeat."
             )
         saved = self._histories.get(name)
         if saved is None:
@@ -484,7 +485,7 @@ class HistoryStore:
         self._answered.set()
 
 
-def _checked(groups: Iterable[str]) -> set[str]:
+def _group_names(groups: Iterable[str]) -> set[str]:
     """Return the group names as a set. Raise ValueError unless they are a collection of strings."""
     names = set(groups)
     if isinstance(groups, str) or not all(isinstance(name, str) for name in names):

@@ -51,14 +51,14 @@ def _cached(test: Callable[[Any], bool]) -> Callable[[Any], bool]:
     return lru_cache(4096)(test)  # bounded, because some programs create a class per rollout
 
 
-def module_of(thing: Any) -> str:
+def module_of(obj: Any) -> str:
     """Return the name of the module that defines a module, class, function or instance."""
-    if inspect.ismodule(thing):
-        return thing.__name__
-    if inspect.isroutine(thing):
-        owner = getattr(thing, "__objclass__", type(getattr(thing, "__self__", None)))
-        return getattr(thing, "__module__", None) or module_of(owner)
-    return str(getattr(thing if isinstance(thing, type) else type(thing), "__module__", ""))
+    if inspect.ismodule(obj):
+        return obj.__name__
+    if inspect.isroutine(obj):
+        owner = getattr(obj, "__objclass__", type(getattr(obj, "__self__", None)))
+        return getattr(obj, "__module__", None) or module_of(owner)
+    return str(getattr(obj if isinstance(obj, type) else type(obj), "__module__", ""))
 
 
 def is_within(module: str, packages: tuple[str, ...]) -> bool:
@@ -66,14 +66,14 @@ def is_within(module: str, packages: tuple[str, ...]) -> bool:
     return any(module == package or module.startswith(f"{package}.") for package in packages)
 
 
-def package_of(thing: Any) -> str:
+def package_of(obj: Any) -> str:
     """Return the top-level package that defines a module, class, function or instance."""
-    return module_of(thing).partition(".")[0]
+    return module_of(obj).partition(".")[0]
 
 
-def is_library(thing: Any) -> bool:
+def is_library(obj: Any) -> bool:
     """Return whether it comes from the standard library or another package listed in `DATA`."""
-    return package_of(thing) in DATA
+    return package_of(obj) in DATA
 
 
 def is_constant(value: Any) -> bool:

@@ -77,7 +77,7 @@ def from_part(record: Any, before: LocalHistory | None) -> LocalHistory:
     return _converted(msgspec.convert(record, _Part), before)
 
 
-def from_whole_record(record: Any) -> LocalHistory:
+def from_complete_record(record: Any) -> LocalHistory:
     """Convert a record of `histories`, whose `calls` has the pickles themselves."""
     part, pickles = msgspec.convert(record, _Part), msgspec.convert(record, _PickledCalls).calls
     replies = {key: PickleDelta(pickled) for key, pickled in pickles.items()}
@@ -85,6 +85,7 @@ def from_whole_record(record: Any) -> LocalHistory:
 
 
 def _converted(part: _Part, before: LocalHistory | None) -> LocalHistory:
+    """Turn an old-format record's replies and sessions into journal entries after `before`."""
     history = before or LocalHistory(part.group, part.member, part.task, _EMPTY)
     replies = dict(part.replies)
     if not replies.keys() >= set(part.calls.values()):  # an earlier part has an equal reply

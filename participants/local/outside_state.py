@@ -21,14 +21,16 @@ from attrs import field, frozen
 from quiesce.participants.local import libraries
 from quiesce.participants.local.fingerprints import Fingerprint
 
-# --------------------------------------------------------------------------------------------------
-# Reads a class's source to find what its methods use besides their instance (E10).
-
-
 # "effect" is a statement such as `log.append(line)`, whose result the method does not use.
 Access = Literal["read", "assign", "effect"]
 Name = tuple[str, ...]  # a dotted name
 _SEEDING = ("seed", "manual_seed")
+MAX_OBJECTS = 200  # per variable; a large constant must not slow down every call
+MAX_FILES = 64  # per session, for the same reason
+_CLOCK_TICK_S = 0.02  # file times come from a coarser clock
+
+
+# -- what a class's methods use, according to their source ---------------------------------------
 
 
 @frozen
@@ -48,7 +50,7 @@ class Variable:
         return (self.owner if type(self.owner) is dict else vars(self.owner)).get(self.name)
 
 
-class Usage:
+class _Usage:
     """What some methods of a class use, including through code of the same package that they call.
 
     Attributes:
@@ -168,7 +170,7 @@ class Usage:
 
 
 # Returns what these methods of a class use. Pass None for all of its methods.
-usage_of: Callable[[type, tuple[str, ...] | None], Usage] = lru_cache(1024)(Usage)
+_usage_of: Callable[[type, tuple[str, ...] | None], _Usage] = lru_cache(1024)(_Usage)
 
 
 def _function_of(member: Any) -> FunctionType | None:
@@ -238,13 +240,7 @@ def _dotted(node: ast.AST) -> Name:
     return ()
 
 
-# --------------------------------------------------------------------------------------------------
-# Finds session state that lives in variables, files or processes, outside its pickle (E10).
-
-
-MAX_OBJECTS = 200  # per variable; a large constant must not slow down every call
-MAX_FILES = 64  # per session, for the same reason
-_CLOCK_TICK_S = 0.02  # file times come from a coarser clock
+# -- watching for changes ------------------------------------------------------------------------
 
 
 class OutsideState:
@@ -302,7 +298,7 @@ class OutsideState:
         Whatever the `codec` methods read is exempt, because it ends up in the pickle.
         """
         try:
-            usage, saved = usage_of(kind, methods), usage_of(kind, codec)
+            usage, saved = _usage_of(kind, methods), _usage_of(kind, codec)
         except Exception as error:  # noqa: BLE001  user code may refer to any kind of object
             self._reason = f"the code of {kind.__qualname__} cannot be analysed ({error!r})"
             return set()

@@ -124,8 +124,8 @@ class LocalRollouts(HistoryStore, Participant):
             playing = self._playing.items()
             self._overlapping = {(name, call) for name, calls in playing for call in calls}
             return
-        while asking := [name for name, calls in self._playing.items() if calls]:
-            attempt.waiting_for(asking)
+        while in_flight := [name for name, calls in self._playing.items() if calls]:
+            attempt.waiting_for(in_flight)
             self._answered.clear()
             await self._answered.wait()
 
@@ -184,10 +184,10 @@ class LocalRollouts(HistoryStore, Participant):
             self._note_rollouts(self._histories)
             self._note_schedule()
         if steps := sorted(set(cut.schedule.consumed.values())):
-            log.info("unfinished rollouts go on when steps %s have been repeated", steps)
+            log.info("Unfinished rollouts wait until the trainer has repeated steps %s.", steps)
 
     def _start_log(self, recovered: _Recovered, cut: Cut) -> None:
-        """Close the write-ahead log and, if it is enabled, continue it from `cut.position`."""
+        """Close the write-ahead log and, if it is enabled, reopen it at the restored position."""
         if self._log is not None:
             self._log.close()
         self._log, self._logged = None, {}
@@ -198,7 +198,7 @@ class LocalRollouts(HistoryStore, Participant):
     # Block recorded calls for a restore. Refuse if a rollout is running.
     async def fence(self, restore: Restore) -> None:
         if self._playing:
-            detail = f"{min(self._playing)} is being played: restore before the first play()"
+            detail = f"Rollout {min(self._playing)} is running. Restore before the first play()."
             raise Refused("playing", detail)
         self._open.clear()
         await self._until_logged()
@@ -231,8 +231,8 @@ class LocalRollouts(HistoryStore, Participant):
         return {
             "rollouts": len(histories),
             "finished": len(schedule.finished),
-            "replies": sum(one.call_count for one in histories),
-            "sessions": sum(len(one.states) for one in histories),
+            "replies": sum(history.call_count for history in histories),
+            "sessions": sum(len(history.states) for history in histories),
             "steps_to_repeat": sorted(set(schedule.consumed.values())),
         }
 

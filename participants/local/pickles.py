@@ -22,19 +22,19 @@ _MAX_COMPARED = 10_000_000  # objects
 class _Pickler(pickle.Pickler):
     def __init__(self, file: io.BytesIO, outside: Named, seen: list[Any]) -> None:
         super().__init__(file, protocol=5)
-        self._names, self._seen = {id(thing): name for name, thing in outside.items()}, seen
+        self._names, self._seen = {id(obj): name for name, obj in outside.items()}, seen
 
     # Unlike `persistent_id`, this is not called for every token id.
-    def reducer_override(self, thing: Any) -> Any:
+    def reducer_override(self, obj: Any) -> Any:
         """Pickle outside objects by name, and exceptions so that loading skips `__init__`."""
-        if id(thing) in self._names:
-            return _outside, (self._names[id(thing)],)
-        kind: Any = type(thing)
-        if not isinstance(thing, type | FunctionType):
-            self._seen.append(thing)
+        if id(obj) in self._names:
+            return _outside, (self._names[id(obj)],)
+        kind: Any = type(obj)
+        if not isinstance(obj, type | FunctionType):
+            self._seen.append(obj)
         if kind.__reduce__ is BaseException.__reduce__ and inspect.isfunction(kind.__init__):
             # The default unpickling calls the constructor, which may take other arguments.
-            return copyreg.__newobj__, (kind, *thing.args), vars(thing)  # type: ignore[attr-defined]
+            return copyreg.__newobj__, (kind, *obj.args), vars(obj)  # type: ignore[attr-defined]
         return NotImplemented
 
 
@@ -67,13 +67,15 @@ def loads(data: bytes, outside: Named) -> Any:
     return _Unpickler(data, outside).load()
 
 
-def are_equal(one: Any, other: Any, outside: Named) -> bool:
+def are_equal(first: Any, second: Any, outside: Named) -> bool:
     """Compare by content, whatever `__eq__` and pickling hooks the classes have."""
-    ones, others = (Fingerprint(value, outside, _MAX_COMPARED) for value in (one, other))
-    if ones.digest != others.digest or not ones.unreadable:
-        return ones.digest == others.digest
+    first_print, second_print = (
+        Fingerprint(value, outside, _MAX_COMPARED) for value in (first, second)
+    )
+    if first_print.digest != second_print.digest or not first_print.unreadable:
+        return first_print.digest == second_print.digest
     try:
-        return dumps(one, outside) == dumps(other, outside)
+        return dumps(first, outside) == dumps(second, outside)
     except Exception:  # noqa: BLE001  user classes may raise anything
         return False
 
@@ -89,17 +91,17 @@ class Holder:
     The attributes in `leave_out` are not pickled, and keep their current values in a restore.
     """
 
-    thing: Any
+    target: Any
     leave_out: Collection[str]
 
     @property
     def kind(self) -> str:
         """The class name of the object that holds the state."""
-        return type(self.thing).__qualname__
+        return type(self.target).__qualname__
 
     def outside(self) -> Named:
         """Return the objects that pickles refer to by name: the holder and its left-out parts."""
-        return {"": self.thing, **self.left_out()}
+        return {"": self.target, **self.left_out()}
 
     def export(self, seen: list[Any] | None = None) -> bytes:
         """Pickle the state, or raise a `ValueError` naming the attribute that cannot be pickled."""
@@ -125,18 +127,18 @@ class Holder:
 
     def parts(self) -> dict[str, Any]:
         """Return the items of a dict, or the attributes of an object."""
-        return dict(self.thing) if isinstance(self.thing, dict) else attributes(self.thing)
+        return dict(self.target) if isinstance(self.target, dict) else attributes(self.target)
 
     def set_parts(self, parts: dict[str, Any]) -> None:
         """Replace all items of the dict, or all attributes of the object, with `parts`."""
-        if isinstance(self.thing, dict):
-            self.thing.clear()
-            self.thing.update(parts)
+        if isinstance(self.target, dict):
+            self.target.clear()
+            self.target.update(parts)
             return
         for name in self.parts().keys() - parts.keys():
-            object.__delattr__(self.thing, name)
+            object.__delattr__(self.target, name)
         for name, value in parts.items():
-            object.__setattr__(self.thing, name, value)
+            object.__setattr__(self.target, name, value)
 
     def left_out(self) -> dict[str, Any]:
         """Return the current values of the attributes that are excluded from the pickle."""
@@ -149,35 +151,35 @@ class Holder:
         Raises:
             ValueError: The class has C-level fields, so this cannot be determined.
         """
-        thing, kind = self.thing, type(self.thing)
-        if isinstance(thing, dict):
-            return sorted_attributes(thing, self.leave_out) or None
+        obj, kind = self.target, type(self.target)
+        if isinstance(obj, dict):
+            return sorted_attributes(obj, self.leave_out) or None
         if libraries.is_native(kind):
             raise ValueError(f"{self.kind} has fields in C, which its attributes do not show")
         is_custom = libraries.has_custom_pickling(kind)
-        return sorted_attributes(thing, self.leave_out) if is_custom else None
+        return sorted_attributes(obj, self.leave_out) if is_custom else None
 
     def _set_state(self, state: Any) -> None:
         """Load an unpickled state into the object, keeping its excluded attributes."""
-        thing, kept = self.thing, self.left_out()
-        if hasattr(thing, "__setstate__"):
-            thing.__setstate__(state)
+        obj, excluded = self.target, self.left_out()
+        if hasattr(obj, "__setstate__"):
+            obj.__setstate__(state)
             state = {}
-        elif isinstance(thing, dict):
-            self.set_parts(state | kept)
+        elif isinstance(obj, dict):
+            self.set_parts(state | excluded)
             return
         else:
             for name in self._state().keys() - state.keys():
-                object.__delattr__(thing, name)
-        for name, value in (state | kept).items():
-            object.__setattr__(thing, name, value)
+                object.__delattr__(obj, name)
+        for name, value in (state | excluded).items():
+            object.__setattr__(obj, name, value)
 
     def mutable_parts(self) -> dict[int, str]:
         """Return the names of the mutable attributes, keyed by the id of their value.
 
         A class with its own `__getstate__` is trusted to handle what it shares, and reports none.
         """
-        kind: Any = type(self.thing)
+        kind: Any = type(self.target)
         has_codec = kind.__getstate__ is not object.__getstate__
         return {
             id(part): name
@@ -187,8 +189,8 @@ class Holder:
 
     def _state(self) -> Any:
         """Return the state to pickle, without the attributes named in `leave_out`."""
-        state = self.thing if isinstance(self.thing, dict) else self.thing.__getstate__()
-        if not hasattr(self.thing, "__setstate__"):
+        state = self.target if isinstance(self.target, dict) else self.target.__getstate__()
+        if not hasattr(self.target, "__setstate__"):
             own, slots = state if isinstance(state, tuple) else (state, {})
             state = {**(own or {}), **slots}
         if type(state) is not dict:

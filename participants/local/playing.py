@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from quiesce.participants.histories.history import History
-from quiesce.participants.local.exchange import forked, not_a_fork, readable_result
+from quiesce.participants.local.exchange import fork_diverged_error, forked, readable_result
 from quiesce.participants.local.history import RECORDED, Counted, LocalHistory
 from quiesce.participants.local.run import (
     LiveSession,
@@ -42,38 +42,38 @@ class ActiveRun:
         over: The run has ended, so tasks that the loop left running are no longer part of it.
     """
 
-    def __init__(self, keeper: Any, run: LocalRun, not_reset: Collection[object] = ()) -> None:
+    def __init__(self, store: Any, run: LocalRun, not_reset: Collection[object] = ()) -> None:
         self._not_reset = not_reset
-        self._keeper, self.name, self.run = keeper, run.history.name, run
-        # Ray may reorder calls to an async actor. A local keeper applies changes immediately.
-        self._in_order = asyncio.Lock() if hasattr(keeper.add, "remote") else nullcontext()
+        self._store, self.name, self.run = store, run.history.name, run
+        # Ray may reorder calls to an async actor. A local store applies changes immediately.
+        self._in_order = asyncio.Lock() if hasattr(store.add, "remote") else nullcontext()
         self._loop = asyncio.get_running_loop()
         self._owned: list[int] = []
         self.over = False
 
-    async def tell(self, method: str, *arguments: Any) -> Any:
+    async def send(self, method: str, *arguments: Any) -> Any:
         """Call a method of the `HistoryStore`, passing it the run's unsent history changes."""
         async with self._in_order:
             waiting = self.run.changes
             changes = [waiting.popleft() for _ in range(len(waiting))]
             return await self.call(method, [] if self.over else changes, *arguments)
 
-    def tell_soon(self) -> None:
+    def send_soon(self) -> None:
         """Schedule the unsent changes to be sent to the `HistoryStore`. Safe from any thread.
 
         Usually the loop's next call has already sent them by then.
         """
 
-        async def tell() -> None:
+        async def send() -> None:
             """Send the unsent history changes to the `HistoryStore`, if there are any."""
             if self.run.changes:
-                await self.tell("add")
+                await self.send("add")
 
-        asyncio.run_coroutine_threadsafe(tell(), self._loop)
+        asyncio.run_coroutine_threadsafe(send(), self._loop)
 
     def call(self, method: str, *arguments: Any) -> Awaitable[Any]:
         """Call a method of the `HistoryStore`, with this rollout's name as first argument."""
-        return _call(self._keeper, method, self.name, *arguments)
+        return _call(self._store, method, self.name, *arguments)
 
     def claim(self, holder: object) -> None:
         """Register this run as the owner of a session holder, which no other run may then use."""
@@ -82,8 +82,8 @@ class ActiveRun:
             self._owned.append(id(holder))
         elif (owner := OWNERS[id(holder)][1]) is not self:
             raise ValueError(
-                f"{owner.name} and {self.name} use the same {type(holder).__qualname__}: make one "
-                "for each rollout, or name a rollout's state with `checkpointed(session=...)`"
+                f"{owner.name} and {self.name} use the same {type(holder).__qualname__}. Create "
+                "one per rollout, or name a rollout's state with `checkpointed(session=...)`."
             )
 
     def check_first_call(self, session: LiveSession, method: str) -> None:
@@ -91,7 +91,7 @@ class ActiveRun:
 
         By gymnasium's convention, `reset` discards the state of an earlier episode (E11).
         """
-        if method != "reset" and any(session.holder.thing is used for used in self._not_reset):
+        if method != "reset" and any(session.holder.target is used for used in self._not_reset):
             self.run.diverge(
                 f"its {session.holder.kind} may still have state from the first run. Create the "
                 "environment inside the loop, or begin the loop with its checkpointed `reset`"
@@ -120,14 +120,14 @@ class ActiveRun:
                 with self.recording():
                     result = await _run_checking_divergence(self.run, loop)
             except Exception as error:
-                if self.run.options.keeps:  # the unsent changes may hold that error (E1)
+                if self.run.options.archives:  # the unsent changes may hold that error (E1)
                     with suppress(Exception):
-                        await self.call("keep_run", [], None, f"{type(error).__name__}: {error}")
+                        await self.call("archive_run", [], None, f"{type(error).__name__}: {error}")
                 raise
             self.run.drop_unused()
-            if self.run.options.keeps:
-                await self.tell("keep_run", readable_result(result), None)
-            await self.tell("end", [call for call, got in self.run.returned.items() if got])
+            if self.run.options.archives:
+                await self.send("archive_run", readable_result(result), None)
+            await self.send("end", [call for call, got in self.run.returned.items() if got])
             return result
 
 
@@ -161,9 +161,9 @@ OWNERS: dict[int, tuple[object, ActiveRun]] = {}
 
 
 @contextmanager
-def recording_to(playing: ActiveRun | None) -> Iterator[None]:
-    """Make `playing` the run that records calls inside the block. None turns recording off."""
-    token = CURRENT.set(playing)
+def recording_to(active: ActiveRun | None) -> Iterator[None]:
+    """Make `active` the run that records calls inside the block. None turns recording off."""
+    token = CURRENT.set(active)
     try:
         yield
     finally:
@@ -176,17 +176,17 @@ def current_run(holder: object = None) -> ActiveRun | None:
     Raises:
         StartOver: The run has diverged.
     """
-    playing = CURRENT.get(OWNERS.get(id(holder), (None, None))[1])
-    if playing is not None and playing.run.diverged:
+    active = CURRENT.get(OWNERS.get(id(holder), (None, None))[1])
+    if active is not None and active.run.diverged:
         raise StartOver
-    return None if playing is None or playing.over else playing
+    return None if active is None or active.over else active
 
 
-def _call(keeper: Any, method: str, *arguments: Any) -> Awaitable[Any]:
+def _call(store: Any, method: str, *arguments: Any) -> Awaitable[Any]:
     """Call a method of a `HistoryStore`, which may be local or a Ray actor."""
-    function = getattr(keeper, method)
-    answer: Awaitable[Any] = getattr(function, "remote", function)(*arguments)
-    return answer
+    function = getattr(store, method)
+    result: Awaitable[Any] = getattr(function, "remote", function)(*arguments)
+    return result
 
 
 async def play(
@@ -230,21 +230,21 @@ async def play(
     if not callable(loop):
         raise ValueError("loop must be a function: write `lambda: agent_loop(...)`")
     if parent is None and turn is not None:
-        raise ValueError("turn says where a fork begins, so it needs a parent")
+        raise ValueError("`turn` is where a fork begins, so it needs a parent. Pass `parent` too.")
     options: RunOptions = await _call(rollouts, "run_options")
     task_json = _as_json(task, "task")
     journal = new_record("local", recorded_body(task_json) if options.records_requests else "")
     empty = LocalHistory(group, member, _hash(task_json), journal)
     first = empty if parent is None else forked(parent, turn, empty)
-    playing = ActiveRun(rollouts, LocalRun(await _call(rollouts, "begin", first), options))
+    active = ActiveRun(rollouts, LocalRun(await _call(rollouts, "begin", first), options))
     try:
-        await playing.call("until_open")  # outside the loop, so its time limits do not run
+        await active.call("until_open")  # outside the loop, so its time limits do not run
         with suppress(StartOver):
-            return await playing.play(loop)
-        return await _start_over(rollouts, playing, empty, loop)
+            return await active.play(loop)
+        return await _start_over(rollouts, active, empty, loop)
     except BaseException:
         with suppress(Exception):  # the loop's error is more useful than a dead actor's
-            await playing.call("leave")
+            await active.call("leave")
         raise
 
 
@@ -255,11 +255,13 @@ async def _start_over(
     is_fork = bool(first.run.history.journal.forks)
     if not is_fork:
         log.warning("%s starts over: %s", first.name, first.run.diverged)
-    not_reset = [one.holder.thing for one in first.run.sessions.values() if not one.reset()]
+    not_reset = [
+        session.holder.target for session in first.run.sessions.values() if not session.reset()
+    ]
     events = [change for change in first.run.changes if isinstance(change, Counted)]
     await first.call("start_over", events, first.run.diverged)
     if is_fork:  # a rollout that starts over would silently share nothing with its parent (E22)
-        raise not_a_fork(first.run.history, first.run.diverged)
+        raise fork_diverged_error(first.run.history, first.run.diverged)
     second = ActiveRun(rollouts, LocalRun(empty, first.run.options), not_reset)
     with suppress(StartOver):
         return await second.play(loop)
@@ -284,9 +286,9 @@ async def _run_checking_divergence(run: LocalRun, loop: Callable[[], Awaitable[T
             session.leave_saved_calls("it ends earlier than the saved rollout")
     if run.unused and not run.options.goes_back:
         warn_once(
-            "saved replies are not used, because their requests have changed. If you changed "
-            "neither code nor settings, leave out of `request` what differs after a restart",
-            f"{len(run.unused)} of one rollout",
+            "saved replies are not used, because their requests have changed",
+            f"one rollout has {len(run.unused)} such replies. If you changed neither code nor "
+            "settings, remove from `request` whatever differs after a restart",
         )
     return result
 
@@ -314,9 +316,9 @@ async def recorded(
     Raises:
         RuntimeError: `repeat_if` has rejected the first reply and 60 repeats, made a second apart.
     """
-    if (playing := current_run()) is None:
+    if (active := current_run()) is None:
         return await _call_until_accepted(call, repeat_if, None)
-    run = playing.run
+    run = active.run
     body = _as_json(request, "request")
     key = run.numbered(_hash(b'["', BRANCH.get().encode(), b'",', body, b"]"))
     BRANCH.set(key)
@@ -325,7 +327,7 @@ async def recorded(
     if outcome is None or (repeat_if and not outcome.raised and repeat_if(outcome.value)):
         run.before_real_call(RECORDED, "", body, rerun="")
         reply = await _call_until_accepted(
-            partial(_call_and_record, playing, key, body, call, repeat_if), repeat_if, run
+            partial(_call_and_record, active, key, body, call, repeat_if), repeat_if, run
         )
     else:
         await asyncio.sleep(0)  # a long replay must not block the trainer's event loop
@@ -337,6 +339,7 @@ async def recorded(
 async def _call_until_accepted(
     call: Callable[[], Awaitable[T]], repeat_if: Callable[[T], bool] | None, run: LocalRun | None
 ) -> T:
+    """Make the call until `repeat_if` accepts its reply, or raise RuntimeError at the limit."""
     for _ in range(1 + MAX_REPEATS):
         reply = await call()
         if repeat_if is None or not repeat_if(reply):
@@ -352,18 +355,18 @@ async def _call_until_accepted(
 
 
 async def _call_and_record(
-    playing: ActiveRun,
+    active: ActiveRun,
     key: str,
     body: bytes,
     call: Callable[[], Awaitable[T]],
     repeat_if: Callable[[T], bool] | None,
 ) -> T:
     """Make a recorded call once no pause blocks it, and record its result or exception."""
-    run, enclosing = playing.run, EnclosingCall()
-    while not playing.over:
-        if await playing.tell("ask", key):
+    run, enclosing = active.run, EnclosingCall()
+    while not active.over:
+        if await active.send("ask", key):
             break
-        await playing.call("until_open")
+        await active.call("until_open")
     else:  # the rollout has ended or started over, and its next run may use this key
         return await call()
     token, failure, began_ms = ENCLOSING_CALL.set(enclosing), None, run.elapsed_ms()
@@ -376,7 +379,7 @@ async def _call_and_record(
         failure = Outcome(error, raised=True)
     finally:
         ENCLOSING_CALL.reset(token)
-        await playing.tell("answered", key)
+        await active.send("answered", key)
     if enclosing.used:
         run.is_live = True
         warn_once(
@@ -396,6 +399,7 @@ def digest(value: Any, what: str) -> str:
 
 
 def _as_json(value: Any, what: str) -> bytes:
+    """Encode a value with sorted keys. `what` names it in error messages."""
     encode = partial(msgspec.json.encode, value, enc_hook=lambda other: as_json(other, what))
     try:
         return encode(order="sorted")

@@ -65,6 +65,7 @@ def decode_history(record: Mapping[str, Any], before: LocalHistory | None = None
 
 
 def _decoded(record: Mapping[str, Any]) -> LocalHistory:
+    """Build a history, or an addition to one, from its stored JSON record."""
     stored = msgspec.convert(record, _Stored)
     return LocalHistory(
         stored.group, stored.member, stored.task, decode_journal(stored.journal, (stored.kept, 0)),
@@ -107,7 +108,7 @@ class StoredHistories:
         """Write the schedule, and the histories' additions since the last snapshot."""
         self._parts = {name: self._divided(history) for name, history in histories.items()}
         self.histories, restored, self._restored = histories, self._restored, None
-        by_key = {one.key: one for parts in self._parts.values() for one in parts}
+        by_key = {piece.key: piece for parts in self._parts.values() for piece in parts}
         changed, write = part.keyed(PARTS, by_key, restored)
         for key in changed:
             stored = _StoredPart(by_key[key].number, stored_form(by_key[key].history))
@@ -132,7 +133,9 @@ class StoredHistories:
             name: reduce(LocalHistory.followed_by, (part.history for part in parts))
             for name, parts in self._parts.items()
         }
-        self._restored = RestoredRecords(saved, PARTS, {one.key: (one, at) for one, at in located})
+        self._restored = RestoredRecords(
+            saved, PARTS, {piece.key: (piece, at) for piece, at in located}
+        )
 
 
 def _parts_in(saved: SavedPart, file: str) -> list[tuple[_StoredPart, Any]]:
@@ -156,8 +159,8 @@ def read(saved: SavedPart) -> tuple[StoredHistories, Schedule]:
     stored, older = StoredHistories(), dict[str, LocalHistory]()
     schedule = strict.read(Schedule, saved.document(SCHEDULE), f"{SCHEDULE}.json")
     if _has_file(saved, WHOLE_HISTORIES):
-        whole = map(older_formats.from_whole_record, saved.records(WHOLE_HISTORIES))
-        stored.histories = {history.name: history for history in whole}
+        complete = map(older_formats.from_complete_record, saved.records(WHOLE_HISTORIES))
+        stored.histories = {history.name: history for history in complete}
     elif _has_file(saved, OLDER_PARTS):
         for part, _ in _parts_in(saved, OLDER_PARTS):
             name = name_in(part.history)

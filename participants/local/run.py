@@ -75,12 +75,12 @@ class RunOptions:
 
     Attributes:
         goes_back: A replay that diverges continues from its last matching call (E20).
-        keeps: Runs that end are archived.
+        archives: Runs that end are archived.
     """
 
     records_requests: bool = True
     goes_back: bool = False
-    keeps: bool = False
+    archives: bool = False
 
 
 @frozen
@@ -175,6 +175,7 @@ class LocalRun:
             self.changes.append(Appended(entries, session, states or SessionStates()))
 
     def _next_entry(self, call: NewCall) -> Entry:
+        """Return the call's journal entry, with the next number, its request and its times."""
         number = self._entry_count = self._entry_count + 1
         return evolve(
             call.entry, number=number, call=call.entry.call and call_id(number),
@@ -206,7 +207,7 @@ class LocalRun:
         """Start tracking a session, which `origin` distinguishes from others of its class."""
         name = self.numbered(f"{state.holder.kind}:{origin}")
         calls, states = self._unopened.pop(name, []), self.history.states.get(name, SessionStates())
-        self.sessions[id(state.holder.thing)] = LiveSession(self, name, state, calls, states)
+        self.sessions[id(state.holder.target)] = LiveSession(self, name, state, calls, states)
 
     def note_going_back(self, why: str) -> None:
         """Log and journal that the replay has diverged, and continues from where it is."""
@@ -219,7 +220,7 @@ class LocalRun:
 
     def drop_unused(self) -> None:
         """Remove the saved calls that the finished loop did not make, as they are no part of it."""
-        untouched = [one.name for one in self.sessions.values() if not one.is_used]
+        untouched = [session.name for session in self.sessions.values() if not session.is_used]
         for name in (*self._unopened, *filter(self.history.states.__contains__, untouched)):
             self.changes.append(Truncated(name, 0))
         if self.unused:
@@ -290,7 +291,7 @@ class LiveSession:
 
     def _follow(self, calls: Sequence[Entry], saved: SessionStates) -> None:
         """Start replaying these saved calls from the first."""
-        self._left, self._states, self.rerun = deque(calls), deque(saved.states), saved.rerun
+        self._unreplayed, self._states, self.rerun = deque(calls), deque(saved.states), saved.rerun
         self._calls = 0  # the number of calls replayed or saved so far
         self._export: Export | None = None  # the state after the calls that are being replayed
         self._last_reply = self._last_state = b""
@@ -298,17 +299,17 @@ class LiveSession:
     @property
     def halfway(self) -> bool:
         """Whether the session is partly replayed, so it must follow its saved calls (E4)."""
-        return bool(self._left and self._calls)
+        return bool(self._unreplayed and self._calls)
 
     def replayed(self, call: SessionCall) -> Outcome | None:
         """Return the call's saved outcome, or None if the call has to be made."""
         if not self.is_used:
             self.is_used = True
             self._state.remember_first()
-        if not self._left:
+        if not self._unreplayed:
             return None
         may_differ = not call.is_compared and self._run.is_live and not self.rerun
-        signature, _, arguments = self._left[0].digest.partition(" ")
+        signature, _, arguments = self._unreplayed[0].digest.partition(" ")
         if signature == call.signature and not may_differ:
             return self._replay(call, has_same_data=arguments in ("", call.arguments))
         if self.halfway:
@@ -325,14 +326,14 @@ class LiveSession:
         """
         if not self._run.options.goes_back or self._export is not None or self._begun:
             self._run.diverge(why)
-        self._left.clear()
+        self._unreplayed.clear()
         self._states.clear()
         self._run.changes.append(Truncated(self.name, self._calls))
         self._run.note_going_back(why)
 
     def _replay(self, call: SessionCall, *, has_same_data: bool) -> Outcome | None:
         """Return the next saved outcome, or None if the call must be made again for its state."""
-        entry = self._left.popleft()
+        entry = self._unreplayed.popleft()
         assert isinstance(entry.outcome, Reply), "only abandoned calls have no reply"
         self._last_reply = binary_deltas.decode(entry.outcome.body, self._last_reply)
         self._run.used.add(entry.number)

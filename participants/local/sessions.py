@@ -125,35 +125,35 @@ class _Options:
 
     def open(
         self,
-        playing: ActiveRun,
+        active: ActiveRun,
         instance: object,
         holder: object,
-        made_of: Any,
+        init_arguments: Any,
         outside: OutsideState | None,
     ) -> None:
-        """Open a session for `holder`, identified by `made_of` and by the task's earlier calls."""
-        playing.claim(holder)
+        """Open a session for `holder`, identified by its arguments and the earlier calls."""
+        active.claim(holder)
         names = ("__init__", *self.methods) if self.leave_out else ()
         signatures = [inspect.signature(getattr(type(instance), name)) for name in names]
         parameters = {name for signature in signatures for name in signature.parameters}
         state = StateExporter(
             Holder(holder, self.leave_out), outside, parameters, is_loops_own=holder is not instance
         )
-        playing.run.open_session(state, digest([BRANCH.get(), made_of], "arguments"))
+        active.run.open_session(state, digest([BRANCH.get(), init_arguments], "arguments"))
 
 
 @define
 class _Call:
     """One call of a checkpointed method. `outcome` is the saved one, or None until it is made."""
 
-    playing: ActiveRun
+    active: ActiveRun
     session: LiveSession
     call: SessionCall
     arguments: _Arguments
     outcome: Outcome | None
 
     @contextmanager
-    def made(self) -> Iterator[None]:
+    def recording(self) -> Iterator[None]:
         """Wrap the real call, which the block makes, and record its result or exception."""
         number = self.session.begin(self.call)
         try:
@@ -167,7 +167,7 @@ class _Call:
         self.session.record(number, self.outcome)
         # An exception is saved with the next call, and so only if the loop survives it.
         if not self.outcome.raised:
-            self.playing.tell_soon()
+            self.active.send_soon()
 
     def result(self) -> Any:
         """Return the call's saved or new value, or raise its exception."""
@@ -221,23 +221,25 @@ class _Method:
         Return None outside `play` or inside another saved call, where nothing is recorded.
         """
         instance, options = args[0], self.options
-        if (playing := current_run(instance)) is None:
+        if (active := current_run(instance)) is None:
             if enclosing := ENCLOSING_CALL.get():
                 enclosing.note_use(instance)
             return None
         holder = instance if options.session is None else options.session(*args, **kwargs)
-        if id(holder) not in playing.run.sessions:
-            options.open(playing, instance, holder, {}, options.watch(instance))
-        session = playing.run.sessions[id(holder)]
+        if id(holder) not in active.run.sessions:
+            options.open(active, instance, holder, {}, options.watch(instance))
+        session = active.run.sessions[id(holder)]
         if not session.is_used:
-            playing.check_first_call(session, self.name)
-        given = self.arguments(args, kwargs, holder)
-        key = f"{self.name}:{digest(given.as_json, 'arguments')}"
+            active.check_first_call(session, self.name)
+        arguments = self.arguments(args, kwargs, holder)
+        key = f"{self.name}:{digest(arguments.as_json, 'arguments')}"
         if CURRENT.get(None):  # a pool thread's context would leak it into other rollouts
             BRANCH.set(digest([BRANCH.get(), session.name, key], "call"))
-        data = digest(given.digests, "arguments") if given.digests else ""
-        call = SessionCall(key, data, None not in given.as_json.values(), given.as_request())
-        return _Call(playing, session, call, given, session.replayed(call))
+        data = digest(arguments.digests, "arguments") if arguments.digests else ""
+        call = SessionCall(
+            key, data, None not in arguments.as_json.values(), arguments.as_request()
+        )
+        return _Call(active, session, call, arguments, session.replayed(call))
 
     def arguments(self, args: Any, kwargs: Any, holder: object) -> _Arguments:
         """Return the call's arguments by name, without `self`, `holder` and excluded ones."""
@@ -271,7 +273,7 @@ def _saving(function: Function, method: _Method) -> Function:
         if (call := method.call(args, kwargs)) is None:
             return await function(*args, **kwargs)
         if call.outcome is None:
-            with call.made():
+            with call.recording():
                 call.outcome = Outcome(await function(*args, **kwargs))
         return call.result()
 
@@ -281,7 +283,7 @@ def _saving(function: Function, method: _Method) -> Function:
         if (call := method.call(args, kwargs)) is None:
             return function(*args, **kwargs)
         if call.outcome is None:
-            with call.made():
+            with call.recording():
                 call.outcome = Outcome(function(*args, **kwargs))
         return call.result()
 
@@ -298,16 +300,16 @@ def _claiming(init: Function, method: _Method) -> Function:
     @wraps(init)
     def __init__(*args: Any, **kwargs: Any) -> None:  # noqa: N807
         """Run the real constructor and, inside `play`, start recording the new instance."""
-        if (playing := current_run()) is None:
+        if (active := current_run()) is None:
             if enclosing := ENCLOSING_CALL.get():
                 enclosing.created.add(id(args[0]))
             return init(*args, **kwargs)  # type: ignore[no-any-return]
-        made_of = method.arguments(args, kwargs, args[0]).as_json
+        init_arguments = method.arguments(args, kwargs, args[0]).as_json
         outside = method.options.watch(args[0])
         with recording_to(None):  # methods that the constructor calls must run again in a replay
             init(*args, **kwargs)
-        if id(args[0]) not in playing.run.sessions:
-            method.options.open(playing, args[0], args[0], made_of, outside)
+        if id(args[0]) not in active.run.sessions:
+            method.options.open(active, args[0], args[0], init_arguments, outside)
         return None
 
     return __init__

@@ -18,14 +18,13 @@ from quiesce.participants.local.fingerprints import SCALARS, Fingerprint, attrib
 from quiesce.participants.local.outside_state import OutsideState
 from quiesce.participants.local.pickles import Holder
 
-# --------------------------------------------------------------------------------------------------
-# Finds objects that a session shares with other code, which a pickle would separate (E12).
-
-
 _REPLY_DEPTH = 3  # as in `(observation, reward, {"board": board})`
 
 
-def shares_a_part(holder: Holder, reply: Any) -> bool:
+# -- objects shared with other code, which a pickle would separate (E12) -------------------------
+
+
+def _shares_a_part(holder: Holder, reply: Any) -> bool:
     """Return whether the reply contains a mutable attribute of the session itself."""
     within = _ids_within(reply)
     return any(
@@ -33,7 +32,7 @@ def shares_a_part(holder: Holder, reply: Any) -> bool:
     )
 
 
-def pickle_shared_parts(holder: Holder) -> dict[str, bytes]:
+def _pickle_shared_parts(holder: Holder) -> dict[str, bytes]:
     """Return the pickles of the mutable attributes that have another reference, by name."""
     parts, pickled = holder.parts(), {}
     for name in parts.keys() - set(holder.leave_out):
@@ -44,7 +43,7 @@ def pickle_shared_parts(holder: Holder) -> dict[str, bytes]:
     return pickled
 
 
-def reconnect(
+def _reconnect(
     holder: Holder, before: dict[str, Any], reply: Any, untouched: Collection[str]
 ) -> str:
     """After a restore, put back the unchanged attributes that other code also refers to.
@@ -58,7 +57,7 @@ def reconnect(
         The name of an attribute whose other owner now has an outdated object, or "".
     """
     after, in_reply = holder.parts(), _ids_within(reply)
-    for name in _shared_names(before, after, holder.thing):
+    for name in _shared_names(before, after, holder.target):
         if name not in after or id(after[name]) in in_reply:
             continue
         if not pickles.are_equal(before[name], after[name], holder.outside()):
@@ -69,7 +68,7 @@ def reconnect(
     return ""
 
 
-def has_views(instances: list[Any]) -> bool:
+def _has_views(instances: list[Any]) -> bool:
     """Return whether two numpy arrays among these instances share memory."""
     if (numpy := sys.modules.get("numpy")) is None:
         return False
@@ -87,17 +86,19 @@ def _ids_within(reply: Any) -> set[int]:
     found, level = set(), [reply]
     for _ in range(_REPLY_DEPTH + 1):
         found |= set(map(id, level))
-        level = [part for one in level for part in _fields(one) if type(part) not in SCALARS]
+        level = [
+            part for instance in level for part in _fields(instance) if type(part) not in SCALARS
+        ]
     return found
 
 
-def _fields(thing: Any) -> Iterable[Any]:
+def _fields(obj: Any) -> Iterable[Any]:
     """Return a container's values or an instance's attribute values, for searching a reply."""
-    if isinstance(thing, dict):
-        return thing.values()
-    if isinstance(thing, tuple | list):
-        return () if SCALARS.issuperset(map(type, thing)) else thing
-    return () if libraries.is_library(type(thing)) else attributes(thing).values()
+    if isinstance(obj, dict):
+        return obj.values()
+    if isinstance(obj, tuple | list):
+        return () if SCALARS.issuperset(map(type, obj)) else obj
+    return () if libraries.is_library(type(obj)) else attributes(obj).values()
 
 
 def _shared_names(before: dict[str, Any], after: dict[str, Any], holder: object) -> list[str]:
@@ -143,8 +144,7 @@ def _references_of_an_unshared_value() -> int:
 _UNSHARED_REFERENCES = _references_of_an_unshared_value()
 
 
-# --------------------------------------------------------------------------------------------------
-# Exports a session's state, and verifies it when it is restored (E9, E10).
+# -- exporting and verifying ---------------------------------------------------------------------
 
 
 class Untrusted(Exception):
@@ -198,7 +198,7 @@ class StateExporter:
     def begin_calls(self) -> None:
         """Note the shared attributes, so that the next export can tell which the calls changed."""
         if self._tracks_shared_parts:
-            self._shared_parts = pickle_shared_parts(self.holder)
+            self._shared_parts = _pickle_shared_parts(self.holder)
 
     def remember_first(self) -> None:
         """Store the initial state for `reset`. Call this before the session's first call."""
@@ -229,9 +229,9 @@ class StateExporter:
             fingerprint = self._fingerprint(seen)
             if reason := self._outside.find_change(self._paths(seen)):
                 raise Untrusted(reason)
-        now = pickle_shared_parts(self.holder) if self._shared_parts else {}
+        now = _pickle_shared_parts(self.holder) if self._shared_parts else {}
         untouched = tuple(name for name, _ in now.items() & self._shared_parts.items())
-        if has_reply := shares_a_part(self.holder, reply):
+        if has_reply := _shares_a_part(self.holder, reply):
             data = self.holder.export_with(reply)
         return Export(data, fingerprint, has_reply, untouched)
 
@@ -246,14 +246,16 @@ class StateExporter:
         """
         holder, before = self.holder, self.holder.parts()
         undo = None
-        if hasattr(holder.thing, "__setstate__") and (only_verify or self._outside is not None):
+        if hasattr(holder.target, "__setstate__") and (only_verify or self._outside is not None):
             with suppress(ValueError):  # it may have nothing to export yet
                 undo = holder.export()
         reply = holder.put_back(export.data, has_reply=export.has_reply)
         try:
             if self._outside is not None:
                 self._verify(export, self._outside)
-                if not only_verify and (name := reconnect(holder, before, reply, export.untouched)):
+                if not only_verify and (
+                    name := _reconnect(holder, before, reply, export.untouched)
+                ):
                     raise Untrusted(f"{name!r} changes, and other code refers to it too")
         except Untrusted:
             only_verify = True
@@ -275,8 +277,8 @@ class StateExporter:
         except ValueError as error:
             raise Untrusted(str(error)) from error
         if self._fingerprint(seen) != (export.fingerprint or ""):
-            known = "differs from the saved one" if export.fingerprint else "cannot be verified"
-            raise Untrusted(f"the restored state {known}, because its pickle may omit some of it")
+            verdict = "differs from the saved one" if export.fingerprint else "cannot be verified"
+            raise Untrusted(f"the restored state {verdict}, because its pickle may omit some of it")
         if export.fingerprint is None and (reason := self._find_unwatched(outside, seen)):
             raise Untrusted(f"{reason}, and the snapshot does not say whether that had changed")
 
@@ -302,8 +304,8 @@ class StateExporter:
             seen: The instances in the pickle.
         """
         assert self._outside is not None, "a pickle that is declared complete is not verified"
-        holder, thing = self.holder, self.holder.thing
-        self._outside.watch_classes(map(type, [thing, *seen]))
+        holder, obj = self.holder, self.holder.target
+        self._outside.watch_classes(map(type, [obj, *seen]))
         suspects = {
             repr(name): part
             for name, part in sorted(holder.left_out().items())
@@ -316,11 +318,11 @@ class StateExporter:
             raise Untrusted(str(error)) from error
         if custom := [part for part in seen if libraries.may_omit_state(type(part))]:
             suspects["its state, at some depth,"] = custom
-        if has_views(seen):
+        if _has_views(seen):
             raise Untrusted("two of its arrays share memory, and a pickle would separate them")
         digests = []
         for name, part in suspects.items():
-            found = Fingerprint(part, {"session": thing})
+            found = Fingerprint(part, {"session": obj})
             if found.unreadable:
                 raise Untrusted(f"{name} has {found.unreadable}, which cannot be verified")
             self._outside.watch_classes(found.classes)
@@ -337,9 +339,11 @@ class StateExporter:
 
     def _paths(self, seen: list[Any]) -> list[str]:
         """Return the file paths among the attributes of the session and of the instances in it."""
-        instances = [one for one in seen if not libraries.is_library(type(one))]
+        instances = [instance for instance in seen if not libraries.is_library(type(instance))]
         parts = [*seen, *self.holder.parts().values()]
-        parts += [part for one in instances for part in getattr(one, "__dict__", {}).values()]
+        parts += [
+            part for instance in instances for part in getattr(instance, "__dict__", {}).values()
+        ]
         return [
             os.fsdecode(part)
             for part in parts

@@ -58,7 +58,7 @@ class PolicyVersions:
         """Record the version of the weights that the model now serves."""
         self.current, self.is_set, self._is_confirmed = version, True, True
 
-    def doubt(self) -> None:
+    def mark_unknown(self) -> None:
         """Make the version unknown, unless the trainer has set one since the restore.
 
         Call this when the trainer resumes from a checkpoint that the snapshot knows nothing about.
@@ -86,7 +86,7 @@ class PolicyVersions:
         return Provenance(
             tuple(label.policy_version if self.is_set else 0 for label in labels),
             tuple(int(label.rolled_back) for label in labels),
-            tuple(sum(one.restores <= n for one in labels) for n in range(history.restores)),
+            tuple(sum(other.restores <= n for other in labels) for n in range(history.restores)),
             history.started_over,
             history.journal.forks[-1].turns if history.journal.forks else 0,
         )
@@ -98,6 +98,6 @@ class PolicyVersions:
 
 def with_rollback(history: LocalHistory, version: int) -> LocalHistory:
     """Return the history with calls newer than this version marked as rolled back."""
-    newer = {call: one for call, one in history.labels.items() if one.policy_version > version}
+    newer = {call: old for call, old in history.labels.items() if old.policy_version > version}
     marked = {call: evolve(label, rolled_back=True) for call, label in newer.items()}
     return history.labelled(marked) if marked else history

@@ -27,20 +27,20 @@ from quiesce.storage.disk import durable
 
 log = logger("quiesce.local")
 
-# --------------------------------------------------------------------------------------------------
-# The files of the write-ahead log, which form a chain of authenticated records (E17).
-#
+FOLDER = ("journals", "local_rollouts")
+LENGTH_BYTES, POSITION_BYTES = 8, 32
+_NAME = re.compile(r"([0-9]{6,12})-([0-9]{6,12})_([0-9a-f]{64})\.log")
+PATIENCE_S = 5.0  # the longest wait for a write; a hung disk must not stop the rollouts
+SYNC_INTERVAL_S = 1.0  # a power failure loses this much; a killed process loses nothing
+
+
+# -- files, which form a chain of authenticated records (E17) ------------------------------------
 #     journals/local_rollouts/<incarnation>-<sequence>_<position>.log
 #
 # A record consists of its length, its payload, and an HMAC of the payload and the previous record's
 # HMAC. That HMAC is the position after the record. Each restore and each snapshot starts a file,
 # which is named after its fence and the position that it continues from. No file is ever reopened,
 # so a torn record is always the end of its file.
-
-
-FOLDER = ("journals", "local_rollouts")
-LENGTH_BYTES, POSITION_BYTES = 8, 32
-_NAME = re.compile(r"([0-9]{6,12})-([0-9]{6,12})_([0-9a-f]{64})\.log")
 
 
 def _position_after(access: LogAccess, position: bytes, payload: bytes) -> bytes:
@@ -123,7 +123,7 @@ def read(access: LogAccess, position: bytes, since: Fence | None) -> Iterator[tu
 
 
 def remove_older(root: Path, fence: Fence) -> None:
-    """Delete the files whose records the snapshot with this fence contains."""
+    """Delete the log files from before the snapshot that `fence` identifies."""
     for file in _listed(root):
         if file.order < _order(fence):
             durable.remove_below(root, (*FOLDER, file.name))
@@ -145,12 +145,11 @@ def _content(root: Path, name: str) -> bytes:
 
 
 def _order(fence: Fence) -> tuple[int, int]:
-    """Return a key that sorts fences from oldest to newest."""
+    """Return a key that sorts snapshots and restores from oldest to newest."""
     return fence.incarnation, fence.sequence
 
 
-# --------------------------------------------------------------------------------------------------
-# The entries of the write-ahead log, each leading from one consistent cut to the next (E16).
+# -- entries, each leading from one consistent cut to the next (E16) -----------------------------
 
 
 @frozen
@@ -254,12 +253,7 @@ class _State:
         return Cut(list(self._histories.values()), schedule, position)
 
 
-# --------------------------------------------------------------------------------------------------
-# Appends the changes of local rollouts to a log, with group commit (E16, E19).
-
-
-PATIENCE_S = 5.0  # the longest wait for a write; a hung disk must not stop the rollouts
-SYNC_INTERVAL_S = 1.0  # a power failure loses this much; a killed process loses nothing
+# -- the writer, with group commit (E16, E19) ----------------------------------------------------
 
 
 @define

@@ -27,9 +27,9 @@ def encode(new: bytes, old: bytes) -> bytes:
             if pieces and isinstance(skipped := pieces[-1], bytes):
                 # A long stride may have passed the place where the match begins.
                 behind = old[max(0, start - len(skipped)) : start]
-                extra = _shared(skipped[::-1], 0, behind[::-1], 0)
+                extra = _common_prefix_length(skipped[::-1], 0, behind[::-1], 0)
                 pieces[-1], at, start = skipped[: len(skipped) - extra], at - extra, start - extra
-            expected = start + _shared(new, at, old, start)
+            expected = start + _common_prefix_length(new, at, old, start)
             at += expected - start
             # Most matches end at a length field or a frame header. Copy those bytes, because
             # searching for them would scan all of `old`.
@@ -44,7 +44,7 @@ def decode(delta: bytes, old: bytes) -> bytes:
     return b"".join(piece if isinstance(piece, bytes) else old[slice(*piece)] for piece in pieces)
 
 
-def _shared(new: bytes, at: int, old: bytes, start: int) -> int:
+def _common_prefix_length(new: bytes, at: int, old: bytes, start: int) -> int:
     """Return the length of the common prefix of `new[at:]` and `old[start:]`."""
     low, high, view = 0, min(len(new) - at, len(old) - start), memoryview(new)
     while low < high:

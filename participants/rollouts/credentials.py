@@ -12,9 +12,9 @@ _CREDENTIAL = re.compile(
 )
 # These are not credentials. Values that the server issued, such as cookies, session ids, CSRF
 # tokens and pagination tokens, belong to the session. So do limits on the number of model tokens.
-_OF_THE_SESSION = "[cx]srf|(page|next|continuation)[-_]?token|tokens"
+_SESSION_VALUES = "[cx]srf|(page|next|continuation)[-_]?token|tokens"
 _IN_HEADERS = re.compile(
-    f"(?!.*({_OF_THE_SESSION})).*(token|secret|password|credential|authorization|bearer|-auth$)",
+    f"(?!.*({_SESSION_VALUES})).*(token|secret|password|credential|authorization|bearer|-auth$)",
     re.IGNORECASE,
 )
 _ARGUMENT = re.compile("(?<![^?&])([^?&=/]+)=([^&]*)")
@@ -41,7 +41,9 @@ def without_credentials(route: str) -> str:
     """
     if "=" not in route:
         return route
-    return _ARGUMENT.sub(lambda of: f"{of[1]}=" if _CREDENTIAL.search(of[1]) else of[0], route)
+    return _ARGUMENT.sub(
+        lambda match: f"{match[1]}=" if _CREDENTIAL.search(match[1]) else match[0], route
+    )
 
 
 def recorded_body(body: bytes) -> str:
@@ -57,7 +59,9 @@ def recorded_body(body: bytes) -> str:
     if text.startswith("--") and "content-disposition: form-data" in text[:500].lower():
         return f"({len(body)} bytes of a multipart form)"
     if text.lstrip()[:1] not in ("{", "["):
-        return _ARGUMENT.sub(lambda of: f"{of[1]}=" if _IN_BODIES.search(of[1]) else of[0], text)
+        return _ARGUMENT.sub(
+            lambda match: f"{match[1]}=" if _IN_BODIES.search(match[1]) else match[0], text
+        )
     return _MEMBER.sub(_without_secret, text)
 
 
@@ -69,5 +73,7 @@ def _without_secret(member: re.Match[str]) -> str:
 
 def with_credentials(query: str, present: str) -> str:
     """Undo `without_credentials`, taking the values from `present`, the query of a current call."""
-    given = {name: value for name, value in _ARGUMENT.findall(present) if _CREDENTIAL.search(name)}
-    return _ARGUMENT.sub(lambda of: f"{of[1]}={of[2] or given.get(of[1], '')}", query)
+    current = {
+        name: value for name, value in _ARGUMENT.findall(present) if _CREDENTIAL.search(name)
+    }
+    return _ARGUMENT.sub(lambda match: f"{match[1]}={match[2] or current.get(match[1], '')}", query)

@@ -19,12 +19,6 @@ from quiesce.participants.rollouts.reply import Reply
 
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# Delta encoding for long texts that repeat earlier ones.
-
-
-Patch = tuple[int | str, ...]
-
 PROBE_CHARS = 48  # a shorter match is not worth its two numbers
 # The recursion depth. Two levels find what a sliding window retained, and the tool definitions
 # between the messages and a changed seed.
@@ -32,6 +26,16 @@ SPLITS = 2
 BASES = 4  # how many conversations a loop can interleave without each being stored again
 MAX_REPEATS = 64  # in one text; each costs a search through all sources
 PROBE_PLACES = (0.38, 0.62)  # fractions of a range, avoiding the middle where equal halves meet
+PROMPT_IDS = b'"prompt_token_ids"'
+MIN_REPLY_BYTES = 1024  # shorter replies are stored as they are
+MIN_EXCERPT_BYTES = 256  # the shortest excerpt of one reply in another
+MIN_BYTES_PER_STEP = 64  # a reply that would yield less per step of `_chunks` is stored as it is
+
+
+# -- texts ---------------------------------------------------------------------------------------
+
+
+Patch = tuple[int | str, ...]
 
 
 class Patcher:
@@ -57,7 +61,7 @@ class Patcher:
         """Decode a patch. Raise `ValueError` if its base is not in this series."""
         base, *pieces = patch
         if base and base not in self._bases:
-            raise ValueError(f"text {number} refers to text {base!r}, which is not at hand")
+            raise ValueError(f"Request {number} is a delta to request {base!r}, which is missing.")
         old, rest = self._bases.get(int(base), ""), iter(pieces)
         text = "".join(at if isinstance(at, str) else old[at : int(next(rest, at))] for at in rest)
         self._remember(number, text, patch)
@@ -70,7 +74,7 @@ class Patcher:
             del bases[base]
         if len(text) >= PROBE_CHARS:
             if len(bases) == BASES:
-                del bases[min(bases, key=lambda known: len(bases[known]))]
+                del bases[min(bases, key=lambda other_number: len(bases[other_number]))]
             bases[number] = text
 
 
@@ -103,34 +107,34 @@ def _middle(old: str, offset: int, new: str, splits: int) -> Iterator[int | str]
         yield new
 
 
-def _common_head(one: str, other: str) -> int:
+def _common_head(first: str, second: str) -> int:
     """Return the length of the common prefix, or 0 if it is too short to matter."""
-    return _longest(min(len(one), len(other)), lambda a, b: one[a:b] == other[a:b])
+    return _longest(min(len(first), len(second)), lambda a, b: first[a:b] == second[a:b])
 
 
-def _common_tail(one: str, other: str) -> int:
+def _common_tail(first: str, second: str) -> int:
     """Return the length of the common suffix, or 0 if it is too short to matter."""
     return _longest(
-        min(len(one), len(other)),
-        lambda a, b: one[-b : -a or None] == other[-b : -a or None],
+        min(len(first), len(second)),
+        lambda a, b: first[-b : -a or None] == second[-b : -a or None],
     )
 
 
-def _longest(most: int, alike: Callable[[int, int], bool]) -> int:
-    """Return the length of a match like `_match_length`, or 0 if it is too short to matter."""
-    if most < PROBE_CHARS or not alike(0, PROBE_CHARS):
+def _longest(most: int, is_equal: Callable[[int, int], bool]) -> int:
+    """Return how many characters match, or 0 if they are fewer than `PROBE_CHARS`."""
+    if most < PROBE_CHARS or not is_equal(0, PROBE_CHARS):
         return 0
-    return _match_length(PROBE_CHARS, most, alike)
+    return _match_length(PROBE_CHARS, most, is_equal)
 
 
-def _match_length(least: int, most: int, alike: Callable[[int, int], bool]) -> int:
+def _match_length(least: int, most: int, is_equal: Callable[[int, int], bool]) -> int:
     """Return the length of a match, where `alike(a, b)` says whether that range is equal.
 
     It bisects, so that the characters are compared in C.
     """
     while least < most:
         middle = (least + most + 1) // 2
-        least, most = (middle, most) if alike(least, middle) else (least, middle - 1)
+        least, most = (middle, most) if is_equal(least, middle) else (least, middle - 1)
     return least
 
 
@@ -219,18 +223,10 @@ def _is_inside_character(text: bytes, at: int) -> bool:
     return at < len(text) and text[at] & 0xC0 == 0x80
 
 
-# --------------------------------------------------------------------------------------------------
-# Stores what a request or reply repeats of an earlier reply as a reference to that reply.
-#
+# -- excerpts of replies -------------------------------------------------------------------------
 # A request repeats the replies of the turn before it, and a reply with `prompt_token_ids` repeats
 # the previous one. An `Excerpt` holds the reply itself, so it stays readable when a journal is
 # truncated.
-
-
-PROMPT_IDS = b'"prompt_token_ids"'
-MIN_REPLY_BYTES = 1024  # shorter replies are stored as they are
-MIN_EXCERPT_BYTES = 256  # the shortest excerpt of one reply in another
-MIN_BYTES_PER_STEP = 64  # a reply that would yield less per step of `_chunks` is stored as it is
 
 
 class Excerpt(Struct, frozen=True, gc=False):
@@ -273,11 +269,11 @@ class PatchedReply(Reply):
     def body(self) -> bytes:
         return b"".join(_chunks(self.pieces))
 
-    def __eq__(self, other: object) -> bool:
-        if not isinstance(other, Reply):
+    def __eq__(self, second: object) -> bool:
+        if not isinstance(second, Reply):
             return NotImplemented
-        same_head = (self.status, self.headers) == (other.status, other.headers)
-        return self is other or (same_head and self.body == other.body)
+        same_head = (self.status, self.headers) == (second.status, second.headers)
+        return self is second or (same_head and self.body == second.body)
 
     __hash__ = Reply.__hash__
 
@@ -353,12 +349,12 @@ class ReplyPatcher:
         repeated = [sum(r.size for r in repeats if r.source == at) for at in range(len(bases))]
         # Drop the bases that this reply supersedes: it repeats most of the base, or more of it than
         # the base itself repeated, which means that it continues the same conversation.
-        kept = [
+        retained = [
             base
             for base, size in zip(bases, repeated, strict=True)
             if not 0 < base.repeated_bytes < size and 4 * size < 3 * len(base.body)
         ]
-        self._bases = [*kept, _Base(number, reply, body, sum(repeated))][-BASES:]
+        self._bases = [*retained, _Base(number, reply, body, sum(repeated))][-BASES:]
         return reply
 
 
@@ -409,8 +405,7 @@ def _spliced(
         yield text[done:]
 
 
-# --------------------------------------------------------------------------------------------------
-# Splits a list that mostly grows at its end into an unchanged prefix and the new items.
+# -- lists that grow at their end ----------------------------------------------------------------
 
 
 @frozen
@@ -439,7 +434,7 @@ def common_prefix_length(before: tuple[Any, ...], now: tuple[Any, ...]) -> int:
 
     It searches from the end in doubling steps, because usually only the last item differs.
     """
-    kept, step = len(before), 1
-    while before[:kept] != now[:kept]:
-        kept, step = max(0, kept - step), 2 * step
-    return kept
+    length, step = len(before), 1
+    while before[:length] != now[:length]:
+        length, step = max(0, length - step), 2 * step
+    return length

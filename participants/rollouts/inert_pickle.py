@@ -27,9 +27,9 @@ class _StandIn:
     members: dict[Any, Any]
 
     def __new__(cls, *arguments: Any, **_: Any) -> _StandIn:
-        made = super().__new__(cls)
-        made.arguments, made.items, made.members = arguments, [], {}
-        return made
+        stand_in = super().__new__(cls)
+        stand_in.arguments, stand_in.items, stand_in.members = arguments, [], {}
+        return stand_in
 
     def __setstate__(self, state: Any) -> None:
         self.state = state
@@ -97,10 +97,10 @@ class _Converter:
         return getattr(value, "name", "...")  # a class or a function
 
 
-def _contents(made: _StandIn) -> Any:
-    """Return the data that best represents the object for which `made` stands."""
-    state, arguments = made.state, made.arguments
-    if made.name == "_frombuffer":  # a NumPy array
+def _contents(stand_in: _StandIn) -> Any:
+    """Return the data that best represents the object for which `stand_in` stands."""
+    state, arguments = stand_in.state, stand_in.arguments
+    if stand_in.name == "_frombuffer":  # a NumPy array
         with contextlib.suppress(LookupError, TypeError, ValueError, AttributeError):
             data, dtype, shape = arguments[:3]
             kind: Any = _NUMPY_TYPES[dtype.arguments[0]]
@@ -109,7 +109,7 @@ def _contents(made: _StandIn) -> Any:
         state = {name: value for part in state for name, value in (part or {}).items()}  # slots
     if isinstance(state, dict) and "__pydantic_fields_set__" in state:
         state = {**state["__dict__"], **(state.get("__pydantic_extra__") or {})}
-    if (contents := made.members or made.items or state) and not arguments:
+    if (contents := stand_in.members or stand_in.items or state) and not arguments:
         return contents
-    given = [*arguments, *([contents] if contents else [])]
-    return {made.name: given[0] if len(given) == 1 else given}
+    values = [*arguments, *([contents] if contents else [])]
+    return {stand_in.name: values[0] if len(values) == 1 else values}

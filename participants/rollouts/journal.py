@@ -29,29 +29,7 @@ from quiesce.participants.rollouts.reply import Reply, call_id, call_number
 
 T = TypeVar("T")
 
-# --------------------------------------------------------------------------------------------------
-# Removes records from garbage collector tracking, as Python does for tuples of plain values.
-#
-# Journals grow with every turn, and Python would visit each of their records in every collection.
-
-
 _untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
-
-
-def untrack(*records: object) -> None:
-    """Stop the garbage collector from tracking these records. Safe to repeat.
-
-    Pass only frozen records of plain values, which cannot be part of a cycle. Reference counting
-    still frees them.
-    """
-    for record in filter(gc.is_tracked, records):  # others, such as None, may have no GC header
-        _untrack(record)
-
-
-# --------------------------------------------------------------------------------------------------
-# The journal, which is the ordered record of a rollout's calls and events that a run replays.
-
-
 # What plays the rollout: a loop in an agent server, a program, or a loop in the trainer's process.
 Kind = Literal["loop", "program", "local"]
 STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent's process
@@ -61,6 +39,17 @@ SHARED = "shared-"  # marks the key of a row that a fork copied from its parent:
 SUPPLIED = "x-quiesce-given", "yes"  # the header of a reply supplied in place of the model's
 MAX_QUOTED_CALLS = 16  # how many recent replies a request is searched for repeats of
 _VERSIONS = itertools.count()
+
+
+def untrack(*records: object) -> None:
+    """Stop the garbage collector from tracking these records. Safe to repeat.
+
+    Journals grow with every turn, and Python would visit each of their records in every collection.
+    Pass only frozen records of plain values, which cannot be part of a cycle. Reference counting
+    still frees them.
+    """
+    for record in filter(gc.is_tracked, records):  # others, such as None, may have no GC header
+        _untrack(record)
 
 
 class ReplayMismatch(Exception):
@@ -309,9 +298,9 @@ class Record(IncrementalHistory[Entry]):
 
     def then(self, part: Self) -> Self:
         """Return this journal followed by `part`, reversing `since`."""
-        whole, task = super().then(part), self.task or part.task
+        joined, task = super().then(part), self.task or part.task
         return evolve(
-            whole,
+            joined,
             addresses=part.addresses,
             task=task,
             forks=part.forks,
@@ -342,7 +331,7 @@ class Journal:
         self.delivered = 0  # events delivered to this run so far
         # The number of entries before the first model call in flight, and the turns among them.
         # They are cached so that each turn does not scan all earlier ones.
-        self._looked_at, self._before = 0, list[Entry]()
+        self._scanned, self._before = 0, list[Entry]()
         self.replayed_turns = 0
         self.revisions: dict[str, int] = {
             entry.server: entry.revision for entry in self._entries if entry.revision is not None
@@ -372,8 +361,9 @@ class Journal:
         event = self.next_event()
         if event is not None and self.issued >= event.issued:
             raise ReplayMismatch(
-                f"{method} {server}{route} is call {self.issued + 1} before it heard of "
-                f"{event.kind} {event.number}; the saved run had made {event.issued}"
+                f"{method} {server}{route} is call {self.issued + 1}, but the saved run had made "
+                f"{event.issued} calls when it received {event.kind} {event.number}, which this "
+                "run has not received yet"
             )
         if self.unreplayed:
             return self._claim(server, method, route, digest)
@@ -421,20 +411,20 @@ class Journal:
         revision: int | None = None,
     ) -> None:
         """Record a call's outcome. If it already has one, update only its revision."""
-        known = self.entry(entry.number)
-        if known.outcome is None:
+        current = self.entry(entry.number)
+        if current.outcome is None:
             if isinstance(outcome, Reply):
-                outcome = self._patcher_of(known.server).patch(known.number, outcome)
-            no_turn = known.no_turn or (known.call is not None and outcome.good and row is None)
-            known = evolve(
-                known, outcome=outcome, attempt_index=attempt_index, row=row, revision=revision,
+                outcome = self._reply_patcher(current.server).patch(current.number, outcome)
+            no_turn = current.no_turn or (current.call is not None and outcome.good and row is None)
+            current = evolve(
+                current, outcome=outcome, attempt_index=attempt_index, row=row, revision=revision,
                 no_turn=no_turn,
             )  # fmt: skip
         else:
-            known = evolve(known, revision=revision)
-        self._put(known)
+            current = evolve(current, revision=revision)
+        self._put(current)
 
-    def _patcher_of(self, server: str) -> ReplyPatcher:
+    def _reply_patcher(self, server: str) -> ReplyPatcher:
         """Return the encoder that stores this server's replies as deltas, creating it once."""
         if server not in self._patchers:
             earlier = _replies_of(entry for entry in self._entries if entry.server == server)
@@ -455,11 +445,12 @@ class Journal:
         self.resumptions += (Resumption(kind, len(self.committed())),)
         self.version = next(_VERSIONS)
 
-    def note_going_back(self, whole: Journal) -> None:
-        """Record that this history is a truncation of `whole`, and copy its resumptions."""
+    def note_going_back(self, original: Journal) -> None:
+        """Record that this history is a truncation of `original`, and copy its resumptions."""
         turns = len(self.committed())
         self.resumptions = tuple(
-            one._replace(turns=min(one.turns, turns)) for one in whole.resumptions
+            resumption._replace(turns=min(resumption.turns, turns))
+            for resumption in original.resumptions
         )
         self.note_resumption("went_back")
 
@@ -517,13 +508,13 @@ class Journal:
         return bool(self.forks) and turns <= self.forks[-1].turns
 
     def rows(self) -> tuple[str, ...]:
-        """Return the keys of the turns' token-capture rows."""
+        """Return the data plane key under which each turn's tokens are stored."""
         return tuple([entry.row for entry in self.committed() if entry.row is not None])
 
     def last_call(self) -> Entry | None:
         """Return the last turn, or None if there is none or a fork inherited it."""
         before, later = self._finished()
-        return _last_known(later or before)
+        return _last_own_turn(later or before)
 
     def after(self) -> str | None:
         """Return the call id of the last turn that no model call in flight precedes.
@@ -531,22 +522,22 @@ class Journal:
         The policy server may forget replies up to that call, and responds with `lineage_lost` if it
         does not know the call. Return None if there is no such turn, or a fork inherited it.
         """
-        last = _last_known(self._finished()[0])
+        last = _last_own_turn(self._finished()[0])
         return None if last is None else last.call
 
     def row_key(self, call: str) -> str:
-        """Return the row key of a turn whose call id `after` has returned."""
+        """Return the data plane key of the tokens of a turn whose id `after` has returned."""
         return next(entry.row for entry in reversed(self._before) if entry.call == call) or ""
 
     def _finished(self) -> tuple[list[Entry], list[Entry]]:
         """Return the turns before the first model call in flight, and the turns after it."""
-        for entry in self._entries[self._looked_at :]:
+        for entry in self._entries[self._scanned :]:
             if entry.call is not None and entry.outcome is None and not entry.abandoned:
                 break
-            self._looked_at += 1
+            self._scanned += 1
             if entry.committed:
                 self._before.append(entry)
-        return self._before, [e for e in self._entries[self._looked_at :] if e.committed]
+        return self._before, [e for e in self._entries[self._scanned :] if e.committed]
 
 
 def _replies_of(entries: Iterable[Entry]) -> Iterator[tuple[int, Reply]]:
@@ -554,13 +545,12 @@ def _replies_of(entries: Iterable[Entry]) -> Iterator[tuple[int, Reply]]:
     return ((entry.number, entry.outcome) for entry in entries if isinstance(entry.outcome, Reply))
 
 
-def _last_known(turns: list[Entry]) -> Entry | None:
+def _last_own_turn(turns: list[Entry]) -> Entry | None:
     """Return the last turn, unless a fork inherited it and so no policy server knows it."""
     return turns[-1] if turns and not turns[-1].shared else None
 
 
-# --------------------------------------------------------------------------------------------------
-# Truncates a journal to an earlier point in its history.
+# -- going back to an earlier point --------------------------------------------------------------
 
 
 def truncated(record: Record, issued: int, delivered: int) -> Record:
@@ -580,7 +570,9 @@ def truncated(record: Record, issued: int, delivered: int) -> Record:
     turns = sum(entry.committed or entry.supplied for entry in record.entries[:issued])
     forks = tuple(fork._replace(turns=min(fork.turns, turns)) for fork in record.forks)
     committed = sum(entry.committed for entry in record.entries[:issued])
-    resumptions = tuple(one for one in record.resumptions if one.turns <= committed)
+    resumptions = tuple(
+        resumption for resumption in record.resumptions if resumption.turns <= committed
+    )
     return evolve(
         record, entries=tuple(entries), events=record.events[:delivered], reads=reads, forks=forks,
         resumptions=resumptions,

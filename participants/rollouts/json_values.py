@@ -21,8 +21,11 @@ from quiesce.fsm.ports.outcome import BadValue
 from quiesce.fsm.ports.strict import is_shallow, is_too_deep
 from quiesce.storage.format.jsontext import strict_loads
 
-# --------------------------------------------------------------------------------------------------
-# Lenient readers for third-party JSON. An unexpected value reads as empty instead of raising.
+_SCALARS = frozenset({str, int, float, bool, NoneType})
+_TIMES = ("M", "m")  # numpy's time dtypes, which `tolist` may turn into bare nanoseconds
+
+
+# -- lenient readers, for which an unexpected value is empty -------------------------------------
 
 
 def json_of(body: bytes) -> Any:
@@ -60,15 +63,9 @@ def finite(value: Any) -> float | None:
     return float(value) if is_number and abs(value) <= sys.float_info.max else None
 
 
-# --------------------------------------------------------------------------------------------------
-# Converts users' values to JSON: tasks, results of loops and steps, and training rows (W39).
-#
+# -- users' values: tasks, results and training rows (W39) ---------------------------------------
 # The conversion is one-way, so an array may arrive as a list. Saved state has to come back
 # unchanged, and follows the stricter rules of `strict.encoded` (S12).
-
-
-_SCALARS = frozenset({str, int, float, bool, NoneType})
-_TIMES = ("M", "m")  # numpy's time dtypes, which `tolist` may turn into bare nanoseconds
 
 
 def as_json(value: Any, name: str, where: str = "") -> Any:
@@ -117,8 +114,8 @@ def to_builtins(value: Any) -> Any:
     # what `dict()` accepts as a mapping
     if hasattr(value, "keys") and hasattr(value, "__getitem__"):
         members = dict(value)
-        made = dict(zip(map(_key, members), map(to_builtins, members.values()), strict=True))
-        return made if len(made) == len(members) else members
+        converted = dict(zip(map(_key, members), map(to_builtins, members.values()), strict=True))
+        return converted if len(converted) == len(members) else members
     if hasattr(value, "tolist"):  # arrays and scalars of numpy, torch, jax, arrow
         is_time = getattr(getattr(value, "dtype", None), "kind", None) in _TIMES
         listed = value if is_time else value.tolist()
@@ -145,5 +142,5 @@ def _refusal(message: Any, where: str, error: Exception) -> BadValue:
 
 def _key(key: Any) -> Any:
     """Convert a mapping's key to a built-in scalar if possible, or else return it unchanged."""
-    made = to_builtins(key)
-    return made if type(made) in _SCALARS else key
+    converted = to_builtins(key)
+    return converted if type(converted) in _SCALARS else key

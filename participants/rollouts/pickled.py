@@ -110,7 +110,9 @@ class ReplyCodec:
 
     def _cached(self, reply_id: str) -> bytes | None:
         """Return the pickle of a recent reply, or None if it is not cached."""
-        return next((one[reply_id] for one in self._recent.values() if reply_id in one), None)
+        return next(
+            (pickles[reply_id] for pickles in self._recent.values() if reply_id in pickles), None
+        )
 
 
 def recorded_deltas(journal: Record) -> dict[str, PickleDelta]:

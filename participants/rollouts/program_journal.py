@@ -58,13 +58,13 @@ class ProgramJournal(Journal):
         self.unreplayed, self._elapsed_s = 0, elapsed_s
         answered = [call_number(e.call) for e in entries if e.call and e.outcome is not None]
         self._calls = max(answered, default=0)
-        self._asked: dict[int, RequestDelta] = {}
+        self._requests: dict[int, RequestDelta] = {}
         self._prefixes: dict[int, tuple[str, ...]] = {}  # digests of the new items, by entry
         self._first: dict[str, int] = {}  # the entry that introduced each prefix digest
         for entry in entries:
             if entry.call is not None:
                 where = f"the request of {entry.call}"
-                self._note(entry.number, strict.read(RequestDelta, json.loads(entry.asked), where))
+                self._index(entry.number, strict.read(RequestDelta, json.loads(entry.asked), where))
 
     def _timed(self, entry: Entry) -> Entry:
         """Add the present time to the entry, as its beginning or as its end."""
@@ -87,66 +87,66 @@ class ProgramJournal(Journal):
         after = self._first[request.prefixes[kept - 1]] if kept else 0
         head = None if after and self.head(after) == request.head else request.head
         items = list(map(without_cache_marks, request.items[kept:]))
-        asked = RequestDelta(after, kept, items, head, request.tools, nested)
+        delta = RequestDelta(after, kept, items, head, request.tools, nested)
         entry = self.issue(policy, "POST", request.path, request.key, model=True)
-        said = asdict(asked, recurse=False)
-        entry = evolve(self._timed(entry), asked=json.dumps(said, separators=(",", ":")))
+        fields = asdict(delta, recurse=False)
+        entry = evolve(self._timed(entry), asked=json.dumps(fields, separators=(",", ":")))
         self._put(entry)
-        self._note(entry.number, asked)
+        self._index(entry.number, delta)
         return entry
 
-    def _note(self, number: int, asked: RequestDelta) -> None:
+    def _index(self, number: int, delta: RequestDelta) -> None:
         """Index an entry's request by its prefixes, so that later requests can build on it."""
-        before = self._prefix(asked.after, asked.kept)
-        self._asked[number], self._prefixes[number] = asked, prefixes_of(asked.items, before)
+        before = self._prefix(delta.after, delta.kept)
+        self._requests[number], self._prefixes[number] = delta, prefixes_of(delta.items, before)
         self._first |= dict.fromkeys(self._prefixes[number], number)
 
     def _prefix(self, number: int, count: int) -> str:
         """Return the digest of the first `count` items, the last of which this entry introduced."""
         if not number and not count:
             return ""
-        at = count - self._asked[number].kept if number in self._asked else 0
+        at = count - self._requests[number].kept if number in self._requests else 0
         if not 0 < at <= len(self._prefixes.get(number, ())):
             raise ValueError(
-                f"a request goes on from item {count} of entry {number}: there is none"
+                f"a request builds on item {count} of entry {number}, which the journal lacks"
             )
         return self._prefixes[number][at - 1]
 
     def end(self, number: int) -> str:
         """Return the digest of all messages in this entry's request."""
-        asked, new = self._asked[number], self._prefixes[number]
-        return new[-1] if new else self._prefix(asked.after, asked.kept)
+        delta, new = self._requests[number], self._prefixes[number]
+        return new[-1] if new else self._prefix(delta.after, delta.kept)
 
     def length(self, number: int) -> int:
         """Return the number of items in this entry's request."""
-        return self._asked[number].kept + len(self._asked[number].items)
+        return self._requests[number].kept + len(self._requests[number].items)
 
     def extends(self, number: int, earlier: int) -> bool:
         """Return whether this entry's request begins with all items of the earlier one."""
         count = self.length(earlier)
         if count > self.length(number):
             return False
-        while self._asked[number].kept >= count:
-            number = self._asked[number].after
+        while self._requests[number].kept >= count:
+            number = self._requests[number].after
         return self._prefix(number, count) == self.end(earlier)
 
     def find(self, request: Request) -> int:
         """Return the last entry with the same items, head and tools as this request, or 0."""
-        same = (number for number in reversed(self._asked) if self.end(number) == request.end)
+        same = (number for number in reversed(self._requests) if self.end(number) == request.end)
         rest = request.head, request.tools
         return next((at for at in same if (self.head(at), self.tools(at)) == rest), 0)
 
     def calls_after(self, number: int) -> list[int]:
         """Return the entry numbers of the model calls that follow this entry."""
-        return [at for at in range(number + 1, self.issued + 1) if at in self._asked]
+        return [at for at in range(number + 1, self.issued + 1) if at in self._requests]
 
     def tools(self, number: int) -> list[str]:
         """Return the names of the tools in this entry's request."""
-        return self._asked[number].tools
+        return self._requests[number].tools
 
     def is_nested(self, number: int) -> bool:
         """Return whether a shell command was running, and so may have made this call."""
-        return self._asked[number].nested
+        return self._requests[number].nested
 
     def head(self, number: int) -> dict[str, Any]:
         """Return the non-message fields that the model saw, such as the system prompt."""
@@ -155,12 +155,12 @@ class ProgramJournal(Journal):
     def items(self, number: int) -> list[Any]:
         """Return all messages of this entry's request, rebuilt from the stored deltas."""
         items: list[Any] = []
-        for asked in reversed(list(self._ancestry(number))):
-            items[asked.kept :] = asked.items
+        for delta in reversed(list(self._ancestry(number))):
+            items[delta.kept :] = delta.items
         return items
 
     def _ancestry(self, number: int) -> Iterable[RequestDelta]:
         """Yield this entry's request delta, and then each earlier one that it builds on."""
         while number:
-            yield (asked := self._asked[number])
-            number = asked.after
+            yield (delta := self._requests[number])
+            number = delta.after

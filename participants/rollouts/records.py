@@ -32,8 +32,8 @@ VERSION = 3
 # Version 1 did not record the order of replies. Version 2 is version 3 without excerpts.
 READABLE_VERSIONS = (2, VERSION)
 OLDER_FORM = (
-    f"this release reads journals of versions 2 to {VERSION}, and this one is of another: "
-    "restore it with the release that wrote it, or start from the trainer's checkpoint"
+    f"the journal has an unsupported version (this release reads 2 to {VERSION}). "
+    "Restore it with the release that wrote it, or start from the trainer's checkpoint"
 )
 _Range = tuple[int, int, int]  # an `Excerpt`: the call's number, start and end
 
@@ -127,7 +127,7 @@ def decode_journal(
         outcomes = _Outcomes(earlier, entries)
         return Record(
             Beginning(seed, at_us, wall_us),
-            tuple([entry.made(number, outcomes) for number, entry in entries.items()]),
+            tuple([entry.build(number, outcomes) for number, entry in entries.items()]),
             tuple([Event(*event) for event in saved.events]),
             {name: Reads(*reads) for name, reads in saved.reads.items()},
             kept,
@@ -140,29 +140,29 @@ def decode_journal(
             saved.kind or ("loop" if seed else "program"),
         )
     except (msgspec.ValidationError, ValueError) as problem:
-        raise ValueError(f"a journal: {problem}") from None
+        raise ValueError(f"a journal is damaged: {problem}") from None
 
 
 class _Outcomes:
     """The outcomes of a part of a journal, with their excerpts resolved."""
 
     def __init__(self, earlier: Sequence[Entry], entries: Mapping[int, _Entry]) -> None:
-        self._earlier, self._made = earlier, dict[int, Reply | Failure]()
+        self._earlier, self._built = earlier, dict[int, Reply | Failure]()
         waiting = {number: entry.outcome for number, entry in entries.items() if entry.outcome}
         # A reply may quote the reply to a later call, if that call was answered first.
         while waiting:
             count = len(waiting)
             for number, outcome in list(waiting.items()):
                 if not any(_quotes(piece, waiting) for piece in outcome.pieces or ()):
-                    self._made[number] = waiting.pop(number).made(self)
+                    self._built[number] = waiting.pop(number).build(self)
             if len(waiting) == count:
-                raise ValueError(f"the reply to call {min(waiting)} quotes a circle of replies")
+                raise ValueError(f"the reply to call {min(waiting)} has circular references")
 
     def get(self, number: int) -> Reply | Failure | None:
         """Return the reply or failure of call `number`, or None if it has none."""
         if 0 < number <= len(self._earlier):
             return self._earlier[number - 1].outcome
-        return self._made.get(number)
+        return self._built.get(number)
 
     def excerpt(self, number: int, start: int, end: int) -> Excerpt:
         """Return a reference to bytes of a call's reply, or raise ValueError if they are gone."""
@@ -188,7 +188,7 @@ class _Outcome(Struct, gc=False):
     body_base64: str | None = None
     pieces: list[str | _Range] | None = None
 
-    def made(self, outcomes: _Outcomes) -> Reply | Failure:
+    def build(self, outcomes: _Outcomes) -> Reply | Failure:
         """Build the `Reply` or `Failure`, resolving excerpts against `outcomes`."""
         if self.error is not None and self.message is not None:
             return Failure(self.error, self.message)
@@ -226,10 +226,12 @@ class _Entry(Struct, gc=False):
     request: tuple[int | str | _Range, ...] = ()
     times_ms: tuple[int, ...] = ()
 
-    def made(self, number: int, outcomes: _Outcomes) -> Entry:
+    def build(self, number: int, outcomes: _Outcomes) -> Entry:
         """Build the `Entry`, resolving its outcome and excerpts against `outcomes`."""
         route = without_credentials(self.route)  # earlier releases stored credentials
-        request = [outcomes.excerpt(*it) if isinstance(it, tuple) else it for it in self.request]
+        request = [
+            outcomes.excerpt(*item) if isinstance(item, tuple) else item for item in self.request
+        ]
         return Entry(
             number, self.server, self.method, route, self.digest, self.call, outcomes.get(number),
             self.attempt_index, self.row, self.revision, self.abandoned, self.no_turn, self.asked,

@@ -13,7 +13,7 @@ from quiesce.participants.rollouts.json_values import json_of
 
 # Fields of a JSON body that identify the run, and so differ between the runs of one history.
 IDENTITY_FIELDS = frozenset({"_ng_rollout_id", "_ng_attempt_index"})
-_OF_THE_CONNECTION = frozenset(
+_CONNECTION_HEADERS = frozenset(
     {"connection", "content-length", "date", "keep-alive", "server", "transfer-encoding"}
 )
 # Sent with every request, because a loop's client may accept encodings that we cannot decode (W37).
@@ -49,23 +49,24 @@ def reply_headers(raw: Iterable[tuple[bytes, bytes]]) -> tuple[tuple[str, str], 
     return tuple(
         (name, value)
         for name, value in pairs
-        if name not in _OF_THE_CONNECTION and not (name == "content-encoding" and _undone(value))
+        if name not in _CONNECTION_HEADERS
+        and not (name == "content-encoding" and _is_decoded_by_httpx(value))
     )
 
 
 @functools.lru_cache(16)
-def _undone(codings: str) -> bool:
+def _is_decoded_by_httpx(codings: str) -> bool:
     """Return whether httpx decodes this content encoding, which depends on what is installed."""
     import httpx
 
-    known = httpx.Client(transport=httpx.BaseTransport()).headers["accept-encoding"].split(", ")
-    return any(coding.strip() in ("identity", *known) for coding in codings.lower().split(","))
+    supported = httpx.Client(transport=httpx.BaseTransport()).headers["accept-encoding"].split(", ")
+    return any(coding.strip() in ("identity", *supported) for coding in codings.lower().split(","))
 
 
 def parse_unsigned(text: str) -> int | None:
     """Parse a header value as a non-negative integer, or return None if it is not one."""
-    is_one = text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS
-    return int(text) if is_one else None
+    is_valid = text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS
+    return int(text) if is_valid else None
 
 
 def body_digest(body: bytes) -> str:
@@ -85,8 +86,8 @@ def _without_identity(body: bytes) -> bytes:
     data = json_of(body)
     if not isinstance(data, dict):
         return body
-    kept = {name: value for name, value in data.items() if name not in IDENTITY_FIELDS}
-    return json.dumps(kept, sort_keys=True).encode()
+    rest = {name: value for name, value in data.items() if name not in IDENTITY_FIELDS}
+    return json.dumps(rest, sort_keys=True).encode()
 
 
 def call_id(number: int) -> str:

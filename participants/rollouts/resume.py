@@ -45,8 +45,8 @@ class ResumePlan:
     def going_back(self, diverged: Journal) -> ResumePlan:
         """Return the plan that keeps only the calls and events that a replay has matched (B2)."""
         matched = truncated(diverged.record(), diverged.issued, diverged.delivered)
-        kept = _revisions(Journal(matched))
-        ahead = {name for name, last in _revisions(diverged).items() if last != kept.get(name)}
+        revisions = _revisions(Journal(matched))
+        ahead = {name for name, last in _revisions(diverged).items() if last != revisions.get(name)}
         return evolve(
             self, journal=matched, sessions="rebuild_first",
             stale_sessions=self.stale_sessions | ahead, go_backs_left=self.go_backs_left - 1,

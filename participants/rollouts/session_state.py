@@ -45,4 +45,6 @@ class SessionStates:
 
     def up_to(self, calls: int) -> SessionStates:
         """Return the states that the session's first `calls` calls left."""
-        return SessionStates(tuple(one for one in self.states if one.calls <= calls), self.rerun)
+        return SessionStates(
+            tuple(state for state in self.states if state.calls <= calls), self.rerun
+        )

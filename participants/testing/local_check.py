@@ -66,10 +66,10 @@ def check_local_loop(
             check=False,
         )
         if ended.returncode:
-            said = plain(ended.stderr.decode(errors="replace")[-4000:], lines=True)
-            raise AssertionError(f"{name} cannot be checked:\n{said}")
+            stderr = plain(ended.stderr.decode(errors="replace")[-4000:], lines=True)
+            raise AssertionError(f"{name} cannot be checked:\n{stderr}")
         report = LoopReport(
-            name, tuple(RestoreResult(*cut) for cut in json.loads(path.read_text())), 0
+            name, tuple(RestoreResult(*verdict) for verdict in json.loads(path.read_text())), 0
         )
     if report.count(WRONG) or (report.count(STARTED_OVER) and not may_start_over):
         raise AssertionError(str(report))

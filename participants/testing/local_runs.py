@@ -47,30 +47,30 @@ class RunFailed(Exception):
 
 
 @frozen
-class Played:
+class RunResult:
     """The record of one run.
 
     Attributes:
-        cuts: The history after each call of a session.
+        histories: The history after each call of a session.
         result: The loop's pickled result.
         new_calls: How many recorded calls were made instead of replayed.
         rerun: Whether saved calls of a session were made again.
     """
 
     history: LocalHistory
-    cuts: list[LocalHistory]
+    histories: list[LocalHistory]
     result: bytes
     new_calls: int
     rerun: bool
 
 
-class CutRecorder(HistoryStore):
+class StateRecorder(HistoryStore):
     """A store for one rollout that records every state of its sessions."""
 
     def __init__(self, saved: LocalHistory | None) -> None:
         super().__init__(catch_up_timeout_s=1.0)
         self._take([saved] if saved else [], Schedule())
-        self.cuts: list[LocalHistory] = []
+        self.histories: list[LocalHistory] = []
         self.new_calls = 0
 
     @property
@@ -83,7 +83,7 @@ class CutRecorder(HistoryStore):
         for change in changes:
             await super().add(name, [change])
             if isinstance(change, Appended) and change.session:
-                self.cuts.append(self.current)
+                self.histories.append(self.current)
 
     async def ask(self, name: str, changes: Sequence[Change], call: str = "") -> bool:
         """Count a call that is made instead of replayed, and return whether it may proceed."""
@@ -139,14 +139,14 @@ class SharedGenerators:
         mock.patch.object(LiveSession, "begin", seeded).start()
 
 
-def run(loop: Loop, saved: LocalHistory | None) -> Played:
+def run(loop: Loop, saved: LocalHistory | None) -> RunResult:
     """Play the loop to its end, from `saved` or from scratch, and return the record of the run."""
 
-    async def main() -> Played:
-        keeper = CutRecorder(saved)
-        result = pickles.dumps(await play(keeper, GROUP, 0, loop), {})
-        rerun = keeper.counts()["sessions_rerun"] > 0
-        return Played(keeper.current, keeper.cuts, result, keeper.new_calls, rerun)
+    async def main() -> RunResult:
+        store = StateRecorder(saved)
+        result = pickles.dumps(await play(store, GROUP, 0, loop), {})
+        rerun = store.counts()["sessions_rerun"] > 0
+        return RunResult(store.current, store.histories, result, store.new_calls, rerun)
 
     return asyncio.run(main())
 
@@ -190,24 +190,26 @@ def in_fork(function: Callable[[], T], limit_s: float) -> T:
     return answer
 
 
-def judge(whole: Played, again: Played) -> tuple[str, str]:
+def judge(reference: RunResult, restored_run: RunResult) -> tuple[str, str]:
     """Return the verdict of a restored run, and its reason."""
-    if again.history.started_over:
-        return "started over", again.history.started_over
-    problem = next(_other_replies(whole.history, again.history), "")
-    if not problem and again.new_calls > whole.new_calls - whole.history.call_count:
+    if restored_run.history.started_over:
+        return "started over", restored_run.history.started_over
+    problem = next(_other_replies(reference.history, restored_run.history), "")
+    if not problem and restored_run.new_calls > reference.new_calls - reference.history.call_count:
         problem = "the model gets a request that the undisturbed run did not send"
-    if problem := problem or _difference("the result", again.result, whole.result):
+    if problem := problem or _difference("the result", restored_run.result, reference.result):
         return "wrong", problem
-    reasons = [saved.rerun for saved in again.history.states.values() if saved.rerun]
-    return "exact", f"its calls were made again, because {reasons[0]}" if again.rerun else ""
+    reasons = [saved.rerun for saved in restored_run.history.states.values() if saved.rerun]
+    return "exact", f"its calls were made again, because {reasons[0]}" if restored_run.rerun else ""
 
 
-def _with_sessions_of(cut: LocalHistory, whole: LocalHistory) -> LocalHistory:
-    """Return `whole` with all its recorded calls, but its sessions as they were at `cut`."""
-    calls = cut.session_calls
-    truncated = whole.after(Truncated(name, len(calls.get(name, ()))) for name in whole.states)
-    return evolve(truncated, states=cut.states)
+def _with_sessions_of(earlier: LocalHistory, reference: LocalHistory) -> LocalHistory:
+    """Return all recorded calls of `reference`, with the sessions as they were in `earlier`."""
+    calls = earlier.session_calls
+    truncated = reference.after(
+        Truncated(name, len(calls.get(name, ()))) for name in reference.states
+    )
+    return evolve(truncated, states=earlier.states)
 
 
 def _session_replies(history: LocalHistory) -> dict[str, list[tuple[str, bytes]]]:
@@ -219,10 +221,10 @@ def _session_replies(history: LocalHistory) -> dict[str, list[tuple[str, bytes]]
     return by_session
 
 
-def _other_replies(whole: LocalHistory, again: LocalHistory) -> Iterator[str]:
+def _other_replies(reference: LocalHistory, restored_run: LocalHistory) -> Iterator[str]:
     """Describe each session call that differs between the uninterrupted and the restored run."""
-    restored = _session_replies(again)
-    for name, expected in _session_replies(whole).items():
+    restored = _session_replies(restored_run)
+    for name, expected in _session_replies(reference).items():
         kind, replies = name.partition(":")[0], restored.get(name, [])
         for number, (call, pickled) in enumerate(expected):
             what = f"call {number + 1}, {kind}.{call.partition(':')[0]},"
@@ -245,7 +247,7 @@ def _difference(what: str, data: bytes, expected: bytes, *, is_reply: bool = Fal
     """Describe how two pickled values differ, or return "" if they are equal."""
     if data == expected:
         return ""
-    ours, theirs = (pickles.loads(one, _Placeholders()) for one in (data, expected))
+    ours, theirs = (pickles.loads(pickled, _Placeholders()) for pickled in (data, expected))
     if pickles.are_equal(ours, theirs, {}):
         return ""
     short = reprlib.Repr()
@@ -261,29 +263,29 @@ def main() -> None:
     generators = SharedGenerators()  # before the user's module can import the unpatched `seed`
     loop: Loop = pickle.load(sys.stdin.buffer)
 
-    def undisturbed() -> tuple[Played, bool]:
+    def undisturbed() -> tuple[RunResult, bool]:
         """Run the loop without a restore. Also return whether it seeded a global generator."""
         generators.control(is_seeded=False)
         return run(loop, None), generators.are_seeded
 
     try:
-        whole, is_seeded = in_fork(undisturbed, limit_s)
+        reference, is_seeded = in_fork(undisturbed, limit_s)
     except RunFailed as failure:
         sys.exit(f"The loop fails without any restore: {failure}")
-    if not whole.history.calls and not whole.cuts:
+    if not reference.history.calls and not reference.histories:
         sys.exit("The loop saves nothing. Use `recorded` and `checkpointed` in it.")
 
-    def restored(cut: LocalHistory) -> tuple[str, str]:
-        """Finish the loop from the sessions of this cut, and return the verdict and its reason."""
+    def restored(earlier: LocalHistory) -> tuple[str, str]:
+        """Finish the loop from these sessions, and return the verdict and its reason."""
         generators.control(is_seeded=is_seeded)
         # All model replies are recorded, so a run that sends a new request has diverged.
-        return judge(whole, run(loop, _with_sessions_of(cut, whole.history)))
+        return judge(reference, run(loop, _with_sessions_of(earlier, reference.history)))
 
     verdicts = []
-    for cut in whole.cuts or [whole.history]:
-        calls = sum(map(len, cut.session_calls.values()))
+    for earlier in reference.histories or [reference.history]:
+        calls = sum(map(len, earlier.session_calls.values()))
         try:
-            verdicts.append((calls, *in_fork(partial(restored, cut), limit_s)))
+            verdicts.append((calls, *in_fork(partial(restored, earlier), limit_s)))
         except RunFailed as failure:
             verdicts.append((calls, "wrong", f"the restored loop failed: {failure}"))
     path.write_text(json.dumps(verdicts))

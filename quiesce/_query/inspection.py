@@ -55,13 +55,32 @@ from quiesce.storage.folder.root import read_identity
 from quiesce.storage.format.manifest import Manifest, check_formats, check_root
 from quiesce.storage.format.names import MANIFEST
 
-# --------------------------------------------------------------------------------------------------
-# Predicts a restore, to find parts of a snapshot that are intact but inconsistent.
-#
-# It runs the restore's own functions on what the snapshot's files record about each server.
-
-
 Parts = Mapping[str, Mapping[str, Any]]
+GROUP = "quiesce.participants"  # the entry point group in which plugins register
+# The built-in participants, by part name. The data plane's files show whether TransferQueue wrote
+# them.
+OURS: dict[str, type[Participant]] = {
+    "gym": Gym,
+    "controller": Controller,
+    "data_plane": DataPlanePart,
+    "local_rollouts": LocalRollouts,
+}
+# Paths that only the built-in participants write. A third-party participant may use the same name.
+OUR_FILES = {
+    "gym": re.compile(r"gym/(agent|policy|resource)/"),
+    "controller": re.compile(r"controller/index\.json"),
+    "data_plane": re.compile(r"data_plane/(train|capture|transfer_queue)"),
+    "local_rollouts": re.compile(r"local_rollouts/schedule\.json"),
+}
+Inspect = Callable[[SavedPart], Mapping[str, Any]]
+MISSING_SHOWN = 10
+NOT_UNDERSTOOD = "no plugin here understands it"
+NOT_INSPECTED = "not inspected: its plugin could load the stray files in its folder"
+MOST_NAMED = 10
+
+
+# -- predicting a restore, to find parts that are intact but inconsistent ------------------------
+# It runs the restore's own functions on what the snapshot's files record about each server.
 
 
 def rehearse(manifest: Manifest, parts: Parts) -> Mapping[str, str]:
@@ -87,8 +106,8 @@ def predict_restore(manifest: Manifest, parts: Parts) -> Loaded:
         gym = _gym(manifest, parts)
         who = "controller"
         check_index(manifest.facts.get(who, {}), parts.get(who, {}))
-        if (books := parts.get(who, {}).get("_state")) is not None:
-            loaded = _controller(manifest, books, gym, rows.get("_has"))
+        if (state := parts.get(who, {}).get("_state")) is not None:
+            loaded = _controller(manifest, state, gym, rows.get("_has"))
             return loaded if gym or "gym" not in manifest.formats else Loaded()
     except (ValueError, InvariantError) as error:
         raise SnapshotRejected(manifest.id, who, str(error)) from error
@@ -104,7 +123,7 @@ def _gym(manifest: Manifest, parts: Parts) -> dict[str, Any]:
 
 
 def _controller(
-    manifest: Manifest, books: ControllerState, gym: dict[str, Any], has: Mapping[str, Any] | None
+    manifest: Manifest, state: ControllerState, gym: dict[str, Any], has: Mapping[str, Any] | None
 ) -> Loaded:
     """Simulate the controller's restore, and return its result.
 
@@ -112,14 +131,14 @@ def _controller(
         has: The keys of the saved rows, by kind. None means that the rows are stored elsewhere, and
             are assumed to exist.
     """
-    anchor, entries = manifest.anchor, books.ledger.entries()
-    kept = {
+    anchor, entries = manifest.anchor, state.ledger.entries()
+    expected = {
         CAPTURE_ROW: [key for keys in gym.get("_rows", {}).values() for key in keys],
         TRAINING_ROW: [entry.row_key for entry in entries],
     }
-    rows = kept if has is None else has
+    rows = expected if has is None else has
     after, loaded = restoring.resolve(
-        books,
+        state,
         Found(
             incarnation=manifest.fence.incarnation,
             anchor_step=None if anchor is None else anchor.step,
@@ -138,30 +157,7 @@ def _controller(
     return loaded
 
 
-# --------------------------------------------------------------------------------------------------
-# Inspects a snapshot without restoring it, for `quiesce show` and `quiesce verify`.
-
-
-GROUP = "quiesce.participants"  # the entry point group in which plugins register
-# The built-in participants, by part name. The data plane's files show whether TransferQueue wrote
-# them.
-OURS: dict[str, type[Participant]] = {
-    "gym": Gym,
-    "controller": Controller,
-    "data_plane": DataPlanePart,
-    "local_rollouts": LocalRollouts,
-}
-# Paths that only the built-in participants write. A third-party participant may use the same name.
-OUR_FILES = {
-    "gym": re.compile(r"gym/(agent|policy|resource)/"),
-    "controller": re.compile(r"controller/index\.json"),
-    "data_plane": re.compile(r"data_plane/(train|capture|transfer_queue)"),
-    "local_rollouts": re.compile(r"local_rollouts/schedule\.json"),
-}
-Inspect = Callable[[SavedPart], Mapping[str, Any]]
-MISSING_SHOWN = 10
-NOT_UNDERSTOOD = "no plugin here understands it"
-NOT_INSPECTED = "not inspected: its plugin could load the stray files in its folder"
+# -- show and verify -----------------------------------------------------------------------------
 
 
 def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
@@ -187,7 +183,7 @@ def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
     parts = dict(_inspected(snapshot, manifest, strays))
     predicted, refused = Loaded(), None
     try:
-        predicted = _rehearsed(manifest, parts)
+        predicted = _predicted(manifest, parts)
     except SnapshotRejected as error:
         refused = error.reason
     if "_reports" in parts.get("gym", {}):
@@ -216,7 +212,7 @@ def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
     strays = strays_in(snapshot, manifest)
     parts = dict(_inspected(snapshot, manifest, strays, verified=True))
     counts = references(manifest.id, parts, without=left_out(manifest.facts))
-    _rehearsed(manifest, parts)
+    _predicted(manifest, parts)
     return {
         "id": manifest.id,
         "files": len(manifest.files),
@@ -241,8 +237,8 @@ def references(
     for part in parts.values():
         for kind, names in part.get("_has", {}).items():
             has.setdefault(kind, set()).update(names)
-    said = [set(part["_live"]) for part in parts.values() if "_live" in part]
-    live = set[str]().union(*said) if said else None
+    live_sets = [set(part["_live"]) for part in parts.values() if "_live" in part]
+    live = set[str]().union(*live_sets) if live_sets else None
     counts: dict[str, int] = {}
     for who, part in parts.items():
         for kind, owners in part.get("_needs", {}).items():
@@ -255,7 +251,9 @@ def references(
                 named = ", ".join(missing[:MISSING_SHOWN])
                 unnamed = len(missing) - MISSING_SHOWN
                 more = f" and {unnamed} more" if unnamed > 0 else ""
-                raise SnapshotRejected(snapshot, who, f"names {kind} {named}{more}: not there")
+                raise SnapshotRejected(
+                    snapshot, who, f"it needs {kind} {named}{more}, which the snapshot lacks"
+                )
             counts[kind] = counts.get(kind, 0) + len(needed)
     return counts
 
@@ -286,24 +284,24 @@ def _inspected(
             # `transfer_queue_part` reads only its own document.
             if not (verified or inspect is transfer_queue_part):
                 check_files(snapshot, manifest, read=part.files())
-            yield name, _told_of(manifest.id, name, inspect, part)
+            yield name, _call_inspect(manifest.id, name, inspect, part)
 
 
-def _rehearsed(manifest: Manifest, parts: Mapping[str, Mapping[str, Any]]) -> Loaded:
+def _predicted(manifest: Manifest, parts: Mapping[str, Mapping[str, Any]]) -> Loaded:
     """Predict the restore from the parts that could be inspected."""
     skipped = (NOT_UNDERSTOOD, NOT_INSPECTED)
     understood = {k: v for k, v in parts.items() if v.get("note") not in skipped}
     return predict_restore(manifest, understood)
 
 
-def _told_of(snapshot: str, name: str, inspect: Inspect, part: SavedPart) -> Mapping[str, Any]:
+def _call_inspect(snapshot: str, name: str, inspect: Inspect, part: SavedPart) -> Mapping[str, Any]:
     """Call `inspect`, and add the snapshot's id to any error, because a part does not know it."""
     try:
         return inspect(part)
     except SnapshotRejected as error:
         raise error.of(snapshot) from error
     except Exception as error:  # a plugin's bug must not look like a bug in quiesce
-        why = f"its plugin's inspect ended with {error!r}; it is that plugin's bug"
+        why = f"its plugin's inspect ended with {error!r}. This is a bug in that plugin"
         raise SnapshotRejected(snapshot, f"participant {name!r}", why) from error
 
 
@@ -330,10 +328,7 @@ def _public(part: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in part.items() if not key.startswith("_")}
 
 
-# --------------------------------------------------------------------------------------------------
-# Formats the description of a snapshot as the lines that `quiesce show` prints.
-
-MOST_NAMED = 10
+# -- the text that `quiesce show` prints ---------------------------------------------------------
 
 
 def lines(shown: Mapping[str, Any], *, whole: bool = False) -> Iterator[str]:
@@ -378,7 +373,7 @@ def _indented(key: str, value: Any) -> Iterator[str]:
         return
     yield f"  {key}: {len(value)}"
     for name, fact in value.items():
-        said = fact
+        text = fact
         if isinstance(fact, Mapping):
-            said = ", ".join(f"{k} {v}" for k, v in fact.items() if v is not None)
-        yield f"    {name}: {said}"
+            text = ", ".join(f"{k} {v}" for k, v in fact.items() if v is not None)
+        yield f"    {name}: {text}"

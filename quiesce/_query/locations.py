@@ -54,57 +54,59 @@ class RootLocation:
     def require_root(self) -> Path:
         """Return the root, or raise `Failed` if a single snapshot was named."""
         if self.snapshot is not None:
-            raise Failed(f"{self.snapshot} is one snapshot: name its root, {self.name}")
+            raise Failed(f"{self.snapshot} is a single snapshot. Pass its root, {self.name}")
         return self.root
 
 
-def path_of(given: Path | str) -> Path:
+def path_of(argument: Path | str) -> Path:
     """Convert a path argument, and raise `Failed` if it is a URL or is invalid.
 
     Pass the text as typed, because `Path("")` is the current folder.
     """
-    if is_url(str(given)) and not os.path.exists(given):
+    if is_url(str(argument)) and not os.path.exists(argument):
         raise Failed(
-            f"{redacted_url(str(given))}: this command takes no URL. The engine "
-            f"prunes a bucket, and status and trace read its staging folder"
+            f"{redacted_url(str(argument))}: this command takes no URL. The engine prunes a bucket "
+            "by itself. For status and trace, pass the bucket's local staging folder."
         )
     try:
-        return resolve_user_path(given)
+        return resolve_user_path(argument)
     except ValueError as error:
         raise Failed(str(error), USAGE) from None
 
 
-def locate(given: Path | str, snapshot: str | None = None) -> RootLocation:
-    """Resolve the path of a root or a snapshot. `snapshot` is an id in the root `given`.
+def locate(argument: Path | str, snapshot: str | None = None) -> RootLocation:
+    """Resolve the path of a root or a snapshot. `snapshot` is an id in the root `argument`.
 
     Raises:
         Failed: The path is neither. The message says what to pass instead.
         OSError: The path cannot be read.
     """
     if snapshot is not None:
-        root = root_of(given)
+        root = root_of(argument)
         return locate(root / resolve_snapshot(root, snapshot, str(root)))
-    named = path_of(given)
+    named = path_of(argument)
     if not os.path.lexists(named):
         named = named.parent / names.long_id(named.name)
     path = Path(os.path.realpath(named))
     # Only a root may be a symlink, not a snapshot (F5.2).
     if names.is_snapshot(named.name) and named.is_symlink():
-        raise Failed(f"{given}: a link, which no restore follows; what it points at is {path}")
+        raise Failed(
+            f"{argument} is a symlink, which a restore does not follow. It points to {path}"
+        )
     try:
         is_folder = stat.S_ISDIR(os.stat(path).st_mode)
     except (FileNotFoundError, NotADirectoryError):
-        raise Failed(f"{given}: {_missing(path)}") from None
+        raise Failed(f"{argument}: {_explain_missing(path)}") from None
     if is_folder and names.is_snapshot(path.name):
         return RootLocation(path.parent, path.name, str(path.parent))
     if is_folder and _is_root(path):
         return RootLocation(path, None, str(path))
-    raise Failed(f"{given}: {_neither(path, is_folder)}")
+    raise Failed(f"{argument}: {_explain_wrong_path(path, is_folder)}")
 
 
-def root_of(given: Path | str) -> Path:
-    """Return the root that `given` names. Raises as `locate` does, and also for a snapshot."""
-    return locate(given).require_root()
+def root_of(argument: Path | str) -> Path:
+    """Return the root that `argument` names. Raises as `locate` does, and also for a snapshot."""
+    return locate(argument).require_root()
 
 
 def resolve_snapshot(root: Path, snapshot: str, name: str) -> str:
@@ -124,26 +126,26 @@ def load_catalog(root: Path, key: bytes | None) -> Catalog:
         return read_catalog(root, key)
     except ValueError as error:
         raise Failed(
-            f"{root / 'lineage'} contradicts itself: {error}; restore that folder from a copy"
+            f"{root / 'lineage'} is damaged ({error}). Restore that folder from a copy."
         ) from error
 
 
 def explain_os_error(error: OSError) -> str:
     """Return a message that says what happened, to which file, and what to do about it."""
     where = f"{error.filename}: " if error.filename else ""
-    return f"{where}{error.strerror or error}{_way_out(error)}"
+    return f"{where}{error.strerror or error}{_advice(error)}"
 
 
-def _way_out(error: OSError) -> str:
+def _advice(error: OSError) -> str:
     """Return advice to append to the message of an OS error, or "" if there is none."""
     if error.errno in (errno.EACCES, errno.EPERM):
-        return "; " + _owner(Path(str(error.filename or "/")))
+        return ". " + _owner(Path(str(error.filename or "/")))
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return "; make room, then do it again"
+        return ". Free some space, then try again."
     if error.errno == errno.EROFS:
-        return "; do it on the host that may write there"
+        return ". Run the command on a host that can write there."
     if error.errno in (errno.EIO, errno.ESTALE):
-        return "; look at the disk or the mount (dmesg), then do it again"
+        return ". Check the disk or the mount (dmesg), then try again."
     return ""
 
 
@@ -154,8 +156,8 @@ def _owner(path: Path) -> str:
             status = os.stat(parent)
             mode = f"{stat.S_IMODE(status.st_mode):04o}"
             whose = f"{parent} belongs to {_user(status.st_uid)} (mode {mode})"
-            return f"{whose} and you are {_user(os.geteuid())}: do it as its owner"
-    return "do it as its owner"
+            return f"{whose} and you are {_user(os.geteuid())}. Run the command as its owner."
+    return "Run the command as its owner."
 
 
 def _user(uid: int) -> str:
@@ -173,32 +175,32 @@ def _no_such_snapshot(root: Path, name: str) -> str:
     return f"no such snapshot; {there} (see quiesce list {name})"
 
 
-def _missing(path: Path) -> str:
+def _explain_missing(path: Path) -> str:
     """Return the explanation for a path that does not exist."""
     there = next(parent for parent in path.parents if parent.is_dir())
     if names.is_snapshot(path.name) and there == path.parent:
         if _is_root(there):
             return _no_such_snapshot(there, str(there))
         return f"{there} is not a snapshot root: name the root first, then the id"
-    return f"nothing is there; {there} is: is the path right, and is its volume mounted?"
+    return f"no such path, though {there} exists. Check the path, and that its volume is mounted."
 
 
-def _neither(path: Path, is_folder: bool) -> str:
+def _explain_wrong_path(path: Path, is_folder: bool) -> str:
     """Return the explanation for a path that exists but is neither a root nor a snapshot."""
     if not is_folder and path.name == ROOT_FILE:
-        return f"a file; its root is {path.parent}"
+        return f"this is a file. Pass its root, {path.parent}"
     for parent in path.parents:
         if names.is_snapshot(parent.name):
-            return f"inside a snapshot; the snapshot is {parent}"
+            return f"this is inside a snapshot. Pass the snapshot, {parent}"
     if not is_folder:
-        return "a file; name a snapshot root, or the folder of one snapshot"
+        return "this is a file. Pass a snapshot root, or the folder of one snapshot."
     if names.is_draft(path.name):
-        return "never published, and nothing to rely on; the next start of a controller sweeps it"
+        return "this draft was never published. The next start of a controller deletes it."
     if names.is_trash(path.name):
-        return "on its way out; the next start of a controller deletes it"
+        return "this is marked for deletion. The next start of a controller deletes it."
     if path.name.startswith("quarantine_"):
-        whole = path.name.removeprefix("quarantine_")
-        return f"put aside, since a restore refused it; to look at it, rename it back to {whole}"
+        original = path.name.removeprefix("quarantine_")
+        return f"a restore refused and quarantined it. To inspect it, rename it back to {original}"
     other = root_near(path)
     hint = f"; {other} is one" if other else "; name the folder that FolderStore was given"
     return f"no snapshot root: there is neither {ROOT_FILE} nor a snapshot in it{hint}"
@@ -209,21 +211,20 @@ def _is_root(path: Path) -> bool:
     return any(name == ROOT_FILE or names.is_snapshot(name) for name in os.listdir(path))
 
 
-# --------------------------------------------------------------------------------------------------
-# Opens a root by path or by URL. A bucket is read through a temporary copy (F9.6).
+# -- opening a root; a bucket is read through a temporary copy (F9.6) ----------------------------
 
 
 Files = Literal["none", "newest", "all"]
 
 
 @contextlib.contextmanager
-def opened_root(given: str, snapshot: str | None = None) -> Iterator[tuple[Root, str | None]]:
+def opened_root(argument: str, snapshot: str | None = None) -> Iterator[tuple[Root, str | None]]:
     """Yield the root, without locking it, and the snapshot id if either argument names one.
 
     Raises `Failed` or OSError.
     """
-    if "://" not in given:
-        where = locate(given, snapshot)
+    if "://" not in argument:
+        where = locate(argument, snapshot)
         yield Root(where.root), where.snapshot
         return
     try:
@@ -231,8 +232,8 @@ def opened_root(given: str, snapshot: str | None = None) -> Iterator[tuple[Root,
         from quiesce.storage.bucket.root import BucketRoot
     except ModuleNotFoundError as error:
         why = f"needs {error.name}: {install_command('object-store')}"
-        raise Failed(f"{redacted_url(given)} {why}") from error
-    url, in_url = names.split_url(given)
+        raise Failed(f"{redacted_url(argument)} {why}") from error
+    url, in_url = names.split_url(argument)
     snapshot = in_url if snapshot is None else snapshot
     try:
         bucket = Bucket(url)
@@ -246,7 +247,7 @@ def opened_root(given: str, snapshot: str | None = None) -> Iterator[tuple[Root,
 
 @contextlib.contextmanager
 def fetched_root(
-    given: str, key: bytes | None, files: Files, snapshot: str | None = None
+    argument: str, key: bytes | None, files: Files, snapshot: str | None = None
 ) -> Iterator[RootLocation]:
     """Open a root as `opened_root` does, and download snapshots if it is a bucket.
 
@@ -254,8 +255,8 @@ def fetched_root(
         files: Which snapshots to download. If one is named, "newest" and "all" download only that
             one.
     """
-    with opened_root(given, snapshot) as (root, named):
-        if "://" in given and files != "none":
+    with opened_root(argument, snapshot) as (root, named):
+        if "://" in argument and files != "none":
             for wanted in [named] if named else _wanted(root, key, files):
                 try:
                     root.check(read_manifest(root.path / wanted, key))

@@ -47,22 +47,23 @@ from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import Manifest, check_formats
 
-# --------------------------------------------------------------------------------------------------
-# Reads rollouts' training rows and token-capture rows from a snapshot's data plane part.
+# -- training rows and token-capture rows --------------------------------------------------------
 
 
-def training_rows(plane: SavedPart) -> Iterator[tuple[str, Row]]:
+def _training_rows(plane: SavedPart) -> Iterator[tuple[str, Row]]:
     """Yield each rollout's id with its packed training row."""
     return ((record.key, parse_content(record)[1]) for record in _records(plane, TRAIN))
 
 
-def capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
+def _capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
     """Return the token-capture rows that exist for these keys."""
     records = _records(plane, CAPTURE) if keys else ()
-    return {it.key: unpack_row(parse_content(it)[1]) for it in records if it.key in keys}
+    return {
+        record.key: unpack_row(parse_content(record)[1]) for record in records if record.key in keys
+    }
 
 
-def pickled_capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
+def _pickled_capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
     """Return token-capture rows from TransferQueue's own pickled checkpoint.
 
     The result is empty if there is no such checkpoint, or TransferQueue is not installed.
@@ -75,7 +76,7 @@ def pickled_capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, R
     return rows_in(plane, CAPTURE, keys)
 
 
-def with_training_row(found: StoredHistory, row: Row) -> StoredHistory:
+def _with_training_row(found: StoredHistory, row: Row) -> StoredHistory:
     """Add what a training row says about a rollout. A trainer's own rows may lack any column."""
     history, turns = found.history, row.get("turns")
     if history.result is None and history.error is None:
@@ -101,12 +102,11 @@ def _records(plane: SavedPart, partition: str) -> Iterator[RowRecord]:
         yield from saved.records(partition)
 
 
-# --------------------------------------------------------------------------------------------------
-# Reads the folders of Gym servers in a snapshot.
+# -- the folders of Gym servers ------------------------------------------------------------------
 
 
 @frozen
-class Server:
+class _ServerFolder:
     """One server's files in a snapshot."""
 
     gym: SavedPart
@@ -118,14 +118,18 @@ class Server:
         return self.gym.records(f"{self.kind}/{self.name}/{records}")
 
 
-def servers_with(gym: SavedPart, kind: str, records: str) -> list[Server]:
+def _servers_with(gym: SavedPart, kind: str, records: str) -> list[_ServerFolder]:
     """Return the servers of this kind that saved such records. Others may be third-party ones."""
     files = (placement.split_path(entry.path) for entry in gym.files())
-    found = {name for its, name, file in files if (its, names.records_in(file)) == (kind, records)}
-    return [Server(gym, kind, name) for name in sorted(found)]
+    found = {
+        name
+        for file_kind, name, file in files
+        if (file_kind, names.records_in(file)) == (kind, records)
+    }
+    return [_ServerFolder(gym, kind, name) for name in sorted(found)]
 
 
-def sessions_of(server: Server) -> Iterator[dict[str, Any]]:
+def _saved_sessions(server: _ServerFolder) -> Iterator[dict[str, Any]]:
     """Yield each session in the form of one line of sessions.jsonl, with its parts joined.
 
     Raises:
@@ -135,17 +139,16 @@ def sessions_of(server: Server) -> Iterator[dict[str, Any]]:
     def parts() -> Iterator[tuple[str, int, dict[str, Any], LoggedRequests]]:
         """Yield each saved piece of a session as (rollout id, number, line, requests)."""
         for record in server.read("sessions"):
-            line, number, (asked, events) = parse_increment(record, 2)
+            line, number, (requests, events) = parse_increment(record, 2)
             log = line.get("requests")
             log = EMPTY_LOG if log is None else strict.read(SavedLog, log, "a session")
-            yield line["rollout_id"], number, line, LoggedRequests.of(log, (asked, events))
+            yield line["rollout_id"], number, line, LoggedRequests.of(log, (requests, events))
 
     for line, saved in join_increments(parts()):
         yield line | {"requests": strict.write(saved.complete.saved())}
 
 
-# --------------------------------------------------------------------------------------------------
-# Reads the rollouts of one snapshot by joining its parts. Checksums are verified on reading.
+# -- joining the parts ---------------------------------------------------------------------------
 
 
 def rollouts_in(
@@ -185,13 +188,13 @@ class _Snapshot:
     def rollouts(self, warn: Warn) -> list[StoredHistory]:
         """Return the snapshot's rollouts, each merged from all parts that mention it."""
         parts = self._parts
-        told = {name: _inspected(name, part) for name, part in parts.items()}
+        inspected = {name: _inspected(name, part) for name, part in parts.items()}
         if "gym" in parts:
             self._add_agents(parts["gym"])
-        if (books := told.get("controller", {}).get("_state")) is not None:
-            for entry in books.ledger.entries():
-                self._add_entry(entry, books.forks.points.get(entry.group))
-        self._add_start_overs(told, warn)
+        if (state := inspected.get("controller", {}).get("_state")) is not None:
+            for entry in state.ledger.entries():
+                self._add_entry(entry, state.forks.points.get(entry.group))
+        self._add_start_overs(inspected, warn)
         if "data_plane" in parts:
             self._add_rows(parts["data_plane"])
         if "gym" in parts and self._forkable:
@@ -201,11 +204,11 @@ class _Snapshot:
 
     def _add_agents(self, gym: SavedPart) -> None:
         """Add the running and finished rollouts that the agent servers saved."""
-        self._programs = {server.name for server in servers_with(gym, "agent", SAVE_POINTS)}
-        for server in servers_with(gym, "agent", "journals"):
+        self._programs = {server.name for server in _servers_with(gym, "agent", SAVE_POINTS)}
+        for server in _servers_with(gym, "agent", "journals"):
             new = partial(self._new, kind=self._kind(server.name))
-            known, _ = agents.read_part(server.read)
-            for name, saved in known.items():
+            runs, _ = agents.read_part(server.read)
+            for name, saved in runs.items():
                 if isinstance(saved, RetainedResult):
                     history = History.of_reply(saved.reply)
                     turns = None if saved.reply.journal else saved.reply.turns
@@ -246,10 +249,10 @@ class _Snapshot:
             entry.rollout_id, prompt=entry.prompt, agent=placement.service_of(entry.server) or None
         )
 
-    def _add_start_overs(self, told: Mapping[str, Mapping[str, Any]], warn: Warn) -> None:
+    def _add_start_overs(self, inspected: Mapping[str, Mapping[str, Any]], warn: Warn) -> None:
         """Mark the rollouts that a restore would start over, or that had not started."""
         try:
-            predicted = predict_restore(self._manifest, told)
+            predicted = predict_restore(self._manifest, inspected)
         except SnapshotRejected as error:
             warn(f"a restore refuses {self._manifest.id}: {error.reason}")
             return
@@ -265,37 +268,37 @@ class _Snapshot:
 
     def _add_rows(self, plane: SavedPart) -> None:
         """Merge in the rollouts' training rows and per-call token rows from the data plane."""
-        for name, row in training_rows(plane):
+        for name, row in _training_rows(plane):
             if name in self._found:
-                self._found[name] = with_training_row(self._found[name], row)
+                self._found[name] = _with_training_row(self._found[name], row)
         wanted = {
             name: keys
             for name, keys in self._row_keys.items()
             if self._forkable or self._found[name].state == "finished"
         }
         needed = {key for keys in wanted.values() for key in keys}
-        captured = capture_rows(plane, needed)
+        captured = _capture_rows(plane, needed)
         if self._forkable:  # plain inspection must never unpickle anything
-            captured |= pickled_capture_rows(plane, needed)
+            captured |= _pickled_capture_rows(plane, needed)
         for name, keys in wanted.items():
-            its = {key: captured[key] for key in keys if key in captured}
-            if its and self._found[name].history.finished:
-                self._found[name] = evolve(self._found[name], tokens=generated(*its.values()))
+            rows = {key: captured[key] for key in keys if key in captured}
+            if rows and self._found[name].history.finished:
+                self._found[name] = evolve(self._found[name], tokens=generated(*rows.values()))
             if self._forkable:
-                self._change(name, rows=its)
+                self._change(name, rows=rows)
 
     def _add_sessions(self, gym: SavedPart) -> None:
         """Attach each saved tool session to its rollout's history."""
-        for server in servers_with(gym, "resource", "sessions"):
-            for line in sessions_of(server):
+        for server in _servers_with(gym, "resource", "sessions"):
+            for line in _saved_sessions(server):
                 if found := self._found.get(line["rollout_id"]):
                     sessions = {**found.history.sessions, placement.service_of(server.name): line}
                     self._change(line["rollout_id"], sessions=sessions)
 
-    def _change(self, name: str, **of_history: Any) -> None:
+    def _change(self, name: str, **fields: Any) -> None:
         """Replace the given fields in the history of the rollout `name`."""
         found = self._found[name]
-        self._found[name] = evolve(found, history=evolve(found.history, **of_history))
+        self._found[name] = evolve(found, history=evolve(found.history, **fields))
 
     def _local(self, part: SavedPart) -> Iterator[StoredHistory]:
         """Yield the local rollouts, without unpickling anything."""

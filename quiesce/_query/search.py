@@ -41,7 +41,7 @@ class FoundRun:
 
     head: Head
     saved: StoredHistory | None = None
-    kept: ArchivedLine | None = None
+    archived: ArchivedLine | None = None
 
     @property
     def age(self) -> tuple[int, int, bool]:
@@ -49,7 +49,7 @@ class FoundRun:
 
         The incarnation comes first, because run numbers repeat after restoring an older snapshot.
         """
-        return self.head.incarnation, self.head.run, self.kept is not None
+        return self.head.incarnation, self.head.run, self.archived is not None
 
 
 class Search:
@@ -69,12 +69,12 @@ class Search:
         self, root: Path | str, snapshot: str | None, key: bytes | None, warn: Warn,
         *, forkable: bool = False,
     ) -> None:  # fmt: skip
-        self._say, self._warnings, self._forkable = warn, 0, forkable
+        self._report, self._warnings, self._forkable = warn, 0, forkable
         self.snapshot: str | None = None
         self.saved: list[StoredHistory] = []
         self.trainer_stopped = False
         self._one_snapshot = False  # if set, archived runs that the snapshot lacks are omitted
-        self.files = [] if snapshot is not None else _kept_files_at(str(root))
+        self.files = [] if snapshot is not None else _archive_files_at(str(root))
         if not self.files:
             self._read_root(str(root), snapshot, key)
 
@@ -82,9 +82,9 @@ class Search:
         """Report a problem, unless MAX_WARNINGS have already been reported."""
         self._warnings += 1
         if self._warnings <= MAX_WARNINGS:
-            self._say(problem)
+            self._report(problem)
         elif self._warnings == MAX_WARNINGS + 1:
-            self._say("more is skipped, and not named")
+            self._report("Further warnings about skipped rollouts are not shown.")
 
     def _read_root(self, root: str, snapshot: str | None, key: bytes | None) -> None:
         """Load a snapshot's rollouts and list the archive files, retrying if it is pruned."""
@@ -108,7 +108,9 @@ class Search:
                         f"see quiesce list {where.name}"
                     )
                 return
-        raise Failed(f"{self.snapshot} was deleted while it was read, as were others: try again")
+        raise Failed(
+            f"Snapshots keep being deleted while they are read ({self.snapshot}). Try again."
+        )
 
     def runs(self, *, every: bool = False) -> list[FoundRun]:
         """Return the newest run of each rollout, in natural order of ids (`p2` before `p10`).
@@ -116,7 +118,9 @@ class Search:
         Args:
             every: Also return earlier runs, which failed or were undone by a restore.
         """
-        runs = sorted(self._runs(), key=lambda run: (_in_order(run.head.rollout_id), run.age))
+        runs = sorted(
+            self._runs(), key=lambda run: (_natural_sort_key(run.head.rollout_id), run.age)
+        )
         return runs if every else list({run.head.rollout_id: run for run in runs}.values())
 
     def load(self, run: FoundRun, *, brief: bool = False) -> StoredHistory | None:
@@ -126,14 +130,15 @@ class Search:
             brief: Load only the summary figures, which is many times faster than the journal.
         """
         depth: Depth = "figures" if brief else "rows" if self._forkable else "journal"
-        kept, saved = run.kept and archive_files.load(run.kept, self._warn, depth), run.saved
-        if kept and saved:
-            sessions = saved.history.sessions or kept.history.sessions
+        archived = run.archived and archive_files.load(run.archived, self._warn, depth)
+        saved = run.saved
+        if archived and saved:
+            sessions = saved.history.sessions or archived.history.sessions
             return evolve(
-                kept, history=evolve(kept.history, sessions=sessions),
+                archived, history=evolve(archived.history, sessions=sessions),
                 state=saved.state, reason=saved.reason, incarnation=saved.incarnation,
             )  # fmt: skip
-        return kept or saved
+        return archived or saved
 
     def newest(self) -> Iterator[StoredHistory]:
         """Iterate over the newest run of each rollout, skipping those that cannot be loaded."""
@@ -150,16 +155,17 @@ class Search:
         saved = {run.head.rollout_id: run for run in (FoundRun(f.head, f) for f in self.saved)}
         for file in self.files:
             for line in archive_files.lines_in(file, self._warn):
-                known = saved.get(line.head.rollout_id)
+                in_snapshot = saved.get(line.head.rollout_id)
                 other: ArchivedLine | None = line
-                if known is not None and _is_line_of(line, known):
-                    saved[line.head.rollout_id], other = evolve(known, kept=line), known.kept
+                if in_snapshot is not None and _is_line_of(line, in_snapshot):
+                    saved[line.head.rollout_id] = evolve(in_snapshot, archived=line)
+                    other = in_snapshot.archived
                 if other is not None and not self._one_snapshot:
-                    yield FoundRun(other.head, kept=other)
+                    yield FoundRun(other.head, archived=other)
         yield from saved.values()
 
 
-def _in_order(name: str) -> str:
+def _natural_sort_key(name: str) -> str:
     """Return a sort key that orders the numbers within names by value."""
     return _NUMBER.sub(lambda digits: f"{len(digits[0]):03d}{digits[0]}", name)
 
@@ -174,22 +180,24 @@ def _is_line_of(line: ArchivedLine, run: FoundRun) -> bool:
     return finished and earlier and line.head.run == run.head.run
 
 
-def _kept_files_at(given: str) -> list[Path]:
-    """Return the archive files if `given` is an archive folder or file, and otherwise none.
+def _archive_files_at(argument: str) -> list[Path]:
+    """Return the archive files if `argument` is an archive folder or file, and otherwise none.
 
     Raises:
         Failed: It is one, but has no readable rollouts.
     """
-    if "://" in given or is_root(path := path_of(given)):
+    if "://" in argument or is_root(path := path_of(argument)):
         return []
     if path.is_file() and path.suffix == ".jsonl":
         problems = list[str]()
         if next(archive_files.lines_in(path, problems.append), None) is None and problems:
-            raise Failed(f"{given} has no kept rollout that this release can read ({problems[0]})")
+            raise Failed(
+                f"{argument} has no kept rollout that this release can read ({problems[0]})"
+            )
         return [path]
     files = archive_files.files_in(path)
     if not files and path.name == FOLDER and path.is_dir():
-        raise Failed(f"{given} has no kept rollouts yet")
+        raise Failed(f"{argument} has no kept rollouts yet")
     return files
 
 
@@ -228,8 +236,7 @@ def read(
     return (found.history for found in wanted if found)
 
 
-# --------------------------------------------------------------------------------------------------
-# Filters and sorts rollouts, with one history in memory at a time.
+# -- filtering and sorting, with one history in memory at a time ---------------------------------
 
 
 def summarize(found: StoredHistory) -> dict[str, Any]:
@@ -301,7 +308,7 @@ class Selection:
         else:
             number, sign = NUMBERS[self.sort], -1 if self.descending else 1
             ranked = [(number(found), run) for run, found in self._matching(runs, search)]
-            ranked.sort(key=lambda one: (one[0] is None, sign * (one[0] or 0)))
+            ranked.sort(key=lambda pair: (pair[0] is None, sign * (pair[0] or 0)))
             chosen = (run for _, run in ranked)
         return islice(filter(None, map(search.load, chosen)), self.limit)
 
@@ -329,9 +336,9 @@ class Selection:
 
 def _mentions(found: StoredHistory, text: str) -> bool:
     """Return whether a rollout's task, result or conversation has this case-folded text."""
-    said = conversation(found.history)
-    turns = [[turn["messages"], turn["reply"], turn["calls"]] for turn in said["turns"]]
-    places = [said["task"], said["result"], said["error"], said["setup"], turns]
+    readable = conversation(found.history)
+    turns = [[turn["messages"], turn["reply"], turn["calls"]] for turn in readable["turns"]]
+    places = [readable["task"], readable["result"], readable["error"], readable["setup"], turns]
     return any(text in words.casefold() for words in _texts(places))
 
 

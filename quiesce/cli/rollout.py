@@ -41,7 +41,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--html", metavar="FILE", help="write the conversation as an HTML page")
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run `quiesce rollout`, and return its exit code."""
     # Imported here because they load httpx and the model server formats, which other commands do
     # not need.
@@ -49,29 +49,31 @@ def _run(given: argparse.Namespace) -> int:
     from quiesce.fsm.ports.logs import counted
     from quiesce.participants.histories.conversation import conversation
 
-    file = None if given.html is None else path_of(given.html)
-    found = find_run(given, given.id)
-    told = conversation(found.history)
+    file = None if args.html is None else path_of(args.html)
+    found = find_run(args, args.id)
+    readable = conversation(found.history)
     if note := missing_calls_note(found):
-        told["notes"] = [note]
-    name, count = told["rollout_id"], len(told["turns"])
-    wanted = given.turns or [range(NO_END)]
+        readable["notes"] = [note]
+    name, count = readable["rollout_id"], len(readable["turns"])
+    wanted = args.turns or [range(NO_END)]
     turns = [number for number in range(1, count + 1) if any(number in some for some in wanted)]
-    if given.turns and not turns:
+    if args.turns and not turns:
         raise Failed(f"--turns names no turn of {name}, which has {counted(count, 'turn')}", USAGE)
-    head, chosen = summary(found, told), set(turns)
+    head, chosen = summary(found, readable), set(turns)
     if file is not None:
-        file.write_text(page(name, head, list(sections(told, chosen))), encoding="utf-8")
-    if given.json:
-        facts = {"state": found.state, "source": found.source, **told}
-        print_json(facts | {"turns": [turn for turn in told["turns"] if turn["turn"] in chosen]})
+        file.write_text(page(name, head, list(sections(readable, chosen))), encoding="utf-8")
+    if args.json:
+        facts = {"state": found.state, "source": found.source, **readable}
+        print_json(
+            facts | {"turns": [turn for turn in readable["turns"] if turn["turn"] in chosen]}
+        )
     elif file is not None:
         print_lines([f"wrote {counted(len(turns), 'turn')} of {name} to {file}"])
     else:
-        if not (given.all or given.turns) and count > 3 * END_TURNS:
+        if not (args.all or args.turns) and count > 3 * END_TURNS:
             chosen = {*turns[:END_TURNS], *turns[-END_TURNS:]}
-        screen = Screen(whole=given.all)
-        lines = screen.lines(name, head, list(sections(told, chosen)), gaps=not given.turns)
+        screen = Screen(in_full=args.all)
+        lines = screen.lines(name, head, list(sections(readable, chosen)), gaps=not args.turns)
         while some := list(islice(lines, MAX_LINES)):
             print_lines(some)
     return OK

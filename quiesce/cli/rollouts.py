@@ -17,13 +17,21 @@ from quiesce._query.search import FoundRun
 from quiesce.cli.command import Command, at_least, print_json, print_lines
 from quiesce.cli.finding import add_source, search
 from quiesce.fsm.ports import parsing
-from quiesce.fsm.ports.logs import plain
+from quiesce.fsm.ports.logs import counted, plain
 from quiesce.participants.gym.protocol.ends import OUTAGES
 from quiesce.participants.histories.found import Head, State, names_of
 
 STATES = get_args(State)
 ENDS = ("result", "agent_error", *OUTAGES, "unfinished")
 NUMBERS = ("reward", "turns", "tokens")
+Facts = Mapping[str, Any]  # a result of `summarize`
+COLUMNS = ("id", "turns", "tokens", "reward", "state", "end", "parent", "task")
+RIGHT = ("turns", "tokens", "reward")
+MEASURED_ROWS = 200  # this many rows at the start decide the column widths
+# UNKNOWN_COLUMNS is the screen width to assume when the output is not a terminal.
+WIDEST, NARROWEST_TASK, UNKNOWN_COLUMNS = 60, 24, 160
+MOST_NAMED = 5
+NONE = "-"
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
@@ -35,8 +43,8 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     add("--all", action="store_true", help="list every run of a rollout, not only the newest")
     add("--id", metavar="GLOB", help="only ids that match, such as 'p7_*'")
     for name, choices in (("state", STATES), ("end", ENDS)):
-        said = f"only these, separated by commas: {', '.join(choices)}"
-        add(f"--{name}", type=_some_of(choices), action="extend", help=said)
+        description = f"only these, separated by commas: {', '.join(choices)}"
+        add(f"--{name}", type=_some_of(choices), action="extend", help=description)
     for name, example in zip(NUMBERS, ("0.5.., 1 or -1..0", "10..20", "..4000"), strict=True):
         add(
             f"--{name}", type=_range, metavar="MIN..MAX", help=f"only this range, such as {example}"
@@ -61,11 +69,11 @@ def _some_of(choices: tuple[str, ...]) -> Callable[[str], list[str]]:
 
     def words(text: str) -> list[str]:
         """Split a comma-separated list, and reject any word that is not one of the choices."""
-        given = [word.strip() for word in text.split(",")]
-        for word in given:
+        chosen = [word.strip() for word in text.split(",")]
+        for word in chosen:
             if word not in choices:
-                raise argparse.ArgumentTypeError(f"{word!r} is none of {', '.join(choices)}")
-        return given
+                raise argparse.ArgumentTypeError(f"{word!r} must be one of {', '.join(choices)}")
+        return chosen
 
     return words
 
@@ -82,34 +90,36 @@ def _range(text: str) -> tuple[float, float]:
     return least, most
 
 
-def _run(given: argparse.Namespace) -> int:
+def _run(args: argparse.Namespace) -> int:
     """Run `quiesce rollouts`, and return its exit code."""
-    if given.json and given.jsonl:
+    if args.json and args.jsonl:
         raise Failed("choose --json or --jsonl", USAGE)
     # Imported here because they load all model server formats, which would slow other subcommands.
 
     from quiesce._query.search import Selection, summarize
     from quiesce.participants.histories.conversation import conversation
 
-    ranges = {name: getattr(given, name) for name in NUMBERS if getattr(given, name)}
+    ranges = {name: getattr(args, name) for name in NUMBERS if getattr(args, name)}
     selection = Selection(
-        glob=given.id, states=given.state or (), ends=given.end or (), ranges=ranges,
-        text=given.grep, sort=given.sort, descending=given.desc, limit=given.limit,
+        glob=args.id, states=args.state or (), ends=args.end or (), ranges=ranges,
+        text=args.grep, sort=args.sort, descending=args.desc, limit=args.limit,
     )  # fmt: skip
-    there = search(given)
-    runs = there.runs(every=given.all)
-    chosen = selection.of(runs, there)
-    if given.jsonl:
+    source = search(args)
+    runs = source.runs(every=args.all)
+    chosen = selection.of(runs, source)
+    if args.jsonl:
         for found in chosen:
             print_json(
                 summarize(found) | {"conversation": conversation(found.history)}, indent=None
             )
-    elif given.json:
+    elif args.json:
         print_json([summarize(found) for found in chosen])
     else:
-        table = Table(runs, every=given.all)
+        table = Table(runs, every=args.all)
         print_lines(table.lines(map(summarize, chosen)))
-        print_lines(table.summary(there.snapshot, len(there.files), stopped=there.trainer_stopped))
+        print_lines(
+            table.summary(source.snapshot, len(source.files), stopped=source.trainer_stopped)
+        )
     return OK
 
 
@@ -122,18 +132,7 @@ ROLLOUTS = Command(
 )
 
 
-# --------------------------------------------------------------------------------------------------
-# Formats rollouts as a table. Rows are streamed, so later rows cannot change column widths.
-
-
-Facts = Mapping[str, Any]  # a result of `summarize`
-COLUMNS = ("id", "turns", "tokens", "reward", "state", "end", "parent", "task")
-RIGHT = ("turns", "tokens", "reward")
-MEASURED_ROWS = 200  # this many rows at the start decide the column widths
-# UNKNOWN_COLUMNS is the screen width to assume when the output is not a terminal.
-WIDEST, NARROWEST_TASK, UNKNOWN_COLUMNS = 60, 24, 160
-MOST_NAMED = 5
-NONE = "-"
+# -- the table, which is streamed, so later rows cannot change column widths ---------------------
 
 
 class Table:
@@ -205,9 +204,9 @@ class Table:
             more = f" and {len(names) - MOST_NAMED:,} more" if len(names) > MOST_NAMED else ""
             yield f"{', '.join(names[:MOST_NAMED])}{more} ({state}): {reason}"
         shown = self._states.total()
-        line = _counted(self._total, "run" if self._every else "rollout")
+        line = counted(self._total, "run" if self._every else "rollout")
         line = line if shown == self._total else f"{shown:,} of {line}"
-        places = [snapshot, _counted(files, "kept file") if files else None]
+        places = [snapshot, counted(files, "kept file") if files else None]
         line += f" in {' and '.join(filter(None, places))}"
         if shown:
             line += ": " + ", ".join(f"{n:,} {state}" for state, n in self._states.most_common())
@@ -221,8 +220,3 @@ def _task(task: Any) -> str | None:
     if not isinstance(task, dict):
         return None if task is None else json.dumps(task, ensure_ascii=False)
     return " ".join(f"{key}={json.dumps(task[key], ensure_ascii=False)}" for key in task) or None
-
-
-def _counted(count: int, what: str) -> str:
-    """Format a count with its noun, such as "1 run" or "3 runs"."""
-    return f"{count:,} {what}{'' if count == 1 else 's'}"

@@ -24,17 +24,19 @@ from quiesce.participants.histories.found import StoredHistory
 from quiesce.participants.rollouts.model_apis.content import Message, value_of, without_base64
 from quiesce.participants.rollouts.model_apis.replies import Tokens
 
-# --------------------------------------------------------------------------------------------------
-# Turns a conversation into sections of labelled text, for the terminal and the HTML page.
-
-
-Kind = Literal["heard", "said", "thought", "aside", "data", "note", "problem"]
+Kind = Literal["input", "output", "thought", "aside", "data", "note", "problem"]
 ONE_LINE, DEEPEST = 80, 8  # JSON that is shorter, or nested more deeply, is printed on one line
 GIST_LETTERS = 60
 OPEN_LINES, OPEN_LETTERS = 12, 800
 _USUAL_STOPS = ("stop", "tool_calls", "end_turn", "tool_use", "eos_token", "stop_sequence")
-_OF_DATA = ("tool", "tool call", "request", "result", "task")
+_DATA_LABELS = ("tool", "tool call", "request", "result", "task")
 _COLUMNS = re.compile(r"\S  +\S|\n[ \t]{2}|\n\S+\n\S+\n")
+JUMPS = 4  # the number of links to turns in the top bar
+MOST_BLOCKS = 40  # per turn
+LABEL, LEAST_WIDTH = 10, 30  # columns
+
+
+# -- sections of labelled text, for both forms of output -----------------------------------------
 
 
 @frozen
@@ -42,7 +44,7 @@ class Block:
     """One labelled text.
 
     Attributes:
-        kind: How to style it. "heard" is the model's input, "said" its output and "thought" its
+        kind: How to style it. "input" and "output" are the model's, and "thought" its
             reasoning. "aside" is a single line of minor information.
     """
 
@@ -53,8 +55,8 @@ class Block:
     @property
     def fixed(self) -> bool:
         """Whether it needs a fixed-width font, because it is code, data or a drawing."""
-        drawn = self.kind in ("heard", "said") and _COLUMNS.search(self.text) is not None
-        return drawn or (self.kind != "aside" and self.label in _OF_DATA)
+        drawn = self.kind in ("input", "output") and _COLUMNS.search(self.text) is not None
+        return drawn or (self.kind != "aside" and self.label in _DATA_LABELS)
 
 
 @frozen
@@ -77,29 +79,42 @@ class Section:
         return f"Turn {self.turn}" if self.turn else "Setup"
 
 
-def summary(found: StoredHistory, told: Conversation) -> list[Block]:
+def summary(found: StoredHistory, conversation: Conversation) -> list[Block]:
     """Return the blocks shown above the turns, such as the state, task and result."""
-    end = "" if told["error"] is None else told["end"].replace("_", " ")
+    end = "" if conversation["error"] is None else conversation["end"].replace("_", " ")
     # The snapshot or file that the rollout came from may have counts that its journal lacks.
-    turns, generated = len(told["turns"]) or found.turns or 0, told["tokens"]["generated"]
-    tokens = Tokens(prompt=told["tokens"]["prompt"], generated=generated or found.tokens)
+    turns = len(conversation["turns"]) or found.turns or 0
+    generated = conversation["tokens"]["generated"]
+    tokens = Tokens(prompt=conversation["tokens"]["prompt"], generated=generated or found.tokens)
     totals = [counted(turns, "turn"), *_tokens(tokens)]
-    totals += [] if told["took_s"] is None else [_duration(told["took_s"])]
+    totals += [] if conversation["took_s"] is None else [_duration(conversation["took_s"])]
     reward = "" if found.reward is None else f"reward {found.reward}"
-    state = _listed(found.state.replace("_", " "), found.reason, end, reward, f"run {told['run']}")
+    state = _listed(
+        found.state.replace("_", " "), found.reason, end, reward, f"run {conversation['run']}"
+    )
     blocks = [
         Block("data", "state", state),
         Block("data", "in all", _listed(*totals) if turns else ""),
         *(
             Block("data", "fork", f"of {fork['parent']} after {counted(fork['turns'], 'turn')}")
-            for fork in told["forks"]
+            for fork in conversation["forks"]
         ),
-        Block("data", "task", "" if told["task"] is None else _outline(told["task"])),
-        Block("data", "result", "" if told["result"] is None else _outline(told["result"])),
-        Block("problem", "error", told["error"] or ""),
-        Block("data", "began", (told["began"] or "").replace("T", " ").replace("+00:00", " UTC")),
+        Block(
+            "data", "task", "" if conversation["task"] is None else _outline(conversation["task"])
+        ),
+        Block(
+            "data",
+            "result",
+            "" if conversation["result"] is None else _outline(conversation["result"]),
+        ),
+        Block("problem", "error", conversation["error"] or ""),
+        Block(
+            "data",
+            "began",
+            (conversation["began"] or "").replace("T", " ").replace("+00:00", " UTC"),
+        ),
         Block("data", "source", found.source),
-        *(Block("note", "note", note) for note in told["notes"]),
+        *(Block("note", "note", note) for note in conversation["notes"]),
     ]
     return [block for block in blocks if block.text]
 
@@ -117,24 +132,26 @@ def missing_calls_note(found: StoredHistory) -> str | None:
     return None
 
 
-def sections(told: Conversation, turns: Collection[int]) -> Iterator[Section]:
+def sections(conversation: Conversation, turns: Collection[int]) -> Iterator[Section]:
     """Yield a section for each of these turns. The setup is included with turn 1."""
     writer = _Writer()
-    if told["setup"] and (1 in turns or not told["turns"]):
-        blocks = [block for call in told["setup"] for block in writer.call(call, ())]
-        yield Section(0, "", "", blocks + _forks(told, 0))
-    for turn in told["turns"]:
+    if conversation["setup"] and (1 in turns or not conversation["turns"]):
+        blocks = [block for call in conversation["setup"] for block in writer.call(call, ())]
+        yield Section(0, "", "", blocks + _forks(conversation, 0))
+    for turn in conversation["turns"]:
         if turn["turn"] in turns:
             stop = turn["stop"] if turn["stop"] not in _USUAL_STOPS else None
             facts = [*_times(turn), *_tokens(turn["tokens"]), stop and f"stopped by {stop}"]
-            blocks = [*writer.turn(turn), *_forks(told, turn["turn"])]
+            blocks = [*writer.turn(turn), *_forks(conversation, turn["turn"])]
             yield Section(turn["turn"], _listed(*facts), _gist(turn), blocks)
 
 
-def _forks(told: Conversation, turns: int) -> list[Block]:
+def _forks(conversation: Conversation, turns: int) -> list[Block]:
     """Return a note for each fork that branched from its parent after this many turns."""
-    parents = (fork["parent"] for fork in told["forks"] if fork["turns"] == turns)
-    return [Block("note", "fork", f"It left {parent} after this turn.") for parent in parents]
+    parents = (fork["parent"] for fork in conversation["forks"] if fork["turns"] == turns)
+    return [
+        Block("note", "fork", f"It branched from {parent} after this turn.") for parent in parents
+    ]
 
 
 class _Writer:
@@ -151,31 +168,33 @@ class _Writer:
         self._was_rewritten = bool(turn["dropped"])
         if turn["tools"] is not None:
             yield Block("aside", "tools", ", ".join(turn["tools"]) or "none")
-        for one in turn["messages"] or ():
-            yield from self._message(one, "heard")
+        for message in turn["messages"] or ():
+            yield from self._message(message, "input")
         if turn["given"]:
             yield Block("note", "given", "The fork was given this reply; the model was not asked.")
-        for number, one in enumerate(turn["reply"], 1):
+        for number, message in enumerate(turn["reply"], 1):
             if len(turn["reply"]) > 1:
                 yield Block("note", "choice", f"{number} of {len(turn['reply'])}")
-            yield from self._message(one, "said")
-        arguments = [value_of(c["arguments"]) for one in turn["reply"] for c in one["tool_calls"]]
+            yield from self._message(message, "output")
+        arguments = [
+            value_of(c["arguments"]) for message in turn["reply"] for c in message["tool_calls"]
+        ]
         for call in turn["calls"]:
             yield from self.call(call, arguments)
 
-    def _message(self, one: Message, kind: Kind) -> Iterator[Block]:
+    def _message(self, message: Message, kind: Kind) -> Iterator[Block]:
         """Yield the blocks for a message's reasoning, text and tool calls."""
-        text, repeat = one["text"], one["repeats"]
+        text, repeat = message["text"], message["repeats"]
         if repeat is not None and repeat["call"] in self._calls:
             reference = f"[from the result of call {repeat['call']}]"
             text = text[: repeat["start"]] + reference + text[repeat["end"] :].rstrip()
             kind = "aside" if text == reference else kind
-        if one["reasoning"]:
-            yield Block("thought", "reasoning", one["reasoning"])
-        if text or not (one["reasoning"] or one["tool_calls"]):
-            shown = _readable(text) if one["role"] == "tool" else text
-            yield Block(kind, one["role"], shown or "[empty]")
-        for call in one["tool_calls"]:
+        if message["reasoning"]:
+            yield Block("thought", "reasoning", message["reasoning"])
+        if text or not (message["reasoning"] or message["tool_calls"]):
+            shown = _readable(text) if message["role"] == "tool" else text
+            yield Block(kind, message["role"], shown or "[empty]")
+        for call in message["tool_calls"]:
             arguments = _readable(call["arguments"])
             between = "\n" if "\n" in arguments else " "
             yield Block(kind, "tool call", f"{call['name']}{between}{arguments}")
@@ -186,8 +205,8 @@ class _Writer:
         good = call["state"] == "answered" and not (call["kind"] == "command" and call["status"])
         kind: Kind = "aside" if good or call["state"] == "open" else "problem"
         yield Block(kind, f"call {call['number']}", _headline(call))
-        for one in call["messages"]:
-            yield from self._message(one, "heard")
+        for message in call["messages"]:
+            yield from self._message(message, "input")
         if call["request"] and (request := value_of(call["request"])) not in ({}, *arguments):
             yield Block("data", "request", _outline(_without(request, arguments)))
         if call["result"]:
@@ -201,10 +220,12 @@ def _history_note(turn: Turn) -> str:
         return "" if turn["turn"] == 1 else "A new conversation."
     if turn["dropped"]:
         unit = (
-            "line" if [one["role"] for one in turn["messages"] or ()] == ["prompt"] else "message"
+            "line"
+            if [message["role"] for message in turn["messages"] or ()] == ["prompt"]
+            else "message"
         )
         return f"Rewritten: it leaves out {counted(turn['dropped'], unit)} of turn {before}."
-    return "" if before == turn["turn"] - 1 else f"It goes on from turn {before}."
+    return "" if before == turn["turn"] - 1 else f"It continues turn {before}."
 
 
 def _headline(call: Call) -> str:
@@ -220,9 +241,9 @@ def _headline(call: Call) -> str:
 
 def _gist(turn: Turn) -> str:
     """Return a short preview of the model's reply in a turn, for the page's list of turns."""
-    said = turn["reply"][0]
-    calls = [f"{call['name']} {_values(call['arguments'])}" for call in said["tool_calls"]]
-    return " ".join((", ".join(calls) or said["text"])[: 4 * GIST_LETTERS].split())[:GIST_LETTERS]
+    reply = turn["reply"][0]
+    calls = [f"{call['name']} {_values(call['arguments'])}" for call in reply["tool_calls"]]
+    return " ".join((", ".join(calls) or reply["text"])[: 4 * GIST_LETTERS].split())[:GIST_LETTERS]
 
 
 def _values(arguments: str) -> str:
@@ -270,7 +291,7 @@ def _lines(value: Any, depth: int) -> list[str]:
 
 def _without(value: Any, arguments: Collection[Any]) -> Any:
     """Return the request, with long values from the model's tool calls replaced by a note."""
-    members = [v for one in arguments if isinstance(one, dict) for v in one.values()]
+    members = [v for call in arguments if isinstance(call, dict) for v in call.values()]
     if value in (*arguments, *members) and len(str(value)) >= SHORTEST_REPEAT:
         return "[as in the tool call]"
     if isinstance(value, dict):
@@ -316,7 +337,7 @@ def _duration(seconds: float) -> str:
 # -- shortening long texts -----------------------------------------------------------------------
 
 
-def opening(text: str) -> str:
+def _preview(text: str) -> str:
     """Return the start of a text to show by default, or all of it if it is only a little longer."""
     if text.count("\n") < OPEN_LINES + 3 and len(text) <= 1.3 * OPEN_LETTERS:
         return text
@@ -327,29 +348,27 @@ def opening(text: str) -> str:
     return start[: next((end for end in ends if end > 0), None)]
 
 
-def amount(rest: str) -> str:
+def _hidden_size(rest: str) -> str:
     """Describe the size of the hidden rest of a text, such as "12 more lines"."""
     lines = rest.count("\n")
     return counted(lines, "more line") if lines > 1 else counted(len(rest), "more character")
 
 
-def spaced(text: str) -> str:
+def _normalize_whitespace(text: str) -> str:
     """Normalize tabs and Windows line ends, which are common in tool output, to avoid escapes."""
     return text.replace("\r\n", "\n").strip("\n").expandtabs(4)
 
 
-# --------------------------------------------------------------------------------------------------
-# Renders a conversation as a self-contained, script-free HTML page that fits a phone.
+# -- the HTML page, which is self-contained, has no script and fits a phone ----------------------
 
 
-JUMPS = 4  # the number of links to turns in the top bar
 STYLE = """
 :root { color-scheme: light dark; font: 15px/1.45 system-ui, sans-serif; scroll-padding-top: 3.2rem;
   --page: #fff; --ink: #1c2128; --dim: #59636e; --line: #d8dde3; --box: #f4f6f8;
-  --said: #eaf2fd; --link: #0b5cc4; --bad: #b3261e; --note: #7a5200 }
+  --output: #eaf2fd; --link: #0b5cc4; --bad: #b3261e; --note: #7a5200 }
 @media (prefers-color-scheme: dark) { :root {
   --page: #14171b; --ink: #e2e6ea; --dim: #9aa4af; --line: #323941; --box: #1e2329;
-  --said: #182a42; --link: #7db4ff; --bad: #ff8d85; --note: #e3b558 } }
+  --output: #182a42; --link: #7db4ff; --bad: #ff8d85; --note: #e3b558 } }
 * { box-sizing: border-box }
 body { margin: 0; background: var(--page); color: var(--ink); overflow-wrap: anywhere }
 a { color: var(--link); text-decoration: none } a:hover { text-decoration: underline }
@@ -367,9 +386,9 @@ h2 small { display: inline-block; color: var(--dim); font-size: .8rem; font-weig
 .block { margin-top: .35rem }
 .label { color: var(--dim); font-size: .8rem; unicode-bidi: isolate }
 .text { min-width: 0; overflow: hidden; white-space: pre-wrap; unicode-bidi: isolate }
-.heard .text, .said .text, .thought .text, .turn .data .text {
+.input .text, .output .text, .thought .text, .turn .data .text {
   padding: .35rem .55rem; border-radius: 6px; background: var(--box) }
-.said .text, .thought .text { background: var(--said) }
+.output .text, .thought .text { background: var(--output) }
 .thought .text { color: var(--dim); font-style: italic }
 .fixed .text { font: .82rem/1.45 ui-monospace, Menlo, Consolas, monospace }
 .turn .data .text { background: none; border: 1px solid var(--line) }
@@ -450,12 +469,12 @@ def _section(section: Section) -> str:
 
 def _block(block: Block) -> str:
     """Render a labelled text as HTML, with the rest of a long text collapsed."""
-    text = spaced(block.text)
-    start = opening(text)
+    text = _normalize_whitespace(block.text)
+    start = _preview(text)
     shown = _text(start)
     if rest := text[len(start) :]:  # browsers search inside <details>, and open it on a match
         more = _text(rest.removeprefix("\n"))
-        shown += f"<details><summary>{amount(rest)}</summary>{more}</details>"
+        shown += f"<details><summary>{_hidden_size(rest)}</summary>{more}</details>"
     fixed = " fixed" if block.fixed else ""
     return (
         f'<div class="block {block.kind}{fixed}"><div class="label">{_text(block.label)}</div>'
@@ -463,23 +482,18 @@ def _block(block: Block) -> str:
     )
 
 
-# --------------------------------------------------------------------------------------------------
-# Formats a conversation for the terminal. Print the lines with `tell`, which escapes them.
-
-
-MOST_BLOCKS = 40  # per turn
-LABEL, LEAST_WIDTH = 10, 30  # columns
+# -- the terminal; `print_lines` escapes these lines ---------------------------------------------
 
 
 class Screen:
     """Lays out labels and texts in separate columns, so that no text can pass for a label.
 
     Args:
-        whole: Show long texts and long turns in full.
+        in_full: Show long texts and long turns in full.
     """
 
-    def __init__(self, *, whole: bool) -> None:
-        self._whole, self._has_cut = whole, False
+    def __init__(self, *, in_full: bool) -> None:
+        self._in_full, self._is_shortened = in_full, False
         is_terminal = sys.stdout is not None and sys.stdout.isatty()
         columns = shutil.get_terminal_size().columns if is_terminal else MAX_CHARS
         self._width = max(columns - LABEL - 3, LEAST_WIDTH)
@@ -493,34 +507,34 @@ class Screen:
         last = 0
         for section in shown:
             if gaps and section.turn > last + 1:
-                missing, self._has_cut = f"{last + 1}-{section.turn - 1}", True
+                missing, self._is_shortened = f"{last + 1}-{section.turn - 1}", True
                 yield from ("", f"... turns {missing} are left out: --turns {missing} shows them")
             yield from ("", f"{section.title:{LABEL + 2}} {section.facts}".rstrip())
             yield from self._blocks(section.blocks)
             last = section.turn
-        if self._has_cut:
+        if self._is_shortened:
             yield from ("", "This is shortened. --all shows everything, and so does --html FILE.")
 
     def _blocks(self, blocks: Sequence[Block]) -> Iterator[str]:
         """Yield the lines of labelled texts, omitting the middle ones if there are too many."""
-        if not self._whole and len(blocks) > MOST_BLOCKS:
-            half, self._has_cut = MOST_BLOCKS // 2, True
+        if not self._in_full and len(blocks) > MOST_BLOCKS:
+            half, self._is_shortened = MOST_BLOCKS // 2, True
             gap = Block("note", "...", f"[{len(blocks) - MOST_BLOCKS:,} more messages and calls]")
             blocks = [*blocks[:half], gap, *blocks[-half:]]
         for block in blocks:
             label = block.label[:LABEL]
-            for line in self._text(spaced(block.text)):
+            for line in self._text(_normalize_whitespace(block.text)):
                 yield f"  {label:{LABEL}} {line}".rstrip(" ")
                 label = ""
 
     def _text(self, text: str) -> Iterator[str]:
         """Yield a text's wrapped lines, shortened unless full output was requested."""
-        start = text if self._whole else opening(text)
+        start = text if self._in_full else _preview(text)
         for line in start.split("\n"):
             yield from self._wrapped(line)
         if rest := text[len(start) :]:
-            self._has_cut = True
-            yield f"... [{amount(rest)}]"
+            self._is_shortened = True
+            yield f"... [{_hidden_size(rest)}]"
 
     def _wrapped(self, line: str) -> Iterator[str]:
         """Wrap a line to the screen width, at spaces where possible."""

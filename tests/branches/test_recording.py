@@ -46,7 +46,7 @@ def test_a_request_costs_what_is_new_in_it(window, lanes):
 
 
 def test_a_patch_of_another_series_is_refused():
-    with pytest.raises(ValueError, match="refers to text 1"):
+    with pytest.raises(ValueError, match="request 1, which is missing"):
         Patcher().text(2, (1, 0, 50))
 
 

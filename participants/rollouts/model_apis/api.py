@@ -83,14 +83,14 @@ class Generation:
     def only_text(self) -> str:
         """The text, for APIs without tool calls. Raises ValueError if there are tool calls."""
         if self.tool_calls:
-            raise ValueError("this API has no tool calls: answer with a text")
+            raise ValueError("This model API has no tool calls. Use a text as the reply.")
         return self.text
 
     @property
     def tokens(self) -> list[str]:
         """Made-up tokens: the text and the tool calls, split into words."""
-        whole = self.text + "".join(f"{call.name}{call.arguments}" for call in self.tool_calls)
-        return re.findall(r"\S+\s*|\s+", whole) or [""]
+        content = self.text + "".join(f"{call.name}{call.arguments}" for call in self.tool_calls)
+        return re.findall(r"\S+\s*|\s+", content) or [""]
 
     @property
     def ids(self) -> list[int]:
@@ -126,11 +126,12 @@ def is_event(*types: str) -> Callable[[Any], bool]:
 
 
 def has_error(event: Any) -> bool:
+    """Return whether a reply or a stream event reports an error."""
     found = mapping(event)
     return "error" in (found.get("type"), found.get("object")) or bool(found.get("error"))
 
 
-def at_once(reply: Callable[[Generation], Any]) -> Callable[[Generation], Iterable[Any]]:
+def as_single_event(reply: Callable[[Generation], Any]) -> Callable[[Generation], Iterable[Any]]:
     """Return an `events` function that streams the complete reply as a single event."""
     return lambda generation: (reply(generation), DONE)
 

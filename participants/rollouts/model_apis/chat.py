@@ -19,7 +19,7 @@ from quiesce.participants.rollouts.model_apis.content import (
 )
 
 IDS, META, PROMPT = "return_token_ids", "return_meta_info", "return_prompt_token_ids"
-MOST = dict.fromkeys(("logprobs", IDS, META, PROMPT), True)
+ALL_OPTIONS = dict.fromkeys(("logprobs", IDS, META, PROMPT), True)
 BROUGHT = {
     "logprobs": frozenset({"logprobs"}),
     "token_ids": frozenset({IDS}),
@@ -28,13 +28,13 @@ BROUGHT = {
     "meta_info": frozenset({META}),
 }
 # SGLang rejects the other id fields for streams. These make it send the ids in an extra last event.
-OF_SGLEXT = {name: f"return_{name}_in_sglext" for name in ("input_ids", "output_ids")}
-SGLEXT = dict.fromkeys(("logprobs", *OF_SGLEXT.values()), True)
+SGLEXT_OPTIONS = {name: f"return_{name}_in_sglext" for name in ("input_ids", "output_ids")}
+SGLEXT = dict.fromkeys(("logprobs", *SGLEXT_OPTIONS.values()), True)
 MOVED = "provider_specific_fields"  # where LiteLLM puts the fields of a choice that OpenAI lacks
 HINT = (
-    "vLLM gives ids from 0.10.2 on; SGLang gives all logprobs of a stream only with "
-    "--tool-call-parser; llama.cpp none for streams with tools; NeMo Gym's model server needs "
-    "return_token_id_information: true; docs/reference/model-servers.md has more"
+    "vLLM returns ids from 0.10.2 on. SGLang returns all logprobs of a stream only with "
+    "--tool-call-parser. llama.cpp returns none for streams with tools. NeMo Gym's model server "
+    "needs return_token_id_information: true. See docs/reference/model-servers.md"
 )
 
 
@@ -67,8 +67,8 @@ def _folded(pieces: list[dict[str, Any]]) -> dict[str, Any]:
     """Merge the streamed pieces of one choice into a complete choice."""
     deltas = fields.at(pieces, "delta")
     parsed = {name: fields.last(deltas, name) for name in gaps.PARSED}
-    return fields.whole(pieces) | {
-        "message": fields.whole(deltas) | parsed | {"content": fields.text(deltas, "content")},
+    return fields.merged(pieces) | {
+        "message": fields.merged(deltas) | parsed | {"content": fields.text(deltas, "content")},
         "text": fields.text(pieces, "text"),
         "finish_reason": fields.last(pieces, "finish_reason"),
     }
@@ -91,7 +91,7 @@ def strip(reply: Any, names: frozenset[str], first: Any) -> None:
     for choice in choices:
         fields.strip(choice, names, nullable)
         fields.strip(choice.get(MOVED), names, names if _is_vllms(choice.get(MOVED)) else ())
-    if had_tokens and not _has_tokens(reply) and _says_nothing(reply):
+    if had_tokens and not _has_tokens(reply) and _has_only_tokens(reply):
         reply.clear()
 
 
@@ -122,7 +122,7 @@ def _has_tokens(event: Mapping[str, Any]) -> bool:
     return any(places)
 
 
-def _says_nothing(event: Mapping[str, Any]) -> bool:
+def _has_only_tokens(event: Mapping[str, Any]) -> bool:
     """Return whether a stream event is empty apart from its tokens.
 
     While a parser holds text back, servers send such events only to clients that request tokens.
@@ -146,13 +146,13 @@ def fold_messages(events: Sequence[Any]) -> Any:
     reply = fold(events)
     pieces = [piece for choices in fields.at(events, "choices") for piece in mappings(choices)]
     for choice, own in zip(reply["choices"], fields.by_index(pieces), strict=True):
-        choice["message"] |= _of_deltas(fields.at(own, "delta"))
+        choice["message"] |= _merge_deltas(fields.at(own, "delta"))
         if not any(piece.keys() & {"delta", "text"} for piece in own):
             del choice["message"], choice["text"]
     return reply
 
 
-def _of_deltas(deltas: Sequence[Any]) -> dict[str, Any]:
+def _merge_deltas(deltas: Sequence[Any]) -> dict[str, Any]:
     """Merge a chat stream's deltas into the tool calls, reasoning and refusal of a message."""
     calls = []
     for pieces in fields.by_index(mappings(fields.joined(deltas, "tool_calls"))):
@@ -164,6 +164,7 @@ def _of_deltas(deltas: Sequence[Any]) -> dict[str, Any]:
 
 
 def messages(reply: Any) -> list[Message]:
+    """Return a readable message for each choice in the reply."""
     return list(map(message_of_choice, mappings(mapping(reply).get("choices"))))
 
 
@@ -207,11 +208,11 @@ def head(generation: Generation, kind: str) -> dict[str, Any]:
 
 def usage(generation: Generation) -> dict[str, int]:
     """Return the token counts of a scripted reply."""
-    asked, generated = len(generation.prompt_ids), len(generation.ids)
+    prompt, generated = len(generation.prompt_ids), len(generation.ids)
     return {
-        "prompt_tokens": asked,
+        "prompt_tokens": prompt,
         "completion_tokens": generated,
-        "total_tokens": asked + generated,
+        "total_tokens": prompt + generated,
     }
 
 
@@ -248,11 +249,11 @@ API = ModelApi(
     strip=strip,
     reply=reply,
     events=events,
-    asks=(MOST, {"logprobs": True}, {}),
-    stream_asks=(MOST | SGLEXT, SGLEXT, {"logprobs": True}, {}),
+    asks=(ALL_OPTIONS, {"logprobs": True}, {}),
+    stream_asks=(ALL_OPTIONS | SGLEXT, SGLEXT, {"logprobs": True}, {}),
     # Most servers reject `top_logprobs` without `logprobs`, and adding that would hide the error.
     clashes={"top_logprobs": frozenset({"logprobs"})},
-    brought=BROUGHT | {name: frozenset({ask}) for name, ask in OF_SGLEXT.items()},
+    brought=BROUGHT | {name: frozenset({ask}) for name, ask in SGLEXT_OPTIONS.items()},
     hint=HINT,
     finish_reasons=finish_reasons,
 )

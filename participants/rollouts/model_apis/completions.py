@@ -10,7 +10,7 @@ from typing import Any
 from attrs import evolve
 
 from quiesce.participants.rollouts.model_apis import chat
-from quiesce.participants.rollouts.model_apis.api import Generation, at_once
+from quiesce.participants.rollouts.model_apis.api import Generation, as_single_event
 
 
 def reply(generation: Generation) -> dict[str, Any]:
@@ -36,11 +36,11 @@ API = evolve(
     path="/completions",
     prompt="prompt",
     reply=reply,
-    events=at_once(reply),
+    events=as_single_event(reply),
     # Here `logprobs` is the number of most probable tokens, and llama.cpp returns nothing for 0.
-    asks=(chat.MOST | {"logprobs": 1}, {"logprobs": 1}, {}),
+    asks=(chat.ALL_OPTIONS | {"logprobs": 1}, {"logprobs": 1}, {}),
     stream_asks=(),
     # With capture fields, vLLM would omit the echoed prompt, and compute its logprobs.
-    clashes={"echo": frozenset(chat.MOST)},
+    clashes={"echo": frozenset(chat.ALL_OPTIONS)},
     brought=chat.BROUGHT,
 )

@@ -29,7 +29,7 @@ def output(places: Iterable[Any], text: Any) -> Output:
             spans.append(holder.get("weight_versions"))
             experts.append(holder.get("routed_experts"))
         tokens = tokens_of(place.get("logprobs"))
-        meta_ids, meta_logprobs = _of_meta(place.get("meta_info"))
+        meta_ids, meta_logprobs = _meta_tokens(place.get("meta_info"))
         ids += [
             place.get("token_ids"),
             place.get("generation_token_ids"),  # NeMo Gym
@@ -125,7 +125,7 @@ def _version_spans(reported: Any, tokens: int) -> tuple[VersionSpan, ...]:
     return tuple(spans) if covered == tokens else ()
 
 
-def _of_meta(meta: Any) -> tuple[list[Any] | None, list[Any] | None]:
+def _meta_tokens(meta: Any) -> tuple[list[Any] | None, list[Any] | None]:
     """Return the ids and logprobs in SGLang's meta_info, which has [logprob, id, text] triples."""
     triples = mapping(meta).get("output_token_logprobs")
     if not isinstance(triples, list) or not all(map(_is_triple, triples)):
@@ -144,7 +144,7 @@ def _ids(value: Any) -> Sequence[int] | None:
         return value if isinstance(value, array) else None
     if set(map(type, value)) == {int} and min(value) >= 0 and max(value) < MAX_ID:
         return value
-    return _complete(map(_whole, value))
+    return _complete(map(_token_id, value))
 
 
 def _complete(found: Iterable[int | None]) -> list[int] | None:
@@ -157,7 +157,7 @@ def _complete(found: Iterable[int | None]) -> list[int] | None:
     return ids
 
 
-def _whole(value: Any) -> int | None:
+def _token_id(value: Any) -> int | None:
     """Return the value as a token id, or None. Some servers write ids as strings."""
     if isinstance(value, str) and len(value) < 12 and value.isascii() and value.isdigit():
         value = int(value)
@@ -171,9 +171,9 @@ def _id_of(token: Mapping[str, Any]) -> int | None:
     """
     for name in ("token_id", "id"):
         if type(token.get(name)) is int:
-            return _whole(token[name])
+            return _token_id(token[name])
     mark, _, digits = str(token.get("token", "")).partition(":")
-    return _whole(digits) if mark == "token_id" else None
+    return _token_id(digits) if mark == "token_id" else None
 
 
 def _logprobs(value: Any) -> list[float | None] | None:
@@ -182,11 +182,13 @@ def _logprobs(value: Any) -> list[float | None] | None:
         return None
     if set(map(type, value)) == {float}:
         return value
-    numbers = [float(item) if type(item) in (int, float) else _spelled(item) for item in value]
+    numbers = [
+        float(item) if type(item) in (int, float) else _float_in_text(item) for item in value
+    ]
     return numbers if any(number is not None for number in numbers) else None
 
 
-def _spelled(value: Any) -> float | None:
+def _float_in_text(value: Any) -> float | None:
     """Parse a number in a string. Some servers write non-finite ones so, as JSON has none."""
     try:
         return float(value) if isinstance(value, str) else None
@@ -206,7 +208,7 @@ def by_index(pieces: Iterable[dict[str, Any]]) -> list[list[dict[str, Any]]]:
     return [found[number] for number in sorted(found)]
 
 
-def whole(pieces: Sequence[Any]) -> dict[str, Any]:
+def merged(pieces: Sequence[Any]) -> dict[str, Any]:
     """Merge the token fields of a stream's pieces into one object.
 
     Incremental fields are concatenated. For the others, the last non-empty value counts.

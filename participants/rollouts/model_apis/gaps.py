@@ -14,8 +14,8 @@ from quiesce.participants.rollouts.model_apis import fields
 
 PARSED = ("tool_calls", "reasoning_content")  # message fields that a parser fills
 HINT = (
-    "llama.cpp, and LiteLLM in streams, leave out tokens that add no text; do not stream through "
-    "LiteLLM, or put the policy server right before vLLM or SGLang"
+    "llama.cpp, and LiteLLM in streams, leave out tokens that add no text. Do not stream through "
+    "LiteLLM, or put the policy server directly in front of vLLM or SGLang"
 )
 
 
@@ -29,21 +29,21 @@ def has_gaps(reply: Any, headers: Mapping[str, str]) -> bool:
         generated = mapping(top.get("usage")).get("completion_tokens")
     else:
         return False
-    told = sum(_told(choice, streamed) for choice in choices)
+    reported = sum(_reported_tokens(choice, streamed) for choice in choices)
     # A shortfall alone proves no gap, because the tokens of a stop string are cut off with it.
-    return (not generated or told < generated) and any(
+    return (not generated or reported < generated) and any(
         _may_lack(choice, streamed) for choice in choices
     )
 
 
-def _told(choice: Mapping[str, Any], streamed: bool) -> int:
+def _reported_tokens(choice: Mapping[str, Any], streamed: bool) -> int:
     """Count the tokens that a choice accounts for.
 
     llama.cpp's chat streams never include the end-of-text token. That is no gap, so it is counted.
     """
     ended = choice.get("finish_reason") != "length"
-    untold = streamed and ended and not (choice.get("token_ids") or choice.get("text"))
-    return len(fields.tokens_of(choice.get("logprobs"))) + untold
+    unreported = streamed and ended and not (choice.get("token_ids") or choice.get("text"))
+    return len(fields.tokens_of(choice.get("logprobs"))) + unreported
 
 
 def _may_lack(choice: Mapping[str, Any], streamed: bool) -> bool:

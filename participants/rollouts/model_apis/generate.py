@@ -12,15 +12,15 @@ from quiesce.participants.rollouts.model_apis.api import (
     Generation,
     ModelApi,
     Output,
-    at_once,
+    as_single_event,
 )
 from quiesce.participants.rollouts.model_apis.content import (
     Message,
     message_of_choice,
 )
 
-ASK = "return_logprob"
-OF_META = frozenset(
+LOGPROB_OPTION = "return_logprob"
+META_FIELDS = frozenset(
     {
         "output_token_logprobs", "input_token_logprobs", "output_top_logprobs",
         "input_top_logprobs", "output_token_ids_logprobs", "input_token_ids_logprobs",
@@ -57,21 +57,21 @@ def _folded(pieces: list[dict[str, Any]]) -> dict[str, Any]:
     """Merge the stream events of one generation into a complete one."""
     metas = fields.at(pieces, "meta_info")
     count = fields.last(metas, "completion_tokens")
-    tokens = _whole(fields.at(metas, "output_token_logprobs"), count)
+    tokens = _merged(fields.at(metas, "output_token_logprobs"), count)
     return {
-        "text": "".join(_whole(fields.at(pieces, "text"), None)),
-        "output_ids": _whole(fields.at(pieces, "output_ids"), count) or None,
+        "text": "".join(_merged(fields.at(pieces, "text"), None)),
+        "output_ids": _merged(fields.at(pieces, "output_ids"), count) or None,
         "prompt_token_ids": fields.last(pieces, "prompt_token_ids"),
         "meta_info": {**mapping(metas[-1]), "output_token_logprobs": tokens or None},
     }
 
 
-def _whole(said: list[Any], count: int | None) -> list[Any]:
+def _merged(values: list[Any], count: int | None) -> list[Any]:
     """Merge one field's values, after detecting whether they are cumulative or incremental.
 
     That differs by field and by SGLang release. `count` is the final number of items, if known.
     """
-    parts = list(filter(None, said))
+    parts = list(filter(None, values))
     grows = (
         parts
         and sum(map(len, parts)) != count
@@ -88,6 +88,7 @@ def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
 
 
 def messages(reply: Any) -> list[Message]:
+    """Return a readable message for each generation, or [] for another API's reply."""
     answers = mappings(reply if isinstance(reply, list) else [reply])
     are_ours = all(answer.keys() & {"text", "output_ids"} for answer in answers)
     return list(map(message_of_choice, answers)) if are_ours else []
@@ -120,9 +121,9 @@ API = ModelApi(
     messages=messages,
     strip=strip,
     reply=reply,
-    events=at_once(reply),
+    events=as_single_event(reply),
     finish_reasons=finish_reasons,
-    asks=({ASK: True}, {}),
-    brought=dict.fromkeys(OF_META, frozenset({ASK})),
+    asks=({LOGPROB_OPTION: True}, {}),
+    brought=dict.fromkeys(META_FIELDS, frozenset({LOGPROB_OPTION})),
     hint="is it an SGLang server?",
 )

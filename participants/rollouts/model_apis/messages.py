@@ -49,7 +49,7 @@ def fold(events: Sequence[Any]) -> Any:
     places = [*events, *fields.at(events, "message"), *fields.at(events, "delta")]
     blocks = fields.by_index(mappings([*events]))
     content, reason = list(map(_block, blocks)), fields.last(places, "stop_reason")
-    return fields.whole(places) | {"content": content, "stop_reason": reason}
+    return fields.merged(places) | {"content": content, "stop_reason": reason}
 
 
 def _block(pieces: list[dict[str, Any]]) -> dict[str, Any]:
@@ -161,7 +161,7 @@ API = ModelApi(
     events=events,
     finish_reasons=finish_reasons,
     hides_aborts=True,  # SGLang reports an abort as "end_turn"
-    asks=(chat.MOST, {}),
+    asks=(chat.ALL_OPTIONS, {}),
     brought=chat.BROUGHT,
     hint="few servers give token ids in this API: use one that does, or, if the agent can, have it "
     "call /v1/chat/completions or /v1/responses of the same model",

@@ -30,6 +30,16 @@ from quiesce.participants.rollouts.model_apis.content import (
 )
 from quiesce.participants.rollouts.reply import Reply
 
+_CALLS_TOOLS = re.compile(
+    rb'"tool_calls"\s*:\s*\[\s*\{|"type"\s*:\s*"(tool_use|(function|custom_tool|local_shell)_call)"'
+)
+_ID = re.compile(rb'"(?:call_)?id"\s*:\s*"([^"\\]+)"')
+_TEXT = re.compile(
+    rb'"(?:text|content|thinking|reasoning|reasoning_content|arguments|partial_json)"'
+    rb'\s*:\s*("(?:[^"\\]++|\\.)*+")'
+)
+
+
 # The order in which a response's API is guessed. SGLang's is the least distinctive.
 _BY_SHAPE = chat.API, responses.API, messages.API, tgi.API, generate.API
 USAGE, USAGE_BYTES = b'"usage":', 2000
@@ -90,8 +100,8 @@ def stop_of(reply: Any) -> str | None:
     """Return why the model stopped, in the API's own terms."""
     top = next(iter(_answers(reply)), {})
     places = (*mappings(top.get("choices"))[:1], top.get("meta_info"), top.get("details"))
-    cut_short = mapping(top.get("incomplete_details")).get("reason")
-    reason = fields.last(places, "finish_reason") or top.get("stop_reason") or cut_short
+    incomplete = mapping(top.get("incomplete_details")).get("reason")
+    reason = fields.last(places, "finish_reason") or top.get("stop_reason") or incomplete
     reason = mapping(reason).get("type", reason)
     return reason if isinstance(reason, str) else None
 
@@ -108,15 +118,15 @@ def tokens_in(body: bytes) -> Tokens:
     if at >= 0 and b"message_start" not in body[:64]:  # Anthropic streams split the usage in two
         rest = body[at + len(USAGE) : at + USAGE_BYTES].decode(errors="replace").lstrip()
         with contextlib.suppress(ValueError, RecursionError):
-            counted = _counted(json.JSONDecoder().raw_decode(rest)[0])
+            counted = _usage_tokens(json.JSONDecoder().raw_decode(rest)[0])
             if None not in counted.values():
                 return counted
-    return total(map(_of_answer, _answers(parsed(body)) or [{}]))
+    return total(map(_answer_tokens, _answers(parsed(body)) or [{}]))
 
 
-def _of_answer(answer: Mapping[str, Any]) -> Tokens:
+def _answer_tokens(answer: Mapping[str, Any]) -> Tokens:
     """Return one response object's token counts, from its usage or else its token ids."""
-    counted = _counted(answer.get("usage") or answer.get("meta_info") or answer.get("details"))
+    counted = _usage_tokens(answer.get("usage") or answer.get("meta_info") or answer.get("details"))
     api = next((api for api in _BY_SHAPE if api.reply_key in answer), generate.API)
     with contextlib.suppress(TypeError):
         if outputs := api.outputs(answer):
@@ -127,7 +137,7 @@ def _of_answer(answer: Mapping[str, Any]) -> Tokens:
     return counted
 
 
-def _counted(usage: Any) -> Tokens:
+def _usage_tokens(usage: Any) -> Tokens:
     """Read the prompt and generated token counts from any model API's usage object."""
     counts = {name: n for name, n in mapping(usage).items() if type(n) is int and 0 <= n < 1 << 40}
     prompt = [counts[name] for name in _PROMPT if name in counts]
@@ -141,7 +151,8 @@ def total(counts: Iterable[Tokens]) -> Tokens:
     """Add up token counts. A total is None if any term is, as a partial sum would mislead."""
     each = list(counts)
     return Tokens(
-        prompt=_sum(one["prompt"] for one in each), generated=_sum(one["generated"] for one in each)
+        prompt=_sum(tokens["prompt"] for tokens in each),
+        generated=_sum(tokens["generated"] for tokens in each),
     )
 
 
@@ -151,20 +162,8 @@ def _sum(counts: Iterable[int | None]) -> int | None:
     return None if None in each else sum(filter(None, each))
 
 
-# --------------------------------------------------------------------------------------------------
-# Extracts tool calls, ids, text and usage from a reply of any API, streamed or not. No I/O.
-#
+# -- searching a reply of any API, streamed or not -----------------------------------------------
 # The patterns cannot match inside generated text, because JSON escapes its quotes.
-
-
-_CALLS_TOOLS = re.compile(
-    rb'"tool_calls"\s*:\s*\[\s*\{|"type"\s*:\s*"(tool_use|(function|custom_tool|local_shell)_call)"'
-)
-_ID = re.compile(rb'"(?:call_)?id"\s*:\s*"([^"\\]+)"')
-_TEXT = re.compile(
-    rb'"(?:text|content|thinking|reasoning|reasoning_content|arguments|partial_json)"'
-    rb'\s*:\s*("(?:[^"\\]++|\\.)*+")'
-)
 
 
 def calls_tools(reply: Reply) -> bool:

@@ -15,7 +15,7 @@ from quiesce.participants.rollouts.model_apis import api_of
 
 # The request fields that the model sees in addition to the items.
 HEAD = ("system", "instructions", "previous_response_id")
-_OF_THE_MODEL = ("function_call", "custom_tool_call", "local_shell_call", "reasoning")
+_MODEL_ITEM_TYPES = ("function_call", "custom_tool_call", "local_shell_call", "reasoning")
 
 
 @frozen
@@ -69,24 +69,24 @@ class Request:
 
         It covers the path, the tool names and the model's replies, but not the tools' output.
         """
-        said = [_said(mapping(item)) for item in self.items]
-        return digest([self.path, self.tools, self.body.get("previous_response_id"), said])
+        keys = [_model_item_key(mapping(item)) for item in self.items]
+        return digest([self.path, self.tools, self.body.get("previous_response_id"), keys])
 
     @property
     def last_ids(self) -> set[str]:
         """The ids that identify the last reply in its history: its tool calls' ids, or its own."""
-        said = (_said(mapping(item)) for item in reversed(self.items))
-        last = next(filter(None, said), None) or self.body.get("previous_response_id")
-        return {one for one in (last if isinstance(last, list) else [last]) if isinstance(one, str)}
+        keys = (_model_item_key(mapping(item)) for item in reversed(self.items))
+        last = next(filter(None, keys), None) or self.body.get("previous_response_id")
+        return {key for key in (last if isinstance(last, list) else [last]) if isinstance(key, str)}
 
     def turns_after(self, count: int) -> int:
         """Count the model's replies among the items after the first `count`."""
-        ours = (_is_of_the_model(mapping(item)) for item in self.items[count:])
+        ours = (_is_model_item(mapping(item)) for item in self.items[count:])
         return sum(is_ours for is_ours, _ in groupby(ours))
 
     def continues_from(self, count: int) -> bool:
         """Return whether the first `count` items are followed by a model reply, or by nothing."""
-        return all(_is_of_the_model(mapping(item)) for item in self.items[count : count + 1])
+        return all(_is_model_item(mapping(item)) for item in self.items[count : count + 1])
 
     def with_history(self, head: Mapping[str, Any], items: Sequence[Any]) -> Request:
         """Return a copy with these system fields (`head`) and messages (`items`)."""
@@ -147,8 +147,8 @@ def adds_an_instruction(items: Sequence[Any]) -> bool:
 
     Text that it also added after the previous turn does not count.
     """
-    groups = [list(group) for _, group in groupby(map(mapping, items), _is_of_the_model)]
-    turns = [_instructions(group) for group in groups[1:] if not _is_of_the_model(group[0])]
+    groups = [list(group) for _, group in groupby(map(mapping, items), _is_model_item)]
+    turns = [_instructions(group) for group in groups[1:] if not _is_model_item(group[0])]
     return bool(turns and turns[-1]) and turns[-1:] != turns[-2:-1]
 
 
@@ -169,14 +169,14 @@ def _is_a_result(part: Mapping[str, Any]) -> bool:
     return part.get("role") == "tool" or str(part.get("type")).endswith(("_result", "_output"))
 
 
-def _is_of_the_model(item: Mapping[str, Any]) -> bool:
+def _is_model_item(item: Mapping[str, Any]) -> bool:
     """Return whether the model wrote this item: a message, a tool call or reasoning."""
-    return item.get("role") == "assistant" or item.get("type") in _OF_THE_MODEL
+    return item.get("role") == "assistant" or item.get("type") in _MODEL_ITEM_TYPES
 
 
-def _said(item: Mapping[str, Any]) -> Any:
+def _model_item_key(item: Mapping[str, Any]) -> Any:
     """Return what identifies an item of the model (ids, or else content), or None for others."""
-    if not _is_of_the_model(item):
+    if not _is_model_item(item):
         return None
     calls = (*mappings(item.get("tool_calls")), *mappings(item.get("content")))
     ids = [call["id"] for call in calls if "id" in call]

@@ -41,7 +41,7 @@ def outputs(reply: Any) -> list[Output]:
     """Return one generation for each of NeMo Gym's items, or else one for the whole reply."""
     top = mapping(reply)
     items = mappings(top.get("output"))
-    places = (top, {"logprobs": fields.whole(_parts(items))["logprobs"]})
+    places = (top, {"logprobs": fields.merged(_parts(items))["logprobs"]})
     said = items or top.get("token_ids") is not None
     return fields.trained_outputs(items) or ([fields.output(places, items)] if said else [])
 
@@ -60,7 +60,7 @@ def fold(events: Sequence[Any]) -> Any:
     deltas = [*filter(is_event("response.output_text.delta"), events)]
     ids = fields.joined(events, "token_ids")
     response = mapping(mapping(final).get("response"))
-    reply: dict[str, Any] = {**fields.whole(deltas), "token_ids": ids, **response}
+    reply: dict[str, Any] = {**fields.merged(deltas), "token_ids": ids, **response}
     if deltas and not reply.get("output"):
         reply["output"] = [{"content": fields.text(deltas, "delta")}]
     return reply

@@ -30,21 +30,25 @@ def response_to(
     """
     if isinstance(action, Mapping):
         return httpx.Response(200, json=dict(action))
-    reply_format = api_of(path, request)
-    if reply_format is UNKNOWN:
-        raise ValueError(f"{path}: texts are for {PATHS}; give a whole reply, a dict, here")
+    api = api_of(path, request)
+    if api is UNKNOWN:
+        raise ValueError(
+            f"Cannot build a reply for {path}, only for {PATHS}. Pass the complete reply as a dict."
+        )
     calls = [action] if isinstance(action, ToolCall) else [] if isinstance(action, str) else action
     text = action if isinstance(action, str) else ""
     generation = Generation(number, str(request.get("model", "")), text, calls)
-    streams = reply_format.streams(request)
-    said = list(reply_format.events(generation)) if streams else [reply_format.reply(generation)]
+    streams = api.streams(request)
+    pieces = list(api.events(generation)) if streams else [api.reply(generation)]
     if not tokens:
-        for piece in reversed(said):
-            reply_format.strip(piece, frozenset(reply_format.brought), said[0])
-        whole = reply_format.fold(said) if streams else said[0]
-        if any(output.ids for output in reply_format.outputs(whole)):
-            raise ValueError(f"{path} answers in token ids: give a whole reply, a dict, with yours")
+        for piece in reversed(pieces):
+            api.strip(piece, frozenset(api.brought), pieces[0])
+        complete = api.fold(pieces) if streams else pieces[0]
+        if any(output.ids for output in api.outputs(complete)):
+            raise ValueError(
+                f"{path} answers in token ids. Pass the complete reply as a dict, with your ids."
+            )
     if not streams:
-        return httpx.Response(200, json=said[0])
-    body = b"".join(map(event_of, filter(None, said)))
+        return httpx.Response(200, json=pieces[0])
+    body = b"".join(map(event_of, filter(None, pieces)))
     return httpx.Response(200, headers={"content-type": "text/event-stream"}, content=body)

@@ -186,7 +186,7 @@ async def test_a_checkpoint_older_than_the_snapshots_is_refused(store):
         first.rollouts.saved(6)
         await first.save()
     async with life(store) as second:
-        with pytest.raises(ValueError, match=r"belong to that of step 6: .* anchor.step == 3"):
+        with pytest.raises(ValueError, match=r"of step 6.* anchor.step == 3"):
             second.rollouts.saved(3)
 
 

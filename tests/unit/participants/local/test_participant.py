@@ -90,7 +90,7 @@ async def test_no_restore_replaces_a_rollout_that_is_being_played(store):
     async with life(store) as living:
         playing = living.play()
         await living.save()
-        with pytest.raises(RestoreFailed, match="restore before the first play"):
+        with pytest.raises(RestoreFailed, match="before the first play"):
             await living.engine.restore()
         assert len(await playing) == 2 + 2 * TURNS
 

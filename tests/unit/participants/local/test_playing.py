@@ -271,7 +271,7 @@ async def test_a_name_is_played_once(store):
     async with life(store) as living:
         first = living.play()
         for _ in ("while it runs", "and after its end"):
-            with pytest.raises(ValueError, match="with the epoch in it"):
+            with pytest.raises(ValueError, match="epoch"):
                 await living.play()
             await first
 

@@ -299,7 +299,7 @@ async def test_two_rollouts_cannot_share_a_session(store):
 
     async with life(store) as living:
         living.play(loop)
-        with pytest.raises(ValueError, match=r"g/0 and g/1 use the same Dice: .*session="):
+        with pytest.raises(ValueError, match=r"g/0 and g/1 use the same Dice.*session="):
             await living.play(loop, member=1)
 
 

@@ -155,7 +155,7 @@ async def test_only_calls_that_returned_a_reply_are_listed(store):
 
     async with life(store) as living:
         playing = living.play(loop)
-        with pytest.raises(ValueError, match="no finished rollout"):
+        with pytest.raises(ValueError, match="has not finished"):
             labels(living)
         await playing
     assert labels(living) == ((0,), (0,))

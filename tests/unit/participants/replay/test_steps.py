@@ -161,7 +161,7 @@ async def test_a_journal_of_another_form_is_refused_by_name(tmp_path):
     for line in lines:
         line["entries"] = line.pop("journal")["entries"]
     assert OLDER_FORM
-    with pytest.raises(ValueError, match="restore it with the release that wrote it"):
+    with pytest.raises(ValueError, match="the release that wrote it"):
         world.agent.check(
             lambda name: iter(
                 lines

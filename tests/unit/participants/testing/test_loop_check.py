@@ -195,8 +195,8 @@ def test_steps_count_as_effects():
     ("model", "path", "said"),
     [
         (["one"], "chat/completions", "model call 2: the script has 1 answers"),
-        (["one"], "embeddings", "/v1/embeddings: texts are for /chat/completions, "),
-        ([ToolCall("add")], "completions", "this API has no tool calls: answer with a text"),
+        (["one"], "embeddings", "/v1/embeddings, only for /chat/completions, "),
+        ([ToolCall("add")], "completions", "no tool calls"),
         ([httpx.Response(400)], "chat/completions", "HTTPStatusError: Client error '400"),
     ],
 )

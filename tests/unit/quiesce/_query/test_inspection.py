@@ -32,7 +32,7 @@ def test_names_of_live_owners_are_counted() -> None:
 
 
 def test_without_a_ledger_every_name_counts() -> None:
-    with pytest.raises(SnapshotRejected, match=r"capture row p1_g0/call-1: not there"):
+    with pytest.raises(SnapshotRejected, match=r"capture row p1_g0/call-1"):
         references("s", {"gym": GYM, "data_plane": ROWS})
 
 

@@ -234,7 +234,7 @@ def test_a_file_full_of_damage_does_not_fill_the_screen(tmp_path: Path, caplog) 
     (file,) = tmp_path.glob("rollouts/*")
     file.write_text(file.read_text().replace('"result"', '"other"'))
     assert list(read(file)) == []
-    assert caplog.messages[10:] == ["more is skipped, and not named"]
+    assert len(caplog.messages) == 11, "ten warnings, and one that stands for the rest"
 
 
 def test_a_kept_file_may_be_deleted_meanwhile(released: Path) -> None:

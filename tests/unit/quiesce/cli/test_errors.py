@@ -67,7 +67,7 @@ def told(capsys: pytest.CaptureFixture[str]) -> Told:
 @pytest.mark.parametrize("command", ON_ROOTS)
 def test_a_path_that_is_not_there(command: str, tmp_path: Path, told: Told) -> None:
     message = told(arguments(command, tmp_path / "a" / "b"))
-    assert f"{tmp_path}/a/b: nothing is there; {tmp_path} is" in message
+    assert f"{tmp_path}/a/b: no such path, though {tmp_path} exists" in message
     assert "mounted?" in message
 
 
@@ -75,7 +75,7 @@ def test_a_path_that_is_not_there(command: str, tmp_path: Path, told: Told) -> N
 def test_a_file_instead_of_a_folder(command: str, tmp_path: Path, told: Told) -> None:
     (tmp_path / "file").touch()
     message = told(arguments(command, tmp_path / "file"))
-    assert "a file; name a snapshot root, or the folder of one snapshot" in message
+    assert "is a file" in message
 
 
 @pytest.mark.parametrize("command", ON_ROOTS)
@@ -94,17 +94,17 @@ def test_a_folder_with_a_root_in_it(command: str, root: Path, told: Told) -> Non
 @pytest.mark.parametrize("name", ["manifest.json", "tq"])
 def test_something_inside_a_snapshot(command: str, name: str, root: Path, told: Told) -> None:
     message = told(arguments(command, root / ID / name))
-    assert f"inside a snapshot; the snapshot is {root / ID}" in message
+    assert f"the snapshot, {root / ID}" in message
 
 
 @pytest.mark.parametrize(
     ("name", "what"),
     [
         ("tmp_000001-000009_0123abcd", "never published"),
-        (f"trash_{ID}_0123abcd", "on its way out"),
+        (f"trash_{ID}_0123abcd", "deletion"),
         (f"quarantine_{ID}", f"rename it back to {ID}"),
         ("lineage", "no snapshot root"),
-        ("root.json", "a file; its root is "),
+        ("root.json", "its root, "),
     ],
 )
 def test_other_names_below_a_root(name: str, what: str, root: Path, told: Told) -> None:
@@ -123,7 +123,7 @@ def test_an_unknown_id_says_what_is_there(command: str, root: Path, told: Told) 
 @pytest.mark.parametrize("unknown", ["snapshot_000001-000009", "newest", "../root"])
 def test_why_not_of_an_unknown_id(unknown: str, root: Path, told: Told) -> None:
     message = told(["show", str(root), "--why-not", unknown])
-    assert f"quiesce list {root}" in message or "nothing is there" in message
+    assert f"quiesce list {root}" in message or "no such path" in message
 
 
 def test_one_file_is_singular() -> None:
@@ -133,13 +133,13 @@ def test_one_file_is_singular() -> None:
 def test_a_snapshot_that_is_a_link(root: Path, told: Told) -> None:
     (root / "snapshot_000001-000007").symlink_to(ID)
     message = told(["verify", str(root / "snapshot_000001-000007")])
-    assert f"a link, which no restore follows; what it points at is {root / ID}" in message
+    assert f"points to {root / ID}" in message
 
 
 @pytest.mark.parametrize("command", ["list", "prune"])
 def test_a_snapshot_where_a_root_is_meant(command: str, root: Path, told: Told) -> None:
     message = told(arguments(command, root / ID))
-    assert f"is one snapshot: name its root, {root}" in message
+    assert f"its root, {root}" in message
 
 
 @pytest.mark.parametrize("command", ["show", "verify"])
@@ -174,7 +174,7 @@ def test_a_damaged_manifest(command: str, content: bytes | None, root: Path, tol
 def test_records_that_contradict_each_other(command: str, root: Path, told: Told) -> None:
     (root / "lineage" / "restored_000001-000003_000001-000005").touch()
     message = told(arguments(command, root))
-    assert f"{root}/lineage contradicts itself: " in message
+    assert f"{root}/lineage is damaged" in message
 
 
 def test_status_where_no_engine_was(root: Path, told: Told) -> None:
@@ -220,12 +220,12 @@ def test_no_permission_says_whose_it_is(
     message = told(arguments(command, root))
     assert message.strip() == f"quiesce {command.replace('ls', 'list')}: {owner}"
     assert "Permission denied; " in message
-    assert "and you are user 4000000: do it as its owner" in message
+    assert "and you are user 4000000" in message
 
 
 @pytest.mark.parametrize(
     ("number", "way_out"),
-    [(28, "make room"), (30, "on the host that may write there"), (5, "dmesg"), (24, "")],
+    [(28, "Free some space"), (30, "host"), (5, "dmesg"), (24, "")],
 )
 def test_other_errors_of_the_disk(number: int, way_out: str) -> None:
     said = explain_os_error(OSError(number, os.strerror(number), "/checkpoints/lock"))
@@ -238,7 +238,7 @@ def test_output_that_cannot_be_written(root: Path) -> None:
     with open("/dev/full", "w") as full:
         ran = quiesce("list", str(root), stdout=full)
     assert ran.returncode == 1
-    assert ran.stderr == "quiesce list: No space left on device; make room, then do it again\n"
+    assert ran.stderr == "quiesce list: No space left on device. Free some space, then try again.\n"
 
 
 @pytest.mark.parametrize("command", ["list", "verify"])

@@ -158,7 +158,7 @@ def test_what_is_unusual_is_pointed_out(show: Show) -> None:
     said = show(evolve(history, journal=evolve(history.journal, forks=(Fork("p1", 3, 0, ""),))))
     expected = (
         *("of p1 after 3 turns", "stopped by length", "A new conversation.", "2 of 2"),
-        *("It goes on from turn 1.", "It left p1 after this turn."),
+        *("It continues turn 1.", "It branched from p1 after this turn."),
         *("it leaves out 3 messages of turn 3", "The fork was given this reply"),
         *("failed, status 503", "still open"),
     )
