@@ -30,7 +30,7 @@ ROWS = (
     Safeguard(f"{CONTROLLER}/training_rows.py", "start + position", "position",
               "T2: positions are those of the whole row",
               f"{OF_SEQUENCES}::test_ids_mask_logprobs_and_versions_line_up"),
-    Safeguard("participants/rollouts/journal.py", " if one.turns <= committed", "",
+    Safeguard("participants/rollouts/journal.py", " if resumption.turns <= committed", "",
               "T3: a fork has only what happened before its turn",
               "tests/samples/test_resumptions.py"
               "::test_a_fork_has_only_what_happened_before_its_turn"),

@@ -33,7 +33,7 @@ ROWS = (
     Safeguard("storage/bucket/requests.py", "redacted_url(place) if", "place if",
               "W29: errors name a bucket without the secret of its URL",
               f"{OF_SECRETS}::test_the_url_of_a_bucket_is_told_without_its_secret"),
-    Safeguard("quiesce/_query/locations.py", "redacted_url(str(given))", "given",
+    Safeguard("quiesce/_query/locations.py", "redacted_url(str(argument))", "argument",
               "W29: a command quotes no secret of a URL",
               f"{OF_SECRETS}::test_the_url_of_a_bucket_is_told_without_its_secret"),
     Safeguard("quiesce/demo/spec.py", "opener=partial(os.open, mode=0o600)", "opener=None",
