@@ -217,7 +217,7 @@ async def test_what_would_wait_for_the_block_is_refused_inside_it(what: str) -> 
 async def test_a_pause_does_not_end_a_save_that_stays_paused() -> None:
     world = World()
     await world.engine.save(then="stay_paused")
-    with pytest.raises(ValueError, match=r"call let_go\(\) first"):
+    with pytest.raises(ValueError, match=r"let_go\(\) first"):
         await pausing(world, 1)
     assert held(world) == [True] * 3
 

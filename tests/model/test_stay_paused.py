@@ -56,7 +56,7 @@ async def test_attempts_are_skipped_and_a_restore_is_refused_meanwhile() -> None
     skipped = await world.engine.save()
     assert isinstance(skipped, Skipped)
     assert skipped.reason is SkipReason.STAYING_PAUSED
-    with pytest.raises(ValueError, match=r"call let_go\(\) first"):
+    with pytest.raises(ValueError, match=r"let_go\(\) first"):
         await world.engine.restore()
     assert held(world) == [True] * 3
 

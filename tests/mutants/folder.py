@@ -99,7 +99,7 @@ ROWS = (
               "os.open(secrets.token_hex(8), _NEW,",
               "F8.3: a dead process leaves no segment behind",
               f"{OF_LOG}::test_a_process_that_dies_leaves_nothing_of_what_it_wrote_ahead"),
-    Safeguard(PART, "evolve(written, path=path)", "self._digested(path, self.path / name)",
+    Safeguard(PART, "evolve(written, path=path)", "self._hash_and_fsync(path, self.path / name)",
               "F8.4: a damaged segment never gets a fresh digest",
               f"{OF_RESTORING}::test_a_save_does_not_hide_damage_to_a_shared_segment"),
     Safeguard(ROOT, "self._undeleted.add(trash)", "pass",

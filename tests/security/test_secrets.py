@@ -392,7 +392,9 @@ def fields_like_secrets() -> Iterator[tuple[str, Any]]:
 def test_nobody_who_prints_an_object_prints_its_secrets():
     """A new field that is named like a secret is left out of its repr, or is listed above."""
     fields = dict(fields_like_secrets())
-    assert {"settings.Settings.token", "spec.Spec.run_token", "client.GymServer.url"} <= set(fields)
+    assert {"wrapping.NemoSettings.token", "spec.Spec.run_token", "client.GymServer.url"} <= set(
+        fields
+    )
     for name, field in fields.items():
         shown = field.repr(f"http://me:{SECRET}@host") if callable(field.repr) else ""
         assert field.repr is not True, f"{name} is in the repr of its class"

@@ -145,7 +145,7 @@ def test_serve_speaks_https_and_asks_for_certificates(tmp_path, ca, environment)
         environment(cert, ca)
         assert asyncio.run(ask(f"https://127.0.0.1:{port}")) == "done"
         environment(None, ca)
-        with pytest.raises(httpx.TransportError, match=f"ask for a certificate, .* see {tls.CERT}"):
+        with pytest.raises(httpx.TransportError, match=f"client certificate.* {tls.CERT}"):
             asyncio.run(ask(f"https://127.0.0.1:{port}"))
 
 
@@ -261,5 +261,5 @@ async def test_a_renewed_certificate_is_taken_without_a_new_start(
         assert caplog.messages == []
         os.truncate(cert, 100)  # somebody writes the next one
         assert await ask(f"https://{address}") == "done"
-        assert all(cert in message and "is used" in message for message in caplog.messages)
+        assert all(cert in message and "stay in use" in message for message in caplog.messages)
         assert len(caplog.messages) == 2  # the server's, and ours

@@ -24,7 +24,7 @@ BUGS = {
         (CodecAdapter.try_import, "rollout_id, state)\n", "rollout_id, state[:-1])\n")
     ],
     "wrong row: policy_version": [(Updates.current, "else self.version", "else 0")],
-    "start-over": [(RecoverySteps.recall, "outlook = self._outlook", "return FAILED")],
+    "start-over": [(RecoverySteps.recall, "health = self._health", "return FAILED")],
     "a snapshot silently lacks a rollout": [
         (restoring._entry_after_restore, "part is None", "True")
     ],

@@ -280,7 +280,7 @@ async def test_a_file_that_was_promised_must_be_there(start: Start) -> None:
     draft.note((entry,))
     with pytest.raises(ValueError, match="two different files"):
         draft.note((FileEntry(entry.path, 2, "00"),))
-    with pytest.raises(OSError, match="on disk: missing; entered: 1 bytes"):
+    with pytest.raises(OSError, match="on disk: missing; registered: 1 bytes"):
         await store.seal(draft, {})
 
 

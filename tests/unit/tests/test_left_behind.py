@@ -22,9 +22,9 @@ def main(arguments):
 FORKS = """
 import signal, sys
 from pathlib import Path
-from quiesce.demo.processes import Group
+from quiesce.demo.processes import ProcessGroup
 
-group = Group(Path("logs"))
+group = ProcessGroup(Path("logs"))
 forkserver = group.start_forkserver("sleeper", (), env={}, python=sys.executable)
 group.fork("one", forkserver, env={})
 signal.pause()

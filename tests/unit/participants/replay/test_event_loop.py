@@ -29,7 +29,7 @@ def run(main: Coroutine[Any, Any, Any]) -> Any:
 class Opened:
     """A gate that is open."""
 
-    still = False
+    drained = False
 
 
 def scheduler() -> Scheduler:

@@ -15,7 +15,6 @@ from quiesce.participants.testing.memory import MemoryParticipant
 from quiesce.storage.disk import durable
 
 LOGGED = "was deleted from outside, so this restore went back to"
-SAID = "was saved last, and somebody deleted it"
 
 
 def lived(root: Path, *, saves: int = 0, to: str | None = None) -> list[str]:

@@ -221,7 +221,7 @@ def test_what_is_left_in_the_trash_is_not_called_freed(
     monkeypatch.setattr(tree, "remove_tree", stuck)
     assert prune(root, "--keep", "2") == 1
     told = capsys.readouterr()
-    assert "the next start sweeps" in told.err
+    assert "next start deletes" in told.err
     assert "freed 0 B" in told.out
 
 

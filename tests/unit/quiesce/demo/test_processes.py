@@ -33,9 +33,9 @@ def test_no_port_is_given_to_two_that_do_not_listen_yet() -> None:
 OWNER = """
 import sys, time
 from pathlib import Path
-from quiesce.demo.processes import Group, end_once
-end_once()
-group = Group(Path(sys.argv[1]))
+from quiesce.demo.processes import ProcessGroup, raise_on_first_signal
+raise_on_first_signal()
+group = ProcessGroup(Path(sys.argv[1]))
 try:
     for name in "abc":
         group.start(name, "http.server", "0", env={})

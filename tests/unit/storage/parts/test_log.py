@@ -204,5 +204,5 @@ def test_a_segment_that_is_given_up_is_not_closed_under_a_write(
     writing.add("r1", 1, b"x" * (1 << 20))
     assert open_then == [True]
     assert not Path(f"/proc/self/fd/{fd}").exists()
-    with pytest.raises(OSError, match="given up"):
+    with pytest.raises(OSError, match="cancelled"):
         writing.add("r2", 1, b"x")

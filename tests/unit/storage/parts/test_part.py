@@ -86,7 +86,7 @@ def test_a_link_in_the_place_of_a_part_is_refused(root: Path, tmp_path: Path) ->
         PartFolder(root, DRAFT, PART).open()
     (root / SNAPSHOT).symlink_to(outside)
     (outside / "x.json").write_text("1")
-    entry = PartFolder(root, DRAFT, PART)._digested(f"{PART}/x.json", outside / "x.json")
+    entry = PartFolder(root, DRAFT, PART)._hash_and_fsync(f"{PART}/x.json", outside / "x.json")
     with pytest.raises(SnapshotRejected, match="open directory"):
         SavedFolder(root, SNAPSHOT, PART, [entry]).document("x")
 
@@ -219,7 +219,7 @@ def test_a_part_is_not_finished_after_an_fsync_that_failed_meanwhile(
     """F1.4: its files are closed while others are written, and opened again at the end."""
     monkeypatch.setattr(part_module, "MAX_OPEN", 2)
     monkeypatch.setattr(part_module, "BUFFER_BYTES", 1)
-    with pytest.raises(OSError, match="given up"), PartFolder(root, DRAFT, PART) as part:
+    with pytest.raises(OSError, match="cancelled"), PartFolder(root, DRAFT, PART) as part:
         part.document("a", 1)
         part.document("b", 1)
         with monkeypatch.context() as patch:

@@ -87,7 +87,7 @@ async def test_going_back_where_a_replay_diverges_gives_a_warning(root, caplog):
     await saved_at(root, sandbox := DictSandbox(), 2)
     async with World(root, sandbox) as world:
         assert (await world.run(go_back=True)).turns == 5
-    assert caplog.text.count('if_diverged="go_back" does nothing for programs') == 1
+    assert caplog.text.count('if_diverged="go_back" is not supported for programs') == 1
 
 
 async def test_a_sandbox_that_cannot_be_replayed_gives_a_warning_at_once(root, caplog, monkeypatch):
