@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-# These start processes or sandboxes, or play whole jobs. Their tests get the marker `integration`,
-# except for those marked `smoke`.
+# These start processes or sandboxes, play whole jobs, or search many orders of events. Their tests
+# get the marker `integration`, except for those marked `smoke`.
 INTEGRATION = (
     "tests/branches/",
     "tests/conformance/test_gym_http.py",
@@ -30,6 +30,11 @@ INTEGRATION = (
     "tests/jobs/test_kills.py",
     "tests/jobs/test_run.py",
     "tests/jobs/test_scripts.py",
+    "tests/model/test_controller_machine.py",
+    "tests/model/test_engine_machine.py",
+    "tests/model/test_going_back_machine.py",
+    "tests/model/test_mutants.py",
+    "tests/model/test_planted.py",
     "tests/model/test_watchdog.py",
     "tests/recovery/",
     "tests/released/test_coding_agents.py",
@@ -37,11 +42,14 @@ INTEGRATION = (
     "tests/samples/",
     "tests/security/test_sandboxes.py",
     "tests/simulation/",
+    "tests/unit/participants/gym/servers/program/test_history_guard.py",
+    "tests/unit/participants/gym/servers/program/test_restoring.py",
     "tests/unit/participants/local/test_kills.py",
     "tests/unit/participants/sandbox/",
     "tests/unit/participants/testing/test_program_check.py",
     "tests/unit/quiesce/demo/test_processes.py",
     "tests/unit/quiesce/demo/test_programs.py",
+    "tests/unit/tests/test_left_behind.py",
 )
 TMPFS, TMPFS_NEEDED_BYTES = Path("/dev/shm"), 4 * 2**30
 

@@ -62,7 +62,6 @@ def folder(tmp_path, model):
     return Folder(tmp_path, model)
 
 
-@pytest.mark.smoke
 def test_a_run_writes_results_and_a_summary_and_can_be_read_and_forked(folder, model):
     model.gives_tokens = False
     folder.write(tasks := tasks_of("", 6))
@@ -187,6 +186,7 @@ def test_a_task_that_is_read_while_it_is_being_appended_is_played(folder, model)
     folder.assert_complete([*tasks, late])
 
 
+@pytest.mark.smoke
 def test_a_task_that_fails_is_recorded_once_and_the_others_go_on(folder, model):
     folder.write([{"name": "good"}, {"name": "bad", "fails": 1}])
     code, out, _ = folder.run("-n", 2)

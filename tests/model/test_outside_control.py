@@ -186,6 +186,7 @@ async def test_a_save_that_is_cancelled_again_and_again(release_at: Any) -> None
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("release_at", ["publish", "cut"])
+@pytest.mark.integration
 def test_a_save_cancelled_at_any_turn_of_the_loop(release_at: Any) -> None:
     """Not only in every state but at every point where the engine waits."""
 

@@ -11,6 +11,7 @@ from quiesce.fsm.tables.table import Row
 from tests.model.test_mutants import row_mutants
 
 
+@pytest.mark.integration
 def test_a_rollout_gets_to_its_end_and_every_row_fires() -> None:
     model = RecoveryModel(FAULTS)
     result = explore(model)

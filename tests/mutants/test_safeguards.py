@@ -39,6 +39,7 @@ def tree(tmp_path: Path) -> Path:
     return folder
 
 
+@pytest.mark.integration
 def test_survivors_and_what_does_not_run_are_red(
     tree: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

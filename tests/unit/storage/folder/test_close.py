@@ -222,6 +222,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("at", ["lineage", "/rows.jsonl", "/tq", "/manifest.json"])
+@pytest.mark.integration
 def test_a_disk_that_hangs_keeps_no_process_from_ending(tmp_path: Path, at: str) -> None:
     command = [sys.executable, "-c", ENDS, str(tmp_path), at]
     done = subprocess.run(command, cwd=REPO, capture_output=True, text=True, check=False)
