@@ -356,13 +356,14 @@ def test_what_a_stock_server_starts_does_not_find_our_secrets(monkeypatch, tmp_p
 
 SAID = re.compile("(^|_)(token|key|secret|password|authorization|credentials?|url)$")
 NO_SECRETS = {
-    "audit.Finish.token", "effects.Effect.token", "frozenlake.State.token",
-    "frozenlake.Session.token",  # of the effect that a tool had last
-    "rollout.LedgerEntry.row_key", "records.Record.key", "records.TypedRecord.key",
-    "row_codec.Prefix.key", "row_codec._Head.key",
+    "audit.Finish.token", "events.Effect.token", "frozenlake.LakeState.token",
+    "frozenlake.LakeSession.token",  # of the effect that a tool had last
+    "ledger.LedgerEntry.row_key", "records.RowRecord.key", "records.TypedRecord.key",
+    "sink._OmittedPrefix.key", "sink._Head.key",
     "wire.Continuation.capture_key", "sink._Captured.key",  # of rows
     "chunk_index.Witness.key", "chunk_index._Copy.key", "chunk_index._Copy.parent_key",
     "packed_rows._Put.base_key",  # of rows in TransferQueue
+    "api.ModelApi.reply_key",  # of a field in a reply
     "scheduler.PendingEvent.key",  # of an event
     "json_reader._Reader.key", "task_file.TaskFile.tasks_key",  # of the list of tasks
 }  # fmt: skip

@@ -274,7 +274,7 @@ async def test_the_option_warns_if_it_has_no_effect(store, caplog):
     async with life(store, write_ahead=True) as living:
         await living.play()
     assert "write_ahead=True has no effect" in caplog.text
-    with pytest.raises(ValueError, match="write_ahead"):
+    with pytest.raises(ValueError, match="write_ahead must be"):
         LocalRollouts(write_ahead="yes")
 
 
