@@ -59,7 +59,7 @@ def forked(parent: History, turn: int | None, empty: LocalHistory) -> LocalHisto
         )
     count = turns[turn].number - 1 if turn < len(turns) else len(parent.journal.entries)
     entries = tuple(
-        evolve(entry, row=f"{empty.name}/{SHARED}{entry.number}") if entry.committed else entry
+        evolve(entry, row=f"{empty.name}/{SHARED}{entry.number}")
         for entry in parent.journal.entries[:count]
     )
     earlier = (fork._replace(turns=min(fork.turns, turn)) for fork in parent.journal.forks)

@@ -23,7 +23,7 @@ UNKNOWN_VERSION = -1
 RECORDED, CALL = "recorded", "CALL"  # the server of a recorded call, and the method of all calls
 
 
-def recorded_entry(number: int, key: str, reply: Reply) -> Entry:
+def recorded_entry(number: int, key: str, reply: Reply | None) -> Entry:
     """Return the journal entry of a call of `recorded`."""
     return Entry(number, RECORDED, CALL, "", key, call_id(number), reply)
 
@@ -73,7 +73,7 @@ class Truncated:
 class Abandoned:
     """A change that drops the replies of the recorded calls with these keys."""
 
-    keys: tuple[str, ...]
+    keys: frozenset[str]
 
 
 @frozen
@@ -156,7 +156,7 @@ class LocalHistory:
 
     def before_call(self, key: str, label: Label) -> LocalHistory:
         """Label a call that is about to be made, and drop any reply saved under its old label."""
-        return self.after([Abandoned((key,))]).labelled({key: label})
+        return self.after([Abandoned(frozenset([key]))]).labelled({key: label})
 
     def after(self, changes: Iterable[Change]) -> LocalHistory:
         """Return the history with these changes applied."""

@@ -87,20 +87,20 @@ def from_complete_record(record: Any) -> LocalHistory:
 def _converted(part: _Part, before: LocalHistory | None) -> LocalHistory:
     """Turn an old-format record's replies and sessions into journal entries after `before`."""
     history = before or LocalHistory(part.group, part.member, part.task, _EMPTY)
-    replies = dict(part.replies)
-    if not replies.keys() >= set(part.calls.values()):  # an earlier part has an equal reply
+    replies, referenced = dict(part.replies), set(part.calls.values())
+    if not replies.keys() >= referenced:  # an earlier part has an equal reply
         replies |= recorded_deltas(history.journal)
     # A reply that no call refers to may still be the base of others.
-    only_bases = {name: name for name in part.replies if name not in set(part.calls.values())}
+    only_bases = {name: name for name in part.replies if name not in referenced}
     entries = (
         recorded_entry(0, key, replies[name].as_reply())
         for key, name in {**only_bases, **part.calls}.items()
         if name in replies
     )
     changes: list[Change] = [
-        Abandoned(tuple(part.calls)),
+        Abandoned(frozenset(part.calls)),
         Appended(tuple(entries)),
-        Abandoned(tuple(only_bases)),
+        Abandoned(frozenset(only_bases)),
         *(session.as_change(name) for name, session in part.sessions.items()),
     ]
     history = history.after(changes).labelled(part.labels)

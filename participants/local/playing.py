@@ -24,7 +24,6 @@ from quiesce.participants.local.run import (
     log,
     warn_once,
 )
-from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.journal import new_record
 from quiesce.participants.rollouts.json_values import as_json
 
@@ -120,7 +119,8 @@ class ActiveRun:
                 with self.recording():
                     result = await _run_checking_divergence(self.run, loop)
             except Exception as error:
-                if self.run.options.archives:  # the unsent changes may hold that error (E1)
+                self.over = True  # the unsent changes may hold that error, which is not saved (E1)
+                if self.run.options.archives:
                     with suppress(Exception):
                         await self.call("archive_run", [], None, f"{type(error).__name__}: {error}")
                 raise
@@ -233,7 +233,7 @@ async def play(
         raise ValueError("`turn` is where a fork begins, so it needs a parent. Pass `parent` too.")
     options: RunOptions = await _call(rollouts, "run_options")
     task_json = _as_json(task, "task")
-    journal = new_record("local", recorded_body(task_json) if options.records_requests else "")
+    journal = new_record("local", task_json.decode() if options.records_requests else "")
     empty = LocalHistory(group, member, _hash(task_json), journal)
     first = empty if parent is None else forked(parent, turn, empty)
     active = ActiveRun(rollouts, LocalRun(await _call(rollouts, "begin", first), options))
@@ -279,8 +279,8 @@ async def _run_checking_divergence(run: LocalRun, loop: Callable[[], Awaitable[T
         raise
     if run.diverged:
         raise StartOver
-    if any(entry.shared for entry in run.unused.values()):
-        run.diverge("it does not send the requests of the shared turns")
+    if any(entry.shared for entry in run.missed()):
+        run.diverge("it does not make all calls of the shared turns")
     for session in run.sessions.values():
         if session.halfway:
             session.leave_saved_calls("it ends earlier than the saved rollout")
@@ -325,7 +325,7 @@ async def recorded(
     run.returned[key] = False
     outcome = run.replayed(key)
     if outcome is None or (repeat_if and not outcome.raised and repeat_if(outcome.value)):
-        run.before_real_call(RECORDED, "", body, rerun="")
+        run.before_real_call(RECORDED, key, body, rerun="")
         reply = await _call_until_accepted(
             partial(_call_and_record, active, key, body, call, repeat_if), repeat_if, run
         )
@@ -377,11 +377,15 @@ async def _call_and_record(
             run.record(key, Outcome(reply), body, began_ms)
     except Exception as error:  # noqa: BLE001  re-raised to the loop
         failure = Outcome(error, raised=True)
+    except asyncio.CancelledError:
+        run.record_unanswered(key, body, began_ms)
+        raise
     finally:
         ENCLOSING_CALL.reset(token)
         await active.send("answered", key)
     if enclosing.used:
         run.is_live = True
+        run.record_unanswered(key, body, began_ms)
         warn_once(
             f"a recorded call uses a checkpointed {enclosing.used}, so its reply is not saved",
             "call the environment outside of `recorded`",

@@ -108,7 +108,7 @@ class LocalRun:
         returned: For each recorded call in order, whether the loop received a reply.
         diverged: Why this run cannot continue, or "".
         saw_failure: A saved exception was raised again.
-        is_live: A recorded call has received a new reply.
+        is_live: A recorded call has received a new reply, or a session has left its saved calls.
     """
 
     def __init__(self, history: LocalHistory, options: RunOptions) -> None:
@@ -147,10 +147,11 @@ class LocalRun:
         self.used.add(entry.number)
         return outcome
 
-    def before_real_call(self, server: str, method: str, request: bytes, *, rerun: str) -> None:
+    def before_real_call(self, server: str, name: str, request: bytes, *, rerun: str) -> None:
         """Let a dry run stop a call that the history does not answer.
 
         Args:
+            name: The key of a recorded call, or the method of a session.
             rerun: If this is a saved call of a session, why it has to be made again.
         """
 
@@ -161,10 +162,16 @@ class LocalRun:
             pickled = outcome.pickled({})
         except Exception as error:  # noqa: BLE001  user classes may raise anything
             _warn_of_unsaved_reply(outcome, error)
+            self.record_unanswered(key, request, began_ms)
         else:
             reply = self._codec.encode(pickled, outcome.value).as_reply(raised=outcome.raised)
             call = NewCall(recorded_entry(0, key, reply), request, began_ms, self.elapsed_ms())
             self.append([call])
+
+    def record_unanswered(self, key: str, request: bytes, began_ms: int) -> None:
+        """Queue a recorded call whose reply is not saved, and which a restore makes again."""
+        entry = evolve(recorded_entry(0, key, None), abandoned=True, no_turn=True)
+        self.append([NewCall(entry, request, began_ms, self.elapsed_ms())])
 
     def append(
         self, calls: Sequence[NewCall], session: str = "", states: SessionStates | None = None
@@ -218,13 +225,20 @@ class LocalRun:
         )
         self.changes.append(WentBack(turns))
 
+    def missed(self) -> list[Entry]:
+        """Return the saved calls that the loop has not made again."""
+        entries = self.history.journal.entries
+        return [entry for entry in entries if not entry.abandoned and entry.number not in self.used]
+
     def drop_unused(self) -> None:
         """Remove the saved calls that the finished loop did not make, as they are no part of it."""
-        untouched = [session.name for session in self.sessions.values() if not session.is_used]
-        for name in (*self._unopened, *filter(self.history.states.__contains__, untouched)):
-            self.changes.append(Truncated(name, 0))
+        self.changes.extend(Truncated(name, 0) for name in self._unopened)
+        for session in list(self.sessions.values()):
+            if not session.is_used and session.name in self.history.states:
+                session.drop_saved_calls()
+        self._unopened = {}
         if self.unused:
-            self.changes.append(Abandoned(tuple(self.unused)))
+            self.changes.append(Abandoned(frozenset(self.unused)))
 
     def diverge(self, why: str) -> NoReturn:
         """Note why the run no longer matches its saved history, and raise `StartOver`."""
@@ -312,12 +326,19 @@ class LiveSession:
         signature, _, arguments = self._unreplayed[0].digest.partition(" ")
         if signature == call.signature and not may_differ:
             return self._replay(call, has_same_data=arguments in ("", call.arguments))
+        if self._unreplayed[0].shared:
+            self._run.diverge(f"{self._method(call)} is not called as in the shared turns")
+        self._run.is_live = True  # this call may change what other sessions are given (E4)
         if self.halfway:
             self.leave_saved_calls(f"{self._method(call)} is not called as in the saved rollout")
         else:
-            self._follow((), SessionStates())
-            self._run.changes.append(Truncated(self.name, 0))
+            self.drop_saved_calls()
         return None
+
+    def drop_saved_calls(self) -> None:
+        """Begin the session afresh. None of its saved calls may have been replayed."""
+        self._follow((), SessionStates())
+        self._run.changes.append(Truncated(self.name, 0))
 
     def leave_saved_calls(self, why: str) -> None:
         """Go back to the calls replayed so far if that is allowed, or else start over (E4, E20).

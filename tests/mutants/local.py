@@ -118,7 +118,7 @@ ROWS = (
     Safeguard("participants/local/exchange.py", "saved.up_to(calls[name])", "saved",
               "E22: a fork has the states of its own turn",
               f"{OF_JOURNAL}::test_a_fork_shares_turns_state_and_versions_and_survives_a_restore"),
-    Safeguard("participants/local/playing.py", "any(entry.shared for entry in run.unused.values())", "False",
+    Safeguard("participants/local/playing.py", "any(entry.shared for entry in run.missed())", "False",
               "E22: a fork really shares its turns",
               f"{OF_JOURNAL}::test_a_fork_of_a_loop_without_sessions_must_send_the_same_requests"),
 )

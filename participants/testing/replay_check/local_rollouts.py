@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, wait
 from contextlib import closing
 from functools import partial
 from typing import Any, NamedTuple
@@ -50,12 +51,31 @@ class _Ending(NamedTuple):
     error: Exception | None = None
 
 
+class _JobTrackingLoop(asyncio.SelectorEventLoop):
+    """Knows the jobs in executors. One that outlived the run would make its calls for real."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._jobs = list[Future[Any]]()
+
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
+        if executor is None:
+            return super().run_in_executor(None, func, *args)
+        self._jobs.append(job := executor.submit(func, *args))
+        return asyncio.wrap_future(job, loop=self)
+
+    async def until_jobs_have_ended(self) -> None:
+        await self.shutdown_default_executor()
+        wait([job for job in self._jobs if not job.cancel()])
+
+
 class _DryRun(LocalRun):
     """A run that makes no real call.
 
     Attributes:
         stopped_at: The calls that the history does not answer, each of which ended its task.
         rerun: Why a restore would make a session's saved calls again, or "".
+        needs_unsaved_reply: It was stopped at a call that the saved run had made, too.
         ending: How the loop ended, if it did so before any of its tasks was stopped.
     """
 
@@ -64,30 +84,32 @@ class _DryRun(LocalRun):
         super().__init__(history, RunOptions(goes_back=True))
         self.stopped_at, self.rerun = list[Act](), ""
         self.ending: _Ending | None = None
-        self.has_settled = False
+        self.has_settled = self.needs_unsaved_reply = False
+        entries = history.journal.entries
+        self._unanswered = {entry.digest for entry in entries if entry.outcome is None}
 
-    def before_real_call(self, server: str, method: str, request: bytes, *, rerun: str) -> None:
+    def before_real_call(self, server: str, name: str, request: bytes, *, rerun: str) -> None:
         self.rerun = self.rerun or rerun
-        self.stopped_at.append(Act(_describe(server, method), recorded_body(request)))
+        self.needs_unsaved_reply |= name in self._unanswered
+        self.stopped_at.append(Act(_describe(server, name), recorded_body(request)))
         # Unlike other exceptions, this makes neither `gather` nor a task group cancel other tasks.
         raise asyncio.CancelledError
 
     def note_going_back(self, _: str) -> None:
         pass
 
-    def missed(self) -> list[Entry]:
-        """Return the saved calls that the loop has not made again."""
-        entries = self.history.journal.entries
-        return [entry for entry in entries if not entry.abandoned and entry.number not in self.used]
-
 
 async def replay(history: History, loop: LocalLoop, limit_s: float) -> Verdict:
     """Return whether the loop makes the history's calls, and ends as it did."""
     runs = list[_DryRun]()
+
     # An event loop of its own tells the rollout's tasks from all others, and may be left spinning.
-    playing = to_daemon(lambda: asyncio.run(_play(history, loop, limit_s, runs.append)))
+    def play() -> None:
+        with asyncio.Runner(loop_factory=_JobTrackingLoop) as runner:
+            runner.run(_play(history, loop, limit_s, runs.append))
+
     try:
-        await asyncio.wait_for(playing, 2 * limit_s)
+        await asyncio.wait_for(to_daemon(play), 2 * limit_s)
     except TimeoutError:
         return verdict_at(history, TIMED_OUT, 0, **timed_out(limit_s))
     return _verdict(history, runs[0], limit_s)
@@ -97,6 +119,8 @@ async def _play(
     history: History, loop: LocalLoop, limit_s: float, report: Callable[[_DryRun], None]
 ) -> None:
     """Run the loop until all of its tasks have ended, or nothing is left to learn."""
+    event_loop = asyncio.get_running_loop()
+    assert isinstance(event_loop, _JobTrackingLoop)
     report(run := _DryRun(imported(history, LocalHistory("replay", 0, "", history.journal))))
     with closing(ActiveRun(HistoryStore(limit_s), run)) as playing:
         with playing.recording():
@@ -115,7 +139,7 @@ async def _play(
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks, timeout=POLL_S)
-        await asyncio.get_running_loop().shutdown_default_executor()
+        await event_loop.until_jobs_have_ended()
         run.stopped_at, run.ending = stopped_at, ending
 
 
@@ -138,6 +162,9 @@ def _verdict(history: History, run: _DryRun, limit_s: float) -> Verdict:
         hint = f"A restore makes them again, with their effects, because {run.rerun}."
         return skipped(history, "its environment's calls cannot be skipped", hint)
     missed = run.missed()
+    if run.needs_unsaved_reply and (missed or history.finished):
+        hint = "It was cancelled, or its reply could not be saved. A restore makes it again."
+        return skipped(history, "one of its recorded calls has no saved reply", hint)
     matched = missed[0].number - 1 if missed else len(history.journal.entries)
     error = run.ending and run.ending.error
     if run.diverged:

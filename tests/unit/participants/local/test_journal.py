@@ -1,8 +1,11 @@
 """What local rollouts gain from their journal: reading, keeping, going back, forks and replay."""
 
 import asyncio
+import contextlib
 import json
+import time
 from collections import OrderedDict
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 
@@ -329,3 +332,85 @@ def test_the_commands_list_show_and_replay_a_kept_rollout(tmp_path, capsys):
     assert "Tally.step" in capsys.readouterr().out
     assert main(["replay", str(folder), "--loop", f"{__name__}:game", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["counts"]["same_result"] == 1
+
+
+@checkpointed("score")
+class Grader:
+    def score(self, tally):
+        return tally.total
+
+
+@pytest.mark.parametrize("first_action", [1, 2])
+async def test_a_changed_session_outdates_the_calls_that_are_given_it(store, first_action):
+    async def loop(*actions):
+        tally, grader = Tally(), Grader()
+        for action in actions:
+            tally.step(action)
+        return grader.score(tally)
+
+    async with life(store) as first:
+        await first.play(partial(loop, 1, 1))
+        await first.save()
+    async with life(store, "go_back") as second:
+        assert await second.play(partial(loop, first_action, 5)) == first_action + 5
+
+
+@pytest.mark.parametrize("actions", [[5], [1, 5], []])
+async def test_a_fork_does_not_go_back_into_its_shared_session_calls(store, actions):
+    async def loop(actions):
+        tally = Tally()
+        return [tally.step(action) for action in actions]
+
+    async with life(store, "go_back") as living:
+        await living.play(partial(loop, [1, 1]))
+        parent = living.rollouts.history("g", 0)
+        with pytest.raises(Refused):
+            await living.play(partial(loop, actions), "fork", parent=parent)
+
+
+def test_keeping_does_not_save_the_error_that_ended_the_loop(tmp_path):
+    async def loop():
+        tally = Tally()
+        tally.step(await ask("once"))
+        tally.step("not a number")
+
+    async def twice():
+        for _ in range(2):
+            with pytest.raises(TypeError):
+                await play(rollouts, "g", 0, loop)
+
+    rollouts = LocalRollouts(keep_rollouts=tmp_path / "kept")
+    asyncio.run(twice())
+    assert rollouts.counts()["started_over"] == 0
+
+
+@pytest.mark.parametrize("task", [{"secret_word": "apple"}, "Find the secret number if x=5"])
+async def test_a_task_is_recorded_as_it_is(task):
+    rollouts = LocalRollouts()
+    await play(rollouts, "g", 0, partial(answer, 1), task=task)
+    assert rollouts.history("g", 0).task == task
+
+
+def test_the_replay_check_waits_for_jobs_in_threads(tmp_path):
+    @checkpointed("step", complete=True)
+    class Slow:
+        def step(self):
+            REAL_CALLS.append("step")
+
+    async def changed(_):
+        slow, in_thread = Slow(), asyncio.get_running_loop().run_in_executor
+        job = in_thread(pool, lambda: (time.sleep(0.2), slow.step()))
+        await asyncio.gather(ask("new"), job)
+
+    with ThreadPoolExecutor() as pool:
+        assert asyncio.run(replay(kept(tmp_path / "kept", game), changed)).outcome == "diverges"
+    assert REAL_CALLS == []
+
+
+def test_the_replay_check_skips_a_rollout_that_went_on_after_a_cancelled_call(tmp_path):
+    async def loop(task):
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(recorded("slow", asyncio.Event().wait), 0.05)
+        return await game(task)
+
+    assert asyncio.run(replay(kept(tmp_path / "kept", loop), loop)).outcome == "skipped"
