@@ -11,7 +11,7 @@ from typing import Any, Literal, TypedDict
 
 from quiesce.participants.histories.history import History, requests_of, turns_of
 from quiesce.participants.histories.local_calls import as_model_request, with_json_replies
-from quiesce.participants.histories.prompt_diff import ConversationTracker, Prompt, PromptDiff
+from quiesce.participants.histories.prompt_diff import Prompt, PromptDiff, PromptDiffer
 from quiesce.participants.rollouts.journal import REPLY, STEP, Entry, Failure, Record
 from quiesce.participants.rollouts.json_values import mapping, mappings
 from quiesce.participants.rollouts.model_apis import api_of, replies, sse
@@ -276,7 +276,7 @@ class _Reader:
         self._journal, self.times = journal, _Times(journal)
         self.notes, self.setup, self.turns = list[str](), list[Call](), list[Turn]()
         self._conversations, self._tools = (
-            ConversationTracker(),
+            PromptDiffer(),
             dict[int | None, list[str]]({None: []}),
         )
         self._last = {entry.digest: entry.number for entry in journal.entries if entry.call}

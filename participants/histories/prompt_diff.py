@@ -84,7 +84,7 @@ class PromptDiff:
     keys: Sequence[int] = field(default=(), repr=False)
 
 
-class ConversationTracker:
+class PromptDiffer:
     """Tracks the last turn of each conversation in a rollout. Sub-agents add conversations."""
 
     def __init__(self) -> None:

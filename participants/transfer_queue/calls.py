@@ -22,7 +22,7 @@ READ_ATTEMPTS = 5
 _DECODER = MsgpackDecoder()
 
 
-class Lookup(NamedTuple):
+class KeyLookup(NamedTuple):
     """The rows that a lookup found, committed or not.
 
     `meta` is TransferQueue's metadata for them, in the order of `tags`.
@@ -37,7 +37,7 @@ class Lookup(NamedTuple):
         return dict(zip(self.tags, self.meta.global_indexes, strict=True))
 
 
-async def find(partition: str, keys: Sequence[str], *, create: bool = False) -> Lookup:
+async def find(partition: str, keys: Sequence[str], *, create: bool = False) -> KeyLookup:
     """Look up distinct keys. With `create`, the missing ones are created as uncommitted rows."""
     client, wanted = tq.get_client(), list(keys)
     meta = await client.async_kv_retrieve_meta(wanted, partition, create=create)
@@ -46,7 +46,7 @@ async def find(partition: str, keys: Sequence[str], *, create: bool = False) -> 
         if wanted := [key for key in wanted if key in present]:
             return await find(partition, wanted)
         meta = BatchMeta.empty()
-    return Lookup(dict(zip(wanted[: meta.size], meta.custom_meta, strict=True)), meta)
+    return KeyLookup(dict(zip(wanted[: meta.size], meta.custom_meta, strict=True)), meta)
 
 
 async def list_tags(partition: str | None = None) -> dict[str, dict[str, Tag]]:
@@ -54,20 +54,20 @@ async def list_tags(partition: str | None = None) -> dict[str, dict[str, Tag]]:
     return dict((await _request("KV_LIST", partition_id=partition))["partition_info"])
 
 
-async def write_cells(found: Lookup, values: Sequence[bytes]) -> None:
+async def write_cells(found: KeyLookup, values: Sequence[bytes]) -> None:
     """Write one encoded value into the `PACKED` column of each of these rows."""
     fields = TensorDict({PACKED: NonTensorStack(*values)}, batch_size=len(values))
     await tq.get_client().storage_manager.put_data(fields, found.meta)
 
 
-async def write_tags(partition: str, found: Lookup, tags: Sequence[Tag]) -> None:
+async def write_tags(partition: str, found: KeyLookup, tags: Sequence[Tag]) -> None:
     """Replace the tags of these rows."""
     body = {partition: dict(zip(found.meta.global_indexes, tags, strict=True))}
     await _request("SET_CUSTOM_META", partition_custom_meta=body)
 
 
 async def read_cells(
-    partition: str, keys: Sequence[str], found: Lookup | None = None
+    partition: str, keys: Sequence[str], found: KeyLookup | None = None
 ) -> dict[str, tuple[Any, ...]]:
     """Return the fields of the packed cells by key, omitting rows that are cleared meanwhile.
 
@@ -92,7 +92,7 @@ async def read_cells(
             pass
         # Some rows are being cleared, or have been cleared in part.
         produced, found = await _with_columns(partition, [PACKED]), None
-        indexes = Lookup(tags, meta).indexes
+        indexes = KeyLookup(tags, meta).indexes
         if not (keys := [key for key, index in indexes.items() if index in produced]):
             return {}
     raise OSError(f"TransferQueue lists rows of {partition!r} that its storage units lack.")
@@ -105,7 +105,7 @@ async def schema(partition: str) -> dict[str, dict[str, Any]]:
     return dict(response["metadata"].field_schema)
 
 
-async def plain_columns(partition: str, only: Lookup | None = None) -> dict[int, list[str]]:
+async def plain_columns(partition: str, only: KeyLookup | None = None) -> dict[int, list[str]]:
     """Return the columns other than `PACKED`, by the index of each row that has any.
 
     With `only`, other rows may be left out.

@@ -24,7 +24,7 @@ from quiesce.participants.data_plane.packed import PackedRow, chunks_of, pack_ro
 from quiesce.participants.data_plane.plane import BATCH_ROWS, CAPTURE, Tag, batches
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 from quiesce.participants.transfer_queue import calls, cells
-from quiesce.participants.transfer_queue.calls import Lookup
+from quiesce.participants.transfer_queue.calls import KeyLookup
 from quiesce.participants.transfer_queue.cells import (
     CHUNKS,
     MARK,
@@ -259,7 +259,7 @@ class PackedRows:
 
     async def read(
         self, partition: str, keys: Sequence[str]
-    ) -> tuple[Lookup, dict[str, PackedRow]]:
+    ) -> tuple[KeyLookup, dict[str, PackedRow]]:
         """Return the rows that exist, and the content of those that are packed and readable."""
         found = await calls.find(partition, keys)
         packed = [key for key, tag in found.tags.items() if cells.is_packed(tag)]
@@ -341,7 +341,7 @@ class PackedRows:
                 return set()
             unknown = list(base_keys)  # A restore may have put the same rows with other chunks.
 
-    async def _commit(self, partition: str, rows: TaggedRows, found: Lookup) -> bool:
+    async def _commit(self, partition: str, rows: TaggedRows, found: KeyLookup) -> bool:
         """Write and tag the rows. Return False if a row they rely on was cleared or overwritten."""
         chunks = {key: chunks_of(row) for key, (_, row) in rows.items()}
         plan = self._index.plan(chunk for row_chunks in chunks.values() for chunk in row_chunks)
@@ -370,7 +370,7 @@ class PackedRows:
         return True
 
     async def _pin_and_write_chunks(
-        self, partition: str, found: Lookup, stored: Sequence[RowCell], plan: ChunkPlan
+        self, partition: str, found: KeyLookup, stored: Sequence[RowCell], plan: ChunkPlan
     ) -> bool:
         """Protect the rows' token chunks from deletion, and write the new ones.
 

@@ -444,7 +444,7 @@ def _classify_tags(
 def _shapes(
     partition: str,
     keys: Iterable[str],
-    found: calls.Lookup,
+    found: calls.KeyLookup,
     packed: Mapping[str, PackedRow],
     *,
     missing_ok: bool = False,

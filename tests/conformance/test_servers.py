@@ -18,7 +18,7 @@ from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.testing.conformance import servers
-from quiesce.participants.testing.conformance.rules import RuleViolation
+from quiesce.participants.testing.conformance.rules import ConformanceFailure
 from quiesce.testing import ServerConformance
 from tests.gym_world import Counter, Rows
 from tests.integration.http_support import serving
@@ -160,7 +160,7 @@ def test_the_suite_names_what_is_wrong(
     suite.source = tmp_path / "server.mjs"
     suite.source.write_text(source.replace(right, instead))
     monkeypatch.setattr(servers, "PATIENCE_S", 1.0)
-    with suite.driven(tmp_path / "root") as served, pytest.raises(RuleViolation):
+    with suite.driven(tmp_path / "root") as served, pytest.raises(ConformanceFailure):
         getattr(suite, test)(served, *ARGUMENTS.get(test, ()))
 
 
@@ -174,6 +174,6 @@ def test_a_server_of_the_first_release_passes(tmp_path: Path, every_message: boo
     suite = TestServerOnNode()
     suite.every_message, suite.source = every_message, tmp_path / "server.mjs"
     suite.source.write_text(source.replace(refuses, ""))
-    refused = pytest.raises(RuleViolation) if every_message else nullcontext()
+    refused = pytest.raises(ConformanceFailure) if every_message else nullcontext()
     with suite.driven(tmp_path / "root") as served, refused:
         suite.test_the_table_of_the_hold(served, "open")

@@ -28,7 +28,7 @@ from quiesce._query import inspection
 from quiesce.fsm.ports import outcome
 from quiesce.fsm.ports.logs import logger, plain
 from quiesce.participants.gym.servers.http.listening import allowed_host, configure_tokenless_access
-from quiesce.participants.testing.conformance.rules import RuleViolation
+from quiesce.participants.testing.conformance.rules import ConformanceFailure
 from quiesce.participants.testing.loop_check.report import WRONG, LoopReport, RestoreResult
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.participants.testing.session_check.life import SessionCheckFailed
@@ -475,7 +475,7 @@ def test_what_the_tools_for_authors_find_is_text(text: str) -> None:
     cut = RestoreResult(1, WRONG, text)
     for found in (
         SessionCheckFailed(f"one\n{text}"),
-        RuleViolation(f"one\n{text}"),
+        ConformanceFailure(f"one\n{text}"),
         LoopReport("loop", (cut,), 0),
     ):
         assert harmful_in(str(found)) == []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
@@ -120,3 +121,9 @@ def test_functions_stay_readable() -> None:
                     if length > MAX_FUNCTION_LINES:
                         long.append(f"{path}: {node.name} has {length} lines")
     assert long == []
+
+
+def test_a_class_name_has_one_meaning() -> None:
+    classes = [node for top in TOPS for _, tree in sources(top) for node in tree.body]
+    names = Counter(node.name for node in classes if isinstance(node, ast.ClassDef))
+    assert [name for name, count in names.items() if count > 1 and name[0] != "_"] == []

@@ -1,7 +1,7 @@
 """The request and reply formats of model APIs, one module for each.
 
 To add a format, write a module like the others (`tgi.py` is a short one) and list its `ModelApi`
-in FORMATS, where the tests find it too. `reply_format.py` documents that record, and `fields.py`
+in APIS, where the tests find it too. `api.py` documents that record, and `fields.py`
 has helpers that find tokens in the many places where servers put them.
 """
 

@@ -348,7 +348,7 @@ def run(
     violation = None
     try:
         plugin.run(run_test(), virtual=not real)
-    except rules.RuleViolation as broken:
+    except rules.ConformanceFailure as broken:
         violation = str(broken)
     if violation is not None:
         pytest.fail(violation, pytrace=False)

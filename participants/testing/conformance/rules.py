@@ -10,7 +10,7 @@ from quiesce.participants.testing.differences import difference
 SHOWN_CHARS = 300
 
 
-class RuleViolation(AssertionError):
+class ConformanceFailure(AssertionError):
     """A rule was violated. The message has everything that the author needs to fix it."""
 
     def __str__(self) -> str:
@@ -32,10 +32,10 @@ class ConformanceRule:
     fix: str
 
     def must(self, holds: bool, seen: object = "") -> None:
-        """Raise `RuleViolation` unless `holds` is true, with `seen` as evidence in the message."""
+        """Raise `ConformanceFailure` unless `holds` is true, with `seen` as evidence in the message."""
         if not holds:
             evidence = f"\n  seen: {seen}" if seen != "" else ""
-            raise RuleViolation(f"{self.clause}: {self.broken}{evidence}\n  fix: {self.fix}")
+            raise ConformanceFailure(f"{self.clause}: {self.broken}{evidence}\n  fix: {self.fix}")
 
 
 def describe_difference(got: object, wanted: object) -> str:

@@ -15,7 +15,7 @@ from quiesce.participants.gym.servers.program.commands import ShellCommands
 from quiesce.participants.gym.servers.program.history_guard import HistoryGuard
 from quiesce.participants.gym.servers.program.recorded_history import RecordedHistory, ResumeMethod
 from quiesce.participants.gym.servers.program.runs import STARTING, ProgramRun, log
-from quiesce.participants.gym.servers.program.saver import Saver, ServerContext
+from quiesce.participants.gym.servers.program.saver import ProgramContext, Saver
 from quiesce.participants.gym.servers.runs.calls import CallSender, Outcome
 from quiesce.participants.gym.servers.runs.outages import describe_failure, is_unsupported
 from quiesce.participants.gym.servers.runs.rollout_states import GATE
@@ -45,7 +45,7 @@ class ProgramAttempt:
         self,
         run: ProgramRun,
         method: ResumeMethod | None,
-        context: ServerContext,
+        context: ProgramContext,
         contents: Contents,
         own_limits: OwnLimits,
     ) -> None:

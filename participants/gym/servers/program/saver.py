@@ -150,7 +150,7 @@ class LostCalls:
 
 
 @frozen
-class ServerContext:
+class ProgramContext:
     """What all programs of one server share. `saved` is called with each state of a sandbox."""
 
     sandbox: Sandbox
@@ -174,7 +174,7 @@ class Saver:
     """
 
     def __init__(
-        self, run: ProgramRun, name: str, context: ServerContext, contents: Contents
+        self, run: ProgramRun, name: str, context: ProgramContext, contents: Contents
     ) -> None:
         self._run, self._name, self._context, self.contents = run, name, context, contents
         self.gate = context.gate.seen_by(run.during_pause)

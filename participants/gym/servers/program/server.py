@@ -37,7 +37,7 @@ from quiesce.participants.gym.servers.program.command_line import (
 from quiesce.participants.gym.servers.program.gateway import SandboxGateway
 from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
 from quiesce.participants.gym.servers.program.runs import HELD, ProgramRun, log
-from quiesce.participants.gym.servers.program.saver import ServerContext
+from quiesce.participants.gym.servers.program.saver import ProgramContext
 from quiesce.participants.gym.servers.program.state_gc import StateCollector
 from quiesce.participants.gym.servers.runs import outages
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, RetainedResult, SavedRun
@@ -172,7 +172,7 @@ class ProgramServer(RunServer[ProgramRun]):
         self._state_collector = StateCollector(
             sandbox, root_path(root), service, folder, self._states
         )
-        self._context = ServerContext(
+        self._context = ProgramContext(
             sandbox, self.gate, self._router, self.counts, self._state_collector.note,
             self._resume_methods, Limits(max_turns, max_tokens, max_active_s),
             CommandPatterns.of(random_names, helper_commands),

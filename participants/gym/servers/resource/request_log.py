@@ -41,7 +41,7 @@ _LIVE_HEADERS = frozenset(
 )
 
 
-class SessionDiverged(Exception):
+class RequestLogDiverged(Exception):
     """The app responded differently in a replay, so the session cannot be rebuilt.
 
     Attributes:
@@ -174,7 +174,7 @@ class RequestLog:
         return reply, succeeded
 
     async def replay(self, app: App, scope: Mapping[str, Any]) -> None:
-        """Replay the saved requests to the app, if any are pending. Raises SessionDiverged.
+        """Replay the saved requests to the app, if any are pending. Raises RequestLogDiverged.
 
         `scope` is that of the live call, which supplies the credentials.
         """
@@ -185,7 +185,7 @@ class RequestLog:
         for number, request in enumerate(saved.asked, start=1):
             reply, _ = await self._handle(app, _scope(scope, request), request)
             if not _is_as_before(reply, scope, request):
-                raise SessionDiverged(
+                raise RequestLogDiverged(
                     f"{request.method} {request.path}, request {number} of {len(saved.asked)}, "
                     f"returned a different response (HTTP {reply.status}) when it was sent again. "
                     f"{_divergence_advice(scope, request)}",

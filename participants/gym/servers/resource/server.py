@@ -52,7 +52,7 @@ from quiesce.participants.gym.servers.resource.calls import (
     scope_with_unique_rollout,
 )
 from quiesce.participants.gym.servers.resource.mcp import is_handshake, rejecting_server_requests
-from quiesce.participants.gym.servers.resource.request_log import RequestLog, SessionDiverged
+from quiesce.participants.gym.servers.resource.request_log import RequestLog, RequestLogDiverged
 from quiesce.participants.gym.servers.resource.sessions import (
     CodecAdapter,
     Mode,
@@ -340,7 +340,7 @@ class ResourceServer(Part[ResourceSession]):
         """Replay a restored session's logged requests. If that fails, drop the session."""
         try:
             await session.log.replay(self._app, scope)
-        except SessionDiverged as problem:
+        except RequestLogDiverged as problem:
             self._sessions.drop(rollout_id)
             self._states.drop(rollout_id)
             self._reply_cache.drop(rollout_id)
