@@ -32,7 +32,7 @@ class ConformanceRule:
     fix: str
 
     def must(self, holds: bool, seen: object = "") -> None:
-        """Raise `ConformanceFailure` unless `holds` is true, with `seen` as evidence in the message."""
+        """Raise `ConformanceFailure` unless `holds` is true, with `seen` as its evidence."""
         if not holds:
             evidence = f"\n  seen: {seen}" if seen != "" else ""
             raise ConformanceFailure(f"{self.clause}: {self.broken}{evidence}\n  fix: {self.fix}")
