@@ -361,7 +361,7 @@ NO_SECRETS = {
     "ledger.LedgerEntry.row_key", "records.RowRecord.key", "records.TypedRecord.key",
     "sink._OmittedPrefix.key", "sink._Head.key",
     "wire.Continuation.capture_key", "sink._Captured.key",  # of rows
-    "chunk_index.Witness.key", "chunk_index._Copy.key", "chunk_index._Copy.parent_key",
+    "packed_rows.WitnessRow.key", "packed_rows._Copy.key", "packed_rows._Copy.parent_key",
     "packed_rows._Put.base_key",  # of rows in TransferQueue
     "api.ModelApi.reply_key",  # of a field in a reply
     "scheduler.PendingEvent.key",  # of an event

@@ -58,6 +58,7 @@ async def fails():
     ("loop", "cuts", "note"),
     [(cart_pole, 4, ""), (partial(named, "own Ez"), 3, "again")],
 )
+@pytest.mark.integration
 def test_a_right_loop_passes(loop, cuts, note):
     report = check_local_loop(loop)
     assert [(cut.turn, cut.verdict) for cut in report.cuts] == [
@@ -76,6 +77,7 @@ def test_a_right_loop_passes(loop, cuts, note):
         (fails, "(?s)fails without any restore.*no such task"),
     ],
 )
+@pytest.mark.integration
 def test_a_wrong_loop_is_named(loop, said):
     with pytest.raises(AssertionError, match=said):
         check_local_loop(loop)
