@@ -55,7 +55,7 @@ class Witness(Participant):
             for entry in rl.ledger.entries()
             if entry.unfinished
         }
-        finished = [entry.rollout_id for entry in rl.ledger.entries() if entry.held]
+        finished = [entry.rollout_id for entry in rl.ledger.entries() if entry.needs_row]
         had_faults, had_deadline = bool(cluster.troubled_at_s), bool(attempt.answer_timeout_s)
         self._cuts[attempt.snapshot_id] = Cut(turns, finished, had_faults, had_deadline)
         return {}
@@ -112,7 +112,7 @@ async def _check_restore(cluster: Cluster, snapshot: str, cut: Cut, left_out: se
         trainer.process.kill()
         cluster.kill_all()
     for name in cut.finished:
-        if (entry := trainer.rl.ledger.get(name)) is None or not entry.held:
+        if (entry := trainer.rl.ledger.get(name)) is None or not entry.needs_row:
             story.fail("a snapshot lacks a finished rollout", f"{snapshot}: {name}")
     given_up = {it.rpartition("_")[0] for it in left_out} if cluster.setup.bad_prompt else ()
     for name, turns in cut.turns.items():
