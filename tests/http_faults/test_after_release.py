@@ -38,12 +38,12 @@ class ReleasingJob(Job):
 
 
 def before_writing(monkeypatch: pytest.MonkeyPatch, fault: Callable[[], Awaitable[None]]) -> None:
-    on_disk = writing.on_disk
+    run_disk_io = writing.run_disk_io
 
     async def faulty(work: Any, *arguments: Any) -> Any:
         if work.__name__ == "_write":
             await fault()
-        return await on_disk(work, *arguments)
+        return await run_disk_io(work, *arguments)
 
     monkeypatch.setattr(writing, "run_disk_io", faulty)
 

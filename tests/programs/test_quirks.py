@@ -49,14 +49,14 @@ async def test_a_file_that_is_renamed_during_a_save_is_saved_under_its_new_name(
 
 def rewriting(monkeypatch, program, commands):
     """Run the next of these commands between each scan and its read."""
-    ask, commands = workspace.ask, iter(commands)
+    call_tool, commands = workspace.call_tool, iter(commands)
 
     async def interrupted(*given, **request):
         if request["operation"] == "read" and (command := next(commands, None)):
             await program.run(["sh", "-c", command])
-        return await ask(*given, **request)
+        return await call_tool(*given, **request)
 
-    monkeypatch.setattr(workspace, "ask", interrupted)
+    monkeypatch.setattr(workspace, "call_tool", interrupted)
 
 
 @pytest.mark.parametrize("before", ["", "old", "a longer old text"])
