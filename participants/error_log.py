@@ -62,14 +62,14 @@ class ServerErrorLog:
         self._kinds[server][kind].record(f"{server} returned no result for {caller}", error)
 
     def record_success(self, server: str, caller: str) -> None:
-        """Record that the caller `caller` got a response, which may end the server's series."""
+        """Record that a caller got a response, so the server's next error may be logged again."""
         had_failed = caller in self._retrying.get(server, ())
         self.forget_caller(server, caller)
         if had_failed or server not in self._retrying:
             self._kinds.pop(server, None)
 
     def forget_caller(self, server: str, caller: str) -> None:
-        """Record that the caller `caller` is no longer retrying this server."""
+        """Record that a caller has stopped retrying its failed request to this server."""
         if (retrying := self._retrying.get(server)) is not None:
             retrying.discard(caller)
             if not retrying:

@@ -142,6 +142,7 @@ def with_arrays(row: PackedRow) -> dict[str, Any]:
 
 
 def _dtype_if_empty(column: str) -> str:
+    """Return the NumPy dtype for a column that has no values from which to infer one."""
     return "float64" if column == "logprobs" else "int64"
 
 
@@ -189,6 +190,7 @@ def _per_sequence(sequences: list[_Sequence]) -> dict[str, Array]:
 
 
 def _import_numpy() -> Any:
+    """Import NumPy, or raise an error that names the extra to install."""
     try:
         import numpy as np
     except ModuleNotFoundError as error:

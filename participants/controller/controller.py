@@ -342,6 +342,7 @@ class RlController:
             raise Unavailable(f"{names} are being recovered, and no agent server has them yet")
 
     def _is_unfinished(self, rollout_id: str) -> bool:
+        """Return whether the rollout is known, and is running or waiting to be sent."""
         return (entry := self.ledger.get(rollout_id)) is not None and entry.unfinished
 
     def sent(self, rollout_id: str) -> RunRequest | None:
@@ -459,7 +460,7 @@ class RlController:
 
     @contextlib.contextmanager
     def giving_up(self, group: str) -> Iterator[None]:
-        """Keep the pump from starting runs of this group while the block runs."""
+        """Mark a prompt's group as being dropped, so that none of its rollouts starts meanwhile."""
         self.dropping.append(group)
         try:
             yield
@@ -886,10 +887,10 @@ class RlController:
 
     @asynccontextmanager
     async def mutation(self, kind: str) -> AsyncIterator[MutationPermit]:
-        """Enter a barrier mutation, and yield the permit that the ledger's methods require.
+        """Keep snapshots out of the block, and yield the permit needed to change the ledger.
 
         Args:
-            kind: The mutation's label, which the ledger checks.
+            kind: The kind of change, such as "finish" or "drop", which the ledger checks.
         """
         async with self.barrier.mutation(kind):
             permit = MutationPermit(kind)

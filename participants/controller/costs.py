@@ -99,7 +99,7 @@ class Costs:
         self._seen_turns = max(0, self._seen_turns - turns)
 
     def redone(self, cause: str, turns: int, tokens: int) -> None:
-        """Count turns and tokens that were discarded for this cause."""
+        """Add discarded turns and tokens, which must be generated again, to a cause's totals."""
         self.count("turns_redone", cause, turns)
         self.count("tokens_redone", cause, tokens)
 
@@ -139,7 +139,7 @@ class Costs:
         return lost
 
     def _merge(self, record: CostRecord) -> None:
-        """Raise each counter to its value in `to_record`, if that is higher."""
+        """Raise each counter to its value in `record`, if that is higher."""
         for key, count in record.counts.items():
             self._counts[key] = max(count, self._counts.get(key, 0))
         self._tokens_per_turn = self._tokens_per_turn or record.tokens_per_turn

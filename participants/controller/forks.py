@@ -65,7 +65,11 @@ class ForkedGroups:
                 yield from filter(existing.__contains__, point.keys(entry.rollout_id))
 
     def columns(self, entry: LedgerEntry, rows: Iterable[str]) -> dict[str, Any]:
-        """Return the extra columns of a fork's training row, given its capture row keys."""
+        """Return the columns `parent` and `shared` for a forked rollout's training row.
+
+        `rows` has the key of each of its model calls, and `shared` is 1 for those that were copied
+        from the parent. The result is empty if the rollout is not a fork.
+        """
         if (point := self.points.get(entry.group)) is None:
             return {}
         shared = set(point.keys(entry.rollout_id))

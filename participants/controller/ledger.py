@@ -140,7 +140,7 @@ class MutationPermit:
         self._open = False
 
     def check(self, *kinds: str) -> None:
-        """Raise `InvariantError` unless the mutation is still running and of one of these kinds."""
+        """Raise `InvariantError` unless this ledger permit is still valid and of these kinds."""
         if not self._open:
             raise InvariantError(
                 f"The ledger was changed after the barrier mutation {self.kind!r} had ended."
@@ -204,9 +204,11 @@ class RolloutLedger:
     # -- reading -------------------------------------------------------------------------------
 
     def get(self, rollout_id: str) -> LedgerEntry | None:
+        """Return the record of this rollout, or None if it is unknown or has been removed."""
         return self._entries.get(rollout_id)
 
     def entries(self) -> tuple[LedgerEntry, ...]:
+        """Return the record of every rollout that is still tracked."""
         return tuple(self._entries.values())
 
     def group(self, group: str) -> tuple[LedgerEntry, ...]:
@@ -314,7 +316,7 @@ class RolloutLedger:
         )
 
     def mask(self, permit: MutationPermit, rollout_id: str) -> None:
-        """Record that the sealed rollout's training row is only a placeholder."""
+        """Record that an outage left this finished rollout's row without reward or tokens."""
         permit.check("finish")
         self._put(evolve(self._entries[rollout_id], reason=MASKED))
 
@@ -472,10 +474,10 @@ def _require(condition: bool, otherwise: str) -> None:
 
 
 def references(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
-    """Return a saved ledger's references to other parts, in the format of `quiesce verify`.
+    """Return the rows that these rollouts depend on, so that `quiesce verify` can check them.
 
-    `_needs` lists the training rows that must exist, and `_live` lists the rollouts whose capture
-    rows still matter.
+    `_needs` lists the training rows that must exist, and `_live` lists the rollouts whose per-call
+    token rows still matter.
     """
     entries = list(entries)
     rows = {

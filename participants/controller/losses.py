@@ -44,12 +44,12 @@ class RestoreLosses:
         self._discarded_steps: dict[int, WorkDone] = {}
 
     def stage(self, loaded: Loaded, live_turns: int, steps: dict[int, WorkDone]) -> None:
-        """Remember a restore's decisions for `report`.
+        """Remember what a restore discards, so that `report` can log it once it takes effect.
 
         Args:
-            loaded: The decisions.
-            live_turns: The turns of the rollouts that continue.
-            steps: The result of `discarded_work`.
+            loaded: What the restore decided for each rollout.
+            live_turns: The number of turns of the rollouts that continue.
+            steps: The turns and tokens of each discarded training step.
         """
         self._staged = _Staged(loaded, live_turns, steps)
 
@@ -89,7 +89,10 @@ class RestoreLosses:
 
 
 async def discarded_work(plane: DataPlane, loaded: Loaded) -> dict[int, WorkDone]:
-    """Measure the discarded steps. Call it before the data plane deletes their rows."""
+    """Count the turns and tokens of each training step whose rows a restore discards.
+
+    Call it before the data plane deletes those rows.
+    """
     return {
         int(step): await _count_work(plane, keys) for step, keys in loaded.discarded_steps.items()
     }

@@ -214,7 +214,10 @@ class _Index:
 
 
 def check_index(facts: Facts, found: Facts) -> None:
-    """Raise ValueError if the manifest's `facts` and the index list different records."""
+    """Raise ValueError if the controller's index file and the manifest disagree on record counts.
+
+    `facts` comes from the snapshot's manifest, and `found` from the index file.
+    """
     expected, actual = (index.get("records") for index in (facts, found))
     if expected is not None and expected != actual:
         raise ValueError(

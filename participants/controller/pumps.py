@@ -271,7 +271,10 @@ class RolloutPump:
         return True
 
     async def _follow_run(self, request: wire.RunRequest) -> None:
-        """Follow the `RECOVER` table until the run ends, is resubmitted or starts over."""
+        """Send a run, and handle its failures until it ends, is resubmitted or starts over.
+
+        The state machine `RECOVER` decides each step.
+        """
         state, reason, waits = RECOVER.initial, "", 0
         while (step := RECOVER.states[state].step) and (entry := self.rl.in_flight(request)):
             event = OK
@@ -371,6 +374,7 @@ class RolloutPump:
                 return
 
     def _backoff_s(self, attempt: int) -> float:
+        """Return the delay before a retry, which doubles with each attempt up to a limit."""
         doubled = min(attempt, 64)  # During a long outage, the power would overflow a float.
         return float(min(self._delay_s * 2**doubled, MAX_RETRY_DELAY_S))
 

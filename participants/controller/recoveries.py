@@ -52,7 +52,11 @@ class Recoveries:
         }
 
     def record_turns(self, capture_keys: Iterable[str], ledger: RolloutLedger) -> None:
-        """Count the recoveries whose runs have captured a turn, and forget obsolete ones."""
+        """Count each resubmitted rollout as recovered once its new run has made a model call.
+
+        `capture_keys` has the row key of every model call. Rollouts that have ended or started over
+        are no longer tracked.
+        """
         if not self._pending:
             return
         with_turns, waiting = _runs_of(capture_keys), self.waiting(ledger)
@@ -75,6 +79,7 @@ class Recoveries:
         self._pending.pop(rollout_id, None)
 
     def clear(self) -> None:
+        """Stop tracking all resubmitted rollouts, without counting them as recovered."""
         self._pending.clear()
 
     def _count(self, rollout_id: str, continued: Collection[str]) -> None:

@@ -37,7 +37,11 @@ FAILING_CALL_WEIGHT = (
 
 
 def event_of(reason: str) -> str:
-    """Map the reason why a run had no result, or "" if it had one, to a `RECOVER` event."""
+    """Classify a run's outcome as OK, SILENT (no response), LOST (state lost) or FAILED.
+
+    `reason` says why the run had no result, and is "" if it had one. The returned event drives the
+    state machine `RECOVER`.
+    """
     if not reason:
         return OK
     if reason == NO_ANSWER:
@@ -145,7 +149,7 @@ class RecoverySteps:
                     self._rl.gate.admit(name)
 
     def _apply_health(self, health: Outlook) -> None:
-        """Apply the actor's latest report on the health of its servers."""
+        """Update where rollouts may be sent, given which servers are lost or unreachable."""
         for name in health.lost - self._health.lost:
             self._rl.backoffs.interrupt(name)
         self._health, self._rl.avoided = health, health.lost
@@ -154,7 +158,7 @@ class RecoverySteps:
             self._rl.gate.admit(name)  # Let waiting runs through, so that they learn of the loss.
 
     def _count(self, entry: LedgerEntry, event: str, times: int = 1) -> str:
-        """Count a recovery. Return `event`, or `FAILED` if the history has had too many (L9)."""
+        """Count a recovery of this rollout. Return `event`, or `FAILED` after too many (L9)."""
         self._recovery_counts[entry.rollout_id] += times
         return event if self._recovery_counts[entry.rollout_id] <= MAX_RECOVERIES else FAILED
 

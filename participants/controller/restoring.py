@@ -75,11 +75,11 @@ class GymPart:
         return cls(*(facts.get(name, {}) for name in names))
 
     def saved_run(self, rollout_id: str) -> Mapping[str, Any] | None:
-        """Return the rollout's staged result if it has one, or else its continuation, or None."""
+        """Describe the rollout's restored result or unfinished run, or return None."""
         return self.finished.get(rollout_id) or self.continuations.get(rollout_id)
 
     def rollouts(self) -> set[str]:
-        """Return every rollout for which some server has staged anything."""
+        """Return the id of every rollout that the servers' part of the snapshot mentions."""
         return {*self.continuations, *self.finished, *self.restarts, *self.rows}
 
 
@@ -348,10 +348,10 @@ def _with_unreceived_as_unsent(
 
 
 def _with_current_server(entry: LedgerEntry, gym: GymPart, servers: Sequence[str]) -> LedgerEntry:
-    """Return the entry with the agent server that it should continue on (R10).
+    """Return the entry with the agent server that its rollout should continue on (R10).
 
-    That is the server that staged it, or else its previous server, or else its `home` among the
-    current replicas.
+    That is the server that loaded its saved state, or else its previous server, or else a current
+    replica that is chosen by the rollout's id.
     """
     replicas = [name for name in servers if service_of(name) == service_of(entry.server)]
     part = gym.saved_run(entry.rollout_id)

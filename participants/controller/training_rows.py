@@ -59,7 +59,11 @@ def digest(value: Any) -> str:
 
 
 def digest_by_value(value: Any, name: str) -> str:
-    """Return `digest`, also for types that need `as_json`. Raise `BadValue` for other types."""
+    """Return the SHA-256 of a value, after converting types that `json` rejects to JSON data.
+
+    Raises:
+        BadValue: The value cannot be converted. The message calls it `name`.
+    """
     try:
         return digest(value)
     except TypeError:

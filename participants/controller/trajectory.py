@@ -100,7 +100,10 @@ def _logprob_counts(
 
 
 def _versions(row: Row, ids: Sequence[Sequence[Sequence[int]]]) -> Iterator[int]:
-    """Yield the version of each of the row's `token_ids`."""
+    """Yield, for each generated token of the row, the version of the weights that sampled it.
+
+    `ids` has the generated token ids by model call and choice.
+    """
     if "span_versions" in row:
         spans = zip(row["span_versions"], row["span_lengths"], strict=True)
     else:
@@ -243,10 +246,10 @@ def _usable_generations(row: Mapping[str, Any]) -> list[CapturedChoice]:
 
 
 def _chains(generations: Sequence[CapturedChoice]) -> list[Chain]:
-    """Cover the generations with as few chains as possible.
+    """Group model outputs into as few lists as possible in which each prompt extends the last.
 
-    Each one joins the longest chain that it extends. That is optimal, because whatever could have
-    extended that chain later also extends the shorter ones that remain.
+    Each output joins the longest chain that it extends. That is optimal, because whatever could
+    have extended that chain later also extends the shorter ones that remain.
     """
     chains: list[Chain] = []
     for generation in sorted(
@@ -321,4 +324,5 @@ def _rollout_name(row: Mapping[str, Any]) -> str:
 
 @functools.cache
 def _warn_once(message: str) -> None:
+    """Log a warning about missing token ids or logprobs, once for each distinct message."""
     log.warning("%s The columns `missing` and `nonfinite_at` say where this happens.", message)

@@ -33,13 +33,20 @@ class _Columns(msgspec.Struct, array_like=True, gc=False):
 
 
 def split_row(row: PackedRow) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the row with None in place of its packed columns, and those columns."""
+    """Separate a row's compact number arrays from its other columns.
+
+    Returns:
+        A copy of the row with None in place of each array, and the arrays by column name.
+    """
     packed = {name: value for name, value in row.items() if type(value) in PACKED_TYPES}
     return {**row, **dict.fromkeys(packed)}, packed
 
 
 def encode_columns(columns: PackedRow) -> dict[str, Any]:
-    """Encode packed columns. Spans become references, so the caller must store their chunks."""
+    """Encode a row's compact number arrays for a snapshot or an archive.
+
+    Token ids become references to shared blocks (chunks), which the caller must store too.
+    """
     return {
         name: [[chunk.id, start, stop] for chunk, start, stop in value.spans]
         if type(value) is TokenSpans
@@ -49,7 +56,11 @@ def encode_columns(columns: PackedRow) -> dict[str, Any]:
 
 
 def decode_columns(data: Any, chunks: Mapping[str, Chunk]) -> dict[str, Any]:
-    """Decode packed columns. Raise ValueError for invalid data or an unknown chunk."""
+    """Rebuild a row's number arrays from saved data, given the blocks of token ids by id.
+
+    Raises:
+        ValueError: The data is invalid, or refers to an unknown block.
+    """
     return {
         name: TokenSpans([_span(chunks, *span) for span in value])
         if isinstance(value, list)

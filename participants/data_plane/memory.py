@@ -49,6 +49,7 @@ class _Partition(dict[str, _Stored]):
             del self.versions[key]
 
     def delete(self, key: str) -> None:
+        """Remove a row and its version. A missing key is ignored."""
         self.pop(key, None)
         self.versions.pop(key, None)
 

@@ -71,9 +71,10 @@ class PackedPlane(PackedSink, Protocol):
 
 
 def supports_packed(plane: object, method: str) -> bool:
-    """Return whether the plane has this packed method, and no subclass overrides a plain one.
+    """Return whether the store's `method`, which takes arrays instead of lists, is safe to call.
 
-    Calling an inherited packed method would bypass such an override.
+    It is not if the store lacks it, or if a subclass overrides one of the list-based methods,
+    because the inherited `method` would bypass that override.
     """
     for names in (getattr(plane, "__dict__", {}), *map(vars, type(plane).__mro__)):
         if method in names:
@@ -161,7 +162,7 @@ def _packed(value: Any) -> Any:
 
 
 def as_tokens(ids: Any) -> TokenSpans | None:
-    """Return a column as token spans, or None if it does not hold token ids."""
+    """Convert token ids to their compact form, or return None if `ids` is anything else."""
     if type(ids) is TokenSpans:
         return ids
     parts = _split(ids, None)
@@ -169,7 +170,7 @@ def as_tokens(ids: Any) -> TokenSpans | None:
 
 
 def concatenate(values: Sequence[Any]) -> Any:
-    """Join lists of numbers. The result is packed if some are, and the others fit their type."""
+    """Join lists or arrays of numbers, into a compact array if one of them is and all fit it."""
     if all(type(value) is TokenSpans for value in values):
         return TokenSpans.joined(values)
     parts = [value.toarray() if type(value) is TokenSpans else value for value in values]

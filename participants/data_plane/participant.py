@@ -317,7 +317,10 @@ class DataPlanePart(Participant):
     def _versions(
         self, attempt: Attempt, listing: Listing, partition: str
     ) -> Mapping[str, Hashable]:
-        """Return a version for each key. If none is known, a new one forces a rewrite."""
+        """Return a value for each row's key that shows whether the row changed since the last save.
+
+        A row whose changes cannot be tracked gets a new value, so that it is written again.
+        """
         tags = listing.tags.get(partition, {})
         if listing.versions is not None:
             versions = listing.versions.get(partition, {})
@@ -334,7 +337,7 @@ class DataPlanePart(Participant):
     def _write_rows(
         self, write: Callable[[str, Any], None], rows: Mapping[str, Any], tags: Mapping[str, Tag]
     ) -> dict[str, list[Chunk]]:
-        """Write the rows, and return the chunks that each one refers to."""
+        """Pass each encoded row to `write`, and return the blocks of token ids that each uses."""
         chunks = {}
         for key, row in rows.items():
             record = self._to_record(key, tags[key], row)
@@ -343,7 +346,10 @@ class DataPlanePart(Participant):
         return chunks
 
     async def _load(self, restore: Restore) -> dict[str, dict[str, Location]] | None:
-        """Fill the plane. Return the locations of the records that the next snapshot may share."""
+        """Load the snapshot's rows into the data plane, and return where each is in its files.
+
+        The next save uses these locations to avoid writing unchanged rows again.
+        """
         saved = SavedRows(restore.saved(), snapshot_id(restore))
         locations: dict[str, dict[str, Location]] = {partition: {} for partition in PARTITIONS}
         for partition in PARTITIONS:
@@ -371,14 +377,14 @@ class DataPlanePart(Participant):
             self._restored[name] = RestoredRecords(restore.saved(), name, records)
 
     async def _read(self, partition: str, keys: Iterable[str]) -> AsyncIterator[Mapping[str, Any]]:
-        """Yield rows from the plane in batches, in the form that `_to_record` takes."""
+        """Yield these rows from the data plane in batches, each a mapping from key to row."""
         for batch in batches(keys):
             yield await get_packed(self.plane, partition, batch)
 
     async def _read_remaining(
         self, partition: str, keys: Iterable[str]
     ) -> AsyncIterator[Mapping[str, Any]]:
-        """Yield rows like `_read`, but skip those that are cleared meanwhile."""
+        """Yield these rows in batches, skipping those that are deleted meanwhile."""
         left = dict.fromkeys(keys)
         while left:
             try:
@@ -399,7 +405,7 @@ class DataPlanePart(Participant):
         return RowRecord.of(key, tag, row if is_packed else pack_row(row, self._tokens))
 
     async def _put(self, restore: Restore, partition: str, records: Sequence[RowRecord]) -> None:
-        """Store records from `_to_record` in the plane."""
+        """Load saved rows into the data plane. Raise `SnapshotRejected` if one is invalid."""
         try:
             for tag, rows in (await restore.in_thread(partial(_by_tag, records))).items():
                 await put_packed(self.plane, partition, rows, json.loads(tag))
@@ -486,7 +492,10 @@ def check_counts(snapshot: str, expected: Mapping[str, Any], found: Mapping[str,
 
 
 def has_rows(train: Iterable[str], capture: Iterable[str]) -> dict[str, list[str]]:
-    """Return the keys of a data plane's part in the format of `quiesce verify`."""
+    """Return the keys of the saved training rows and per-call token rows, by kind of row.
+
+    `quiesce verify` uses this to check that the rows which other participants need exist.
+    """
     return {TRAINING_ROW: list(train), CAPTURE_ROW: list(capture)}
 
 
@@ -501,6 +510,7 @@ def _write_chunks(
 
 
 def _next_batch(records: Iterator[T]) -> list[T]:
+    """Take up to `BATCH_ROWS` records from the iterator. The list is empty at its end."""
     return list(islice(records, BATCH_ROWS))
 
 

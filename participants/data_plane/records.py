@@ -72,7 +72,10 @@ class SavedRows:
         self.chunk_locations: dict[str, Location] = {}
 
     def has(self, name: str) -> bool:
-        """Return whether the part has these records. Earlier releases wrote no `TOKENS`."""
+        """Return whether the snapshot has a data plane file with this name, such as a partition's.
+
+        Snapshots of earlier releases lack the file of shared token ids.
+        """
         files = (f"/{name}.jsonl", f"/{name}.index.jsonl")
         return any(entry.path.endswith(files) for entry in self.saved.files())
 
@@ -151,7 +154,7 @@ class RowBackup:
 
 
 def encode_record(record: RowRecord) -> dict[str, Any]:
-    """Return the record's line as a JSON value."""
+    """Convert a saved row to the dict that is written as one line of a snapshot's file."""
     data = {attribute.name: getattr(record, attribute.name) for attribute in fields(type(record))}
     if packed := data.pop(_PACKED):
         data[_PACKED] = encoding.encode_columns(packed)
@@ -210,7 +213,11 @@ class ChunkReferences:
             references[key] = chunks
 
     def retain(self, partition: str, present: Mapping[str, object]) -> set[str]:
-        """Forget the rows that are not present. Return the present keys that are unknown here."""
+        """Release the token blocks of the partition's rows whose keys are not in `present`.
+
+        Returns:
+            The keys in `present` whose blocks have not been recorded yet.
+        """
         references = self._of_rows[partition]
         for key in list(filterfalse(present.__contains__, references)):
             for chunk in references.pop(key):

@@ -45,7 +45,7 @@ class ChunkSpan(NamedTuple):
     stop: int
 
     def pieces(self) -> list[bytes]:
-        """Return its bytes, in order."""
+        """Return this range of token ids as byte strings in order, one for each block it covers."""
         chunk: Chunk | None = self.chunk
         pieces, stop = [], self.stop
         while chunk is not None and stop > self.start:

@@ -76,7 +76,10 @@ _KINDS: Mapping[Depth, type[_Figures]] = {
 
 
 def encode_line(history: History, incarnation: int) -> bytes:
-    """Encode the history as a line. Raises TypeError or ValueError if JSON cannot hold a value."""
+    """Encode a finished rollout's history as one JSON line of an archive file.
+
+    Raises TypeError or ValueError if JSON cannot hold a value.
+    """
     journal = None if history.journal == NO_JOURNAL else encode_journal(history.journal)
     captured = generated(*history.rows.values())
     record = {
@@ -98,7 +101,10 @@ def encode_line(history: History, incarnation: int) -> bytes:
 
 
 def decode_head(line: bytes) -> Head:
-    """Return which run a line holds. Raises ValueError if the line is invalid."""
+    """Read the rollout id, incarnation and run number from an archive file's JSON line.
+
+    Raises ValueError if the line is invalid.
+    """
     if found := _HEAD.match(line):
         return Head(found[1].decode(), int(found[2]), int(found[3]))
     parsed = _decoded(line, _Figures)
@@ -106,7 +112,11 @@ def decode_head(line: bytes) -> Head:
 
 
 def decode_line(line: bytes, source: str, depth: Depth) -> StoredHistory:
-    """Parse a line of the file `source` to the given depth. Raises ValueError if it is invalid."""
+    """Parse one JSON line of the archive file `source` into a rollout's history.
+
+    `depth` says whether to read its recorded calls and token rows too. Raises ValueError if the
+    line is invalid.
+    """
     parsed = _decoded(line, _KINDS[depth])
     journal = _journal(parsed) if isinstance(parsed, _WithJournal) else NO_JOURNAL
     history = History(
@@ -123,7 +133,7 @@ def decode_line(line: bytes, source: str, depth: Depth) -> StoredHistory:
 
 
 def _decoded(line: bytes, kind: type[_Figures]) -> _Figures:
-    """Parse the fields of `kind` from a line. Raises ValueError if it is invalid or too new."""
+    """Parse an archive file's JSON line as `kind`. Raises ValueError if invalid or too new."""
     if _HEAD.match(line):
         with contextlib.suppress(ValueError):  # msgspec rejects -Infinity and lone surrogates
             return msgspec.json.decode(line, type=kind)  # it skips what `kind` does not have
@@ -143,7 +153,11 @@ def _replies(journal: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def _take_prompts(journal: dict[str, Any]) -> list[Patch]:
-    """Replace the prompt ids in the journal's responses with empty lists, and return patches."""
+    """Remove the prompt token ids from the recorded responses in place, to save space.
+
+    Returns:
+        Each removed prompt, as a delta to earlier prompts.
+    """
     prompts, patches = Patcher(), list[Patch]()
 
     def taken(found: re.Match[str]) -> str:
@@ -157,7 +171,7 @@ def _take_prompts(journal: dict[str, Any]) -> list[Patch]:
 
 
 def _journal(parsed: _WithJournal) -> Record:
-    """Rebuild the journal, putting back the prompt ids that `_take_prompts` removed."""
+    """Rebuild an archived rollout's recorded calls, with the prompt ids back in the responses."""
     if parsed.journal is None:
         return NO_JOURNAL
     prompts = map(Patcher().text, count(1), parsed.reply_prompts)
@@ -170,7 +184,7 @@ def _journal(parsed: _WithJournal) -> Record:
 
 
 def _encode_rows(rows: Mapping[str, Row]) -> dict[str, Any]:
-    """Return a line's `rows` and `chunks` fields, which store shared token prefixes once."""
+    """Encode a rollout's per-call token rows for an archive, storing shared prefixes once."""
     tree, chunks, records = PrefixTree(), dict[str, Chunk](), []
     for key, row in rows.items():
         columns, packed = encoding.split_row(pack_row(row, tree))
@@ -180,7 +194,7 @@ def _encode_rows(rows: Mapping[str, Row]) -> dict[str, Any]:
 
 
 def _decode_rows(parsed: _WithRows) -> Iterator[tuple[str, Row]]:
-    """Yield each token row of a parsed line with its key, with its token ids restored."""
+    """Yield the key and the token row of each model call of an archived rollout."""
     prompts, chunks = Patcher(), encoding.decode_chunks(parsed.chunks)
     for number, row in enumerate(parsed.rows, start=1):
         if row.prompt:

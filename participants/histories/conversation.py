@@ -228,7 +228,7 @@ def tokens(history: History) -> Tokens:
 
 
 def _readable(journal: Record) -> Record:
-    """Return the journal with replies that can be parsed, which a local rollout's are not."""
+    """Return the journal with a local rollout's pickled replies converted to JSON."""
     return with_json_replies(journal) if journal.kind == "local" else journal
 
 
@@ -240,6 +240,7 @@ def _tokens(entry: Entry) -> Tokens:
 
 
 def _response_body(entry: Entry) -> bytes:
+    """Return the body of a recorded call's response, or b"" if it got none."""
     return entry.outcome.body if isinstance(entry.outcome, Reply) else b""
 
 
@@ -263,6 +264,7 @@ def conversation(history: History) -> Conversation:
 
 
 def _start_time_iso(journal: Record) -> str | None:
+    """Return when the rollout began, as an ISO 8601 time in UTC, or None if that is unknown."""
     with contextlib.suppress(ValueError, OverflowError, OSError):
         if wall_us := journal.beginning.wall_us:
             return datetime.fromtimestamp(wall_us / 1e6, UTC).isoformat(timespec="seconds")
@@ -394,6 +396,7 @@ def _repeat(text: str, calls: Sequence[Call]) -> Repeat | None:
 
 
 def _nested_strings(value: Any) -> Iterator[str]:
+    """Yield every string in a JSON value at any depth, except the keys."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict | list):

@@ -86,7 +86,10 @@ class ForkPoint:
         )
 
     def inherited_history(self, rollout_id: str, index: int) -> dict[str, Any]:
-        """Return the `RunRequest.past` for fork number `index`."""
+        """Return the recorded calls and tool sessions with which fork number `index` starts.
+
+        They are sent to its agent server as `RunRequest.past`.
+        """
         record, supplied = decode_journal(self.journal), self.replies[index]
         if supplied is None:
             record = _before_next_seed(record, len(record.entries) - self.asked)
@@ -107,7 +110,7 @@ class ForkPoint:
         return {"journal": encode_journal(record), "sessions": self.sessions}
 
     def keys(self, rollout_id: str) -> tuple[str, ...]:
-        """Return the keys under which this fork stores its copies of `rows`."""
+        """Return the keys under which this fork stores its copies of the parent's token rows."""
         return tuple(_shared_key(key, rollout_id) for key in self.rows)
 
     def copies(self, rollout_id: str, rows: Mapping[str, Row]) -> dict[str, Row]:
@@ -194,7 +197,11 @@ def _up_to(journal: Record, next_call: Entry | None) -> Record:
 def _replies(
     name: str, turn: int, journal: Record | None, actions: Sequence[Action | None]
 ) -> list[tuple[str, str] | None]:
-    """Return a response for each action, to the call with which `journal` ends."""
+    """Build a model response (content type, body) for each action that a fork is given.
+
+    It answers the last call in `journal`. An action of None gives None, so that fork calls the
+    model. `name` and `turn` identify the parent in error messages.
+    """
     if all(action is None for action in actions):
         return [None] * len(actions)
     if journal is None:

@@ -98,7 +98,10 @@ class PromptDiffer:
     def add(
         self, number: int, prompt: Prompt, diff: PromptDiff, reply: Sequence[Message], reply_id: Any
     ) -> None:
-        """Record a turn. It replaces the turn whose response it includes."""
+        """Remember a turn's prompt and reply, so that later prompts can be compared with them.
+
+        If the prompt includes an earlier turn's reply, that earlier turn is forgotten.
+        """
         others = [
             turn for turn in self._turns if not diff.answered or turn.number != diff.continues
         ]
@@ -139,9 +142,10 @@ class PromptDiffer:
         return PromptDiff(unseen, base.number, len(base.keys) - len(carried), answered, keys)
 
     def _keys_of(self, items: Sequence[Any]) -> list[int]:
-        """Return a key for each item, reusing those of a prefix shared with an earlier turn.
+        """Return an integer for each prompt item, which is equal for items with equal messages.
 
-        Converting every item again would be slow.
+        A prefix that is shared with an earlier turn reuses that turn's integers, because converting
+        every item again would be slow.
         """
         starts = [turn.keys[: _common(turn.prompt.items, items)] for turn in self._turns]
         reused = max(starts, key=len, default=())
@@ -174,10 +178,12 @@ class PromptDiffer:
 
 
 def _flatten_to_messages(items: Iterable[Any]) -> list[Message]:
+    """Convert the items of a model API's prompt to one flat list of chat messages."""
     return [part for item in items for part in messages_of(item)]
 
 
 def _first_message(item: Any) -> Message:
+    """Convert one item of a model API's prompt to chat messages, and return the first."""
     return messages_of(item)[0]
 
 

@@ -110,6 +110,7 @@ class LostCallTracker:
         self._begun_since_checkpoint.difference_update(groups)
 
     def _warn_once(self, message: str, *arguments: object) -> None:
+        """Log a warning about mismatched step numbers, once for each message template."""
         if message not in self._warned:
             self._warned.add(message)
             log.warning("%s %s.", message % arguments, SAME_NUMBER)

@@ -65,11 +65,15 @@ class CatchUp:
         self._advance()
 
     def holds(self, name: str) -> bool:
-        """Return whether this rollout must wait until the catch-up is over."""
+        """Return whether this restored rollout must wait while the trainer repeats steps."""
         return name in self.unfinished
 
     def begins(self, name: str, *, known: bool) -> None:
-        """Note that a rollout begins. One that the snapshot lacks may abandon the catch-up."""
+        """Note that a rollout begins while the trainer may be repeating steps after a restore.
+
+        If saved steps remain and the snapshot lacks the rollout (`known` is false), the trainer has
+        taken another path, so rollouts stop waiting for their saved order.
+        """
         if not known and self.consumed:
             self._abandon(f"the trainer plays {name}, which the snapshot lacks")
         elif not self.over.is_set():

@@ -20,7 +20,7 @@ from quiesce.participants.rollouts.session_state import SessionStates
 
 
 def exported(history: LocalHistory, **fields: Any) -> History:
-    """Return the history in the form that all kinds of rollout share, with these further fields."""
+    """Convert a local rollout's history to a public `History`, which also gets `fields`."""
     labels = {key: history.labels.get(key, Label()) for key in history.calls}
     return History(
         rollout_id=history.name, run=history.restores, journal=history.journal,
@@ -29,7 +29,7 @@ def exported(history: LocalHistory, **fields: Any) -> History:
 
 
 def imported(history: History, empty: LocalHistory) -> LocalHistory:
-    """Return `empty` with the calls, states and labels of an exported history."""
+    """Convert a public `History` to a local one, with the rollout name and task of `empty`."""
     states = msgspec.convert(history.sessions, dict[str, SessionStates])
     labels = msgspec.convert(history.rows, dict[str, Label])
     return evolve(empty, journal=history.journal, states=states, labels=labels)

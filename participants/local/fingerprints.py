@@ -69,7 +69,7 @@ class Fingerprint:
         self.digest = self._hash.hexdigest()[:32]
 
     def _visit(self, obj: Any) -> list[Any]:
-        """Add one object to the digest, and return its parts."""
+        """Add one object to the hash, and return the nested values that remain to be hashed."""
         kind = type(obj)
         if kind in SCALARS:
             size = len(obj) if isinstance(obj, str | bytes) else 0
@@ -145,7 +145,10 @@ class Fingerprint:
         self._hash.update(marshal.dumps(plain, _MARSHAL_VERSION))
 
     def _spend(self, objects: int) -> bool:
-        """Deduct from the budget of objects, or mark the value unreadable and return False."""
+        """Count objects against the limit on hashing work. Return False if that would exceed it.
+
+        The value is then marked as too large to compare.
+        """
         if objects > self._budget:
             self.unreadable = self.unreadable or "more data than can be compared after each call"
             return False

@@ -120,6 +120,7 @@ class LocalHistory:
 
     @property
     def name(self) -> str:
+        """The rollout's name, "group/member"."""
         return f"{self.group}/{self.member}"
 
     @property
@@ -129,6 +130,7 @@ class LocalHistory:
 
     @cached_property
     def call_count(self) -> int:
+        """The number of recorded calls that a replay can answer."""
         return len(self.calls)
 
     @property
@@ -155,7 +157,10 @@ class LocalHistory:
         return evolve(self, labels={**self.labels, **labels})
 
     def before_call(self, key: str, label: Label) -> LocalHistory:
-        """Label a call that is about to be made, and drop any reply saved under its old label."""
+        """Return a copy that has the policy version (`label`) of a call that is about to be made.
+
+        Any reply that was saved earlier for this call is dropped.
+        """
         return self.after([Abandoned(frozenset([key]))]).labelled({key: label})
 
     def after(self, changes: Iterable[Change]) -> LocalHistory:
@@ -192,7 +197,7 @@ class LocalHistory:
         return gained if before.followed_by(gained) == self else None
 
     def followed_by(self, later: LocalHistory) -> LocalHistory:
-        """Return this history extended with `later`, a result of `since`."""
+        """Return this history extended with `later`, which holds only what was added after it."""
         continued = {
             name: self.states.get(name, _NONE).followed_by(states)
             for name, states in later.states.items()
@@ -222,7 +227,10 @@ def _appended(journal: Record, entries: Iterable[Entry]) -> Record:
 
 
 def _abandoning(journal: Record, numbers: Collection[int]) -> Record:
-    """Mark entries as abandoned. A recorded call keeps its reply, which may be another's base."""
+    """Return the journal with the calls of these numbers marked as not to be replayed.
+
+    A call of `recorded` keeps its reply, because later replies may be stored as deltas to it.
+    """
     entries = (
         evolve(e, abandoned=True, no_turn=bool(e.call), outcome=e.outcome if e.call else None)
         if e.number in numbers
@@ -233,7 +241,7 @@ def _abandoning(journal: Record, numbers: Collection[int]) -> Record:
 
 
 def _noting(journal: Record, resumption: Resumption) -> Record:
-    """Return the journal with one more restore or going back on record."""
+    """Return the journal with a note that the rollout was restored, or went back some turns."""
     return evolve(journal, resumptions=(*journal.resumptions, resumption))
 
 

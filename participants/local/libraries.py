@@ -72,7 +72,10 @@ def package_of(obj: Any) -> str:
 
 
 def is_library(obj: Any) -> bool:
-    """Return whether it comes from the standard library or another package listed in `DATA`."""
+    """Return whether a class, function or object comes from a known data library.
+
+    These are the standard library and the other packages in `DATA`, whose pickles are trusted.
+    """
     return package_of(obj) in DATA
 
 
@@ -118,7 +121,10 @@ def is_native(kind: type) -> bool:
 
 @_cached
 def has_custom_pickling(kind: type) -> bool:
-    """Return whether the class has a pickling hook from outside the packages in `DATA`."""
+    """Return whether the class has a pickling hook that is not from a trusted library.
+
+    Such a hook, for example a user's `__getstate__`, may leave out some state.
+    """
     hooks = [getattr(kind, name, None) for name in _HOOKS] + [copyreg.dispatch_table.get(kind)]
     return not all(is_library(hook) for hook in hooks if hook is not None)
 

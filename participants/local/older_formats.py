@@ -73,12 +73,15 @@ class _PickledCalls:
 
 
 def from_part(record: Any, before: LocalHistory | None) -> LocalHistory:
-    """Convert a record of `history_parts` or of the log, which may continue `before`."""
+    """Convert an older format's record to a history, appending it to `before` if given.
+
+    The record comes from a snapshot's file `history_parts`, or from the write-ahead log.
+    """
     return _converted(msgspec.convert(record, _Part), before)
 
 
 def from_complete_record(record: Any) -> LocalHistory:
-    """Convert a record of `histories`, whose `calls` has the pickles themselves."""
+    """Convert an older format's record, which has each reply as a full pickle, to a history."""
     part, pickles = msgspec.convert(record, _Part), msgspec.convert(record, _PickledCalls).calls
     replies = {key: PickleDelta(pickled) for key, pickled in pickles.items()}
     return _converted(evolve(part, calls={key: key for key in replies}, replies=replies), None)

@@ -269,10 +269,12 @@ class OutsideState:
             self._watch_variable(Variable(name, id(instance), instance))
 
     def find_change(self, paths: Iterable[str]) -> str:
-        """Describe outside state that the session depends on, or return "".
+        """Return why an environment depends on state that its pickle lacks, or "" if it does not.
+
+        Examples are a global variable or a file that has changed.
 
         Args:
-            paths: The files and folders that the session's state names.
+            paths: The files and folders that the environment's attributes refer to.
         """
         for variable, digest in self._digests.items():
             now = _fingerprint(variable)

@@ -75,7 +75,7 @@ class ActiveRun:
         return _call(self._store, method, self.name, *arguments)
 
     def claim(self, holder: object) -> None:
-        """Register this run as the owner of a session holder, which no other run may then use."""
+        """Make this rollout the owner of an environment object. Raise ValueError if another is."""
         if id(holder) not in OWNERS:
             OWNERS[id(holder)] = holder, self
             self._owned.append(id(holder))
@@ -171,10 +171,13 @@ def recording_to(active: ActiveRun | None) -> Iterator[None]:
 
 
 def current_run(holder: object = None) -> ActiveRun | None:
-    """Return the run of the calling code or of `holder`, or None if nothing is being recorded.
+    """Return the rollout run that records the caller's calls, or None if there is none.
+
+    If the context has no run, as in another thread, the run that owns the environment object
+    `holder` is used.
 
     Raises:
-        StartOver: The run has diverged.
+        StartOver: The run no longer matches its saved history.
     """
     active = CURRENT.get(OWNERS.get(id(holder), (None, None))[1])
     if active is not None and active.run.diverged:
@@ -412,4 +415,5 @@ def _as_json(value: Any, what: str) -> bytes:
 
 
 def _hash(*pieces: bytes) -> str:
+    """Return the first 32 hex digits of the SHA-256 of the joined pieces."""
     return sha256(b"".join(pieces)).hexdigest()[:32]

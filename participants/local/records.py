@@ -43,7 +43,7 @@ class _Stored:
 
 
 def stored_form(history: LocalHistory) -> Any:
-    """Return a history, or a result of its `since`, in a form that msgspec can encode."""
+    """Convert a rollout's history, or an addition to it, to a record that msgspec can encode."""
     journal = history.journal
     return _Stored(
         history.group, history.member, history.task, encode_journal(journal), journal.kept[0],
@@ -52,7 +52,7 @@ def stored_form(history: LocalHistory) -> Any:
 
 
 def name_in(record: Mapping[str, Any]) -> str:
-    """Return the name of the rollout that a stored history or part belongs to."""
+    """Return the rollout's name, "group/member", from a stored record of its history."""
     return f"{record.get('group')}/{record.get('member')}"
 
 
@@ -85,6 +85,7 @@ class _Part:
 
     @property
     def key(self) -> str:
+        """The key of this increment of a history in a snapshot, as "group/member#number"."""
         return f"{self.history.name}#{self.number}"
 
 
@@ -116,7 +117,10 @@ class StoredHistories:
         part.document(SCHEDULE, strict.write(schedule))
 
     def _divided(self, history: LocalHistory) -> list[_Part]:
-        """Return a history's parts, reusing those of the last snapshot if it extends them."""
+        """Split a history into the increments that are already saved, and one with what is new.
+
+        A history that does not extend the saved one becomes a single increment.
+        """
         if parts := self._parts.get(history.name):
             if (before := self.histories[history.name]) is history:
                 return parts
@@ -139,7 +143,11 @@ class StoredHistories:
 
 
 def _parts_in(saved: SavedPart, file: str) -> list[tuple[_StoredPart, Any]]:
-    """Return each part with its location, oldest first. Raise ValueError if one is missing."""
+    """Read the saved increments of all histories, oldest first, each with its file location.
+
+    Raises:
+        ValueError: An increment is missing or repeated.
+    """
     located = [(msgspec.convert(record, _StoredPart), at) for record, at in saved.located(file)]
     located.sort(key=lambda pair: pair[0].number)
     counts = Counter[str]()
@@ -172,4 +180,5 @@ def read(saved: SavedPart) -> tuple[StoredHistories, Schedule]:
 
 
 def _has_file(saved: SavedPart, name: str) -> bool:
+    """Return whether this participant saved a file whose name begins with `name`."""
     return any(file.path.rpartition("/")[2].startswith(name) for file in saved.files())

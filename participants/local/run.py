@@ -148,7 +148,7 @@ class LocalRun:
         return outcome
 
     def before_real_call(self, server: str, name: str, request: bytes, *, rerun: str) -> None:
-        """Let a dry run stop a call that the history does not answer.
+        """Do nothing before a call that is really made. A replay check overrides this to stop it.
 
         Args:
             name: The key of a recorded call, or the method of a session.
@@ -265,6 +265,7 @@ class SessionCall:
 
     @property
     def method(self) -> str:
+        """The name of the environment's method that is called."""
         return self.signature.partition(":")[0]
 
 
@@ -341,9 +342,11 @@ class LiveSession:
         self._run.changes.append(Truncated(self.name, 0))
 
     def leave_saved_calls(self, why: str) -> None:
-        """Go back to the calls replayed so far if that is allowed, or else start over (E4, E20).
+        """Handle an environment call that differs from the saved one, for the reason `why`.
 
-        The session has the state that those calls left, except between calls that overlapped.
+        If that is allowed, the remaining saved calls are dropped and the rollout continues from
+        here. Otherwise it starts over (E4, E20). The session has the state that the replayed calls
+        left, except between calls that overlapped.
         """
         if not self._run.options.goes_back or self._export is not None or self._begun:
             self._run.diverge(why)
@@ -530,6 +533,7 @@ class LiveSession:
 
 
 def _warn_of_unsaved_reply(outcome: Outcome, error: Exception) -> None:
+    """Warn, once for each type, that a call's reply cannot be pickled and so is not saved."""
     kind = type(outcome.value).__qualname__
     warn_once(f"a reply of type {kind} cannot be pickled, so it is not saved", error)
 

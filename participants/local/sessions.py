@@ -113,7 +113,10 @@ class _Options:
     complete: bool
 
     def watch(self, instance: object) -> OutsideState | None:
-        """Start watching the instance's outside state, unless its pickle is declared complete."""
+        """Start watching the globals and files that an environment uses, which its pickle lacks.
+
+        Returns None if the user has declared the pickle complete.
+        """
         if self.complete:
             return None
         outside = OutsideState()
@@ -131,7 +134,11 @@ class _Options:
         init_arguments: Any,
         outside: OutsideState | None,
     ) -> None:
-        """Open a session for `holder`, identified by its arguments and the earlier calls."""
+        """Start recording an environment's calls and state in the running rollout.
+
+        `holder` has the state to save: the instance itself, or the object that `session` selects.
+        The constructor's arguments and the earlier calls identify it after a restore.
+        """
         active.claim(holder)
         names = ("__init__", *self.methods) if self.leave_out else ()
         signatures = [inspect.signature(getattr(type(instance), name)) for name in names]
@@ -253,6 +260,7 @@ class _Method:
 
 
 def _is_compared_by_value(kind: Any) -> bool:
+    """Return whether the class overrides `__eq__`, instead of comparing by identity."""
     return kind.__eq__ is not object.__eq__
 
 

@@ -196,7 +196,10 @@ class StateExporter:
         self._shared_parts: dict[str, bytes] = {}
 
     def begin_calls(self) -> None:
-        """Note the shared attributes, so that the next export can tell which the calls changed."""
+        """Before an environment's calls, pickle the attributes that other code also refers to.
+
+        The next export compares them, to tell which ones the calls changed.
+        """
         if self._tracks_shared_parts:
             self._shared_parts = _pickle_shared_parts(self.holder)
 

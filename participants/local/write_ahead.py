@@ -185,10 +185,11 @@ class Cut:
 
 
 def replay(access: LogAccess, start: Cut, since: Fence | None) -> list[Cut]:
-    """Return the last cut of each trainer checkpoint in the log, beginning with that of `start`.
+    """Apply the write-ahead log to the snapshot's state `start`, and return the states reached.
 
-    A checkpoint drops the rollouts that it contains, so a trainer that resumes from an earlier
-    one needs an earlier cut (E18). Nothing is unpickled here.
+    There is one for each trainer checkpoint: the last before the next checkpoint, or the log's end.
+    A checkpoint drops the rollouts that it contains, so a trainer that resumes from an earlier one
+    needs an earlier state (E18). Nothing is unpickled here.
     """
     cuts, state, position = [], _State(start), start.position
     decode = msgspec.msgpack.Decoder(LogEntry).decode

@@ -156,7 +156,10 @@ class _Program:
         return evolve(state, value={**state.value, "processes": expected})
 
     async def split(self, contents: Contents) -> tuple[State, State] | None:
-        """Split the last saved state into the program's and the task's files, or return None."""
+        """Split the last saved files into the program's own and the task's.
+
+        Returns None if background processes are running, or a hard link joins the two.
+        """
         if self._processes.has_services:  # they would notice their files changing
             return None
         return await to_daemon(self._workspace.split, contents)

@@ -120,11 +120,13 @@ class NemoGymProvider:
         return result.stdout or ""
 
     async def _upload(self, handle: Any, data: bytes, target: str) -> None:
+        """Write the bytes to the file `target` in the sandbox."""
         with tempfile.TemporaryDirectory(prefix="quiesce-") as folder:
             await to_daemon(_write, file := Path(folder, "file"), data)
             await self._provider.upload_file(handle, file, target)
 
     async def _download(self, handle: Any, source: str) -> bytes:
+        """Return the bytes of the file `source` in the sandbox."""
         with tempfile.TemporaryDirectory(prefix="quiesce-") as folder:
             await self._provider.download_file(handle, source, file := Path(folder, "file"))
             return await to_daemon(_read, file)

@@ -379,7 +379,10 @@ class OverlaySandbox(ToolSandbox):
 
 
 async def _send(host: socket.socket, request: bytes) -> bytes:
-    """Send a request over a new socket pair, and return the tool's response."""
+    """Send a request to quiesce's helper process in the sandbox, and return its response.
+
+    Each request gets a new socket pair, one end of which is passed over `host`.
+    """
     loop, response = asyncio.get_running_loop(), bytearray()
     ours, theirs = socket.socketpair()
     try:

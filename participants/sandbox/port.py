@@ -163,7 +163,10 @@ class _ErrorResponse(msgspec.Struct):
 async def call_tool(
     send: Send, kind: type[T], data: bytes = b"", **request: Any
 ) -> tuple[T, bytes]:
-    """Run one operation of the tool, and return its decoded response and the bytes after it.
+    """Send a request, such as a file scan, to quiesce's helper script inside the sandbox.
+
+    Returns:
+        The response's JSON line decoded as `kind`, and the bytes after it.
 
     Raises:
         SandboxError: The operation failed, or the response is malformed.

@@ -314,12 +314,16 @@ class ProcessWatch:
         self._refused, self._patience_s = "", RESTORE_S
 
     async def end_setup(self) -> ProcessSummary:
-        """Wait for the running processes to become idle, and record them as the setup's."""
+        """Record the sandbox's processes at the program's first model call, once they are idle."""
         self._setup = await self._wait_until_settled(SETTLE_S, lambda _: "")
         return _summarize(self._setup)
 
     async def check(self) -> Any:
-        """Return what a restore must find, as JSON, or raise IncompleteState."""
+        """Return, as JSON, the background processes and variables that a restore must reproduce.
+
+        Raises:
+            IncompleteState: The processes have state that restoring the files would lose.
+        """
         deadline = asyncio.get_running_loop().time() + GRACE_S
         while (now := await self._fetch_processes()) is not None and (
             lost := self._describe_loss(now)

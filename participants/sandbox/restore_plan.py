@@ -57,7 +57,7 @@ def display_path(path: str) -> str:
 
 
 def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
-    """Return the nodes to write to turn `now` into `wanted`.
+    """Return what to write or delete, by path, to turn the files `now` into the files `wanted`.
 
     Raises:
         SandboxError: This needs a file of the image that was changed and has no saved copy (P9).
@@ -147,7 +147,9 @@ class RestorePlan:
     is_task_path: Callable[[str], bool]
 
     def kept(self, now: Tree, saved: Tree) -> set[str]:
-        """Return the paths to leave as they are.
+        """Return the paths that a restore must not overwrite, given the current and saved files.
+
+        The restarted program wrote them, and its processes may rely on them.
 
         Raises:
             SandboxError: Neither version of a file fits both the saved history and the new
@@ -168,7 +170,11 @@ class RestorePlan:
         return kept
 
     def setup_after(self, kept: Collection[str], now: Tree, saved: Tree) -> dict[str, str] | None:
-        """Return `setup` for the next restore, with new fingerprints for the setup's kept files."""
+        """Return a digest, by path, of each file written before the first model call, or None.
+
+        The digests of the `kept` files, which this restore left in place, are updated for the next
+        restore. None means that the saved state has no such record.
+        """
         if self.setup is None:
             return None
         renewed = [

@@ -232,7 +232,7 @@ class Workspace:
 
     @property
     def writes_late(self) -> bool:
-        """Whether the saved files are written by `put` after the setup, and not by `begin`."""
+        """Whether saved files are restored at the program's first model call, not at its start."""
         return self._origin.from_image
 
     async def end_setup(self, contents: Contents, running: ProcessSummary) -> None:
@@ -322,7 +322,10 @@ class Workspace:
         return self._state(own, contents), self._state(task, contents, task_only=True)
 
     def _split_page(self, page: _Page, contents: Contents) -> tuple[_Page, _Page] | None:
-        """Split a page into the program's and the task's files. None if a link joins them."""
+        """Split a group of changed files into the program's own and the task's.
+
+        Returns None if a hard link joins the two.
+        """
         halves: tuple[dict[str, _ScanEntry], dict[str, _ScanEntry]] = {}, {}
         for path, seen in page.seen.items():
             is_task_file = self._is_task_path(path)
@@ -341,14 +344,17 @@ class Workspace:
         }
 
     def _is_task_path(self, path: str) -> bool:
-        """Return whether the path is in a task folder. Of nested tops, the innermost decides."""
+        """Return whether the innermost tracked folder around this path holds the task's files."""
         top = max(filter(path.startswith, self._roles), key=len, default="")
         return self._roles.get(top) == "task"
 
     def _state(
         self, pages: Collection[_Page], contents: Contents, *, task_only: bool = False
     ) -> State:
-        """Build the `State` that lists these pages, storing its metadata in `contents`."""
+        """Build the sandbox's saved state from these groups of changed files.
+
+        Its metadata is stored in `contents`.
+        """
         origin = contents.add(msgspec.json.encode(self._origin))
         removed = contents.add(msgspec.json.encode([] if task_only else sorted(self._removed)))
         digests = sorted(page.digest for page in pages)
@@ -525,6 +531,7 @@ def _with_current_mtime(node: Node, present: Node | None) -> Node:
 
 
 def _without(tree: Tree, paths: Collection[str]) -> Tree:
+    """Return a copy of the file listing without these paths."""
     return {path: node for path, node in tree.items() if path not in paths}
 
 

@@ -43,5 +43,6 @@ def first_difference(
 
 
 def _short_repr(value: Any) -> str:
+    """Return the value's repr, truncated for use in a message."""
     text = repr(value)
     return text if len(text) <= SHOWN_CHARS else f"{text[:SHOWN_CHARS]}..."

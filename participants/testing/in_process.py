@@ -22,6 +22,7 @@ class InProcess(httpx.AsyncBaseTransport):
         self._app = app
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        """Pass the request to the ASGI app without a socket, and stream its response back."""
         assert isinstance(request.stream, httpx.AsyncByteStream)
         pieces, messages = aiter(request.stream), asyncio.Queue[Any]()
         sent = asyncio.Event()
@@ -57,6 +58,7 @@ class ByHost(httpx.AsyncBaseTransport):
         self.apps = {host: InProcess(app) for host, app in apps.items()}
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        """Pass the request to the in-process app that is registered for its URL's host."""
         return await self.apps[request.url.host].handle_async_request(request)
 
 

@@ -118,7 +118,9 @@ class SharedGenerators:
         return noticed
 
     def control(self, *, is_seeded: bool) -> None:
-        """Take control of the generators. Call this once in each fork.
+        """Make the global random generators repeatable, by seeding them at each environment call.
+
+        Call this once in each forked process.
 
         Args:
             is_seeded: Whether the uninterrupted run seeded the generators itself.
@@ -191,7 +193,11 @@ def in_fork(function: Callable[[], T], limit_s: float) -> T:
 
 
 def judge(reference: RunResult, restored_run: RunResult) -> tuple[str, str]:
-    """Return the verdict of a restored run, and its reason."""
+    """Compare a restored run with the uninterrupted run `reference`.
+
+    Returns:
+        "exact", "started over" or "wrong", and the reason, which may be "".
+    """
     if restored_run.history.started_over:
         return "started over", restored_run.history.started_over
     problem = next(_other_replies(reference.history, restored_run.history), "")
@@ -204,7 +210,7 @@ def judge(reference: RunResult, restored_run: RunResult) -> tuple[str, str]:
 
 
 def _with_sessions_of(earlier: LocalHistory, reference: LocalHistory) -> LocalHistory:
-    """Return all recorded calls of `reference`, with the sessions as they were in `earlier`."""
+    """Return the history `reference` with its environments rewound to their state in `earlier`."""
     calls = earlier.session_calls
     truncated = reference.after(
         Truncated(name, len(calls.get(name, ()))) for name in reference.states

@@ -228,7 +228,10 @@ class MemoryParticipant(Participant):
     # -- rules ---------------------------------------------------------------------------------
 
     def _admit(self, fence: Fence) -> None:
-        """Reject an older or closed fence. A newer fence first ends the current hold (H1)."""
+        """Accept a message of the save or restore that `fence` numbers, or refuse it as stale.
+
+        A message of a newer one first ends the current pause (H1).
+        """
         if _order(fence) <= _order(self.closed_fence):
             raise Refused("stale_fence", f"{self.name} has closed {self.closed_fence}")
         if self.active_fence is not None and fence != self.active_fence:
@@ -243,10 +246,10 @@ class MemoryParticipant(Participant):
             raise Refused("invalid_phase", f"{self.name} is {self.phase} for {self.active_fence}")
 
     def _close(self, fence: Fence) -> None:
-        """Close the fence on release, so that a delayed `prepare` with it changes nothing.
+        """Mark the save or restore that `fence` numbers as ended, so its late messages are refused.
 
         A release that arrives after a newer attempt has begun is rejected, so that it cannot end
-        the newer hold.
+        the newer pause.
         """
         newest = max(self.closed_fence, self.active_fence or self.closed_fence, key=_order)
         if _order(fence) < _order(newest):
@@ -281,6 +284,7 @@ class MemoryParticipant(Participant):
             self._release(hold.LAPSE)
 
     def _cancel_lease(self) -> None:
+        """Stop the timer that would end the pause by itself."""
         if self._lease is not None:
             self._lease.cancel()
             self._lease = None

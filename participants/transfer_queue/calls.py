@@ -55,7 +55,7 @@ async def list_tags(partition: str | None = None) -> dict[str, dict[str, Tag]]:
 
 
 async def write_cells(found: KeyLookup, values: Sequence[bytes]) -> None:
-    """Write one encoded value into the `PACKED` column of each of these rows."""
+    """Store one serialized value in each looked-up row, in the single column that holds it all."""
     fields = TensorDict({PACKED: NonTensorStack(*values)}, batch_size=len(values))
     await tq.get_client().storage_manager.put_data(fields, found.meta)
 
@@ -69,11 +69,13 @@ async def write_tags(partition: str, found: KeyLookup, tags: Sequence[Tag]) -> N
 async def read_cells(
     partition: str, keys: Sequence[str], found: KeyLookup | None = None
 ) -> dict[str, tuple[Any, ...]]:
-    """Return the fields of the packed cells by key, omitting rows that are cleared meanwhile.
+    """Read and unpickle rows that are stored as one value each, and return their fields by key.
+
+    Rows that are deleted meanwhile are omitted.
 
     Args:
         partition: Where the rows are.
-        keys: The keys of packed rows or of chunks.
+        keys: The keys of such rows, or of shared blocks of token ids.
         found: An earlier lookup of exactly these keys, which saves a request.
     """
     if not keys:

@@ -51,7 +51,10 @@ class RowCell(NamedTuple):
 
     @staticmethod
     def of(key: str, row: PackedRow, chunk_keys: Mapping[str, str]) -> RowCell:
-        """Return the cell of a row, given the key of each chunk by its id."""
+        """Convert a row to the single value that TransferQueue stores for it.
+
+        Token ids become references to shared blocks. `chunk_keys` maps each block's id to its key.
+        """
         columns, spans, chunk_ids = dict(row), {}, dict[str, str]()
         for name, value in row.items():
             if type(value) is TokenSpans:
@@ -63,7 +66,7 @@ class RowCell(NamedTuple):
         return RowCell(key, unique_name(), columns, spans, chunk_ids)
 
     def row(self, chunks: Mapping[str, Chunk]) -> PackedRow | None:
-        """Return the row, or None if one of its chunks is missing or holds other tokens."""
+        """Rebuild the row from the blocks of token ids. None if one is missing or has changed."""
         for key, chunk_id in self.chunk_ids.items():
             if key not in chunks or chunks[key].id != chunk_id:
                 return None
@@ -73,7 +76,10 @@ class RowCell(NamedTuple):
         }
 
     def mark(self, tag: Tag) -> str:
-        """Return the commit mark, which names the version, the chunks and the tag's entries."""
+        """Return the text that is put in the row's tag to mark the row as completely written.
+
+        It lists the row's version, its blocks of token ids, and the keys of the caller's `tag`.
+        """
         names = json.dumps(list(tag)) if tag else "[]"
         return f"{_PACKED_MARK}{self.version} {chunk_names(self.chunk_ids)} {names}"
 
@@ -136,7 +142,10 @@ def chunk_names(keys: Iterable[str]) -> str:
 
 
 def is_committed(stored: Tag) -> bool:
-    """Return whether a stored tag has any entry other than a pin."""
+    """Return whether a row's TransferQueue tag shows that the row was completely written.
+
+    The pin, which a writer sets beforehand to protect the row's token ids, does not count.
+    """
     return len(stored) > (PIN in stored)
 
 
@@ -146,13 +155,13 @@ def is_packed(stored: Tag) -> bool:
 
 
 def is_bare_mark(stored: Tag) -> bool:
-    """Return whether this is the tag of a packed row, and holds nothing but the commit mark."""
+    """Return whether a row is stored as one encoded value, and its tag has no caller's entries."""
     mark = stored.get(MARK)
     return len(stored) == 1 and type(mark) is str and mark.endswith(_NO_NAMES)
 
 
 def version_of(stored: Tag) -> str:
-    """Return the version in the tag of a packed row."""
+    """Return the random id that changes at each write of a row, from the row's stored tag."""
     return str(stored[MARK].split(" ", 2)[1])
 
 
@@ -163,6 +172,6 @@ def tag_names(stored: Tag) -> Sequence[str]:
 
 
 def references(stored: Tag) -> list[str]:
-    """Return the names of the chunks that a row's tag keeps alive."""
+    """Return the names of the blocks of token ids that a row's tag protects from deletion."""
     committed = stored[MARK].split(" ", 3)[2] if is_packed(stored) else ""
     return [name for name in f"{committed},{stored.get(PIN, '')}".split(",") if name]

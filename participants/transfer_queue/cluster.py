@@ -165,6 +165,7 @@ def _topology() -> Topology:
 
 
 def _class_name(sampler: Any) -> str:
+    """Return the class name of a sampler that is given as a class or as an instance."""
     return sampler.__name__ if isinstance(sampler, type) else type(sampler).__name__
 
 

@@ -91,12 +91,18 @@ class Stored:
 
 
 def tag_of(shape: Shape, tag: Tag) -> dict[str, Any]:
-    """Return the caller's tag plus the row's shape, which also serves as the commit mark."""
+    """Return the tag to store with a row: the caller's, plus the row's column names and types.
+
+    The added entry also marks the row as completely written.
+    """
     return {**tag, MARK: _encode_mark(shape, tuple(tag))}
 
 
 def read_tag(stored: Mapping[str, Any]) -> tuple[dict[str, Any], Shape | None]:
-    """Return the caller's tag and the row's shape. The shape is None if other code wrote it."""
+    """Split a stored tag into the caller's entries and the row's column names and types.
+
+    The latter are None if code other than quiesce wrote the row.
+    """
     ours = stored.get(MARK)
     if ours is None:
         return {name: value for name, value in stored.items() if name != PIN}, None
@@ -122,7 +128,9 @@ def _decode_mark(text: str) -> tuple[tuple[str, ...], Shape]:
 
 
 def pack(rows: Mapping[str, Row], kinds: dict[str, str]) -> list[RowGroup]:
-    """Convert rows to groups that each have one shape and at most `BATCH_ROWS` rows.
+    """Convert rows to TensorDict batches, each of rows with the same column names and types.
+
+    A batch has at most `BATCH_ROWS` rows.
 
     Args:
         rows: The rows by key.
@@ -141,9 +149,10 @@ def pack(rows: Mapping[str, Row], kinds: dict[str, str]) -> list[RowGroup]:
 
 
 def normalized(rows: Mapping[str, PackedRow], kinds: dict[str, str]) -> dict[str, PackedRow]:
-    """Return the rows with the values that they would have after a round trip through columns.
+    """Return the rows with the values that TransferQueue's tensor columns would give back.
 
-    Like `pack`, it adds new columns to `kinds`, and raises ValueError for a different dtype.
+    `kinds` has each column's dtype so far, and new columns are added to it. A value of another
+    dtype raises ValueError.
     """
     new_kinds = dict(kinds)
     result: dict[str, PackedRow] = {
@@ -155,7 +164,7 @@ def normalized(rows: Mapping[str, PackedRow], kinds: dict[str, str]) -> dict[str
 
 
 def expanded(key: str, row: PackedRow) -> Stored:
-    """Return a packed row as a plain put would have stored it."""
+    """Convert a row's compact arrays to the tensors that ordinary TransferQueue columns hold."""
     return Stored({name: _cell(key, name, value, {}) for name, value in row.items()})
 
 
@@ -176,7 +185,7 @@ def digest(tag: Tag, row: Stored) -> bytes:
 
 
 def grouped(rows: Mapping[str, Mapping[str, Any]]) -> list[RowGroup]:
-    """Split rows of cells into groups that each have one shape and at most `BATCH_ROWS` rows."""
+    """Stack rows into batches of at most `BATCH_ROWS`, each with equal column names and types."""
     groups: dict[tuple[Shape, int], dict[str, Mapping[str, Any]]] = {}
     for number, (key, cells) in enumerate(rows.items()):
         shape = tuple(sorted((name, _kind(cell)) for name, cell in cells.items()))
@@ -187,7 +196,10 @@ def grouped(rows: Mapping[str, Mapping[str, Any]]) -> list[RowGroup]:
 
 
 def pack_batch(keys: Sequence[str], batch: TensorDict, kinds: dict[str, str]) -> list[RowGroup]:
-    """Convert a TensorDict with one row per key like `pack`, making dense columns jagged."""
+    """Regroup a TensorDict with one row per key into batches whose tensor columns are jagged.
+
+    `kinds` has each column's dtype so far, and new columns are added to it.
+    """
     if batch.batch_size[:1] != (len(keys),):
         raise ValueError(f"{len(keys)} keys for a batch of size {tuple(batch.batch_size)}")
     columns = {str(name): cells_of(batch.get(name)) for name in batch.keys()}  # noqa: SIM118
@@ -208,7 +220,7 @@ def unpack(batch: TensorDict, shape: Shape | None) -> list[dict[str, Any]]:
 
 
 def stored_columns(shape: Shape) -> list[str]:
-    """Return the columns of this shape that have content in TransferQueue."""
+    """Return the names among these (name, type) pairs, except columns that hold an empty list."""
     return [name for name, kind in shape if kind != NOTHING]
 
 
@@ -286,7 +298,7 @@ def from_record(record: RowRecord) -> tuple[dict[str, Any], Stored]:
 
 
 def types_of(shape: Shape) -> dict[str, str]:
-    """Return the dtypes of the shape's tensor columns, in the form of `kinds` in `pack`."""
+    """Return the dtype of each tensor column by name, given a row's (name, type) pairs."""
     types = {name: _type(kind) for name, kind in shape}
     return {name: dtype for name, dtype in types.items() if dtype not in (OBJECT, NOTHING)}
 
@@ -318,7 +330,10 @@ def _is_json(value: Any) -> bool:
 
 
 def _restored_cell(key: str, name: str, value: Any, kind: str | None = None) -> Any:
-    """Rebuild a cell from its saved value and the `kind` that `_saved_kind` returned."""
+    """Rebuild a column's tensor or object from its saved value and type, such as "int32[4]".
+
+    `key` and `name` identify the row and column in error messages.
+    """
     is_array = type(value) in PACKED_TYPES
     if kind == OBJECT:
         return value.tolist() if is_array else value
@@ -336,7 +351,10 @@ def _restored_cell(key: str, name: str, value: Any, kind: str | None = None) -> 
 
 
 def _cell(key: str, name: str, value: Any, kinds: dict[str, str]) -> Any:
-    """Convert a value to a TransferQueue cell, and check its type against `kinds`."""
+    """Convert a row's value to what TransferQueue stores, which is a tensor for a number list.
+
+    `kinds` has each column's dtype so far. A value of another dtype raises ValueError.
+    """
     if type(value) in PACKED_TYPES or (isinstance(value, list | tuple) and is_value(value)):
         value = _tensor(key, name, value, kinds.get(name)) if value else EMPTY
     if value is EMPTY or value is None:  # These have no type to check.

@@ -158,7 +158,10 @@ class ChunkIndex:
             self._recent_bytes -= self._recent.popitem(last=False)[1][1]
 
     def _ancestors(self, chunk: Chunk, planned: Mapping[str, str]) -> list[str]:
-        """Return the keys of the ancestors that are 1, 2, 4, ... generations away."""
+        """Return the keys of the token blocks 1, 2, 4, ... places before this one in its sequence.
+
+        `planned` has the keys of the blocks that are about to be written, by id.
+        """
         keys, distance, ancestor = [], 1, chunk.parent
         while ancestor is not None:
             if distance.bit_count() == 1:
@@ -171,7 +174,7 @@ class ChunkIndex:
 
 
 async def sweep() -> int:
-    """Delete the unreferenced chunks, and return how many chunks remain.
+    """Delete the blocks of token ids (chunks) that no row uses, and return how many remain.
 
     TransferQueue lists all partitions at one instant, and writers pin their chunks before they
     write them. So a chunk that is unreachable in this listing is never referred to again.
@@ -260,7 +263,12 @@ class PackedRows:
     async def read(
         self, partition: str, keys: Sequence[str]
     ) -> tuple[KeyLookup, dict[str, PackedRow]]:
-        """Return the rows that exist, and the content of those that are packed and readable."""
+        """Look up these keys, and read the rows that are stored as one encoded value.
+
+        Returns:
+            The lookup of all rows that exist, and the decoded rows by key. A row whose token ids
+            are missing is not decoded.
+        """
         found = await calls.find(partition, keys)
         packed = [key for key, tag in found.tags.items() if cells.is_packed(tag)]
         lookup = found if len(packed) == len(found.tags) else None

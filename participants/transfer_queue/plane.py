@@ -449,7 +449,10 @@ def _shapes(
     *,
     missing_ok: bool = False,
 ) -> dict[str, Shape | None]:
-    """Return each row's shape. Raise KeyError if one is missing, uncommitted or unreadable."""
+    """Return each row's column names and types by key, or None if other code wrote the row.
+
+    A row that is missing, partly written or unreadable raises KeyError, unless `missing_ok`.
+    """
     shapes: dict[str, Shape | None] = {}
     for key in keys:
         stored = found.tags.get(key, {})
@@ -468,6 +471,7 @@ def _merged(key: str, packed: PackedRow, added: Stored) -> Stored:
 
 
 async def _accepts_connection(ip: str, port: int) -> bool:
+    """Return whether a TCP connection to this address succeeds in time."""
     try:
         async with asyncio.timeout(HEALTH_CHECK_S):
             _, writer = await asyncio.open_connection(ip, port)

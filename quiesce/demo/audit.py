@@ -143,7 +143,7 @@ def training_rows(
 
 
 def capture_rows(present: Iterable[str], named: Iterable[str]) -> list[str]:
-    """Check that a journal or the ledger references every remaining token-capture row."""
+    """Report each per-call token row that is `present` but not `named` by any rollout."""
     strays = sorted(set(present) - set(named))
     return [f"capture row {key} is a stray: no journal and no ledger names it" for key in strays]
 
@@ -155,7 +155,7 @@ def tool_calls(finished: Iterable[Finish], effects: Iterable[Effect]) -> list[st
 
 
 def leftovers(folders: Iterable[str]) -> list[str]:
-    """Check that no unpublished or trash folder remains."""
+    """Report each of these snapshot folder names that was left unpublished or half deleted."""
     return [
         *(f"folder {name} was left unpublished" for name in folders if name.startswith("tmp_")),
         *(f"folder {name} is trash left behind" for name in folders if name.startswith("trash_")),
@@ -179,9 +179,10 @@ def moving(saved_by: Iterable[tuple[str, ...]] | None) -> list[str]:
 
 
 def chain(token: str, by_token: Mapping[str, Effect]) -> tuple[list[Effect], str]:
-    """Return the effects that lead to `token`, oldest first, and the token where the walk ended.
+    """Follow logged tool calls back from the one with id `token`, and return them oldest first.
 
-    That token is "" if the walk reached a seed as it should, and otherwise is missing from the log.
+    The second result is "" if the walk reached the session's first call, as it should. Otherwise it
+    is the id at which the log is broken.
     """
     walked: list[Effect] = []
     # The length check stops at a cycle, which only a damaged log can contain.

@@ -112,7 +112,10 @@ class Effect:
 
 class EffectLog(EventLog):
     def record(self, kind: Any, headers: Mapping[str, str], turn: int, parent: str) -> str:
-        """Log one effect of a request with these headers, and return its token."""
+        """Log that a tool call ran, for the audit, and return the new entry's random id.
+
+        `headers` identifies the rollout, and `parent` is the id of its session's previous entry.
+        """
         # For a server without a codec, the id has a suffix per history, as in `p1_g0.5e2c81aa`.
         rollout, _, _ = headers[wire.ROLLOUT].partition(".")
         effect = Effect(

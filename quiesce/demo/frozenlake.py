@@ -202,10 +202,12 @@ class Lake:
             raise strict.BadInput(what, [str(error)]) from None
 
     def drop_session(self, rollout_id: str) -> None:
+        """Delete the rollout's game, if it has one."""
         self.sessions.pop(rollout_id, None)
 
 
 def _make_lake_env() -> Any:
+    """Create Gymnasium's slippery 8x8 FrozenLake, without its wrappers."""
     # Unwrap the time limit and order checks, so that position and generator are the entire state.
     return gymnasium.make("FrozenLake-v1", map_name="8x8", is_slippery=True).unwrapped
 

@@ -83,6 +83,7 @@ class Spec:
 
     @classmethod
     def load(cls, path: Path) -> Spec:
+        """Read the demo's settings from a JSON file."""
         return read(cls, json.loads(path.read_text(encoding="utf-8")), path.name)
 
 

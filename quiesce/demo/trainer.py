@@ -153,10 +153,11 @@ class Anchors:
 def gather(
     drawn: Iterable[str], ledger: RolloutLedger, rows: Rows, steps: Steps, capture: Iterable[str]
 ) -> dict[str, Any]:
-    """Collect the evidence, given the `rows` and `capture` keys that remain in the data plane.
+    """Return what the demo's audit needs: finished rollouts, rewards and the remaining rows.
 
-    A finished rollout is counted from the ledger until it is trained, and then from its durable
-    step.
+    `rows` has the training rows and `capture` the keys of the per-call token rows that are still in
+    the data plane. A finished rollout is counted from the ledger until it is trained, and then from
+    its step's checkpoint in `steps`.
     """
     entries, captured = list(ledger.entries()), sorted(capture)
     trained = [(name, row) for step in steps.values() for name, row in step.items()]

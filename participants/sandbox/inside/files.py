@@ -54,7 +54,7 @@ def raw(path: str) -> bytes:
 
 
 def root_of(top: Message) -> bytes:
-    """Return the top's path in the form to which `/name` can be appended."""
+    """Return a tracked folder's path as bytes, without a trailing slash."""
     return raw(top["path"]).rstrip(b"/")
 
 
@@ -80,7 +80,10 @@ def mounts() -> dict[bytes, bytes]:
 
 
 def excluded_names(request: Message) -> Excluded:
-    """Return the names that a walk skips, by folder: mount points, other tops and ignored paths."""
+    """Return the names that a scan skips, by parent folder.
+
+    They are mount points, ignored paths, and tracked folders, which are scanned separately.
+    """
     tops = [raw(top["path"]) for top in request["tops"]]
     ignored = map(raw, (TEMPORARY, *request["ignored"]))
     excluded: Excluded = {}
@@ -166,7 +169,7 @@ def _hash(entries: Entries) -> int:
 
 
 def _stat_path(top: Message) -> bytes:
-    """Return the path to stat for a top, which may be a link to a folder or a mounted file."""
+    """Return the path to stat for a tracked folder, which may be a link or a mounted file."""
     return root_of(top) + (b"/." if os.path.isdir(raw(top["path"])) else b"")
 
 
@@ -174,11 +177,11 @@ def _stat_path(top: Message) -> bytes:
 
 
 def scan(request: Message, _: bytes) -> tuple[Message, bytes]:
-    """List everything that differs from the image, grouped into pages by folder.
+    """List the sandbox's files that differ from its image, in groups (pages) by folder.
 
     If a page's digest is in the request's `known`, only the digest is returned. A hard-linked file
-    belongs to the first top that has one of its names. Changes in watched tops and changed mounts
-    are listed separately.
+    belongs to the first tracked folder that has one of its names. Changed mounts, and changes in
+    folders that are watched but not saved, are listed separately.
     """
     with open(request["baseline"], "rb") as file:
         baseline = Baseline(file.read())
@@ -361,7 +364,10 @@ def _describe_change(key: Any, status: os.stat_result | None) -> Message:
 
 
 def _node(path: bytes, same: bytes, status: os.stat_result | None) -> Message:
-    """Describe a path's type and metadata. `same` is the first name of its inode."""
+    """Describe a file's type and metadata. A `status` of None means that it was deleted.
+
+    `same` is the first path found for its inode. If it is another path, this is a hard link.
+    """
     if status is None:
         return {"kind": "gone"}
     if same != path:

@@ -33,10 +33,10 @@ _VARIES_BY_CONTAINER = re.compile(
 
 
 def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
-    """Write the baseline, and return the image's digests by folder.
+    """Record a new sandbox's initial files for later scans, and return digests of its image.
 
-    `sizes` covers names and sizes in the workspace, which is the first top. `cache` lets the next
-    start skip reading an image on the host whose files have not changed.
+    In the response, `sizes` is a digest of the names and sizes in the workspace. `cache` lets the
+    next start skip reading an image on the host whose files have not changed.
     """
     tops, baseline, base = request["tops"], files.Baseline(), _BaseImage()
     for top in tops[1:]:

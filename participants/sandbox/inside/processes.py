@@ -89,7 +89,7 @@ def _read(path: str) -> bytes:
 
 
 def _rows(path: str) -> list[list[str]]:
-    """Return a table without its heading, or nothing if this kernel lacks it."""
+    """Return the fields of each line of a /proc table after its heading. [] if it is unreadable."""
     try:
         return [_text(line).split() for line in _read(path).splitlines()[1:]]
     except OSError:
@@ -157,7 +157,10 @@ def _descriptors(pid: str, sockets: dict[str, str]) -> Message:
 
 
 def _sockets(gateway_port: int) -> dict[str, str]:
-    """Return the role of each socket by its link in /proc. Unnamed pairs have none."""
+    """Return what each socket is used for, such as "tcp 8000", by its name `socket:[inode]`.
+
+    Unnamed Unix socket pairs are left out.
+    """
     roles = {}
     for row in (*_rows("/proc/net/tcp"), *_rows("/proc/net/tcp6")):
         port, remote_port = (int(address.rpartition(":")[2], 16) for address in row[1:3])

@@ -68,6 +68,7 @@ class FaultProxy(Participant):
         self.seen: dict[str, Any] = {}
 
     async def describe(self) -> Mapping[str, Any]:
+        """Return the settings that the participant under test reports for a snapshot."""
         return await self.inner.describe()
 
     def has(self, hook: str) -> bool:
@@ -298,6 +299,7 @@ class Benches:
         return self._bench(first=bench, instance=instance, **config), token
 
     async def close(self) -> None:
+        """Close the current engine and the participant under test."""
         await self._close_engine()
         if self._participant is not None:
             await self._plugin.close(self._participant)
@@ -320,7 +322,7 @@ class Benches:
 
 @asynccontextmanager
 async def _benches(plugin: ConformanceBase, on_disk: bool) -> AsyncIterator[Benches]:
-    """Yield a `Benches` for one test, and close its engine and participant afterwards."""
+    """Yield a factory of test engines and participants, and close them after the test."""
     benches = Benches(plugin, on_disk=on_disk)
     try:
         yield benches

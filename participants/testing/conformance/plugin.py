@@ -112,7 +112,10 @@ class ConformanceBase:
         return [MemoryParticipant(name) for name in sorted(one.called_by | one.calls)]
 
     def barrier(self, one: Any) -> Callable[[], AbstractAsyncContextManager[None]] | None:  # noqa: ARG002
-        """Return what the engine holds during the cut, such as a data plane's `barrier.cut`."""
+        """Return the lock that keeps writers out while a snapshot is taken, or None if none does.
+
+        An example is a data plane's `barrier.cut`. `one` is the participant under test.
+        """
         return None
 
     # -- used by the suite ---------------------------------------------------------------------
@@ -148,10 +151,10 @@ def skip_because(reason: str) -> None:
 def run_by(
     runner: Callable[[Any, Main], None],
 ) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
-    """Return a decorator that makes `async def test(self, given, ...)` a synchronous test.
+    """Return a decorator that makes `async def test(self, subject, ...)` a synchronous test.
 
-    `runner(self, main)` creates `subject` and runs `main(given)` on an event loop. pytest supplies
-    the remaining arguments.
+    `runner(self, main)` creates the object under test and runs `main(subject)` on an event loop.
+    pytest supplies the remaining arguments.
     """
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:

@@ -40,7 +40,7 @@ class RlStateConformance:
         raise NotImplementedError
 
     def found(self, rl: Any) -> Found:  # noqa: ARG002
-        """Return what a restore finds besides the records that `rl` saved."""
+        """Return the `found` argument for `load`, which says what other participants restored."""
         return FOUND
 
     # Run `main` on a new `RlState`, within a time limit.
@@ -154,4 +154,5 @@ class RlStateConformance:
 
 
 def _records_as_json(cut: RlCut) -> str:
+    """Serialize a controller's saved records, so that two states can be compared as text."""
     return json.dumps({name: list(lines) for name, lines in cut.records.items()})

@@ -98,7 +98,7 @@ PATHS = ConformanceRule(
 
 
 def _paths_to_phase() -> dict[str, tuple[str, ...]]:
-    """Return the messages, all under one fence, that bring a server into each phase of its hold."""
+    """Return, for each phase of a server's pause, the control messages that lead to it."""
     causes = {message.event: name for name, message in hold.MESSAGES.items()}
     paths: dict[str, tuple[str, ...]] = {hold.OPEN: ()}
     for row in HOLD.rows():
@@ -137,11 +137,11 @@ class Served:
         return strict.read(wire.Capabilities, response.json(), "the answer to GET capabilities")
 
     def newer(self) -> None:
-        """Advance the fence, so that the next operations belong to a newer attempt."""
+        """Increase the sequence number, so that the next messages belong to a newer save."""
         self.fence = evolve(self.fence, sequence=self.fence.sequence + 1)
 
     def body(self, operation: str, **changes: Any) -> dict[str, Any]:
-        """Return a valid message for the current fence, with `changes` applied."""
+        """Return a valid JSON body for a control request, with the fields in `changes` replaced."""
         kind = wire.OPERATIONS[operation]
         own = {
             "lease_s": self.lease_s,
@@ -161,7 +161,10 @@ class Served:
         return f"tmp_{self.fence.incarnation:06}-{self.fence.sequence:06}_abcdef01"
 
     def ask(self, operation: str, **changes: Any) -> httpx.Response:
-        """Send `status` or one of `hold.MESSAGES`, and return the response."""
+        """POST a control request, such as `prepare` or `status`, and return the response.
+
+        `changes` replaces fields of its otherwise valid body.
+        """
         if operation == "activate":
             operation, changes = "resume", {"activate": True, **changes}
         if operation == "commit":
@@ -178,7 +181,7 @@ class Served:
         return strict.read(wire.Report, response.json(), f"the answer to {operation}")
 
     def reach(self, phase: str) -> None:
-        """Bring the server into this phase under a new fence."""
+        """Begin a new save or restore, and send the messages that put the server in this phase."""
         self.newer()
         for operation in PATHS_TO_PHASE[phase]:
             self.report(operation)

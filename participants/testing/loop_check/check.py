@@ -187,12 +187,14 @@ def _record_effects(server: str, app: App, effects: list[TracedCall]) -> App:
 
 
 def _format_outcome(outcome: Reply | Failure) -> str:
+    """Format a call's response as its status and body, or its failure as kind and message."""
     if isinstance(outcome, Failure):
         return f"{outcome.kind}: {outcome.message}"
     return f"{outcome.status} {outcome.body.decode(errors='replace')}"
 
 
 def _json_or_text(body: bytes) -> Any:
+    """Parse a body as JSON, or else decode it as text."""
     try:
         return json.loads(body)
     except ValueError:
@@ -480,6 +482,7 @@ class LoopCheck:
 
 
 def _calls_in(trace: Trace) -> list[TracedCall]:
+    """Return the calls among a run's traced events, in order."""
     return [event for event in trace if isinstance(event, TracedCall)]
 
 

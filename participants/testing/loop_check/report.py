@@ -48,7 +48,7 @@ class LoopReport:
     rows_without_tokens: int
 
     def count(self, verdict: Verdict) -> int:
-        """Return how many cuts were "exact", "started over" or "wrong"."""
+        """Return how many tested restores had this verdict: "exact", "started over" or "wrong"."""
         return sum(cut.verdict == verdict for cut in self.cuts)
 
     def __str__(self) -> str:

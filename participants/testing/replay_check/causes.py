@@ -112,7 +112,11 @@ def _explain_call(
 
 
 def explain_bodies(cause: str, name: str, then: Act, now: Act) -> Explanation:
-    """Explain how two bodies differ, with a hint if only the order of their words does."""
+    """Explain how a replayed request or result (`now`) differs from the saved one (`then`).
+
+    `cause` begins the explanation, and `name` labels the value. A hint is added if only the order
+    of the words differs.
+    """
     old, new = then.body or "", now.body or ""
     reordered = _words(old) != _words(new) and sorted(_words(old)) == sorted(_words(new))
     hint = HASH_SEED if reordered else ""

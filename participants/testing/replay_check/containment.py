@@ -43,7 +43,7 @@ class DryScheduler(Scheduler):
     overdue, superseded = False, True
 
     def mark_unreplayable(self, what: str, advice: str = "") -> None:  # noqa: ARG002
-        """Report the action, and stop the run's own code before it can connect or send."""
+        """Report an action that cannot be replayed, and stop the loop before it takes effect."""
         self.on_unrepeatable(what)
         if CURRENT.get() is self:
             raise Stopped
@@ -87,7 +87,10 @@ class DryJobs(ThreadJobs):
 
 
 def install(*, sources: bool) -> None:
-    """Install the patches that every run needs, and shorten `time.sleep`. This is idempotent."""
+    """Patch HTTP clients and `time.sleep` for an offline replay. This is idempotent.
+
+    With `sources`, clocks and randomness are patched too.
+    """
     http_clients.install()
     if sources:
         clocks.install()

@@ -59,12 +59,14 @@ class _JobTrackingLoop(asyncio.SelectorEventLoop):
         self._jobs = list[Future[Any]]()
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
+        """Run the function in a thread, and remember the job if it uses the caller's executor."""
         if executor is None:
             return super().run_in_executor(None, func, *args)
         self._jobs.append(job := executor.submit(func, *args))
         return asyncio.wrap_future(job, loop=self)
 
     async def until_jobs_have_ended(self) -> None:
+        """Wait for the loop's thread jobs, cancelling those not yet started in other executors."""
         await self.shutdown_default_executor()
         wait([job for job in self._jobs if not job.cancel()])
 
@@ -89,6 +91,7 @@ class _DryRun(LocalRun):
         self._unanswered = {entry.digest for entry in entries if entry.outcome is None}
 
     def before_real_call(self, server: str, name: str, request: bytes, *, rerun: str) -> None:
+        """Note a call that has no saved reply, and cancel its task so that it is never made."""
         self.rerun = self.rerun or rerun
         self.needs_unsaved_reply |= name in self._unanswered
         self.stopped_at.append(Act(_describe(server, name), recorded_body(request)))
@@ -118,7 +121,11 @@ async def replay(history: History, loop: LocalLoop, limit_s: float) -> Verdict:
 async def _play(
     history: History, loop: LocalLoop, limit_s: float, report: Callable[[_DryRun], None]
 ) -> None:
-    """Run the loop until all of its tasks have ended, or nothing is left to learn."""
+    """Replay a local agent loop against its saved history, without making any real call.
+
+    It stops when the loop ends, diverges, runs out of saved calls or times out. `report` receives
+    the object that collects the outcome, before the loop starts.
+    """
     event_loop = asyncio.get_running_loop()
     assert isinstance(event_loop, _JobTrackingLoop)
     report(run := _DryRun(imported(history, LocalHistory("replay", 0, "", history.journal))))
@@ -144,6 +151,7 @@ async def _play(
 
 
 async def _run_and_record_ending(run: _DryRun, loop: Callable[[], Awaitable[Any]]) -> None:
+    """Run the agent loop, and store its result or error in `run` unless it was stopped."""
     try:
         ending = _Ending(readable_result(await loop()))
     except Exception as error:  # noqa: BLE001  the loop is user code
@@ -233,4 +241,5 @@ def _describe(server: str, method: str) -> str:
 
 
 def _error_text(error: Exception) -> str:
+    """Format an exception as "Type: message"."""
     return f"{type(error).__name__}: {error}"

@@ -44,9 +44,11 @@ class _DryAttempt(ProgramAttempt):
 
     @property
     def first_state(self) -> None:
+        """None, so that the sandbox starts from the task's image and not from saved files."""
         return None
 
     async def _restore_save_point(self) -> None:
+        """Stop the program at its last saved call, instead of restoring its files."""
         self.diverge(_ARRIVED)
 
 
@@ -95,6 +97,7 @@ class _DryServer(ProgramServer):
         return ProgramRun(request, ResumePlan(journal=journal), saved, lambda _: None)
 
     def _new_attempt(self, *arguments: Any) -> ProgramAttempt:
+        """Create and remember a start of the program that stops at its last saved call."""
         self._attempt = _DryAttempt(*arguments)
         return self._attempt
 
@@ -112,7 +115,11 @@ def _last_calls(journal: Record) -> tuple[int, ...]:
 
 
 async def replay(history: History, server: ProgramServer, limit_s: float) -> Verdict:
-    """Return the verdict of the first resume method that works, or else that of the first."""
+    """Check whether a saved command-line agent would resume, by starting it in a sandbox.
+
+    The server's ways to resume are tried in order. Returns the verdict of the first that works, or
+    else that of the first one tried.
+    """
     open_calls, verdicts = _last_calls(history.journal), list[Verdict]()
     methods = [name for name in server._resume_methods if name != "handoff" or len(open_calls) == 1]
     if not open_calls or not methods:

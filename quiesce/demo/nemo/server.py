@@ -64,7 +64,10 @@ class EffectMiddleware:
         await response(scope, receive, send)
 
     def _log_effect(self, request: Request, content: bytes) -> bytes:
-        """Log a call's effect, and return the response body, with audit fields on a verdict."""
+        """Log a tool call for the audit, and return its response body `content`.
+
+        Responses of /step and /verify also get the session's turn count and last log entry's id.
+        """
         path, session = request.scope["path"], request.scope["session"]["session_id"]
         mark = self._marks.get(session, (0, ""))
         if path != "/verify":
@@ -109,7 +112,10 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def with_effect_log(stock: type[Any], effects: Path) -> type[Any]:
-    """Subclass a stock server to log its effects, with each session's last token in `marks`."""
+    """Subclass a NeMo Gym server so that it logs each tool call to the file `effects`.
+
+    The subclass keeps each session's turn number and last log entry's id in `marks`.
+    """
 
     class Witnessed(stock):  # type: ignore[misc]
         marks: dict[str, Mark] = Field(default_factory=dict)

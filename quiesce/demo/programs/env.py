@@ -115,9 +115,10 @@ def _saved_turns(
 
 
 def _token_histories(finished: Iterable[Finish], chained: Mapping[str, int]) -> list[str]:
-    """Check that each rollout's calls form one prefix chain.
+    """Report each rollout in which a prompt does not extend the previous prompt and reply.
 
-    An agent makes one call per command, and one more for its final message.
+    `chained` has each rollout's number of calls that do. An agent makes one call per command, and
+    one more for its final message.
     """
     return [
         f"rollout {finish.rollout}: {calls} of its {finish.turns + 1} calls form one prefix chain"

@@ -107,7 +107,7 @@ class CommandListener(socketserver.ThreadingTCPServer):
             self._events.write("resumed", **fields)
 
     def ran(self, rollout: str, turn: str, parent: str = "") -> str:
-        """Log that a command ran, and return the effect's token."""
+        """Log that a command ran after the log entry `parent`, and return the new entry's id."""
         run = self._runs[rollout]
         parent = parent or self._effects.record("seed", run, 0, "")
         return self._effects.record("step", run | {wire.REQUEST: turn}, int(turn), parent)

@@ -10,7 +10,10 @@ import sys
 
 
 def main(port: str, rollout: str, path: str) -> None:
-    """Report this command and the token in `path` to `port`, and store the new token there."""
+    """Tell the demo's listener on `port` that a command ran in this sandbox, for the audit.
+
+    The file `path` holds the id of the previous command's log entry, and receives the new one.
+    """
     with open(path, "a+b") as file, socket.socket() as witness:
         file.seek(0)
         witness.connect(("127.0.0.1", int(port)))
