@@ -37,12 +37,14 @@ class _AliasImporter:
     """Imports a former name as the very module that has its contents now."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        """Claim the import if `name` is the former name of a module, and otherwise return None."""
         return ModuleSpec(name, self) if name in _FULL_NAMES else None  # type: ignore[arg-type]
 
     def create_module(self, _: ModuleSpec) -> None:
         return None
 
     def exec_module(self, placeholder: ModuleType) -> None:
+        """Replace the placeholder in `sys.modules` with the module from its new location."""
         name = placeholder.__name__
         sys.modules[name] = importlib.import_module(_FULL_NAMES[name])
 

@@ -38,6 +38,7 @@ ROLLOUT_FAULTS, RUN_FAULTS = 3, 2
 
 
 def _states_before_renewals(table: StateTable) -> Iterable[TableState]:
+    """Return the table's first states, up to the one whose step starts renewing leases."""
     programs = {**SAVE_PROGRAMS, **RESTORE_PROGRAMS}
     return takewhile(lambda state: "start renewal" not in programs[state.step or ""], table.lines)
 
@@ -66,13 +67,13 @@ class Model(Protocol[W]):
         """Yield every possible next move, as its description and the resulting world."""
 
     def canonical(self, world: W) -> W:
-        """Return one representative for all worlds that differ only in naming."""
+        """Return one representative for all model states that differ only in naming."""
 
     def problem(self, world: W) -> str:
-        """Return the rule that this world breaks, or ""."""
+        """Return the invariant that this model state breaks, or "" if it breaks none."""
 
     def ended(self, world: W) -> bool:
-        """Return whether nothing is in flight and nothing is held."""
+        """Return whether the model state is final: no message in flight, and no server paused."""
 
 
 @frozen
@@ -123,7 +124,10 @@ class _Search(Generic[W]):
         self._todo = deque([first])
 
     def run(self) -> tuple[str, int]:
-        """Return the first problem and the number of its world, or ("", -1)."""
+        """Search all model states, and return the first problem and its state's index.
+
+        The result is ("", -1) if there is no problem.
+        """
         while self._todo:
             world = self._todo.popleft()
             number = self.numbers[world]
@@ -154,7 +158,10 @@ class _Search(Generic[W]):
         return moved
 
     def _find_dead_end(self) -> tuple[str, int]:
-        """Search backwards from the ends, and report a world from which none is reachable."""
+        """Find a model state from which no final state is reachable.
+
+        Returns a message and that state's index, or ("", -1) if there is none.
+        """
         seen = bytearray(len(self.parents))
         todo = list(self.ends)
         for number in todo:
@@ -187,7 +194,7 @@ class _Search(Generic[W]):
 
 
 def explore(model: Model[W]) -> ExplorationResult:
-    """Visit every world of the model, stopping at the first broken rule."""
+    """Visit every reachable state of the model, stopping at the first broken invariant."""
     begun_s = time.perf_counter()
     search = _Search(model)
     problem, number = search.run()
@@ -202,9 +209,10 @@ def explore(model: Model[W]) -> ExplorationResult:
 
 
 def protocols(sizes: Iterable[tuple[int, int]] = SIZES) -> list[Servers]:
-    """Return a model of each table against HOLD, and one of a split restore, for each size.
+    """Return the models to check: each controller state machine running against its servers.
 
-    A size is a pair (servers, faults).
+    There is also a model of a restore that is split between two processes. Each model is built once
+    for each size, which is a pair (number of servers, number of faults).
     """
     return [
         model
@@ -235,7 +243,7 @@ class Check:
         self.fired |= run.rows_fired | recovery.rows_fired
 
     def never_fired(self) -> list[str]:
-        """Return the rows that no exploration fired, except those in `NEVER_FIRED`."""
+        """Return the transitions that no model took, except the expected ones in `NEVER_FIRED`."""
         rows = [(table.name, row) for table in EVERY_TABLE for row in table.rows()]
         unfired = [f"{name}: {row}" for name, row in rows if (name, row) not in self.fired]
         return [row for row in unfired if row not in NEVER_FIRED]

@@ -124,7 +124,10 @@ def _check_share(_: object, key: Attribute[Any], value: Any) -> None:
 
 
 def seconds(name: str, value: Duration) -> float:
-    """Parse a duration argument like a key that ends in `_s`, or raise ValueError."""
+    """Convert a number or a duration such as "10m" to seconds.
+
+    Raises ValueError, naming the argument `name`, if the value is invalid or out of range.
+    """
     key = fields_dict(EngineConfig)["prepare_timeout_s"].evolve(name=name)
     found_s: float = _seconds(value)
     _SECONDS(None, key, found_s)

@@ -52,6 +52,7 @@ def import_object(reference: str) -> Any:
 
 
 def _is_path(source: str) -> bool:
+    """Return whether `source` is a file's path rather than a module's name."""
     return source.endswith(".py") or "/" in source
 
 
@@ -96,7 +97,10 @@ def _describe_import_error(error: BaseException) -> str:
 
 
 def missing_extra(what: str, extras: str, error: ModuleNotFoundError) -> ModuleNotFoundError:
-    """Return the error to raise when `what` fails to import a package of `extras`."""
+    """Return an error that says which module the feature `what` lacks, and how to install it.
+
+    `extras` names quiesce's optional dependency groups that provide it, such as "server".
+    """
     message = f"{what} needs {error.name}: {install_command(extras)}"
     return ModuleNotFoundError(message, name=error.name)
 

@@ -23,6 +23,7 @@ def plain(text: str, *, lines: bool = False) -> str:
 
 
 def _escape(found: re.Match[str]) -> str:
+    """Return the matched control character as a visible escape sequence."""
     return found[0].encode("unicode_escape").decode()
 
 

@@ -315,7 +315,7 @@ class Aborted:
 
     @property
     def reason(self) -> AbortReason:
-        """The same as `cause.reason`."""
+        """Why the save was aborted, as a code. It is short for `cause.reason`."""
         return self.cause.reason
 
 

@@ -92,7 +92,7 @@ class OperationView(Protocol):
         """Record how long the average rollout waited for this save."""
 
     def defer(self, participant: str, stack: AsyncExitStack) -> None:
-        """Take over a participant's open contexts, to exit them at the seal or an abort."""
+        """Keep the contexts on `stack` open until the save writes its manifest or aborts."""
 
     async def in_thread(self, function: Callable[[], T]) -> T:
         """Run a blocking function in a thread, and return its result."""
@@ -472,9 +472,11 @@ class Elsewhere(Participant):
         self._topology = dict(topology or {})
 
     async def describe(self) -> Facts:
+        """Return the topology that was given for the participant in the other process."""
         return self._topology
 
     async def preflight(self, attempt: Attempt) -> None:  # noqa: ARG002
+        """Refuse every save with ValueError, because the real participant is in another process."""
         raise ValueError(
             f"cannot save here, because participant {self.name!r} is in another process. Save there"
         )

@@ -14,7 +14,10 @@ _FENCE = ContextVar[list[Fence]]("the fence of the enclosing pause")
 
 @contextmanager
 def inside_pause(fence: Fence) -> Iterator[None]:
-    """Make `enclosing_pause` return this fence in the block, and in tasks started there."""
+    """Mark the block, and tasks started in it, as running inside the pause with this token.
+
+    `enclosing_pause` returns the token there.
+    """
     _FENCE.set(enclosing := [fence])
     try:
         yield
@@ -23,5 +26,5 @@ def inside_pause(fence: Fence) -> Iterator[None]:
 
 
 def enclosing_pause() -> Fence | None:
-    """Return the fence of the pause whose block the caller is in, or None."""
+    """Return the fencing token of the `paused` block that the caller is in, or None."""
     return next(iter(_FENCE.get([])), None)

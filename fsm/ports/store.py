@@ -174,9 +174,10 @@ class Draft(Protocol):
         """Return a writer for a participant's folder in this snapshot."""
 
     def precopy(self, folder: str) -> PartWriter:
-        """Return a writer whose `keyed` records the part will not have to write again.
+        """Return a writer that stores a participant's records early, while rollouts still run.
 
-        It adds nothing to the snapshot, so a failure in it does not abort the save.
+        Records written with its `keyed` need not be written again during the pause, unless they
+        change. It adds nothing to the snapshot, so a failure in it does not abort the save.
         """
 
     def note(self, files: tuple[FileEntry, ...]) -> None:
@@ -198,7 +199,7 @@ class SavedPart(Protocol):
         """Iterate over the records that were written under this name."""
 
     def located(self, name: str) -> Iterator[tuple[Any, Location]]:
-        """Iterate over the records like `records`, and yield each with its location."""
+        """Yield each record written under this name, with its file and byte range."""
 
     def document(self, name: str) -> Any:
         """Return the value that was written as `<name>.json`."""

@@ -256,7 +256,7 @@ def _strict_struct(kind: type) -> Any:
 
 
 def _strict_type(hint: Any) -> Any:
-    """Translate a type hint for `_strict_struct`.
+    """Return the type hint with each attrs class replaced by a struct that forbids unknown keys.
 
     Raises:
         TypeError: The hint is not supported.
@@ -301,7 +301,10 @@ def _has_members(kind: Any) -> bool:
 
 
 def _members_hook(kind: Any, converter: cattrs.Converter) -> Callable[[Any, Any], Any]:
-    """Return a structure hook like that of cattrs, except that it stops after `MAX_PROBLEMS`."""
+    """Return a cattrs hook that converts each member of a tuple or dict of the type `kind`.
+
+    Unlike the built-in hook, it stops after `MAX_PROBLEMS` invalid members.
+    """
     of_mapping = get_origin(kind) is dict
     shape, name, key_kind = (Mapping, "mapping", str) if of_mapping else (Sequence, "list", int)
     member = get_args(kind)[of_mapping]
@@ -385,7 +388,10 @@ def _with_path(problem: str, path: str) -> str:
 
 
 def _out_of_range(kind: type, data: Mapping[Any, Any]) -> list[str]:
-    """Run each field's validator separately, because the constructor stops at the first failure."""
+    """Return a message for each value in `data` that a validator of the class `kind` rejects.
+
+    The validators run one by one, because the constructor stops at the first failure.
+    """
     problems = []
     for attribute in attrs.fields(kind) if attrs.has(kind) else ():
         if attribute.validator is None or attribute.name not in data:

@@ -62,7 +62,10 @@ class RestoreToken:
         return token
 
     def check(self, formats: Mapping[str, int]) -> None:
-        """Raise ValueError unless these participants and versions match the first process's."""
+        """Raise ValueError unless this engine has the same participants as the token's issuer.
+
+        `formats` is each participant's snapshot format version, by name.
+        """
         if self.formats == formats:
             return
         raise ValueError(

@@ -338,7 +338,7 @@ class SnapshotEngine:
             return await self._observed(self._attempt("resume"))
 
     async def _attempt(self, then: Then, budget: SaveBudget | None = None) -> SaveOutcome:
-        """Run one save. The caller holds both locks."""
+        """Run one save. The caller holds the locks that keep other operations out."""
         await self.open()
         with gc_control.collections_deferred():
             self._in_preflight = self._operation("save")
@@ -367,6 +367,7 @@ class SnapshotEngine:
         return outcome
 
     def _choose_save_table(self, then: Then, budget: SaveBudget | None) -> StateTable:
+        """Return the state machine for this save. The variants differ in when rollouts resume."""
         if then == "stay_paused":  # this overrides `release_at`, as nothing may be released early
             return SAVE_STAY_PAUSED
         # With a deadline, no release may take the time that the seal needs.
@@ -443,7 +444,10 @@ class SnapshotEngine:
         return await self._issue_token(execution, restoring)
 
     async def _issue_token(self, execution: Execution, restoring: RestoreSteps) -> RestoreToken:
-        """Release the store and return the token, while renewing the leases in the background."""
+        """Close the store, and return the token with which another process finishes the restore.
+
+        The servers' leases are renewed in the background, so that they stay paused.
+        """
         token = restoring.token(execution.left_s("restore_timeout_s"))
         self._held = BackgroundHold(execution)
         if execution.cancelled:
@@ -534,7 +538,13 @@ class SnapshotEngine:
         *,
         wait: bool,
     ) -> SaveOutcome:
-        """Try once. With `wait`, first let the rollouts of newly lost servers move."""
+        """Wait for other operations to end, and try one save within the time budget.
+
+        Args:
+            finish: Runs after a successful save, before any other operation can start.
+            silent: The unresponsive servers that were left out, to be named in the outcome.
+            wait: First give the rollouts of newly lost servers time to move.
+        """
 
         async def attempt() -> SaveOutcome:
             self._deadline_budget = budget
@@ -584,7 +594,10 @@ class SnapshotEngine:
             await asyncio.sleep(PREEMPT_EVERY_S)
 
     def _preempt(self, budget: SaveBudget) -> None:
-        """Cancel or speed up the running work once it has used the time that it is allowed."""
+        """Cancel or speed up the operation that a save with a deadline is waiting for.
+
+        Depending on its current step, that operation first gets some of the time in `budget`.
+        """
         waited_s, execution = now_s() - budget.begun_s, self._execution
         if self._preemptible_timeout is not None:
             if waited_s >= budget.response_timeout_s and not self._preemptible_timeout.expired():
@@ -666,7 +679,7 @@ class SnapshotEngine:
         return operation
 
     async def _park(self, execution: Execution, pausing: PauseSteps) -> None:
-        """Run PAUSE until all rollouts are held, or release them and raise `PauseFailed`."""
+        """Pause all rollouts. If that fails, resume them and raise `PauseFailed`."""
         async with self.observer.watching():
             with gc_control.collections_deferred():
                 await self._execute(execution, HOLDING)
@@ -683,6 +696,7 @@ class SnapshotEngine:
     async def _end_pause(
         self, held: BackgroundHold, pausing: PauseSteps, active: ActivePause
     ) -> None:
+        """Resume the rollouts after a `paused` block, and record and report the pause's outcome."""
         with gc_control.collections_deferred():
             cancelled = await held.let_go_shielded()
         async with self.observer.watching():
@@ -761,7 +775,10 @@ class SnapshotEngine:
 
     @asynccontextmanager
     async def _both_locks(self, what: str) -> AsyncIterator[None]:
-        """Hold both locks. Raises ValueError if the caller would wait for itself."""
+        """Keep all other saves, restores and pauses out of the block.
+
+        Raises ValueError, naming the call `what`, if the caller would wait for itself.
+        """
         self._holds.refuse_inside(what)
         async with self._lock.take(what), self._holds.lock:
             yield
@@ -781,7 +798,7 @@ class SnapshotEngine:
 
     @asynccontextmanager
     async def _preemptible(self, timeout_s: float | None = None) -> AsyncIterator[asyncio.Timeout]:
-        """Run work outside a table, which a save with a deadline may time out early (S15)."""
+        """Run the block under a timeout that a save with a deadline may cut short (S15)."""
         try:
             async with asyncio.timeout(timeout_s) as self._preemptible_timeout:
                 yield self._preemptible_timeout
@@ -819,7 +836,7 @@ class SnapshotEngine:
         return operation
 
     async def _execute(self, execution: Execution, until: str | None = None) -> None:
-        """Make this the engine's current execution, and run it to its end or to `until`."""
+        """Run an operation's state machine to its end, or until it enters the state `until`."""
         self._execution, self._last_trace = execution, execution.operation.trace
         try:
             await execution.run(until)

@@ -116,7 +116,7 @@ class Execution:
         self._inbox.put_nowait(QueuedEvent(name, cause))
 
     def cancel_step(self, cause: Cause) -> None:
-        """Abort with an outcome, unless the running step has ended by then (S15)."""
+        """Abort the operation with this cause, unless the running step finishes first (S15)."""
         self._inbox.put_nowait(QueuedEvent(CANCELLED, cause, self._epoch))
 
     async def run(self, until: str | None = None) -> None:
@@ -152,7 +152,10 @@ class Execution:
         )
 
     def left_s(self, deadline: str) -> float:
-        """Return the seconds until the deadline, or its full time if none of its steps began."""
+        """Return the seconds left of a time limit, or all of it if it has not started to run.
+
+        `deadline` is the limit's configuration key, such as "restore_timeout_s".
+        """
         until_s = self._until_s.get(deadline)
         return (
             self._seconds(deadline) if until_s is None else max(0.0, until_s - self.trace.clock())

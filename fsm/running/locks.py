@@ -121,13 +121,19 @@ class Leftovers:
         return {name: tuple(sorted(servers)) for name, servers in unconfirmed.items()}
 
     def record_release(self, release: ParticipantRelease) -> Mapping[str, frozenset[str]]:
-        """Remember the release if it is incomplete, and return the unconfirmed servers."""
+        """Return the servers that have not confirmed resuming, by participant.
+
+        If there are any, the release is remembered so that it can be retried.
+        """
         unconfirmed = release.unconfirmed()
         self._pending = release if unconfirmed else None
         return unconfirmed
 
     async def check_clear(self, attempt: Operation) -> None:
-        """Retry a pending release, and raise `Skip` if any leftover still blocks a save (S7)."""
+        """Raise `Skip` if an earlier operation still has work running or servers paused (S7).
+
+        Servers that have not confirmed resuming are first told to resume once more.
+        """
         running = sorted(set(self.running.values()))
         if PUBLISH in running:
             raise Skip(SkipReason.PUBLISH_UNRESOLVED)

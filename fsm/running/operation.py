@@ -235,7 +235,10 @@ class Operation:
             self.trace.add("call", f"{participant.name}.{name}", outcome=outcome, **times)
 
     async def exit_deferred(self, error: Exception | None = None) -> None:
-        """Exit the contexts of `Attempt.until_seal`, with this error. Raises `HookFailed`."""
+        """Exit the contexts that participants kept open with `Attempt.until_seal`.
+
+        They see `error` as the exception of their block. Raises `HookFailed` if one fails to exit.
+        """
 
         async def exit_one(name: str, stack: AsyncExitStack) -> None:
             self.waiting[name] = ()

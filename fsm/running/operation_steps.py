@@ -71,7 +71,7 @@ class Renewal:
             await asyncio.wait({task})  # this is bounded, as the loop only sleeps or runs a round
 
     async def check(self) -> None:
-        """Run one round now, and raise `HoldLost` if any hold has been lost."""
+        """Renew every paused participant's lease now, and raise `HoldLost` if one fails."""
         limit_s, holding = self._operation.lease_s / 2, dict(self._operation.holding)
         unconfirmed, running = set(holding), set(holding)
 
@@ -177,7 +177,7 @@ class OperationSteps:
         )
 
     def calling(self, hook: str, *, needs_release: bool = False) -> ParticipantCall:
-        """Return a function that runs `call` with this hook for a given participant."""
+        """Return a function that takes a participant and calls its hook of this name."""
         return lambda participant: self.call(participant, hook, needs_release=needs_release)
 
     async def collect(

@@ -57,7 +57,10 @@ class PauseSteps(SaveSteps, tables=[PAUSE]):
         await self.let_go.wait()
 
     async def confirm(self) -> None:
-        """Check every hold, since a block that stalled the event loop stalled the renewals (U4)."""
+        """Check that all participants stayed paused until the trainer's block ended.
+
+        A block that stalled the event loop also stalled the renewals of their leases (U4).
+        """
         if self.lost is None:
             await self.renewal.check()
 
@@ -83,7 +86,9 @@ class PauseSteps(SaveSteps, tables=[PAUSE]):
         """Record, log and report the first participant that stops being paused too early."""
         if self.lost is None:
             self.lost = cause
-            log.warning("%s has lost a hold: %s", self.operation.label, cause.detail)
+            log.warning(
+                "%s could not keep all participants paused: %s", self.operation.label, cause.detail
+            )
             super()._hold_lost(cause)
 
 

@@ -155,7 +155,7 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         await self.let_go.wait()
 
     def token(self, left_s: float) -> RestoreToken:
-        """Return the token that another process needs to continue from here."""
+        """Return the token that lets another process finish this restore within `left_s`."""
         operation = self.operation
         return RestoreToken(
             fence=operation.fence,
@@ -178,7 +178,10 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         operation.holding.update({name: by_name[name] for name in token.holding})
 
     async def take_over(self) -> None:
-        """Call `take_over` on the participants that the first process held, and fence the rest."""
+        """Take charge of the participants of a restore that another process began.
+
+        Those that it had contacted get the hook `take_over`. The others are paused with `fence`.
+        """
         to_release = frozenset(self.operation.to_release)
 
         async def take(participant: Participant) -> None:

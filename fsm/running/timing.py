@@ -54,15 +54,18 @@ class SaveBudget:
 
     @property
     def reserve_s(self) -> float:
-        """The time reserved for writing. A straggler costs one rollout, but a late write all."""
+        """The seconds reserved for writing the snapshot, rather than waiting for slow rollouts.
+
+        Leaving out a slow rollout loses only that one, whereas a late write loses all of them.
+        """
         return self.total_s / 2 if self.write_s is None else max(self.total_s / 4, 2 * self.write_s)
 
     def share_s(self) -> float:
-        """Return the limit for one wait that others will follow: half of the remaining time."""
+        """Return how long a single wait may take: half of the time left, so later ones get some."""
         return max(RELEASE_S, self.end_s - now_s()) / 2
 
     def deadline_s(self, step: str) -> float:
-        """Return the time at which the step is late."""
+        """Return the time, on the event loop's clock, by which this step of the save must end."""
         return (
             max(self.end_s, now_s() + RELEASE_S)
             if step in RULES.releasing

@@ -26,7 +26,10 @@ _IDLE = {RESUME: STAY, ROLLBACK: STAY, NEWER: STAY}
 
 
 def _line(name: str, rollouts: str, **moves: str) -> TableState:
-    """Build a state without a step. `moves` maps each event to the next state."""
+    """Build a state of the server's state machine. `moves` maps each event to the next state.
+
+    `rollouts` says whether rollouts run or are paused in that state.
+    """
     return TableState(name, moves, None, rollouts)
 
 

@@ -23,7 +23,10 @@ _ENDS = {FINISH: FINISHED, CANCEL: CANCELLED}
 
 
 def _line(name: str, rollouts: str, **moves: str) -> TableState:
-    """Build a state with these transitions, plus those for `finish` and `cancel`."""
+    """Build a state of a run's state machine. `moves` maps each event to the next state.
+
+    The transitions for `finish` and `cancel` are added, because every state has them.
+    """
     return TableState(name, moves | _ENDS, None, rollouts)
 
 

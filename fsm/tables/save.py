@@ -32,7 +32,11 @@ SHIELDED = {HOLD_LOST: STAY, CANCELLED: STAY}
 
 
 def line(name: str, rollouts: str, step: str, **moves: str) -> TableState:
-    """Build a state from its arguments in the order of the table's columns."""
+    """Build a state of a state machine. `moves` maps each event to the next state.
+
+    `step` is the work that runs in the state, and `rollouts` says whether rollouts run or are
+    paused.
+    """
     return TableState(name, moves, step, rollouts)
 
 

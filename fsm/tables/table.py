@@ -110,11 +110,11 @@ class StateTable:
         return next(line for line in self.lines if line.step == step)
 
     def before(self, state: TableState) -> tuple[TableState, ...]:
-        """Return the lines above `state`."""
+        """Return the states that the table lists before `state`."""
         return self.lines[: self.lines.index(state)]
 
     def rows(self) -> Iterator[Row]:
-        """Yield every transition in line order. A `STAY` cell leads to its own state."""
+        """Yield every transition as (source, event, target), in the order of the table's states."""
         for line in self.lines:
             for event in self.events:
                 if event in line.moves:
@@ -217,7 +217,7 @@ def _reachability_problems(table: StateTable) -> Iterator[str]:
 
 
 def _termination_problems(table: StateTable) -> Iterator[str]:
-    """Check that every state can reach a resting state without a participant's cooperation."""
+    """Yield a message for each state that could wait forever if participants stop responding."""
     if not table.rules.spontaneous:
         return
     resting = table.terminal or {table.initial}

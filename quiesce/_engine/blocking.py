@@ -129,7 +129,11 @@ class BlockingEngine:
             yield poller.preemption
 
     def let_go(self) -> Mapping[str, frozenset[str]]:
-        """End the hold that a save or a restore has kept. See `Engine.let_go`."""
+        """End the hold of `save(then="stay_paused")` or `restore(until=...)`. See `Engine.let_go`.
+
+        Returns:
+            The servers that have not confirmed their release, by participant.
+        """
         return self.call(self._engine.let_go())
 
     @overload

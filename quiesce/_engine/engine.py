@@ -240,7 +240,10 @@ class Engine(SnapshotEngine):
 def _check_arguments(
     config: object, store: object, barrier: object, sources: Mapping[str, object]
 ) -> None:
-    """Reject wrong arguments now, rather than in the first save."""
+    """Raise ValueError for wrong arguments of `Engine` now, rather than in the first save.
+
+    `sources` has the optional arguments that must be functions, by name.
+    """
     if not isinstance(config, EngineConfig):
         raise ValueError(f"config is a {type(config).__name__}: use Config.from_mapping(...)")
     if isinstance(store, str | os.PathLike):

@@ -151,7 +151,10 @@ def warn_if_skipped(outcome: SaveOutcome, total_s: float) -> None:
 
 
 def _is_trainer_failure(outcome: SaveOutcome) -> bool:
-    """Return whether the failure is on the trainer's side, and so counts towards the limit."""
+    """Return whether a save failed on the trainer's side, rather than because of a server.
+
+    Only such failures count towards raising `TooManyFailures`.
+    """
     if isinstance(outcome, Aborted):
         late = outcome.reason is AbortReason.TIMEOUT and outcome.cause.step in TRAINER_STEPS
         refused = bool(outcome.cause.code)  # a participant's refusal is its own failure

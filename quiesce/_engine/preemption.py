@@ -221,7 +221,10 @@ class NoticePoller:
                 await asyncio.wait(tasks)
 
     async def _wait_for(self, notice: Notice) -> float:
-        """Wait until the notice fires, and return the seconds left, within LEAST_S and MOST_S."""
+        """Wait until the preemption notice fires, and return the seconds left for a last save.
+
+        The result is clamped to between `MIN_NOTICE_S` and `MAX_NOTICE_S`.
+        """
         name, failing = getattr(notice, "__name__", notice), False
         while True:
             try:

@@ -78,7 +78,7 @@ class CostTracker:
         return Waiting() if self._controller is None else self._controller.waiting()
 
     def take_over(self, note: CostRecord, local: LocalProgress) -> None:
-        """Continue counting from the notes in the previous process's status file."""
+        """Continue from the costs and unsaved progress that the previous trainer recorded."""
         self.costs.merge_previous(note)
         self._inherited = local
 
@@ -161,9 +161,10 @@ class CostTracker:
 
 
 def read_progress(status: Path) -> tuple[CostRecord, LocalProgress] | None:
-    """Return the cost notes in a status file, or None if they cannot be read.
+    """Read the costs of crashes, and the unsaved progress of local rollouts, from a status file.
 
-    The file is written without fsync, so a power cut may leave anything in it.
+    Returns None if they cannot be read. The file is written without fsync, so a power cut may leave
+    anything in it.
     """
     try:
         noted = json.loads(durable.read_file(status, STATUS_BYTES))

@@ -111,14 +111,17 @@ def deleted_latest_snapshot(root: Path) -> str | None:
 
 
 def rotate(root: Path) -> None:
-    """Rotate the log if it has reached LIMIT_BYTES. Raises OSError."""
+    """Rename the root's `attempts.jsonl` to its backup once it is `LIMIT_BYTES` long.
+
+    The previous backup is overwritten. Raises OSError.
+    """
     history = root / HISTORY
     if history.is_file() and history.stat().st_size >= LIMIT_BYTES:
         history.replace(root / OLDER)
 
 
 def _newest_first(root: Path) -> Iterator[tuple[_Line, bytes]]:
-    """Yield each line that mentions a snapshot, both decoded and as raw bytes."""
+    """Yield each line of the root's attempt log that mentions a snapshot, decoded and raw."""
     for path in (root / HISTORY, root / OLDER):
         for text in _lines_backwards(path):
             # Ignore skipped and aborted attempts, which are most of a long log.

@@ -56,7 +56,10 @@ def trainer_has_stopped(root: Path) -> bool:
 
 
 def with_liveness(status: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the status with its writer's state added, without activity that has since ended."""
+    """Return a status file's content, with `trainer` saying whether its process still runs.
+
+    If the process has exited, its current activity moves from `now` to `interrupted`.
+    """
     trainer = liveness(status)
     now, interrupted = (None, status["now"]) if trainer == "exited" else (status["now"], None)
     checked = {**status, "trainer": trainer, "now": now, "interrupted": interrupted}

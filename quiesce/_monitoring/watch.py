@@ -80,7 +80,10 @@ def this_process() -> dict[str, object]:
 
 
 def liveness(status: Mapping[str, Any]) -> Liveness:
-    """Return the state of the status's writer, or "unknown" if its pid may be another process's."""
+    """Return whether the process that wrote a status is running, stopped, exited or closed.
+
+    The result is "unknown" if its pid cannot be checked from here, as on another host.
+    """
     if status.get("closed"):
         return "closed"
     if status["host"] != socket.gethostname():
@@ -207,7 +210,7 @@ class StatusReporter(participant.Observer):
             )
 
     def _trace_entry(self, outcome: Outcome) -> dict[str, Any]:
-        """Return the `trace` key of a history entry. A skipped save has none."""
+        """Return `{"trace": spans}` for the operation's log entry, or {} for a skipped save."""
         return (
             {}
             if isinstance(outcome, Skipped)

@@ -35,9 +35,10 @@ def files_in(folder: Path) -> list[Path]:
 
 
 def lines_in(file: Path, warn: Warn) -> Iterator[ArchivedLine]:
-    """Yield the location of each run in a file, parsing only the start of each line.
+    """Yield the id and position of each rollout in an archive file, which has one per line.
 
-    A torn last line is ignored, because it is still being written or its writer died.
+    Only the start of each line is parsed. An incomplete last line is ignored, because it is still
+    being written or its writer died.
     """
     offset, problems = 0, 0
     with contextlib.suppress(FileNotFoundError), file.open("rb", BUFFER_BYTES) as lines:
@@ -65,7 +66,10 @@ def _is_torn(line: bytes) -> bool:
 
 
 def load(line: ArchivedLine, warn: Warn, depth: Depth) -> StoredHistory | None:
-    """Load an archived run, or return None if its line is damaged or its file was deleted."""
+    """Read a finished rollout from an archive file, or return None if it is damaged or deleted.
+
+    `depth` says how much to decode: summary figures, the recorded calls, or the tokens too.
+    """
     try:
         with line.file.open("rb") as file:
             file.seek(line.offset)

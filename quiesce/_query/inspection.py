@@ -225,13 +225,17 @@ def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
 def references(
     snapshot: str, parts: Mapping[str, Mapping[str, Any]], *, without: Collection[str] = ()
 ) -> dict[str, int]:
-    """Check that every needed name is in some part, and return how many of each kind are needed.
+    """Check that everything a part of the snapshot refers to, such as a row, is in some part.
 
     Args:
-        without: Owners that start over, whose names are therefore not needed.
+        parts: The result of each participant's `inspect`, which lists what it has and needs.
+        without: Rollouts that start over, whose references therefore do not matter.
+
+    Returns:
+        How many names of each kind are referred to.
 
     Raises:
-        SnapshotRejected: A needed name is missing.
+        SnapshotRejected: Something that is referred to is missing.
     """
     has: dict[str, set[str]] = {}
     for part in parts.values():
@@ -288,7 +292,7 @@ def _inspected(
 
 
 def _predicted(manifest: Manifest, parts: Mapping[str, Mapping[str, Any]]) -> Loaded:
-    """Predict the restore from the parts that could be inspected."""
+    """Return what a restore would do with each rollout, ignoring parts that were not inspected."""
     skipped = (NOT_UNDERSTOOD, NOT_INSPECTED)
     understood = {k: v for k, v in parts.items() if v.get("note") not in skipped}
     return predict_restore(manifest, understood)
@@ -332,7 +336,10 @@ def _public(part: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def lines(shown: Mapping[str, Any], *, whole: bool = False) -> Iterator[str]:
-    """Format the result of `show`. With `whole`, name every rollout that starts over."""
+    """Yield the text that `quiesce show` prints for a snapshot's summary, `shown`.
+
+    With `whole`, it names every rollout that a restore would start over.
+    """
     fence, anchor = shown["fence"], shown["anchor"]
     yield f"{shown['id']}  written {shown['created_at']}"
     yield f"  by incarnation {fence['incarnation']} of root {fence['root']}"

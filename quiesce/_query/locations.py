@@ -249,9 +249,10 @@ def opened_root(argument: str, snapshot: str | None = None) -> Iterator[tuple[Ro
 def fetched_root(
     argument: str, key: bytes | None, files: Files, snapshot: str | None = None
 ) -> Iterator[RootLocation]:
-    """Open a root as `opened_root` does, and download snapshots if it is a bucket.
+    """Yield the local path of a snapshot root, downloading snapshots first if it is in a bucket.
 
     Args:
+        argument: The path or URL of the root, or of one snapshot.
         files: Which snapshots to download. If one is named, "newest" and "all" download only that
             one.
     """

@@ -51,12 +51,12 @@ from quiesce.storage.format.manifest import Manifest, check_formats
 
 
 def _training_rows(plane: SavedPart) -> Iterator[tuple[str, Row]]:
-    """Yield each rollout's id with its packed training row."""
+    """Yield each rollout's id and training row from a snapshot, with the tokens still encoded."""
     return ((record.key, parse_content(record)[1]) for record in _records(plane, TRAIN))
 
 
 def _capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, Row]:
-    """Return the token-capture rows that exist for these keys."""
+    """Return the saved token ids and logprobs of the model calls with these keys, where present."""
     records = _records(plane, CAPTURE) if keys else ()
     return {
         record.key: unpack_row(parse_content(record)[1]) for record in records if record.key in keys
@@ -119,7 +119,10 @@ class _ServerFolder:
 
 
 def _servers_with(gym: SavedPart, kind: str, records: str) -> list[_ServerFolder]:
-    """Return the servers of this kind that saved such records. Others may be third-party ones."""
+    """Return the snapshot's folders of the servers of this kind that saved a `records` file.
+
+    `records` is a name such as "sessions". A server without that file may be a third party's.
+    """
     files = (placement.split_path(entry.path) for entry in gym.files())
     found = {
         name

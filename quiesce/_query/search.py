@@ -145,7 +145,11 @@ class Search:
         return filter(None, map(self.load, self.runs()))
 
     def one(self, name: str) -> StoredHistory | None:
-        """Load the newest run that has this name, in one of the forms that `names_of` returns."""
+        """Load the newest run with this name, or return None if there is none or it is damaged.
+
+        A name is `p7_g2` (a rollout), `p7_g2@1` (its run 1) or `p7_g2@3.1` (run 1 in incarnation
+        3).
+        """
         alike = (run for run in self._runs() if name.startswith(run.head.rollout_id))
         runs = sorted((run for run in alike if name in names_of(run.head)), key=lambda run: run.age)
         return self.load(runs[-1]) if runs else None
@@ -171,9 +175,9 @@ def _natural_sort_key(name: str) -> str:
 
 
 def _is_line_of(line: ArchivedLine, run: FoundRun) -> bool:
-    """Return whether an archived line is the same finished run that the snapshot has.
+    """Return whether an archive file's entry is the same finished run as the snapshot's `run`.
 
-    The snapshot usually has such a run without its journal.
+    The snapshot usually has such a run without its recorded calls.
     """
     finished = run.saved is not None and run.saved.history.finished
     earlier = line.head.incarnation <= run.head.incarnation

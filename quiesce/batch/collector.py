@@ -92,7 +92,10 @@ class ResultCollector(JobController):
         ]
 
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
-        """Record a reply for the pump, and check whether it failed before its first turn."""
+        """Record a finished rollout's reply, and raise JobError if no rollout is able to start.
+
+        A restored rollout that failed before its first turn is started over instead.
+        """
         if reply.rollout_id in self._restored:
             self._restored.remove(reply.rollout_id)
             if not reply.is_outage and _false_start(reply) is not None:

@@ -239,7 +239,10 @@ class ResultsFile:
             self._unscored_start_bytes += len(data)
 
     def _tasks(self) -> Iterator[tuple[bytes, list[RolloutResult]]]:
-        """Yield the lines of each task, and remove those of a last one that is incomplete."""
+        """Yield each task's results from the file, as raw lines and parsed.
+
+        If the last task lacks some of its samples, its lines are removed from the file.
+        """
         decoder, size, seen = msgspec.json.Decoder(RolloutResult), 0, IndexSet()
         data, results = b"", list[RolloutResult]()
         for number, line in enumerate(self._file.lines(), 1):
@@ -265,8 +268,10 @@ class ResultsFile:
 
 
 def _has_reward(results: Sequence[RolloutResult]) -> bool:
+    """Return whether any of the results has a reward."""
     return any(result.reward is not None for result in results)
 
 
 def _has_failure(results: Sequence[RolloutResult]) -> bool:
+    """Return whether any of the rollouts failed."""
     return any(result.failed for result in results)

@@ -113,6 +113,7 @@ async def _show_progress(summary: BatchSummary, scan: TaskScan) -> None:
 
 @contextlib.contextmanager
 def _open_progress_bar(done: int, total: int | None) -> Iterator[tqdm]:
+    """Yield a progress bar over tasks, which is drawn only if stderr is a terminal."""
     with contextlib.ExitStack() as stack:
         # Tasks finish in bursts, so the rate is the mean since the start.
         options = {"initial": done, "total": total, "unit": "task", "smoothing": 0}
@@ -227,6 +228,7 @@ class BatchRun:
 
     @contextlib.contextmanager
     def _write_summary_on_exit(self, collector: ResultCollector) -> Iterator[None]:
+        """Write `summary.json` when the block ends, even if it raises."""
         try:
             yield
         finally:
@@ -266,6 +268,6 @@ class BatchRun:
 
 
 def _is_foreign(path: Path) -> bool:
-    """Return whether a path is not one that a run can create before it writes its settings."""
+    """Return whether a file in a new output folder comes from something other than quiesce."""
     ours = ("lock", "root.json", "lineage", "status.json", "run.json", "tmp_", ".", "lost+found")
     return not path.name.startswith(ours)

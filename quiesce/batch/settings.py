@@ -103,6 +103,7 @@ class BatchSettings:
         return [f"{name} was {before[name]!r}, and is now {now[name]!r}" for name in names]
 
     def _without_secrets(self) -> BatchSettings:
+        """Return a copy with credentials in URLs and the values of environment variables masked."""
         return evolve(
             self,
             models=tuple(map(redacted_url, self.models)),

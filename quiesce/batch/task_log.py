@@ -112,6 +112,7 @@ class TaskLog:
         return {"task_file_drawn": self.drawn}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the number of tasks drawn from a snapshot. Raises ValueError if it is invalid."""
         if type(drawn := state.get("task_file_drawn")) is not int:
             raise ValueError(f"the saved number of drawn tasks must be an integer, not {drawn!r}")
         self.drawn = drawn

@@ -81,7 +81,7 @@ def _absent(*parts: str) -> list[str]:
 
 
 def _missing(options: Options) -> list[str]:
-    """Return the keys of MODULES that these options need and that are not installed."""
+    """Return the optional dependency groups that this demo needs and that are not installed."""
     needed = {
         "demo": True,
         "tq": options.data_plane == "transfer_queue",

@@ -22,7 +22,10 @@ MOST_COMPARED = 10_000  # the most ids to search for a suggestion; more would ta
 
 
 def add_source(parser: argparse.ArgumentParser) -> None:
-    """Add the `root` and `--snapshot` arguments. The `Command` must have `signed=True`."""
+    """Add the `root` and `--snapshot` arguments, which say where to read rollouts from.
+
+    The `Command` must have `signed=True`, because reading a snapshot may need the signing key.
+    """
     parser.add_argument(
         "root", help="a root (or its URL), a snapshot, or a folder or file of kept rollouts"
     )

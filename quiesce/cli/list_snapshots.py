@@ -85,7 +85,10 @@ def _advice(error: SnapshotRejected, listed: list[dict[str, Any]]) -> str:
 
 
 def entry(found: Catalog, snapshot: CatalogEntry, logs: dict[str, SnapshotLog]) -> dict[str, Any]:
-    """Return one snapshot's JSON entry. `durable` is None if only a new fsync could tell."""
+    """Return what `quiesce list --json` prints for one snapshot.
+
+    Its `durable` is True if the snapshot is known to be safely on disk, and otherwise None.
+    """
     logged = logs.get(snapshot.id, SnapshotLog())
     return asdict(snapshot.summary) | {
         "on_line": snapshot.left is None,

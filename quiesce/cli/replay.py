@@ -228,7 +228,10 @@ REPLAY = Command(
 
 
 def side_by_side(then: Act, now: Act, width: int) -> Iterator[str]:
-    """Yield the rows of the comparison, with `>` before those that differ."""
+    """Yield two columns of text: what the agent did when recorded (`then`) and in the replay.
+
+    Rows that differ start with `>`.
+    """
     side = max(NARROWEST, (width - len(">  | ")) // 2)
     for mark, pair in _pairs(then, now):
         yield from _rows(mark, pair, side, ROWS_OF_A_LINE if mark == ">" else 1)
@@ -362,7 +365,7 @@ class ReplayReport:
 
     @property
     def findings(self) -> list[Finding]:
-        """The findings other than skips, most common first."""
+        """The problems that the replay found, each with its rollouts, most common first."""
         return self._sorted(skipped=False)
 
     def _sorted(self, *, skipped: bool) -> list[Finding]:

@@ -120,7 +120,10 @@ def summary(found: StoredHistory, conversation: Conversation) -> list[Block]:
 
 
 def missing_calls_note(found: StoredHistory) -> str | None:
-    """Return why no calls can be shown, if the history has none and `found` explains that."""
+    """Return why a rollout has no recorded calls to show.
+
+    Returns None if it has some, or if there is no known reason.
+    """
     if found.history.journal.entries:
         return None
     if found.state == "reserved":

@@ -112,7 +112,10 @@ class _Check:
         check = await finished.run(["timeout", "-k", "5", str(self.timeout_s), "sh", "-c", line])
         if check.code in NOT_STARTED:
             # The agent may have deleted the tests, so this is not an outage.
-            log.warning("The check did not start, so the reward is 0: %.500s", check.output.strip())
+            log.warning(
+                "The `check` command could not start, so the reward is 0: %.500s",
+                check.output.strip(),
+            )
         return {
             "reward": float(check.code == 0),
             "code": finished.code,
@@ -126,7 +129,11 @@ Agent = Callable[..., Any] | str | CommandAgent
 
 
 def loop_of(agent: Callable[..., Any] | str, timeout_s: float | None = None) -> Loop:
-    """Return the agent as a loop for `AgentServer`. Raises ValueError if it cannot be one."""
+    """Wrap the user's agent function as the async `loop(task, http)` that `AgentServer` runs.
+
+    `agent` may be a `module:name` to import. Raises ValueError if it cannot be imported, or has the
+    wrong signature.
+    """
     function = import_object(agent) if isinstance(agent, str) else agent
     takes_client = _takes_client(function)
 

@@ -36,7 +36,11 @@ class JobController(RlController):
         super().__init__(*parts, **{"assemble": assemble, **options})
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
-        """Restore the saved state, after checking that the same kind of job saved it."""
+        """Restore the controller's saved state. `found` is what the other participants restored.
+
+        Raises `OtherDataSet` if another kind of job saved it: `play()`, `stream()` or `quiesce
+        run`.
+        """
         if found is not None and self.checkpoint_step is not None:
             found = evolve(found, anchor_step=self.checkpoint_step)
         if state is not None and state.get("loader"):

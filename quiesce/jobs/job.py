@@ -394,7 +394,10 @@ class Job:
                     self._running = None
 
     def _source(self, archive: Path | None) -> Steps | Stream:
-        """Build the rollout source for `play` or `stream`. `archive` is the archive folder."""
+        """Build the object that plays the job's rollouts: `Stream` with a data set, else `Steps`.
+
+        Finished rollouts are written to the folder `archive`, if there is one.
+        """
         parts = self._runtime.plane, self._runtime.barrier, self._runtime.gym
         options: dict[str, Any] = {
             "group_size": self._group_size, "keep_rollouts": archive, **self._limits,
@@ -445,7 +448,11 @@ class Job:
                 self._checkpoints.append(step)
 
     def _trained_step(self, requested: int | None) -> int:
-        """Return the step of the trainer's weights, which is `job.step` unless it plays ahead."""
+        """Return the step that the trainer's weights belong to: `requested`, or else `job.step`.
+
+        Raises ValueError if that step was not played, or if None is ambiguous because playing
+        overlaps with training.
+        """
         if requested is not None:
             step = _at_least(self._checkpoints[-1], "step", requested)
             if step > self._step:
@@ -497,4 +504,4 @@ def _task_list(tasks: Iterable[Task]) -> list[Task]:
 def _check_not_paused(method: str) -> None:
     """Raise ValueError if `method` was called inside a block that pauses rollouts."""
     if enclosing_pause() is not None:
-        raise ValueError(f"Rollouts are held inside this block. Call job.{method}() after it.")
+        raise ValueError(f"Rollouts are paused inside this block. Call job.{method}() after it.")

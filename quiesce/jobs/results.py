@@ -79,7 +79,10 @@ Group = list[Rollout]
 
 
 def groups_of(rows: Sequence[Row], tasks: Mapping[int, Mapping[str, Any]]) -> list[Group]:
-    """Return the rollouts by group, without masked ones. `tasks` is keyed by the rows' `prompt`."""
+    """Turn training rows into a list of rollouts for each prompt, omitting those lost to outages.
+
+    `tasks` maps a row's `prompt` number to its task.
+    """
     groups: dict[str, Group] = {}
     for row in rows:
         if MASKED not in row:
@@ -98,4 +101,5 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
 
 
 def has_reward(result: object) -> bool:
+    """Return whether an agent's result is a mapping with the key "reward"."""
     return isinstance(result, Mapping) and "reward" in result

@@ -69,7 +69,7 @@ class Runtime:
         anchor: Callable[[], Anchor] | None = None,
         kept_anchors: Callable[[], Sequence[int]] | None = None,
     ) -> Engine:
-        """Lock the store, and return its engine. A second trainer is refused here."""
+        """Build the job's engine, and lock its snapshot folder against a second trainer."""
         ours = [Gym([self.gym]), DataPlanePart(self.plane), Controller(rl)]
         engine = Engine(
             self._config, self._store, [*ours, *participants],

@@ -64,7 +64,10 @@ class Serializer:
             ) from error
 
     def is_imported(self, value: object) -> bool:
-        """Return whether `dumps` with `imports_state=True` sends this object by name."""
+        """Return whether a worker would import this object by name, rather than get a copy.
+
+        This assumes that it is sent with `imports_state=True`.
+        """
         return self.address_of(value, imports_state=True, copied=frozenset()) is not None
 
     def is_of_script(self, value: object) -> bool:
@@ -76,7 +79,11 @@ class Serializer:
         return not issubclass(type(value), _VALUES) and not self.is_imported(value)
 
     def pickled(self, value: object, imports_state: bool, copied: frozenset[int]) -> bytes:
-        """Pickle a value, referring to objects by name where `address_of` gives one."""
+        """Pickle a value, storing only the import name of the objects that are not sent as copies.
+
+        `imports_state` prefers names for all top-level objects of modules. `copied` has the ids of
+        objects that must be copied.
+        """
         buffer = io.BytesIO()
         _Pickler(buffer, self, imports_state, copied).dump(value)
         return buffer.getvalue()

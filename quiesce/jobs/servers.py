@@ -219,7 +219,9 @@ def server_specs(
     _check_addresses(models, named)
     if isinstance(agent, CommandAgent):
         if named:
-            raise ValueError("A command reaches only the model. Put its tools into its image.")
+            raise ValueError(
+                "An agent that is a command cannot call `tools`. Put its tools into its image."
+            )
     elif not isinstance(agent, str):
         loop_of(agent)
 

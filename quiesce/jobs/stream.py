@@ -53,6 +53,7 @@ class VersionedLoader(ListLoader):
         return {**super().state_dict(), "versions": list(map(list, self._version_starts))}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the loader's position, and the first group drawn with each weights version."""
         super().load_state_dict({key: state[key] for key in state if key != "versions"})
         self._version_starts = [(number, version) for number, version in state.get("versions", ())]
 
@@ -115,7 +116,7 @@ class Stream:
         self._warned = False
 
     async def start(self, step: int) -> None:
-        """Continue from the checkpoint of this step."""
+        """Continue from the checkpoint of this step, and requeue the tasks of unusable groups."""
         self._step = step
         self.set_version(step)
         if self.rl.lacks_claims:
@@ -223,7 +224,10 @@ class Stream:
         )
 
     def _keep_pumping(self) -> None:
-        """Start the task that sends rollouts, or restart it if it ended and tasks came back."""
+        """Start the background task that sends out rollouts, or restart it if there is new work.
+
+        If it has failed, its error is raised.
+        """
         if self._pumping is not None and self._pumping.done():
             self._pumping.result()
         if self._pumping is None or (self._pumping.done() and not self._loader.exhausted):
@@ -231,9 +235,11 @@ class Stream:
             self._pumping.add_done_callback(lambda _: self.rl.bell.notify())
 
     def _misfits(self, step: int) -> list[str]:
-        """Return the groups that cannot be trained in time, or that keep this step from filling.
+        """Return the groups to drop and play again, so that this step can get a full batch.
 
-        There are none unless the limits have changed, or a group has failed after a restore.
+        They would be too stale by the time they are trained on, or wait for newer weights while
+        taking up room. There are none unless the limits have changed, or a group has failed after a
+        restore.
         """
         fitting, misfits = list[str](), list[str]()
         for group in sorted(self.rl.waiting_groups(), key=self._due_step):
@@ -291,5 +297,5 @@ class _AdmittingPump(RolloutPump):
                 yield rollout_id
 
     def _done(self, groups: Collection[str] | None) -> bool:
-        """Return whether the pump may stop, which it may not while any rollout is unsent."""
+        """Return whether the loop that sends rollouts may stop. It may not while any is unsent."""
         return super()._done(groups) and next(self.rl.ledger.unsent(), None) is None

@@ -38,7 +38,7 @@ class RootBackend(Protocol):
         """Release the lock. Safe to repeat."""
 
     def _prepare(self) -> None:
-        """Create what must exist before an incarnation begins, and set `uuid`."""
+        """Create the root's missing metadata after locking it, and set `uuid`."""
 
     def _begin_incarnation(self) -> None:
         """Increment the incarnation, and delete unpublished folders."""
@@ -56,7 +56,10 @@ class RootBackend(Protocol):
         """Return the lineage records, which say what each trainer start continued from."""
 
     def record(self, sequence: int, restored: str | None, *, on_purpose: bool = False) -> None:
-        """Durably record that, from `sequence` on, this incarnation continues from `restored`."""
+        """Durably record that the saves from number `sequence` on descend from snapshot `restored`.
+
+        None means a start from nothing. `on_purpose` means that the user chose that snapshot.
+        """
 
     def manifest(self, snapshot: str) -> Manifest:
         """Read a snapshot's manifest, or raise `SnapshotRejected`."""
@@ -102,21 +105,23 @@ class BaseRoot(RootBackend):
     def take(self) -> list[str]:
         """Lock the root, begin a new incarnation, and delete unpublished folders.
 
-        Returns `eligible()`, or `unrecorded()` if that is empty. Raises BlockingIOError naming the
-        lock's holder, or OSError naming the failed step and path.
+        Returns the ids of the snapshots that a restore may choose, newest first, or all ids if the
+        root has no lineage records. Raises BlockingIOError naming the lock's holder, or OSError
+        naming the failed step and path.
         """
         return self._lock_and_begin(self._begin_incarnation)
 
     def take_over(self, fence: Fence) -> list[str]:
-        """Lock the root and continue the incarnation of `fence`.
+        """Lock the root to continue another process's restore, whose fencing token is `fence`.
 
-        Returns and raises like `take`. Also raises ValueError if another controller has started, or
-        anything was recorded or published, since `fence` was issued.
+        Returns the ids of the restorable snapshots, newest first. Raises BlockingIOError if the
+        root is locked, OSError if the disk fails, and ValueError if another controller has started,
+        or anything was recorded or published, since `fence` was issued.
         """
         return self._lock_and_begin(lambda: self._continue_incarnation(fence))
 
     def _lock_and_begin(self, then: Callable[[], None]) -> list[str]:
-        """Lock and prepare the root, call `then`, and return the ids that `take` returns."""
+        """Lock and prepare the root, call `then`, and return the restorable ids, newest first."""
         self._acquire_lock()
         with self.release_on_error():
             self._prepare()
@@ -155,7 +160,7 @@ class BaseRoot(RootBackend):
     # -- lineage -------------------------------------------------------------------------------
 
     def eligible(self) -> list[str]:
-        """Return the ids on the current line, newest first (F6).
+        """Return the ids of the snapshots that a plain restore may choose, newest first (F6).
 
         Raises OSError if the lineage records contradict each other.
         """
@@ -166,7 +171,10 @@ class BaseRoot(RootBackend):
             raise OSError(errno.EINVAL, why, str(self.path / "lineage")) from error
 
     def left(self) -> list[AbandonedSnapshot]:
-        """Return the snapshots that are not on the current line, newest first."""
+        """Return the snapshots that a plain restore ignores, newest first.
+
+        They were abandoned when a trainer continued from an older one, or have no lineage record.
+        """
         return abandoned_snapshots(self.snapshots(), self.records())
 
     def unrecorded(self) -> list[str]:

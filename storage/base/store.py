@@ -165,7 +165,11 @@ class BaseDraft(ABC):
                 raise OSError(errno.EIO, f"{why}, so the snapshot cannot be sealed", path)
 
     def manifest(self, body: Mapping[str, Any], parent: str | None) -> Manifest:
-        """Build the manifest. Raises `BadInput` unless `body` has the keys of `Store.seal`."""
+        """Build the snapshot's manifest from its files, its parent snapshot's id, and `body`.
+
+        Raises `BadInput` unless `body` has exactly `topology`, `config`, `anchor`, `formats` and
+        `facts`.
+        """
         parsed = parse_body(body)
         return Manifest(
             schema_version=SCHEMA_VERSION,
@@ -271,7 +275,10 @@ class BaseStore(Store, Generic[D]):
             )
 
     def _begin_after(self, sequence: int, at_open: list[str]) -> None:
-        """Reset the state to continue after `sequence`, with `at_open` as the known ids."""
+        """Reset the store after locking the root, so that operations are numbered after `sequence`.
+
+        `at_open` has the ids of the restorable snapshots that were found, newest first.
+        """
         # The root was fsynced after these snapshots appeared, so they are durable.
         self._at_open = at_open
         self._sequence, self._parent = sequence, None
@@ -292,7 +299,10 @@ class BaseStore(Store, Generic[D]):
         return Fence(self._root.uuid, self.incarnation, self._sequence)
 
     def _highest_foreign_sequence(self) -> int:
-        """Return the highest upcoming sequence that a foreign folder already uses, or 0."""
+        """Return the highest future save number whose id is already taken, or 0 if none is.
+
+        Something other than this store created such a snapshot folder, so a warning is logged.
+        """
         found = names.foreign_ids(self._root.snapshots(), self.incarnation, self._sequence)
         if not found:
             return 0

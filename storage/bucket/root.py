@@ -42,7 +42,7 @@ _MAX_LISTINGS = 20  # limits the search for the root that the user meant
 
 
 def commit_name(snapshot: str) -> str:
-    """Return the name of a snapshot's commit object."""
+    """Return the name of the bucket object that holds a snapshot's manifest and so publishes it."""
     return f"snapshots/{snapshot}.json"
 
 
@@ -128,7 +128,10 @@ class BucketRoot(Root):
     # -- the copy ------------------------------------------------------------------------------
 
     def refresh(self) -> None:
-        """Bring the copy up to date, without writing to the bucket. Raises FileNotFoundError."""
+        """Update the local copy of the bucket's metadata, without writing to the bucket.
+
+        Raises FileNotFoundError if the bucket holds no snapshot root.
+        """
         self._identity()
         self._ensure_lineage_folder()
         self._identify()
@@ -260,7 +263,11 @@ class BucketRoot(Root):
         return super().delete_folder(name, durably=durably)
 
     def quarantine(self, rejected: Sequence[SnapshotRejected]) -> None:
-        """Only log the rejections. The restore's lineage record takes them off the line."""
+        """Log the rejected snapshots, and leave them in the bucket.
+
+        Later restores ignore them, because this one records that it continued from an older
+        snapshot.
+        """
         for error in rejected:
             log.warning("%s", error)
 
@@ -276,7 +283,12 @@ class BucketRoot(Root):
         try:
             super().check(manifest)
         except SnapshotRejected as wrong:
-            log.info("downloading %s: %s: %s", manifest.id, wrong.what, wrong.why)
+            log.info(
+                "Downloading %s, as its local copy is unusable (%s: %s)",
+                manifest.id,
+                wrong.what,
+                wrong.why,
+            )
             self._download(manifest)
 
     def _download(self, manifest: Manifest) -> None:

@@ -50,7 +50,10 @@ class BucketPublisher(Publisher):
         self.bucket.create(commit_name(draft.id), manifest)
 
     def _claim(self, draft: FolderDraft) -> bool:
-        """Block publishing with an empty commit object, or return False if that is too late."""
+        """Prevent publishing the draft, by creating an empty object in its manifest's place.
+
+        Returns False if the manifest is already there.
+        """
         won = self.bucket.create(commit_name(draft.id), b"")
         if won:
             self.root.delete_folder(draft.name)
@@ -62,7 +65,10 @@ class BucketPublisher(Publisher):
         return data is not None and hashlib.sha256(data).hexdigest() == draft.digest
 
     def _make_durable(self, draft: FolderDraft) -> bool:
-        """Rename the local folder to serve as a copy. The put has already made it durable."""
+        """Rename the draft's local folder so that it caches the snapshot, and return True.
+
+        The snapshot is already durable in the bucket, so a failure is only logged.
+        """
         try:
             super()._move(draft)
         except OSError as error:

@@ -196,7 +196,10 @@ def open_below(root: Path, parts: tuple[str, ...], *, make_from: int | None = No
 
 
 def _open_below(root: Path, parts: tuple[str, ...], make_from: int | None) -> int:
-    """Make one attempt at `open_below`, and return the directory's descriptor."""
+    """Open the directory `root/parts...` without following symlinks, and return its descriptor.
+
+    Missing components from the index `make_from` on are created.
+    """
     mode = None  # Read only once, because a directory still being created has the wrong mode.
     with error_context("open directory", root):
         fd = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

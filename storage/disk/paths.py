@@ -24,7 +24,10 @@ def resolve_user_path(user_path: os.PathLike[str] | str) -> Path:
     if not text.strip():
         raise ValueError("the path is empty: is a variable unset? The current folder is '.'")
     if text.startswith("~") and (os.path.isfile(text) or is_root(text)):
-        log.warning("not expanding ~, because %s exists", os.path.abspath(text))
+        log.warning(
+            "Using the existing %s, instead of expanding ~ to the home folder",
+            os.path.abspath(text),
+        )
         return Path(text).absolute()
     path = Path(os.path.expanduser(text))
     if why := _mistake(os.path.expanduser(text)):

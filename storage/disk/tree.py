@@ -149,7 +149,11 @@ def _walk(
 def _walk_below(
     path: Path, fd: int, levels: int, *, strict: bool
 ) -> Iterator[tuple[list[tuple[Path, int]], Path, int]]:
-    """Recurse for `_walk` from the open directory `fd`, at most `levels` deep."""
+    """Yield (files with sizes, path, descriptor) for the open directory `fd` and those below.
+
+    The deepest come first. Raises OSError beyond `levels` levels, or for a special file if
+    `strict`.
+    """
     if not levels:
         raise OSError(errno.ELOOP, f"folders are nested more than {MAX_LEVELS} deep", str(path))
     files: list[tuple[Path, int]] = []

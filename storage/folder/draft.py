@@ -121,12 +121,15 @@ class FolderPart(PartFolder):
     def _unshared(
         self, name: str, versions: Mapping[str, Any]
     ) -> tuple[list[str], Callable[[str, Any], None]]:
-        """Do as `keyed`, but request every record and write them to one plain file."""
+        """Return all keys as needing to be written, and a function that appends to `<name>.jsonl`.
+
+        It is used when records cannot be reused from the previous snapshot.
+        """
         append = self.records(name)
         return list(versions), lambda _, record: append(record)
 
     def _begin_segment(self, log: SegmentedRecords) -> SegmentWriter:
-        """Start a new file for the log's changed records, and return its writer."""
+        """Return a writer for a new file of the records that changed since the last save."""
         self._writing[log] = writing = log.writing(self.unnamed())
         if self._cancelled:  # `_abandon` may have run meanwhile and missed this segment.
             writing.drop()
@@ -172,7 +175,7 @@ class FolderPart(PartFolder):
         return files
 
     def _end_segments(self) -> None:
-        """Fsync the new record files, and add them to their logs."""
+        """Fsync the files of changed records, so that this and later snapshots can link them."""
         run_all([writing.end for writing in self._writing.values()])
         self._writing.clear()  # Dropping the last reference closes the files.
 
@@ -182,7 +185,10 @@ class FolderPart(PartFolder):
         self._abandon()
 
     def _abandon(self) -> None:
-        """Stop sharing these logs. A thread that still writes to one fails at its next record."""
+        """Stop writing this part, and keep later snapshots from reusing its record files.
+
+        A thread that is still writing fails at its next record.
+        """
         self._cancelled = True
         abandoned = self._logs[:]
         for log in abandoned:
@@ -191,7 +197,7 @@ class FolderPart(PartFolder):
         asyncio.get_running_loop().run_in_executor(DAEMONS, self._close, abandoned)
 
     def _close(self, abandoned: list[SegmentedRecords]) -> None:
-        """Close all files without an fsync, and empty the abandoned logs."""
+        """Close all files without an fsync. The next save rewrites the `abandoned` records."""
         for writing in list(self._writing.values()):
             writing.drop()
         self.drop()
@@ -204,7 +210,10 @@ class _FolderPrecopy(FolderPart):
     """Writes log segments ahead of the pause. The real part links them later."""
 
     def _unshared(self, *_: Any) -> tuple[list[str], Callable[[str, Any], None]]:
-        """Request no records, since those that cannot be shared cannot be written ahead."""
+        """Return no keys to write, and a function that does nothing.
+
+        Records that cannot be shared between snapshots cannot be written before the pause either.
+        """
         return [], lambda *_: None
 
     def finish(self) -> tuple[FileEntry, ...]:
@@ -293,7 +302,7 @@ class Publisher:
         durable.rename_noreplace(draft.path, self.root.path / draft.id)
 
     def _claim(self, draft: FolderDraft) -> bool:
-        """Make publishing impossible, or return False if the draft has already moved."""
+        """Delete the draft so that it cannot be published. Return False if it has already moved."""
         return self.root.delete_folder(draft.name)
 
     def _is_published(self, draft: FolderDraft) -> bool:

@@ -69,9 +69,10 @@ def root_near(path: Path) -> Path | None:
 
 
 def root_below(listing: Callable[[str], Listing], max_folders: int) -> str | None:
-    """Return the relative path of the nearest root below a folder, or None.
+    """Return the relative path of the nearest snapshot root below a folder, or None.
 
-    The search is bounded, because the folder may be an entire volume.
+    `listing` returns the subfolders and files at a relative path. At most `max_folders` are listed,
+    because the folder may be an entire volume.
     """
     queue = [""]
     for folder in islice(queue, max_folders):

@@ -104,7 +104,10 @@ class Catalog:
 
 
 def read_catalog(path: Path, key: bytes | None = None) -> Catalog:
-    """Read a root's catalog. Raises OSError, or ValueError for contradictory lineage records."""
+    """List a root's snapshots, with which of them a restore may choose and which were abandoned.
+
+    Raises OSError, or ValueError for contradictory lineage records.
+    """
     records = read_records(path) if durable.exists(path / "lineage") else []
     # Omit snapshots that were pruned during the listing, instead of reporting them as damaged.
     found = [summary for summary in list_snapshots(path, key) if durable.exists(path / summary.id)]
@@ -224,9 +227,10 @@ def prune(path: Path, rule: PruneRule, now_s: float, *, key: bytes | None = None
 def would_prune(
     path: Path, rule: PruneRule, now_s: float, *, key: bytes | None = None
 ) -> list[Pruned]:
-    """Return what `prune` would delete, without the lock and without changing anything.
+    """Return the snapshots that `rule` would delete, without locking or changing the root.
 
-    Raises like `prune`.
+    Raises OSError, ValueError for contradictory lineage records, or `SnapshotRejected` if the
+    newest snapshot is damaged.
     """
     found = read_catalog(path, key)
     chosen = rule.select(found, now_s)
@@ -300,7 +304,11 @@ def rename_back(root: Path | str, folder: Path | str, key: bytes | None = None) 
 
 
 def _rename_back(root: Path, name: str, identity: str, key: bytes | None) -> RenamedBack:
-    """Do the work of `rename_back` under the root's lock. `identity` is the root's uuid."""
+    """Verify the snapshot in the folder `name`, and rename that folder to the snapshot's id.
+
+    If the id is taken, the existing snapshot is quarantined if it is damaged, and otherwise this
+    copy is. The caller holds the root's lock. `identity` is the root's uuid.
+    """
     manifest = manifest_in(root / name, key)
     if manifest.fence.root != identity:
         why = f"it was written in root {manifest.fence.root}, this is root {identity}"

@@ -73,7 +73,7 @@ def read_manifest(path: Path | str, key: bytes | None = None) -> Manifest:
 
 
 def manifest_in(path: Path | str, key: bytes | None = None) -> Manifest:
-    """Read a manifest like `read_manifest`, but accept any folder name."""
+    """Read a snapshot's manifest, even if its folder was renamed. Raises `SnapshotRejected`."""
     folder = Path(path)
     try:
         manifest = decode(manifest_bytes(folder), key)
@@ -107,7 +107,10 @@ def verify_snapshot(path: Path | str, key: bytes | None = None) -> Manifest:
 
 
 def verify_any_name(folder: Path, key: bytes | None = None) -> None:
-    """Verify a snapshot like `verify_snapshot`, but accept any folder name."""
+    """Check a snapshot's manifest and files, even if its folder was renamed.
+
+    Raises `SnapshotRejected` if anything is damaged.
+    """
     check_files(folder, manifest_in(folder, key))
 
 

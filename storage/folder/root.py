@@ -336,7 +336,10 @@ class Root(BaseRoot):
         return read_records(self.path, self._read)
 
     def record(self, sequence: int, restored: str | None, *, on_purpose: bool = False) -> None:
-        """Durably record that, from `sequence` on, this incarnation continues from `restored`."""
+        """Durably record that the saves from number `sequence` on descend from snapshot `restored`.
+
+        None means a start from nothing. `on_purpose` means that the user chose that snapshot.
+        """
         what = restored.removeprefix("snapshot_") if restored else "nothing"
         name = f"restored_{self.incarnation:06}-{sequence:06}_{what}"
         self._add_lineage_file(name, _ON_PURPOSE if on_purpose else b"")
@@ -362,6 +365,7 @@ class Root(BaseRoot):
             raise SnapshotRejected(snapshot, error.what, error.why, way_out) from error.__cause__
 
     def replace_manifest(self, snapshot: str, data: bytes) -> None:
+        """Overwrite a published snapshot's manifest atomically, as when it is signed."""
         tree.replace_file(self.path / snapshot, names.MANIFEST, data)
 
     def is_published(self, snapshot: str) -> bool:
@@ -502,7 +506,7 @@ def incarnation_name(incarnation: int) -> str:
 
 
 def is_lineage(name: str) -> bool:
-    """Return whether `name` is a valid name for a file in `lineage`."""
+    """Return whether a file name is that of a record of a trainer's start or of a restore."""
     return bool(_INCARNATION.fullmatch(name) or _RESTORED.fullmatch(name))
 
 

@@ -184,7 +184,7 @@ class FolderStore(BaseStore[FolderDraft]):
         return draft
 
     def _seal(self, draft: FolderDraft, body: Mapping[str, Any]) -> None:
-        """Write the manifest, and drop shared record logs that two saves in a row did not use."""
+        """Write the manifest, and stop caching record files that two saves in a row did not use."""
         super()._seal(draft, body)
         unused = self._logs.keys() - draft.used_logs
         for name in unused & self._unused:

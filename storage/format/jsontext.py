@@ -43,7 +43,11 @@ def line(value: Any, where: str) -> bytes:
 
 
 def appender(append: Callable[[bytes], object], name: str) -> Callable[[Any], None]:
-    """Return a function that appends one record to the file `name` and raises like `line`."""
+    """Return a function that encodes a record as a line of JSON, and passes it to `append`.
+
+    That function raises `BadValue`, naming the file `name` and the line, if JSON would lose
+    information.
+    """
     numbers = itertools.count(1)
 
     def write(record: Any) -> None:

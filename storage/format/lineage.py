@@ -65,9 +65,10 @@ class AbandonedSnapshot:
 
 
 def eligible(snapshots: Iterable[str], records: Iterable[LineageRecord]) -> list[str]:
-    """Return the ids on the current line, newest first.
+    """Return the ids of the snapshots that a plain restore may choose, newest first.
 
-    Raises ValueError if a record claims to have restored a snapshot newer than itself.
+    They are the latest trainer's snapshots and their ancestors, according to `records`. Raises
+    ValueError if a record claims to have restored a snapshot newer than itself.
     """
     in_order = sorted(records, key=_at)
     by_record: dict[LineageRecord | None, list[Order]] = {}
@@ -97,7 +98,10 @@ def eligible(snapshots: Iterable[str], records: Iterable[LineageRecord]) -> list
 def abandoned_snapshots(
     snapshots: Iterable[str], records: Iterable[LineageRecord]
 ) -> list[AbandonedSnapshot]:
-    """Return the snapshots off the current line, newest first, with what abandoned each."""
+    """Return the snapshots that a plain restore ignores, newest first, each with the cause.
+
+    The cause is the record of the restore that abandoned the snapshot, or None if there is none.
+    """
     everything, in_order = set(snapshots), sorted(records, key=_at)
     off = everything - set(eligible(everything, in_order))
     newest_first = sorted(off, key=order_of, reverse=True)
@@ -107,9 +111,9 @@ def abandoned_snapshots(
 def _abandoning_records(
     newest_first: Iterable[str], in_order: list[LineageRecord]
 ) -> Iterator[LineageRecord | None]:
-    """Yield for each snapshot the record that took it off the line for the last time.
+    """Yield for each snapshot the record of the last restore that abandoned it.
 
-    Yields None for a snapshot that was never on the line. All snapshots share one pass, because
+    Yields None for a snapshot that no record accounts for. All snapshots share one pass, because
     every save calls this and a root can have thousands of records.
     """
     back = [
@@ -154,13 +158,19 @@ def check_take_over(fence: Fence, root: str, incarnation: int, done: Iterable[Or
 
 
 def _governing_record(order: Order, in_order: list[LineageRecord]) -> LineageRecord | None:
-    """Return the last record of the snapshot's incarnation that precedes it, if any."""
+    """Return the record of the start or restore that a snapshot descends from, or None.
+
+    `order` is the snapshot's (incarnation, sequence), and `in_order` has all records, oldest first.
+    """
     number = _governing_index(order, in_order)
     return None if number is None else in_order[number]
 
 
 def _governing_index(order: Order, in_order: list[LineageRecord]) -> int | None:
-    """Return the index of the last record of the same incarnation up to `order`, or None."""
+    """Return the index of the start or restore record that a snapshot descends from, or None.
+
+    `order` is the snapshot's (incarnation, sequence), and `in_order` has all records, oldest first.
+    """
     number = bisect_right(in_order, order, key=_at) - 1
     return number if number >= 0 and in_order[number].at[0] == order[0] else None
 

@@ -193,7 +193,7 @@ class Manifest(Body):
 
 
 def parse_body(data: Any) -> Body:
-    """Validate the body that was passed to `seal`. Raises `BadInput` naming every bad key."""
+    """Validate the manifest fields that the engine supplies. Raises `BadInput` naming bad keys."""
     return read(Body, write(data), "the manifest's body")
 
 
@@ -206,7 +206,7 @@ def encode(manifest: Manifest, key: bytes | None = None) -> bytes:
 
 
 def _encode(manifest: Manifest, key: bytes | None) -> bytes:
-    """Encode the manifest like `encode`, but sign with the key exactly as given."""
+    """Return the bytes of `manifest.json`, signed with the key as given, without normalizing it."""
     body = round_trip(write(manifest))
     signed = {**body, "digest": _digest(canonical(body), key)}
     try:  # This gives the same bytes as the fallback below, ten times as fast.

@@ -92,10 +92,10 @@ def order_of(snapshot: str) -> Order:
 
 
 def foreign_ids(snapshots: Iterable[str], incarnation: int, sequence: int) -> list[str]:
-    """Return, in order, the existing ids that this incarnation has yet to issue.
+    """Return, in order, the existing snapshot ids that this trainer's later saves would reuse.
 
-    `sequence` is the last one that it issued, so something else created these snapshots. An id with
-    the maximum sequence is ignored, because no id could follow it.
+    `sequence` is the last number that it issued, so something else created these snapshots. An id
+    with the maximum sequence is ignored, because no id could follow it.
     """
     first, last = (incarnation, sequence), (incarnation, LARGEST)
     return sorted(
@@ -174,12 +174,12 @@ def split_path(path: str) -> tuple[str, ...]:
 
 
 def segment_name(records: str, number: int) -> str:
-    """Return the file name of a collection's segment, such as `journals-000003.jsonl`."""
+    """Return the name of one of the files that hold these records: `journals-000003.jsonl`."""
     return f"{records}-{number:06}.jsonl"
 
 
 def index_name(records: str) -> str:
-    """Return the name of the file that lists a collection's segments and their dead lines."""
+    """Return the name of the index that lists these records' files and their obsolete lines."""
     return f"{records}.index.jsonl"
 
 

@@ -215,7 +215,10 @@ class MemoryPart:
         versions: Mapping[str, Any],
         restored: RestoredRecords | None = None,  # noqa: ARG002
     ) -> tuple[list[str], Callable[[str, Any], None]]:
-        """Request every record, because in-memory snapshots share nothing."""
+        """Return all keys as needing to be written, and a function that writes one record.
+
+        In-memory snapshots never reuse the records of an earlier one.
+        """
         write = self.records(name)
         return list(versions), lambda _, record: write(record)
 
@@ -368,7 +371,10 @@ class MemoryRoot(BaseRoot):
         return self._disk.records
 
     def record(self, sequence: int, restored: str | None, *, on_purpose: bool = False) -> None:
-        """Record that, from `sequence` on, this incarnation continues from `restored`."""
+        """Record that the saves from number `sequence` on descend from snapshot `restored`.
+
+        None means a start from nothing. `on_purpose` means that the user chose that snapshot.
+        """
         self._disk.records.append(LineageRecord((self.incarnation, sequence), restored, on_purpose))
 
     def manifest(self, snapshot: str) -> Manifest:

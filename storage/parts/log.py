@@ -44,7 +44,7 @@ class RecordBatch:
         self.note(key, version, self._data.write(line))
 
     def note(self, key: str, version: Any, length: int) -> None:
-        """Track a line whose bytes are stored elsewhere."""
+        """Track a record's key, version and length in bytes, without buffering its content."""
         self.keys.append(key)
         self.versions.append(version)
         self.lengths.append(length)
@@ -81,9 +81,9 @@ class _Segment:
 
     @property
     def wasteful(self) -> bool:
-        """Whether it should be rewritten because it is more than half dead or cannot be linked.
+        """Whether this record file should be rewritten: it is mostly obsolete, or cannot be linked.
 
-        It cannot be linked once all of its snapshots are deleted, as after an aborted save.
+        It cannot be hard-linked once all of its snapshots are deleted, as after an aborted save.
         """
         return 2 * self.dead_bytes > self.entry.size_bytes or (
             self.linked and not durable.has_name(self.fd)
@@ -171,9 +171,10 @@ class SegmentedRecords:
         return frozenset(to_compact)
 
     def continue_from(self, restored: RestoredRecords) -> None:
-        """Let an empty log share the segments of the restored snapshot (F8.7).
+        """Reuse the restored snapshot's record files, so that the next save writes only changes.
 
-        If they cannot be used, it stays empty, and the records are written again.
+        Nothing happens if there are files already. If the restored ones cannot be used, all records
+        are written again (F8.7).
         """
         if self._segments or not isinstance(restored.saved, SavedFolder):
             return
@@ -201,12 +202,15 @@ class SegmentedRecords:
             self._at[key], self._versions[key] = (segments[path], offset, length), version
 
     def writing(self, fd: int) -> SegmentWriter:
-        """Begin a new segment in the anonymous file `fd`."""
+        """Return a writer for a new file of changed records. `fd` is an open anonymous file."""
         self._number += 1
         return SegmentWriter(self, self._number, fd)
 
     def _add_segment(self, segment: _Segment, written: RecordBatch) -> None:
-        """Add a finished segment. `written` lists all of its records, without their bytes."""
+        """Register a finished record file, and mark older copies of its records as obsolete.
+
+        `written` has the key, version and length of each of its records.
+        """
         if written.keys:
             self._segments.append(segment)
         for key in self._at.keys() & written.keys:
@@ -217,7 +221,10 @@ class SegmentedRecords:
         self._versions.update(zip(written.keys, written.versions, strict=True))
 
     def link_into(self, part: PartFolder) -> None:
-        """Link or copy all segments into a snapshot's part, with an index if one is needed."""
+        """Hard-link or copy all record files into a participant's folder of a snapshot.
+
+        An index is added if there are several files or any obsolete lines.
+        """
         alone = len(self._segments) <= 1 and not any(segment.dead for segment in self._segments)
         index = None if alone else part.records(names.index_name(self.name).removesuffix(".jsonl"))
         if not self._segments:
@@ -233,7 +240,7 @@ class SegmentedRecords:
                 index({"file": file, "dead": [list(at) for at in segment.dead.items()]})
 
     def forget_if_small(self) -> None:
-        """Drop all segments if the log is small enough to rewrite for each snapshot."""
+        """Stop reusing the record files if they are small enough to rewrite for each snapshot."""
         if self.size_bytes <= self._small_bytes:
             self.forget()
 

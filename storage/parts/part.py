@@ -350,12 +350,12 @@ class SavedFolder:
         return (record for record, _ in self.located(name))
 
     def located(self, name: str) -> Iterator[tuple[Any, Location]]:
-        """Iterate like `records`, and yield each record with its location."""
+        """Yield each record written under this name, with its file and byte range."""
         for file, dead in self.segments(name).items():
             yield from self._records(file, dead)
 
     def segments(self, name: str) -> dict[str, dict[int, int]]:
-        """Return the files that hold these records, each with its dead lines' lengths by offset."""
+        """Return the files of these records, each with its obsolete lines as {offset: length}."""
         if f"{self._part}/{names.index_name(name)}" not in self._entries:
             return {f"{name}.jsonl": {}}
         found = {}
@@ -466,7 +466,10 @@ def _content(root: Path, snapshot: str, path: str) -> Iterator[bytes]:
 
 
 def reject(snapshot: str, path: str, error: OSError) -> NoReturn:
-    """Raise `SnapshotRejected` if the error is about the file, else the error itself."""
+    """Raise `SnapshotRejected` if a read error means that the snapshot's file is bad.
+
+    Any other error says nothing about the snapshot, and is raised unchanged.
+    """
     if error.errno in _BAD_FILE_ERRNOS:
         raise SnapshotRejected(snapshot, path, str(error)) from error
     raise error

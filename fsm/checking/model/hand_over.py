@@ -51,14 +51,17 @@ class SplitRestoreModel(ProtocolModel):
 
     @property
     def rows_fired(self) -> set[tuple[str, Row]]:
+        """The transitions that either process has taken, each with its state machine's name."""
         return super().rows_fired | self._second.rows_fired
 
     # -- the Model interface -------------------------------------------------------------------
 
     def ended(self, world: ProtocolWorld) -> bool:
+        """Return whether the restore is over, and the process that began it has stopped."""
         return world.first != ON and super().ended(world)
 
     def problem(self, world: ProtocolWorld) -> str:
+        """Return the invariant that this model state breaks, or "" if it breaks none."""
         return self._second.problem(world) if world.first else super().problem(world)
 
     def _moves(self, world: ProtocolWorld) -> Iterator[Move]:
@@ -79,11 +82,14 @@ class SplitRestoreModel(ProtocolModel):
     # -- the token -----------------------------------------------------------------------------
 
     def _token_issued(self, world: ProtocolWorld) -> ProtocolWorld:
-        """Return the world once the token is issued, in which the first process only renews."""
+        """Return the model state after the first process has issued the restore token.
+
+        From then on it only renews leases, and a second process may finish the restore.
+        """
         return self._waiting(world)._replace(first=ON, token=ISSUED)
 
     def _waiting(self, world: ProtocolWorld) -> ProtocolWorld:
-        """Return the world with an unclaimed token, in which no process awaits responses."""
+        """Return the model state in which the restore waits for a process to continue it."""
         servers = tuple(without_pending_reply(server) for server in world.servers)
         return world._replace(
             state=self._second.table.initial,

@@ -105,7 +105,10 @@ class ProtocolModel(RowCoverage):
         return program[world.done] if world.done < len(program) else None
 
     def verb(self, world: ProtocolWorld) -> str:
-        """Return the verb of the current action, such as a message that awaits its responses."""
+        """Return the first word of the controller's current action, or "" if it has none.
+
+        For the action "prepare callers", this is the message "prepare".
+        """
         if world.state == OVER:
             return ""
         return (self.action(world) or "").partition(" ")[0]
@@ -117,7 +120,10 @@ class ProtocolModel(RowCoverage):
     # -- events and actions --------------------------------------------------------------------
 
     def event(self, world: ProtocolWorld, event: str, why: str) -> Move:
-        """Fire the row for `event`, and return the move's description and the resulting world."""
+        """Apply `event` to the controller's state machine, and return a label and the new world.
+
+        The label starts with `why`. An event without a transition marks the world as broken.
+        """
         row = self.fire(world.state, event)
         if row is None:
             wrong = f"{self.table.name} has no row for {event!r} in {world.state!r}"
@@ -149,7 +155,10 @@ class ProtocolModel(RowCoverage):
         return ""
 
     def _leave(self, world: ProtocolWorld, row: Row) -> ProtocolWorld:
-        """End the step: stop waiting for its responses, and release the barrier (S3)."""
+        """Take the transition `row`, which ends the controller's running step.
+
+        The controller stops waiting for responses, and releases its lock on the rows (S3).
+        """
         behind = row.event not in (OK, CLAIMED) and self.action(world) == "rename"
         in_inbox = self.action(world) is None and row.event not in (OK, FAILED)
         if behind and world.folder != TRASH:
@@ -164,7 +173,7 @@ class ProtocolModel(RowCoverage):
         )
 
     def enter(self, world: ProtocolWorld) -> ProtocolWorld:
-        """Perform the actions that need no waiting, then send the next messages."""
+        """Advance the controller through its step's actions, until one of them has to wait."""
         while (action := self.action(world)) is not None:
             verb, _, whom = action.partition(" ")
             if action in AT_ONCE:
@@ -186,7 +195,10 @@ class ProtocolModel(RowCoverage):
         return rules.check_activation(world) if verb == "activate" else world
 
     def _targets(self, world: ProtocolWorld, verb: str, whom: str) -> list[int]:
-        """Return the indexes of the servers in the group `whom` that get this message."""
+        """Return the indexes of the servers that get the message `verb`.
+
+        `whom` names a group of servers, such as "callers" or "callees".
+        """
         if verb == "check" and rules.LOSS_KNOWN in world.facts:
             return []  # a hold is already known to be lost, so the check is skipped
         return [
@@ -425,9 +437,9 @@ class ProtocolModel(RowCoverage):
             yield self.event(after, FAILED, f"{action!r} fails")
 
     def _renames(self, world: ProtocolWorld) -> Iterator[Move]:
-        """Yield the outcomes of the rename.
+        """Yield the outcomes of publishing a snapshot by renaming its folder.
 
-        Only a successful claim, by this controller or a newer one, means "not published" (S2).
+        It counts as not published only once a controller has moved the folder to the trash (S2).
         """
         if world.folder == TRASH and ProtocolGuard.CLAIMED in self._guards:
             yield self.event(world, CLAIMED, "the folder was claimed")
@@ -478,7 +490,7 @@ class ProtocolModel(RowCoverage):
             yield "the controller crashes", self._crash(world)
 
     def _lost(self, world: ProtocolWorld, server: ServerState) -> bool:
-        """Return whether a renewal would find the server's hold lost. Only confirmed ones count."""
+        """Return whether a server that had confirmed its pause has since resumed or changed."""
         if rules.LOSS_KNOWN in world.facts:
             return False  # a pause learns only of its first lost hold
         rank = "callees" if server.callee else "callers"
@@ -492,7 +504,11 @@ class ProtocolModel(RowCoverage):
         return without_controller(world._replace(faults=world.faults - 1))
 
     def _take_over(self, world: ProtocolWorld) -> ProtocolWorld:
-        """Start a newer controller, which claims the draft (F6) and then fences every server."""
+        """Model the start of a newer controller, such as a restarted trainer.
+
+        It moves the unpublished snapshot to the trash (F6), and sends every server its newer
+        fencing token.
+        """
         after = world if world.state == OVER else use_fault(world)
         folder = TRASH if world.folder in (UNPUBLISHED, SEALED) else world.folder
         servers = tuple(server.sent(TAKE) for server in world.servers)

@@ -71,7 +71,7 @@ Journal = tuple[RecordedCall, ...]
 
 
 def required_session(journal: Journal) -> SessionHistory:
-    """Return the session state that this journal depends on."""
+    """Return the tool's (request, response) pairs in the journal, which its session must match."""
     calls = zip(LOOP, journal, strict=False)
     return tuple([(call.request, call.response) for callee, call in calls if callee == TOOLS])
 
@@ -87,6 +87,7 @@ class AgentRun(NamedTuple):
 
     @property
     def finished(self) -> bool:
+        """Whether the run has completed all calls of the modelled agent loop."""
         return len(self.journal) == len(LOOP)
 
     @property
@@ -277,7 +278,11 @@ class CallModel:
             yield "finds another session", world, run._replace(ended=SERVER_LOST)
 
     def _passed_through(self, session: SessionHistory, run: AgentRun) -> bool:
-        """Return whether the run's history passed through this state, as the server can tell."""
+        """Return whether the tool calls in `session` are a prefix of those that the run recorded.
+
+        Unless the server compares their content, which it does in a recovery, only the count is
+        checked.
+        """
         passed = required_session(run.journal)[: len(session)]
         by_chain = run.recovering and RecoveryGuard.CHAIN in self.guards
         return passed == session if by_chain else len(passed) == len(session)
@@ -307,7 +312,10 @@ class CallModel:
 def _tool_results(
     world: RecoveryWorld, request: int, usual: int
 ) -> Iterator[tuple[str, RecoveryWorld, int]]:
-    """Yield the results of running a tool request: its `usual` response, or the other one."""
+    """Yield (label, world, response) for each response that a tool may give to `request`.
+
+    Responses are 0 or 1. A deterministic tool gives `usual`, and another may give the opposite.
+    """
 
     def answering(world: RecoveryWorld, response: int) -> RecoveryWorld:
         session = (*world.tools.session, (request, response))
@@ -407,7 +415,11 @@ class RecoveryModel(RowCoverage):
     # -- RECOVER -------------------------------------------------------------------------------
 
     def _follow(self, label: str, event: str, world: RecoveryWorld, number: int) -> Move:
-        """Fire the event's row. `number` identifies the run that is going through the table."""
+        """Apply `event` to the recovery state machine, and return a label and the new world.
+
+        `number` is the run being recovered. If that ends and a newer run exists, the machine
+        restarts.
+        """
         row = self.fire(world.state, event)
         if row is None:
             broken = f"RECOVER has no row for {event!r} in {world.state!r}"
@@ -422,7 +434,7 @@ class RecoveryModel(RowCoverage):
         return f"{label} ({row})", world._replace(state=state)
 
     def _play(self, world: RecoveryWorld) -> Iterator[Step]:
-        """Yield how the request that runs the rollout ends, if it can end now."""
+        """Yield the outcome of the trainer's `/run` request to the agent server, if it has one."""
         run = world.run if world.run and world.run.number == world.number else None
         if world.declared_lost:
             yield "/run is cut off", LOST, world._replace(why=SERVER_LOST)
@@ -460,6 +472,7 @@ class RecoveryModel(RowCoverage):
                     yield f"{server} is started anew", _after_restart(hit, server)
 
     def _ends_of_outage(self, world: RecoveryWorld, server: str) -> Iterator[Move]:
+        """Yield the ends of a server's outage: it responds, restarts or is declared lost."""
         back = world._replace(
             unreachable=world.unreachable - {server}, waited=world.waited - {server}
         )
@@ -540,7 +553,10 @@ def _sealed(world: RecoveryWorld, run: AgentRun) -> RecoveryWorld:
 
 
 def _saves(world: RecoveryWorld) -> Iterator[Move]:
-    """Yield a save of the rollout, unless its session is at another revision than its journal."""
+    """Yield the move that snapshots the running rollout, if there is one to take.
+
+    The tool must have applied exactly as many calls as the rollout has recorded, and at least one.
+    """
     run, session = world.run, world.tools.session
     if run is None or run.ended or not 0 < len(session) == len(required_session(run.journal)):
         return
@@ -574,7 +590,7 @@ def _recall(world: RecoveryWorld) -> Iterator[Step]:
 
 
 def _after_recall(world: RecoveryWorld, snapshot: RecoverySnapshot) -> RecoveryWorld:
-    """Return the world after the reachable servers have read the snapshot in a recall."""
+    """Return the model state after the reachable servers have read `snapshot` for a recovery."""
     tools = world.tools if TOOLS in world.unreachable else world.tools._replace(recalled=snapshot)
     return world._replace(recalled=snapshot, tools=tools)
 

@@ -168,6 +168,7 @@ class RolloutModel:
     # -- Gym -----------------------------------------------------------------------------------
 
     def _agent_moves(self, world: RolloutWorld) -> Iterator[Move]:
+        """Yield the next moves of the agent's call: sent, served, recorded, or its reply lost."""
         data = world.data
         done = len(data.journal)
         if world.response is not None:
@@ -227,6 +228,7 @@ class RolloutModel:
             yield "the acknowledgement is confirmed", world._replace(data=data._replace(owed=False))
 
     def _trainer_moves(self, world: RolloutWorld) -> Iterator[Move]:
+        """Yield the trainer's next move: training on the rollout's row, or writing a checkpoint."""
         data = world.data
         if data.row == BUFFERED:
             used = data._replace(row=USED, trained=data.trained + 1)
@@ -332,7 +334,10 @@ def _effect_is_accounted_for(world: RolloutWorld) -> bool:
 
 
 def _crash(world: RolloutWorld, up: str) -> RolloutWorld:
-    """Crash the trainer or all processes. Memory and messages to it are lost, but not the disk."""
+    """Return the model state after a crash, which loses memory but not the disk.
+
+    `up` is `TRAINER_DOWN` if only the trainer crashes. Otherwise all processes do.
+    """
     down = world._replace(up=up, faults=world.faults - 1)
     if up == TRAINER_DOWN:
         return down

@@ -87,9 +87,10 @@ def _message_violation(world: ProtocolWorld) -> str:
 
 
 def _order_violation(world: ProtocolWorld) -> str:
-    """Check the order of stopping and resuming, unless a fault has affected a server.
+    """Return the broken rule if servers pause or resume in the wrong order, or "" (S5).
 
-    A crash reopens a server regardless of any order.
+    A server must pause before the servers that it calls. Nothing is checked after a server fault,
+    because a crash reopens a server regardless of any order.
     """
     if world.server_faulted:
         return ""
@@ -110,7 +111,10 @@ def _order_violation(world: ProtocolWorld) -> str:
 
 
 def _going_back_violation(world: ProtocolWorld) -> str:
-    """Check that a crash at any instant leaves it clear which line is current (R9)."""
+    """Return the broken rule if a restore's choice of snapshot is not crash-safe, or "" (R9).
+
+    The choice must be on disk before any server is contacted, and stay there until the rollback.
+    """
     restoring = not world.folder and world.state != OVER
     contacted = any(server.contacted for server in world.servers)
     if restoring and contacted and not world.facts & {"begin anew", WENT_WRONG}:
@@ -132,7 +136,7 @@ def _block_violation(world: ProtocolWorld, step: str | None) -> str:
 
 
 def _split_by_rank(servers: Iterable[ServerState]) -> tuple[list[ServerState], list[ServerState]]:
-    """Split the servers into callers and callees."""
+    """Return the servers that make calls, such as agents, and those that receive them."""
     callers = [server for server in servers if not server.callee]
     return callers, [server for server in servers if server.callee]
 
@@ -174,7 +178,11 @@ def record_event(world: ProtocolWorld, step: str | None, event: str) -> Protocol
 
 
 def record_instant(world: ProtocolWorld, *, staged: bool) -> ProtocolWorld:
-    """Record whether all servers are quiet at the cut, or when the controller loads (S4, R1)."""
+    """Note in the model state if no server is changing, so that all parts are consistent.
+
+    `staged` is True when a restore loads the controller (R1), and False when a save fixes the
+    snapshot's content (S4).
+    """
     if staged:
         quiet = all(server.phase == hold.STAGED and server.quiet for server in world.servers)
     else:
@@ -202,6 +210,7 @@ def record_block_end(world: ProtocolWorld) -> ProtocolWorld:
 
 
 def _all_held(world: ProtocolWorld) -> bool:
+    """Return whether every server is paused by the modelled operation."""
     return all((server.phase, server.fence) == (hold.HELD, OURS) for server in world.servers)
 
 
@@ -229,7 +238,10 @@ def check_activation(world: ProtocolWorld) -> ProtocolWorld:
 
 
 def _precondition_violation(world: ProtocolWorld, needed: tuple[str, ...], done: str) -> str:
-    """Return why it is wrong to be `done`, such as a missing action of `needed`, or ""."""
+    """Return why a snapshot must not be published or activated yet, or "" if it may be.
+
+    `needed` lists the actions that must have happened. `done` is the verb for the message.
+    """
     missing = [action for action in needed if action not in world.facts]
     if missing:
         return f"{done} without {missing[0]!r}"
@@ -241,14 +253,20 @@ def _precondition_violation(world: ProtocolWorld, needed: tuple[str, ...], done:
 
 
 def check_claim(world: ProtocolWorld) -> ProtocolWorld:
-    """Check that the release came before the claim, unless the release was incomplete (S6)."""
+    """Mark the world as broken if an abort deletes its draft before resuming rollouts (S6).
+
+    That order is allowed if resuming was tried and failed.
+    """
     if world.dispatch or world.incomplete:
         return world
     return world._replace(broken="S6: a release waits for the disk")
 
 
 def token_issuer_violation(row: Row | None) -> str:
-    """Check that the process that issued the token only ends, whatever happens to it (R8)."""
+    """Return the broken rule unless the transition `row` ends the first process, or "" (R8).
+
+    The first process of a split restore must do nothing more once it has issued its token.
+    """
     if row is None:
         return "R8: the first process has no row for what happens to it"
     if row.target != TOKEN_ISSUED:
@@ -260,7 +278,7 @@ def token_issuer_violation(row: Row | None) -> str:
 
 
 def outcome_violation(world: ProtocolWorld, *, restoring: bool, faultless: bool) -> str:
-    """Check that the outcome is truthful and that all servers were released (S6)."""
+    """Return the broken rule if the outcome is untrue or a server was not released, or "" (S6)."""
     of_saving = _end_of_pause if world.folder == NO_FOLDER else _end_of_save
     meaning = _end_of_restore(world) if restoring else of_saving(world)
     if meaning:

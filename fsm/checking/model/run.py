@@ -161,7 +161,10 @@ class RunModel(RowCoverage):
     # -- RUN -----------------------------------------------------------------------------------
 
     def _wake(self, world: RunWorld) -> RunWorld:
-        """Fire `stir`. If the state changes, schedule a check of the event loop for ready tasks."""
+        """Return the model state after something has woken the run, which is the event `stir`.
+
+        If the run's state changes, a check of its event loop for ready tasks is scheduled.
+        """
         woken = self._fire(world, run.STIR)
         return woken._replace(check_pending=world.check_pending or woken.state != world.state)
 

@@ -32,7 +32,7 @@ class RowCoverage:
 
     @property
     def rows_fired(self) -> set[tuple[str, Row]]:
-        """The rows fired so far, each with the name of its table."""
+        """The transitions taken so far, each with the name of its state machine."""
         return self.fired
 
     def fire(self, state: str, event: str) -> Row | None:
@@ -111,7 +111,7 @@ RESTORE_PROGRAMS: Programs = {
 
 
 def _check_programs(programs: Programs, tables: Iterable[StateTable]) -> None:
-    """Raise `TableError` for a step without a program, since its table could not be checked."""
+    """Raise `TableError` if a table has a step for which `programs` lists no model actions."""
     for table in tables:
         for line in table.lines:
             if line.step is not None and line.step not in programs:
@@ -126,6 +126,7 @@ _check_programs(RESTORE_PROGRAMS, RESTORES)
 
 
 def _step_actions(programs: Programs, *steps: str) -> tuple[str, ...]:
+    """Return the model's actions for these steps, in order. `programs` lists them by step."""
     return tuple(action for step in steps for action in programs[step])
 
 

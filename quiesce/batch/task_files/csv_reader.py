@@ -179,6 +179,7 @@ def _parse_header(
 
 
 def _ends_inside_quotes(record: list[str]) -> bool:
+    """Return whether these lines of a CSV record end in a quoted cell that is still open."""
     return any(cell.count('"') % 2 for cell in _QUOTED_CELL.findall("".join(record)))
 
 
@@ -233,6 +234,7 @@ def _check_names(header: Header) -> None:
 
 
 def _make_unclear_header_error(number: int, line: str) -> ReadError:
+    """Return the error, with advice, for a line that does not look like column names."""
     if _QUOTED_ROW.fullmatch(line):
         return ReadError(
             "The whole line is one quoted cell, as when a spreadsheet opens a file with the wrong "
@@ -250,7 +252,10 @@ def _make_unclear_header_error(number: int, line: str) -> ReadError:
 
 
 def read_csv(text: TextIO, options: TableOptions, typed: Collection[str]) -> Iterator[Task]:
-    """Yield one task for each row that is not blank. All its values are text."""
+    """Yield one task for each row that is not blank. All its values are text.
+
+    `typed` names the columns given to --column-type, which must exist.
+    """
     # The csv module has only one limit for the whole process, so it is never lowered.
     csv.field_size_limit(max(csv.field_size_limit(), MAX_CELL_LENGTH))
     header, lines = _read_header(checked_lines(text), options)
@@ -291,7 +296,10 @@ class _Table:
         self.width = self._named[-1][0] + 1
 
     def fields(self, row: list[str], line: int) -> dict[str, str]:
-        """Return a row's cells by column name. Raises ReadError if it may not be a task."""
+        """Return a row's cells by column name.
+
+        Raises ReadError if the row is malformed, or looks like a header, units or totals.
+        """
         if self._first_row_width is None:
             self._first_row_width = len(row)
             self._check_is_not_units(row, line)

@@ -316,6 +316,7 @@ class _Reader:
             raise ReadError(f"This object has no list named {key!r}. Correct --tasks-key.", start)
 
     def _read_task(self, scanner: Scanner) -> Task:
+        """Read the next JSON value as a task. Raises ReadError unless it is an object or text."""
         line = scanner.line
         self._tasks_on_line = self._tasks_on_line + 1 if line == self._last_line else 1
         self._last_line = line
@@ -336,7 +337,10 @@ class _Reader:
 
 
 def _parse_unusual_line(line: str) -> Any:
-    """Return the fields of a line with NaN or a bare string, or None if it needs the scanner."""
+    """Parse a JSONL line that the fast decoder refused, such as one with NaN or a bare string.
+
+    Returns the task's fields, or None if the line is not one complete object or string.
+    """
     try:
         value = parse_json(line)
     except (ValueError, RecursionError):
@@ -386,7 +390,10 @@ def _find_wrapper_key(scanner: Scanner, named_jsonl: bool) -> str | None:
 
 
 def _confirm_wrapper(key: str, line: int, is_jsonl: bool) -> str:
-    """Return `key`, or raise ReadError if the file looks like JSONL, which is ambiguous."""
+    """Return `key`, under which the file's first object seems to list the tasks.
+
+    Raises ReadError if the file looks like JSONL, where that object could itself be a task.
+    """
     # In JSONL, a second line would show that the first one was a task after all.
     if is_jsonl:
         raise _ambiguous_object(key, line)

@@ -25,7 +25,10 @@ _FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 
 
 def read_parquet(path: Path, typed: Collection[str]) -> Iterator[Task]:
-    """Yield one task for each row, with its values in their JSON form."""
+    """Yield one task for each row, with its values in their JSON form.
+
+    `typed` names the columns given to --column-type, which must exist.
+    """
     row = 0
     try:
         # With these arguments pyarrow reads a page at a time, and not a whole row group.

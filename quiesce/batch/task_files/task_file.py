@@ -275,6 +275,7 @@ def _split_column_names(value: str) -> tuple[str, ...]:
 
 
 def _parse_column_type(value: str) -> tuple[str, str]:
+    """Split a --column-type argument, NAME=TYPE, into the column's name and its type."""
     name, _, type_name = value.rpartition("=")
     if not name or type_name not in COLUMN_TYPES:
         raise argparse.ArgumentTypeError(
