@@ -195,7 +195,7 @@ class Gym(Participant):
 
     @contextlib.asynccontextmanager
     async def _syncing(self, attempt: Attempt) -> AsyncIterator[None]:
-        """After the block, wait until the captured parts are fsynced, and note their files."""
+        """After the block, wait until the servers have fsynced their files, and register those."""
         yield
         message = wire.Control(**_control(attempt))
         reports = await self._call_and_merge(attempt, lambda actor: actor.sync_checkpoint(message))
@@ -300,9 +300,10 @@ class Gym(Participant):
             await self._stage(restore, "", (), merge.SavedFacts())
 
     async def _check_roots(self, restore: Restore) -> None:
-        """Check that every server has the trainer's root (W41).
+        """Raise `Refused` unless all servers can write to the trainer's snapshot folder (W41).
 
-        A fresh start reads no file, so otherwise only the first save would notice.
+        With `restore.allow_foreign` it only warns. A fresh start reads no file, so without this
+        check only the first save would notice.
         """
         timeout_s = min(self._discover_timeout_s, restore.remaining_s() / 10)
         message = wire.Control(fence=restore.fence, label=restore.label, timeout_s=timeout_s)
@@ -472,7 +473,10 @@ class Gym(Participant):
 
     @contextlib.asynccontextmanager
     async def handing_over(self, names: Sequence[str], timeout_s: float) -> AsyncIterator[None]:
-        """Run `check_stand_ins`, and keep these servers from replacing others during the block."""
+        """Prepare to move these servers' rollouts, and assign them no others' during the block.
+
+        Raises ValueError if a server is unknown, or no other replica can replace it.
+        """
         try:
             await self._reserve_replacements(names, timeout_s)
             yield
@@ -609,7 +613,10 @@ class Gym(Participant):
     async def _call_actors(
         self, call: Callable[[GymCoordinator], Coroutine[Any, Any, T]], offers: str = "take_over"
     ) -> list[T]:
-        """Call every coordinator that has the method `offers`, which a substitute may lack."""
+        """Run `call` on all coordinators concurrently, and return the results.
+
+        A coordinator that has no method with the name `offers` is skipped.
+        """
         calls = {
             name: call(actor) for name, actor in self._actors.items() if hasattr(actor, offers)
         }
@@ -665,7 +672,10 @@ async def _in_background(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]
 
 @contextlib.contextmanager
 def _refusing_foreign_files() -> Iterator[None]:
-    """Turn a ValueError about the files that a server reported into `Refused`."""
+    """Raise `Refused` if the block finds that a server reported files outside its folder.
+
+    The block signals that by raising ValueError.
+    """
     try:
         yield
     except ValueError as error:
@@ -696,9 +706,11 @@ def _control(attempt: Attempt | Restore) -> dict[str, Any]:
 
 
 def _summarize_part(saved: SavedPart) -> Mapping[str, Any]:
-    """Return {"rollouts": {rollout: position}, "finished": {rollout: server}, "sessions": count}.
+    """Summarize what the Gym servers saved in a snapshot, without contacting them.
 
-    Raises `SnapshotRejected` for a part that its server would refuse.
+    The result has "rollouts" (server, run, last model call and row count of each unfinished one),
+    "finished" (the server of each result) and "sessions" (a count). Raises `SnapshotRejected` for
+    files that their server would refuse.
     """
     reports = _reports(saved)
     rows = merge.rows(reports, {})
@@ -723,7 +735,7 @@ def _summarize_part(saved: SavedPart) -> Mapping[str, Any]:
 
 
 def _reports(saved: SavedPart) -> dict[str, wire.Report]:
-    """Check each server's part, and return its report by server name."""
+    """Validate each server's snapshot files, and return a report of their contents by name."""
     parts: dict[tuple[str, str], set[str | None]] = {}
     for entry in saved.files():
         kind, server, file = placement.split_path(entry.path)
@@ -743,5 +755,5 @@ def _reports(saved: SavedPart) -> dict[str, wire.Report]:
 
 
 def _read(saved: SavedPart, place: str, records: str) -> Any:
-    """Return the named records from one server's folder, `place`, in the saved part."""
+    """Return the records of the snapshot file named `records`, in the server folder `place`."""
     return saved.records(f"{place}/{records}")

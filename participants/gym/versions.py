@@ -96,7 +96,10 @@ class WeightsLog:
         self._root: Path | None = None
 
     async def after_restore(self, restore: Restore) -> VersionHistory:
-        """Return the restored history, with UNKNOWN_VERSION if the weights may differ."""
+        """Return the history of weight versions that the restored snapshot recorded.
+
+        The current version is UNKNOWN_VERSION if the model servers' weights may have changed since.
+        """
         history, self._root = VersionHistory.restored(restore), restore.root
         last = self._state if self._root is None else await to_daemon(_read, self._root)
         if last is not None and last.fence.root != restore.fence.root:

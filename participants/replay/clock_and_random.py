@@ -53,7 +53,10 @@ class ClockAndRandom:
             self._random: Random | None = None
 
     def reads(self) -> Reads:
-        """Return the clock reads to save, which are the saved ones until a replay reaches them."""
+        """Return how often the clock was read and when it jumped, so a replay can repeat that.
+
+        During a replay that has not made all saved reads yet, the saved values are returned.
+        """
         if self._read_count < self._saved.looks:
             return self._saved
         return Reads(self._read_count, tuple(self._ticks))
@@ -69,7 +72,7 @@ class ClockAndRandom:
         return self._at_us + self._since, self._wall_us + self._since
 
     def set(self, at_us: int, wall_us: int) -> None:
-        """Set the clocks for an event or a tick. The monotonic clock never goes back."""
+        """Set the run's monotonic and wall clocks to these times. The former never goes back."""
         self._at_us, self._wall_us, self._since = max(at_us, self.at_us), wall_us, 0
 
     def read_monotonic_us(self) -> int:
@@ -83,7 +86,11 @@ class ClockAndRandom:
         return self._wall_us + self._since
 
     def _count_read(self) -> None:
-        """Count a read and advance the clock, replaying or recording a tick if one is due."""
+        """Count a read of the run's clock, which advances it slightly.
+
+        If it lags too far behind real time, it jumps ahead. Jumps are recorded, and a replay
+        repeats them.
+        """
         self._read_count += 1
         self._since += 1
         if self._read_count <= self._saved.looks:

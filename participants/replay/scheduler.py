@@ -333,10 +333,10 @@ class Scheduler(RunState):
         return event is not before
 
     def _deliver_unsaved_job(self) -> bool:
-        """Deliver an event of a job that the saved run did not have, without recording it.
+        """In a replay, deliver an event of a worker thread that the saved run did not start.
 
-        This is the opposite of `skip_missing_jobs`. Return True if an event was delivered, or if
-        such a job is still working.
+        The event is not recorded. Return True if one was delivered, or if such a thread is still
+        working.
         """
         new = self.jobs.new()
         for pending_event in self._pending:
@@ -347,7 +347,10 @@ class Scheduler(RunState):
         return any(job.working for job in new)
 
     def _take(self, key: tuple[str, int]) -> PendingEvent | None:
-        """Return the arrival with this key, or None. A pending timer counts even if not yet due."""
+        """Take the pending event with this (kind, number) key, or return None if it has not come.
+
+        A timer is returned even if it is not yet due.
+        """
         kind, number = key
         if kind == TIMER:
             timer = self.clock.timers.get(number)

@@ -102,7 +102,10 @@ class ThreadJobs:
         return [job for job in list(self._jobs.values()) if job.number not in self._saved]
 
     def may_still_send(self, number: int) -> bool:
-        """Return whether the job is running, or may yet be started by a running job."""
+        """Return whether the thread job with this number may still produce an event.
+
+        It may if it is running, or if a running job may yet start it.
+        """
         job = self._jobs.get(number)
         if job is None:
             parent = self._saved.get(number, "")

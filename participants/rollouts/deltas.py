@@ -121,16 +121,20 @@ def _common_tail(first: str, second: str) -> int:
 
 
 def _longest(most: int, is_equal: Callable[[int, int], bool]) -> int:
-    """Return how many characters match, or 0 if they are fewer than `PROBE_CHARS`."""
+    """Return the length of two texts' match, up to `most`, or 0 if it is below `PROBE_CHARS`.
+
+    `is_equal(a, b)` says whether the texts agree from offset `a` to offset `b`.
+    """
     if most < PROBE_CHARS or not is_equal(0, PROBE_CHARS):
         return 0
     return _match_length(PROBE_CHARS, most, is_equal)
 
 
 def _match_length(least: int, most: int, is_equal: Callable[[int, int], bool]) -> int:
-    """Return the length of a match, where `alike(a, b)` says whether that range is equal.
+    """Return the length of two texts' match, which is between `least` and `most`.
 
-    It bisects, so that the characters are compared in C.
+    `is_equal(a, b)` says whether the texts agree from offset `a` to offset `b`. This bisects, so
+    that the characters are compared in C.
     """
     while least < most:
         middle = (least + most + 1) // 2
@@ -199,7 +203,11 @@ def _longest_repeat(
 def _extended(
     text: bytes, source: memoryview, found: int, gap: tuple[int, int, int]
 ) -> tuple[int, int]:
-    """Return the range of `text` that matches around a probe, which is at `found` in `source`."""
+    """Extend a short match of `text` and `source` both ways, and return its range in `text`.
+
+    The match is at `found` in `source`. `gap` is (lower limit, the match's offset, upper limit) in
+    `text`.
+    """
     start, at, end = gap
     first = at - _match_length(
         0,
@@ -267,6 +275,7 @@ class PatchedReply(Reply):
 
     @property
     def body(self) -> bytes:
+        """The complete body, assembled from its own bytes and ranges of earlier replies."""
         return b"".join(_chunks(self.pieces))
 
     def __eq__(self, second: object) -> bool:
@@ -298,7 +307,10 @@ def _reply_pieces(reply: Reply) -> tuple[Piece, ...]:
 
 
 def _chunks(pieces: Sequence[Piece]) -> Iterator[bytes]:
-    """Yield the content in order, with one chunk, possibly empty, for each step of the work."""
+    """Yield the bytes of a reply body that is stored as literals and ranges of older replies.
+
+    Following a reference yields b"", so that the number of chunks measures the work.
+    """
     # A stack, because a chain of replies is as long as the conversation.
     stack = [(piece, 0, _piece_bytes(piece)) for piece in reversed(pieces)]
     while stack:
@@ -359,7 +371,10 @@ class ReplyPatcher:
 
 
 def with_excerpts(patch: Patch, replies: Iterable[tuple[int, Reply]]) -> RequestPatch:
-    """Replace what a request's patch repeats of these replies, each with its call's number."""
+    """Return a request's delta, with text that repeats a reply replaced by a reference to it.
+
+    `replies` has (call number, reply) pairs.
+    """
     if not any(isinstance(piece, str) and len(piece) >= 2 * PROBE_CHARS for piece in patch):
         return patch
     sources, origins = list[bytes](), list[tuple[int, Reply, int]]()

@@ -43,6 +43,7 @@ class _StandIn:
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, _module: str, name: str) -> Any:
+        """Return a harmless placeholder class, so that unpickling imports and runs no code."""
         return type("StandIn", (_StandIn,), {"name": name})
 
 
@@ -83,6 +84,7 @@ class _Converter:
         return converted
 
     def _container(self, value: Any) -> Any:
+        """Convert a collection or an object's placeholder to JSON data; a class to its name."""
         if isinstance(value, _StandIn):
             return self.json(_contents(value))
         if isinstance(value, dict):

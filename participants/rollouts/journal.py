@@ -114,7 +114,7 @@ class Entry:
 
     @property
     def supplied(self) -> bool:
-        """Whether this is the action supplied to a fork, which has no tokens and is no turn."""
+        """Whether the user supplied this reply for a fork, so it has no tokens and is no turn."""
         return self.no_turn and isinstance(self.outcome, Reply) and SUPPLIED in self.outcome.headers
 
     def is_kind(self, *kind: str) -> bool:
@@ -164,7 +164,10 @@ AllReads = Mapping[str, Reads]  # by thread: "main", or the name of a job
 
 
 def reads_since(before: AllReads, now: AllReads) -> AllReads | None:
-    """Return the reads added since `before`, or None if `now` does not extend `before`."""
+    """Return the recorded clock reads that `now` adds to `before`, by thread job.
+
+    Return None if `now` does not extend `before`.
+    """
     changed = {name: reads for name, reads in now.items() if reads != before.get(name)}
     for name, reads in changed.items():
         ticks = before.get(name, Reads()).ticks
@@ -175,7 +178,7 @@ def reads_since(before: AllReads, now: AllReads) -> AllReads | None:
 
 
 def reads_then(before: AllReads, more: AllReads) -> AllReads:
-    """Append `more` to `before`, reversing `reads_since`."""
+    """Return the recorded clock reads of `before` followed by those of `more`, by thread job."""
     ticks = {name: before.get(name, Reads()).ticks + reads.ticks for name, reads in more.items()}
     return {**before, **{name: Reads(more[name].looks, ticks[name]) for name in more}}
 
@@ -309,7 +312,7 @@ class Record(IncrementalHistory[Entry]):
 
 
 def new_record(kind: Kind, task: str = "") -> Record:
-    """Return an empty journal, begun now, for a rollout whose clock and randomness are its own."""
+    """Return an empty journal, begun now, for a rollout whose clock and RNG are not replayed."""
     return Record(Beginning("", 0, time.time_ns() // 1000), task=task, kind=kind)
 
 
@@ -441,12 +444,15 @@ class Journal:
         self.version = next(_VERSIONS)
 
     def note_resumption(self, kind: str) -> None:
-        """Record that a run continues this history from its present turn."""
+        """Record that the rollout resumes at its current turn, and how, such as "restored"."""
         self.resumptions += (Resumption(kind, len(self.committed())),)
         self.version = next(_VERSIONS)
 
     def note_going_back(self, original: Journal) -> None:
-        """Record that this history is a truncation of `original`, and copy its resumptions."""
+        """Record that the rollout went back to an earlier turn of the journal `original`.
+
+        That journal's list of restores, recoveries and forks is copied.
+        """
         turns = len(self.committed())
         self.resumptions = tuple(
             resumption._replace(turns=min(resumption.turns, turns))
@@ -526,7 +532,10 @@ class Journal:
         return None if last is None else last.call
 
     def row_key(self, call: str) -> str:
-        """Return the data plane key of the tokens of a turn whose id `after` has returned."""
+        """Return the key under which a finished model call's tokens are stored, or "" if none.
+
+        `call` is an id such as `call-3`, and must be one that `after` has returned.
+        """
         return next(entry.row for entry in reversed(self._before) if entry.call == call) or ""
 
     def _finished(self) -> tuple[list[Entry], list[Entry]]:

@@ -35,11 +35,11 @@ class PickleDelta:
 
     @classmethod
     def of_reply(cls, reply: Reply) -> PickleDelta:
-        """Return what a journal's reply holds."""
+        """Extract the pickle, or its delta to an earlier one, that a journal's reply stores."""
         return cls(reply.body, dict(reply.headers).get(BASE, ""))
 
     def as_reply(self, *, raised: bool = False) -> Reply:
-        """Return this as the reply of a journal entry."""
+        """Wrap this pickle or delta as a journal's reply. `raised` marks it as an exception."""
         return Reply(
             RAISED if raised else 200, ((BASE, self.base),) if self.base else (), self.data
         )
@@ -116,7 +116,10 @@ class ReplyCodec:
 
 
 def recorded_deltas(journal: Record) -> dict[str, PickleDelta]:
-    """Return the replies of all recorded calls by id, including those that are only bases."""
+    """Return the stored pickle or delta of each recorded call's reply, by content digest.
+
+    This includes replies that are only there because other deltas build on them.
+    """
     replies = (entry.outcome for entry in journal.entries if entry.call is not None)
     found = (PickleDelta.of_reply(reply) for reply in replies if isinstance(reply, Reply))
     return {delta.id(): delta for delta in found}

@@ -71,6 +71,7 @@ class ProgramJournal(Journal):
         return evolve(entry, times_ms=(*entry.times_ms, round(1000 * self._elapsed_s())))
 
     def _put(self, entry: Entry) -> None:
+        """Replace the entry with the same number, adding its end time if it has just ended."""
         has_ended = entry.outcome is not None and len(entry.times_ms) == 1
         super()._put(self._timed(entry) if has_ended else entry)
 
@@ -102,7 +103,10 @@ class ProgramJournal(Journal):
         self._first |= dict.fromkeys(self._prefixes[number], number)
 
     def _prefix(self, number: int, count: int) -> str:
-        """Return the digest of the first `count` items, the last of which this entry introduced."""
+        """Return the digest of the first `count` messages in the request of entry `number`.
+
+        Raises ValueError unless that entry is the one that added the last of them.
+        """
         if not number and not count:
             return ""
         at = count - self._requests[number].kept if number in self._requests else 0
@@ -131,7 +135,10 @@ class ProgramJournal(Journal):
         return self._prefix(number, count) == self.end(earlier)
 
     def find(self, request: Request) -> int:
-        """Return the last entry with the same items, head and tools as this request, or 0."""
+        """Return the number of the last entry whose request equals this one, or 0 if none does.
+
+        Only the messages, the tool names and fields such as the system prompt are compared.
+        """
         same = (number for number in reversed(self._requests) if self.end(number) == request.end)
         rest = request.head, request.tools
         return next((at for at in same if (self.head(at), self.tools(at)) == rest), 0)

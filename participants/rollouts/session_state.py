@@ -35,7 +35,10 @@ class SessionStates:
     rerun: str = ""
 
     def followed_by(self, later: SessionStates) -> SessionStates:
-        """Return these states with the later ones appended, or none if either is not trusted."""
+        """Return these saved states of a session followed by the `later` ones.
+
+        The result has no states if either has `rerun` set, which marks its states as not trusted.
+        """
         rerun = self.rerun or later.rerun
         return SessionStates(() if rerun else self.states + later.states, rerun)
 

@@ -197,7 +197,7 @@ class GymCoordinator:
     # -- save ----------------------------------------------------------------------------------
 
     async def precopy(self, message: wire.Precopy) -> Reports:
-        """Have the servers write what has changed before a save pauses them (H11)."""
+        """Have the servers write their changed state early, so that a save pauses less (H11)."""
         reports = await self._collect(lambda _: "precopy", message)
         self._settled = message.fence, frozenset(self._liveness.without_state)
         await self._failover.catch_up()
@@ -255,10 +255,11 @@ class GymCoordinator:
         )
 
     async def commit_checkpoint(self, message: wire.Commit) -> Reports:
-        """Have each server write its part, and return the reports by server name.
+        """Have each server write its state to the snapshot, and return the reports by name.
 
-        Agent and resource servers go first, because policy servers need the agents' continuations.
-        `merge.commit_facts` derives from the reports which rollouts are left out.
+        Agent and resource servers go first, because policy servers need to know at which model call
+        each rollout was saved. `merge.commit_facts` derives from the reports which rollouts are
+        left out.
         """
         self._captures = set()
         return await self.capture_checkpoint(message)
@@ -273,7 +274,10 @@ class GymCoordinator:
         return reports
 
     async def sync_checkpoint(self, message: wire.Control) -> Reports:
-        """Wait until the captured parts are written and fsynced, and return their files."""
+        """Wait until the servers have fsynced their snapshot files, and return their reports.
+
+        Call this after `capture_checkpoint`. Each report lists the server's files.
+        """
         operate, servers = self._client.operate, self._client.servers
         return await gather_or_cancel(
             {
@@ -302,13 +306,13 @@ class GymCoordinator:
         return list(self._waits.values())
 
     async def abort_checkpoint(self, message: wire.Release) -> tuple[Timing, ...]:
-        """Release the servers after an aborted save, exactly as `resume_checkpoint` does."""
+        """Resume the paused servers after an aborted save, and return the slowest timings."""
         return await self.resume_checkpoint(message)
 
     # -- restore -------------------------------------------------------------------------------
 
     async def wrong_roots(self, message: wire.Control) -> dict[str, str]:
-        """Return the servers that lack the trainer's root, each with the reason (W41).
+        """Return the servers that cannot write to the trainer's snapshot folder, and why (W41).
 
         Other failures are ignored here, because `fence` reports them.
         """
@@ -337,9 +341,10 @@ class GymCoordinator:
         return await self._drain(drain, wire.BUSY, "; if this persists, restart that server")
 
     async def restore_checkpoint(self, message: wire.Stage) -> Reports:
-        """Have the policy, agent and resource servers stage the snapshot, in that order.
+        """Have the policy, agent and resource servers load the snapshot, in that order.
 
-        Each server gets the files of its own part, or its share of what other replicas saved.
+        They do not use the loaded state until they are resumed. Each server gets the files that it
+        saved, or its share of what other replicas saved.
         """
 
         async def stage(server: GymServer, unnarrowed: wire.Stage) -> wire.Report:
@@ -366,9 +371,10 @@ class GymCoordinator:
         return await self._call_in_order(message, partial(self._client.operate, "discard"))
 
     async def rollback(self, message: wire.Release) -> tuple[Timing, ...]:
-        """Drop what is staged and release every server, even if some of them fail.
+        """Undo a failed restore: have every server drop the state it loaded, and resume.
 
-        It returns and raises the same as `resume_checkpoint`.
+        All servers are tried, even if some fail. It returns and raises the same as
+        `resume_checkpoint`.
         """
         return await self._release("rollback", message, ALREADY_RELEASED)
 
@@ -388,10 +394,11 @@ class GymCoordinator:
         )
 
     async def _collect(self, operation_for: Callable[[str], str], message: P) -> Reports:
-        """Send a precopy or a commit to all servers, and return their complete reports.
+        """Have all servers write their state for a snapshot, and return their reports by name.
 
-        Policy servers go last, because they need the agents' continuations. Both sides send only
-        what the other does not have yet (W20).
+        `operation_for` maps a server's name to the operation to send, such as "precopy". Policy
+        servers go last, because they need to know at which model call each rollout was saved. Both
+        sides send only what the other does not have yet (W20).
         """
 
         async def request_report(server: GymServer, timed: P) -> wire.Report:
@@ -432,7 +439,10 @@ class GymCoordinator:
         return both["agent"] | policies | both["resource"]
 
     def _with_index(self, policy: str, message: P) -> P:
-        """Add to the message the rollouts' positions that this policy server does not have yet."""
+        """Return the message with the last saved model call of each rollout, for a policy server.
+
+        Only the changes since the last message to the server named `policy` are included.
+        """
         changed, delta = self._senders[policy].changes_since(self._senders[policy].now)
         return evolve(message, continuations=tuple(changed["continuations"].values()), delta=delta)
 
@@ -751,7 +761,10 @@ class GymCoordinator:
         return found
 
     async def stay(self, names: Sequence[str]) -> None:
-        """Undo `stand_ins`, so that these servers may take other replicas' rollouts again."""
+        """Cancel the planned departure of these servers, so they may replace others again.
+
+        This undoes `stand_ins`.
+        """
         self._liveness.departing.difference_update(names)
 
     async def leave(self, names: Sequence[str]) -> None:
@@ -841,11 +854,11 @@ class GymCoordinator:
     # -- weight updates: each tries every server before it reports failures ----------------------
 
     async def announce_weights(self, state: weights.WeightsState) -> None:
-        """Send this state with every later request to a server (U9)."""
+        """Send the weights' version and update status in a header of all later requests (U9)."""
         self._client.context[weights.HEADER] = state.encoded()
 
     async def before_update(self, message: weights.BeforeUpdate) -> None:
-        """Tell the policy servers that the trainer's block is about to run."""
+        """Tell the paused policy servers that the trainer may now update the weights."""
         for refusal in await self._post_optional("policy", weights.BEFORE_UPDATE, message):
             raise refusal
 

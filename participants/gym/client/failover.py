@@ -91,7 +91,11 @@ class Failover:
         return self.outlook()
 
     async def _check_servers(self, *, wanted: bool) -> None:
-        """Check the servers, and announce losses. `wanted` forces a read of the saved state."""
+        """Declare unreachable servers lost, and tell the remaining ones which they are.
+
+        If `wanted`, they also load the lost servers' rollouts from the newest snapshot, because a
+        run is waiting for them.
+        """
         await self._liveness.declare_unreachable_lost(self._every_s, self._liveness.lost_after_s)
         async with self._recall_lock:
             await self._send_recalls(wanted=wanted)
@@ -112,7 +116,7 @@ class Failover:
         )  # fmt: skip
 
     async def catch_up(self) -> None:
-        """Have servers load lost state now, before a newer snapshot replaces its source."""
+        """Have servers load what lost ones saved in the newest snapshot, before it is replaced."""
         if self._has_lost_state():
             async with self._recall_lock:
                 await self._send_recalls()
@@ -149,7 +153,7 @@ class Failover:
         raise Refused(wire.GIVEN_UP, f"The agent server {agent} was declared lost.")
 
     def watch(self) -> None:
-        """Start background health checks, which continue as long as there is a reason for them."""
+        """Start periodic health checks, which last while runs are in flight or a server is down."""
         if self._watching is None or self._watching.done():
             self._watching = asyncio.create_task(self._watch())
 
@@ -257,7 +261,10 @@ class Failover:
         self._sent_recalls[name] = _SentRecall(instance, lost, files)
 
     def _parts(self, server: GymServer, owners: Sequence[str]) -> tuple[FileEntry, ...]:
-        """Return the newest snapshot's files of the `owners` in this server's service."""
+        """Return the files in the newest snapshot that the replicas named in `owners` saved.
+
+        Only replicas of the same service as `server` count.
+        """
         service = placement.service_of(server.name)
         parts = placement.parts_of(server.kind, service, self._newest.files)
         return tuple(chain.from_iterable(parts.get(owner, ()) for owner in owners))

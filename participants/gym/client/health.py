@@ -260,7 +260,10 @@ class HealthChecker:
         self._check_not_lost(members)
 
     def before_hold(self) -> None:
-        """Count the servers that were only slow, and double the timeout if that keeps happening."""
+        """Before a pause, double the health check timeout if it keeps giving false alarms.
+
+        A false alarm is a server that missed a check, and then responded without having restarted.
+        """
         liveness = self._liveness
         for name, instance in list(self._suspects.items()):
             if not liveness.is_silent(name):
@@ -270,7 +273,10 @@ class HealthChecker:
                     self.timeout_s = min(2 * self.timeout_s, MAX_CHECK_TIMEOUT_S)
 
     def published(self) -> None:
-        """Reset the false alarms after a snapshot, and the timeout too if no check was slow."""
+        """After a successful save, forget the servers that were wrongly suspected of being down.
+
+        The health check timeout also returns to its default, unless a check was slow.
+        """
         if not self._was_slow:
             self.timeout_s = CHECK_TIMEOUT_S
         self._was_slow = False
@@ -308,7 +314,10 @@ class HealthChecker:
             raise Unresponsive(f"{join_names(broken)}. Check the network between them")
 
     async def check_links(self, callers: Collection[str], timeout_s: float) -> None:
-        """Update `Liveness.broken` with what these servers report, in about 1.5 `timeout_s`."""
+        """Ask these servers which others they cannot reach, and record the broken links.
+
+        This takes up to about 1.5 times `timeout_s`.
+        """
         names = [
             name
             for name in callers

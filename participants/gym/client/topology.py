@@ -54,9 +54,10 @@ def _replica_mismatches(found: Mapping[str, wire.Capabilities]) -> Iterable[str]
 def _unknown_replicas(
     servers: Mapping[str, GymServer], found: Mapping[str, wire.Capabilities]
 ) -> Iterable[str]:
-    """Yield a problem for each agent that calls other replicas than the coordinator lists.
+    """Yield an error text for each agent whose list of replicas differs from the trainer's.
 
-    Both must pass the same replicas to `placement.home`.
+    With different lists, they would assign a rollout to different replicas. `found` has each
+    server's description of itself, by name.
     """
     listed = placement.services(name for name, server in servers.items() if server.kind != "agent")
     policies = {

@@ -147,7 +147,10 @@ class DeltaReceiver:
 
 
 def lists_of(report: wire.Report) -> Lists:
-    """Return the report's delta-encoded lists, each as a dict by rollout id."""
+    """Return the report's per-rollout fields as {field name: {rollout id: value}}.
+
+    These are the fields of which a server may send only the changes.
+    """
     lists: Lists = {name: getattr(report, name) for name in MAPPINGS}
     return lists | {
         name: {line.rollout_id: line for line in getattr(report, name)} for name in TUPLES
@@ -157,7 +160,11 @@ def lists_of(report: wire.Report) -> Lists:
 def with_lists(
     report: wire.Report, lists: Mapping[str, Mapping[str, Any]], delta: wire.Delta
 ) -> wire.Report:
-    """Return a copy of the report with these per-rollout lists and this delta header."""
+    """Return a copy of the report with its per-rollout fields replaced by `lists`.
+
+    `lists` is {field name: {rollout id: value}}. `delta` says which earlier report they are changes
+    to, if any.
+    """
     fields: dict[str, Any] = {name: dict(lists[name]) for name in MAPPINGS if name in lists}
     fields |= {name: tuple(lists[name].values()) for name in TUPLES if name in lists}
     return evolve(report, **fields, delta=delta)

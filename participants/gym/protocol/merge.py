@@ -78,9 +78,9 @@ def restarts(reports: Reports) -> dict[str, str]:
 
 
 def drop_false_lineage_lost(policies: Reports) -> dict[str, wire.Report]:
-    """Remove `lineage_lost` from policy servers' reports if one of them has that history.
+    """Remove a policy server's claim that a rollout's calls are lost, if another has them.
 
-    Every policy server receives every continuation, so each reports those of the others as lost.
+    Every policy server is asked about every rollout, so each reports those of the others as lost.
     """
     known = {rollout for report in policies.values() for rollout in report.rows}
 
@@ -132,7 +132,11 @@ def _contradictions(
 
 
 def revision_mismatches(reports: Reports, out: Mapping[str, str]) -> dict[str, str]:
-    """Describe the rollouts whose sessions are not at the revision that they need."""
+    """Return an error text by rollout, where its tool session was saved in another state.
+
+    A session's revision counts its changes, and must be the one that the agent last saw. Rollouts
+    in `out` are left out of the snapshot, and are skipped.
+    """
     saved = _revisions(reports)
     return {
         line.rollout_id: (
@@ -147,7 +151,10 @@ def revision_mismatches(reports: Reports, out: Mapping[str, str]) -> dict[str, s
 
 
 def lost_calls(reports: Reports, out: Mapping[str, str]) -> dict[str, str]:
-    """Describe the rollouts whose last model call no policy server has."""
+    """Return an error text for each rollout whose last model call no policy server saved.
+
+    Rollouts in `out` are left out of the snapshot, and are skipped.
+    """
     # Skip the agents' reports, which list the rows that they need and not rows that exist.
     known = rows({name: report for name, report in reports.items() if not report.continuations}, {})
     none = ("",)
@@ -187,7 +194,7 @@ def blockers(reports: Reports) -> str:
 
 
 def waited_for(reports: Reports) -> list[str]:
-    """Return up to MAX_NAMES blockers, each with its server's name, for the status display."""
+    """Return "server: work" for the first few calls or rollouts that a save is waiting for."""
     names = [
         f"{name}: {blocker}" for name, report in reports.items() for blocker in report.blockers
     ]
@@ -236,7 +243,11 @@ def _runs(reports: Reports) -> dict[str, tuple[str, int] | None]:
 
 
 def _recoverable(reports: Reports, out: Mapping[str, str]) -> list[str]:
-    """Return the rollouts with a saved journal that lack only what a recovery rebuilds (L13)."""
+    """Return the left-out rollouts that can still continue from their saved journals (L13).
+
+    They lack only state on other servers, which a recovery rebuilds. `out` maps each left-out
+    rollout to its reason code.
+    """
     if not (lacking := {name for name, why in out.items() if why in _RECOVERABLE}):
         return []
     restarts = (restart for report in reports.values() for restart in report.restarts)
@@ -246,7 +257,7 @@ def _recoverable(reports: Reports, out: Mapping[str, str]) -> list[str]:
 
 
 def _count_saved(out: Mapping[str, str], lists: Iterable[tuple[Any, ...]]) -> int:
-    """Count the rollouts in these lists that do not start over.
+    """Count the rollouts in these lists, except those in `out`, which are not saved.
 
     A rollout that is on two lists is in `out`, so none is counted twice.
     """
@@ -255,9 +266,10 @@ def _count_saved(out: Mapping[str, str], lists: Iterable[tuple[Any, ...]]) -> in
 
 
 def restore_facts(reports: Reports, saved: SavedFacts) -> dict[str, Any]:
-    """Return the facts that the controller joins with its own state during a restore.
+    """Merge the servers' reports of a restore into one summary for the trainer.
 
-    Raises ValueError if the parts of a rollout disagree, because it could not continue (R2).
+    It says which rollouts continue, have finished or start over. Raises ValueError if the servers'
+    states of a rollout disagree, because it could not continue (R2).
     """
     duplicates = dict.fromkeys(
         _claimed_twice(reports) - saved.restarts.keys(), "is on two agent servers"
@@ -285,7 +297,7 @@ def restore_facts(reports: Reports, saved: SavedFacts) -> dict[str, Any]:
 
 
 def saved_continuations(reports: Reports, out: Mapping[str, str]) -> dict[str, dict[str, Any]]:
-    """Return the position of each unfinished rollout that does not start over."""
+    """Return the server, run and last model call of each unfinished rollout not in `out`."""
     return {
         line.rollout_id: {
             "attempt_index": line.attempt_index,
@@ -300,7 +312,7 @@ def saved_continuations(reports: Reports, out: Mapping[str, str]) -> dict[str, d
 
 
 def finished(reports: Reports, out: Mapping[str, str]) -> dict[str, dict[str, Any]]:
-    """Describe the retained result of each rollout that does not start over."""
+    """Return the server, run and result digest of each finished rollout not in `out`."""
     return {
         result.rollout_id: {
             "attempt_index": result.attempt_index,
@@ -314,7 +326,10 @@ def finished(reports: Reports, out: Mapping[str, str]) -> dict[str, dict[str, An
 
 
 def rows(reports: Reports, out: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
-    """Return, by rollout, the keys of the rows with its model calls' tokens, in call order."""
+    """Return, by rollout, the keys under which its model calls' tokens are stored, in order.
+
+    Rollouts in `out` are left out of the snapshot, and are skipped.
+    """
     named: dict[str, tuple[str, ...]] = {}
     for report in reports.values():
         reported = report.rows

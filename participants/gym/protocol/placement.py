@@ -96,11 +96,12 @@ def parts_of(
 
 
 def narrow_stage(kind: str, server: str, servers: Iterable[str], stage: Stage) -> Stage:
-    """Narrow `stage` to what one server has to read. `servers` lists all current servers.
+    """Return the restore request `stage` with only the files that this server must read.
 
-    If a service still has the replicas that saved, each reads only its own part. Otherwise each
-    reads the parts of all, and keeps the rollouts whose home it is. The same happens for the
-    services in `stage.among`, whose rollouts may have been saved on other replicas (L8).
+    `servers` lists all current servers. If a service still has the replicas that saved, each reads
+    only its own files. Otherwise each reads those of all, and keeps the rollouts that are assigned
+    to it. The same happens for the services in `stage.among`, whose rollouts may have been saved on
+    other replicas (L8).
     """
     service = service_of(server)
     saved, now = parts_of(kind, service, stage.files), services(servers)[service]

@@ -73,12 +73,12 @@ class WeightsState:
         return state if UNKNOWN_VERSION <= (state.version or 0) < 1 << 63 else None
 
     def follows(self, other: WeightsState | None) -> bool:
-        """Return whether this state replaces `other`, because it is newer or of another root."""
+        """Return whether this state replaces `other`, because it is newer or of another job."""
         if other is None or other.fence.root != self.fence.root:
             return True
         return (self.fence, self.change) > (other.fence, other.change)
 
 
 def pause_id(fence: Fence) -> str:
-    """Return the value of `RunRequest.during_pause` for the pause that has this fence."""
+    """Return a pause's id, such as "3.7", which marks the runs that may execute during it."""
     return f"{fence.incarnation}.{fence.sequence}"

@@ -471,7 +471,10 @@ class RunReply:
 
 
 def resumptions_by_kind(resumptions: Iterable[tuple[str, int]]) -> dict[str, tuple[int, ...]]:
-    """Return a journal's resumptions in the form that `RunReply` has."""
+    """Group (kind, turn) pairs by kind, as in {"restored": (2, 5)}.
+
+    Each pair says how a rollout was resumed, and after how many turns.
+    """
     by_kind: dict[str, tuple[int, ...]] = {}
     for kind, turns in resumptions:
         by_kind[kind] = (*by_kind.get(kind, ()), turns)

@@ -75,11 +75,13 @@ class _GuardedTransport:
     library: Any
 
     async def handle_async_request(self, request: Any) -> Any:
+        """Forward a request, unless it is one that only the trainer may send."""
         await request.aread()
         self._check(request)
         return await self.transport.handle_async_request(request)
 
     def handle_request(self, request: Any) -> Any:
+        """Forward a blocking request, unless it is one that only the trainer may send."""
         request.read()
         self._check(request)
         return self.transport.handle_request(request)
@@ -100,6 +102,7 @@ class _RunTransport:
     library: Any
 
     async def handle_async_request(self, request: Any) -> Any:
+        """Send a request through the run's transport, which records or replays it."""
         await request.aread()
         return await self._send(request, in_pieces=True)
 

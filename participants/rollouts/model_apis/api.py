@@ -132,7 +132,7 @@ def has_error(event: Any) -> bool:
 
 
 def as_single_event(reply: Callable[[Generation], Any]) -> Callable[[Generation], Iterable[Any]]:
-    """Return an `events` function that streams the complete reply as a single event."""
+    """Turn a builder of complete replies into one that streams the reply as a single event."""
     return lambda generation: (reply(generation), DONE)
 
 
@@ -201,7 +201,10 @@ class ModelApi:
         return self.always_streams or bool(request.get("stream"))
 
     def asks_for(self, request: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-        """Return the sets of capture fields, without any that change this request's meaning."""
+        """Return alternative sets of request fields that ask for token ids and logprobs.
+
+        They are to be tried in order. Fields that would change this request's meaning are omitted.
+        """
         asks = self.stream_asks if self.stream_asks and self.streams(request) else self.asks
         barred = {name for key, names in self.clashes.items() if request.get(key) for name in names}
         return [{name: ask[name] for name in ask if name not in barred} for ask in asks]

@@ -75,7 +75,10 @@ def _folded(pieces: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def strip(reply: Any, names: frozenset[str], first: Any) -> None:
-    """Remove these token fields in place. `first`, the first event, identifies the server."""
+    """Remove the token fields `names` from a chat reply or stream event, in place.
+
+    `first` is the stream's first event, which shows whether this server omits fields or nulls them.
+    """
     if not isinstance(reply, dict):
         return
     nullable, had_tokens = _always_written(first), _has_tokens(reply)
@@ -117,6 +120,7 @@ def _is_vllms(choice: Any) -> bool:
 
 
 def _has_tokens(event: Mapping[str, Any]) -> bool:
+    """Return whether a stream event has token ids, logprobs or SGLang's extension field."""
     choices = mappings(event.get("choices"))
     places = event.get("sglext"), *fields.at(choices, "logprobs"), *fields.at(choices, "token_ids")
     return any(places)
@@ -142,7 +146,7 @@ def finish_reasons(reply: Any) -> list[str]:
 
 
 def fold_messages(events: Sequence[Any]) -> Any:
-    """Merge a stream as `fold` does, and add each choice's tool calls and reasoning."""
+    """Merge a chat stream's events into one reply, including tool calls and reasoning."""
     reply = fold(events)
     pieces = [piece for choices in fields.at(events, "choices") for piece in mappings(choices)]
     for choice, own in zip(reply["choices"], fields.by_index(pieces), strict=True):

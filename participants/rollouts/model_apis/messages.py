@@ -29,7 +29,10 @@ from quiesce.participants.rollouts.model_apis.content import (
 
 
 def outputs(reply: Any) -> list[Output]:
-    """Return the tokens of each of NeMo Gym's blocks, or else those of the whole reply."""
+    """Return the token ids and logprobs in an Anthropic-style reply, for each generation.
+
+    NeMo Gym may put a generation in each content block. Otherwise the whole reply is one.
+    """
     top = mapping(reply)
     whole = [fields.output([top], top["content"])] if "content" in top else []
     return fields.trained_outputs(mappings(top.get("content"))) or whole
@@ -45,7 +48,7 @@ def finish_reasons(reply: Any) -> list[str]:
 
 
 def fold(events: Sequence[Any]) -> Any:
-    """Merge a stream, in which any event may carry a part of the ids and logprobs."""
+    """Merge an Anthropic-style stream into one reply with all its token ids and logprobs."""
     places = [*events, *fields.at(events, "message"), *fields.at(events, "delta")]
     blocks = fields.by_index(mappings([*events]))
     content, reason = list(map(_block, blocks)), fields.last(places, "stop_reason")
@@ -65,7 +68,7 @@ def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
 
 
 def fold_messages(events: Sequence[Any]) -> Any:
-    """Merge a stream as `fold` does, with its complete content blocks and its usage."""
+    """Merge an Anthropic-style stream into one reply, with complete content blocks and usage."""
     begun = mapping(fields.last(events, "message"))
     usage = {**mapping(begun.get("usage")), **mapping(fields.last(events, "usage"))}
     blocks = fields.by_index(event for event in events if "index" in event)
@@ -84,6 +87,7 @@ def _complete_block(events: Sequence[Any]) -> dict[str, Any]:
 
 
 def messages(reply: Any) -> list[Message]:
+    """Return an Anthropic-style reply as one readable message, or [] if it has no `content`."""
     if "content" not in mapping(reply):
         return []
     return [joined(ASSISTANT, messages_of({"role": ASSISTANT, "content": reply["content"]}))]

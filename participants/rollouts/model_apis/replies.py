@@ -86,7 +86,10 @@ def _folded(events: list[dict[str, Any]]) -> Any:
 
 
 def messages_in(reply: Any, body: bytes) -> list[Message]:
-    """Return one message for each choice. `reply` is `parsed(body)`."""
+    """Return a readable message for each choice in `reply`, which is `body` parsed.
+
+    If its format is unknown, the only message is the text of `body`.
+    """
     found = next(filter(None, (api.messages(reply) for api in _BY_SHAPE)), None)
     return found or [message(ASSISTANT, body_text(body))]
 

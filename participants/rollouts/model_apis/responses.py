@@ -38,7 +38,10 @@ UNFINISHED = {"cancelled": ABORT, "failed": ERROR}  # finish reasons by a respon
 
 
 def outputs(reply: Any) -> list[Output]:
-    """Return one generation for each of NeMo Gym's items, or else one for the whole reply."""
+    """Return the token ids and logprobs in a Responses API reply, for each generation.
+
+    NeMo Gym may put a generation in each output item. Otherwise the whole reply is one.
+    """
     top = mapping(reply)
     items = mappings(top.get("output"))
     places = (top, {"logprobs": fields.merged(_parts(items))["logprobs"]})
@@ -67,11 +70,15 @@ def fold(events: Sequence[Any]) -> Any:
 
 
 def has_failed(event: Any) -> bool:
+    """Return whether a reply or stream event reports an error or a failed response."""
     return has_error(event) or mapping(event).get("type") == "response.failed"
 
 
 def strip(reply: Any, names: frozenset[str], first: Any) -> None:
-    """Strip fields from a reply, or from an event with a response, item, part or delta."""
+    """Remove the token fields `names` from a Responses API reply or stream event, in place.
+
+    `first` is the stream's first event, which shows whether this server omits fields or nulls them.
+    """
     top, head = mapping(reply), mapping(mapping(first).get("response", first))
     # OpenAI's responses have `store` and `top_logprobs`, and use [] and 0 where vLLM and SGLang use
     # null.
@@ -100,6 +107,7 @@ def _parts(items: Any) -> list[Any]:
 
 
 def messages(reply: Any) -> list[Message]:
+    """Return a Responses API reply as one readable message, or [] if it has no output."""
     items = mappings(mapping(reply).get("output"))
     return (
         [joined(ASSISTANT, [one for item in items for one in messages_of(item)])] if items else []

@@ -101,7 +101,7 @@ def data_of(event: bytes) -> Any:
 
 
 def data_in(text: bytes, parse: Callable[[bytes], Any] = json_of) -> Any:
-    """Parse an event's text as `data_of` does."""
+    """Return an event's data as parsed JSON, as text such as `[DONE]`, or None if it is empty."""
     text = text.strip()
     data = parse(text)
     return data if data is not None or not text else text.decode(errors="replace")

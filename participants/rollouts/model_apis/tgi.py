@@ -47,6 +47,7 @@ def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
 
 
 def messages(reply: Any) -> list[Message]:
+    """Return a readable message for each generated text in a TGI reply."""
     answers = mappings(reply if isinstance(reply, list) else [reply])
     return [message_of_choice({"text": answer[TEXT]}) for answer in answers if TEXT in answer]
 

@@ -189,13 +189,13 @@ class OutgoingCalls(CallSender):
             outgoing.extensions.pop("timeout", None)
 
     def begin(self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes) -> None:
-        """Start sending the call to `url`. Its outcome goes to the scheduler."""
+        """Start a model or tool call in the background, and queue its outcome for the loop."""
         self._detach(entry, partial(self._call, entry, url, request, body), Context())
 
     def begin_step(
         self, entry: Entry, work: Callable[[], Awaitable[Outcome]], context: Context
     ) -> None:
-        """Start the work of a step. Its outcome goes to the scheduler."""
+        """Start a `@step` function in the background, and queue its outcome for the loop."""
         self._sent.add(entry.number)
         self._detach(entry, partial(self._step, entry, work), context)
 
@@ -232,9 +232,10 @@ class OutgoingCalls(CallSender):
             self._run.leave(ALIGNING)
 
     async def _align(self) -> None:
-        """Bring a branch's sessions to where its journal ends, once the replay is over (B3).
+        """After the replay of a forked or truncated journal, rebuild its tool sessions (B3).
 
-        This happens before any new call is sent, so that an impossible fork costs no generation.
+        The run is cancelled if that fails. This happens before any new call is sent, so that an
+        impossible fork costs no generation.
         """
         run = self._run
         assert self._rebuilder is not None
@@ -345,10 +346,11 @@ class OutgoingCalls(CallSender):
             return failure
 
     async def _stateless_call(self, entry: Entry, request: httpx.Request) -> Outcome:
-        """Make a call that no hold waits for, because it may be waiting for a held rollout (H21).
+        """Call a server that keeps no state, and journal the outcome. No save waits for this.
 
-        It begins and ends only while the gate is open. So if one judge answers several siblings
-        together, they are all saved before the call, or all after it.
+        The server may itself be waiting for a paused rollout (H21). The call begins and ends only
+        outside a pause. So if one judge answers several siblings together, they are all saved
+        before the call, or all after it.
         """
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         self._stateless.add(entry.number)
@@ -362,7 +364,10 @@ class OutgoingCalls(CallSender):
         return outcome
 
     def _move(self, entry: Entry, place: str) -> None:
-        """Record where a call is waiting. One to a stateless server stays at STATELESS."""
+        """Record what a call is waiting for, so that a save knows whether to wait for it.
+
+        A call to a stateless server is always recorded as STATELESS, whatever `place` is.
+        """
         super()._move(entry, STATELESS if entry.number in self._stateless else place)
 
     async def _send_to_session(self, entry: Entry, request: httpx.Request) -> Outcome:

@@ -17,12 +17,19 @@ from quiesce.participants.rollouts.json_values import json_of, mapping
 
 
 def may_be_control(url: httpx.URL) -> bool:
-    """Return whether the URL is a control route or a /run, which environments may have too."""
+    """Return whether the URL may be one that only the trainer is allowed to call.
+
+    Those are the snapshot routes and /run. A tool may have its own /run, so only the body tells.
+    """
     return asgi.is_control(url.raw_path) or _is_run(url)
 
 
 def check(request: httpx.Request) -> None:
-    """Raise `httpx.ConnectError` if this fully read request is a control message to any host."""
+    """Raise `httpx.ConnectError` if an agent loop's request is one only the trainer may send.
+
+    That is a request to a snapshot route, or one that starts a rollout, on any host. Its body must
+    have been read.
+    """
     starts_rollout = _is_run(request.url) and _is_run_request(request.content)
     if starts_rollout or asgi.is_control(request.url.raw_path):
         what = f"{request.method} {redacted_url(str(request.url))[:200]}"

@@ -135,7 +135,11 @@ class SessionRebuilder:
         return True
 
     def _mutations(self, server: str) -> Iterator[tuple[Entry, int, str]]:
-        """Yield each call that changed the session, with the revision and chain before it."""
+        """Yield each call that changed the tool session on `server`, in order.
+
+        With it come the number of earlier changes and the digest of the session's history before
+        it.
+        """
         revision, chain = 0, ""
         for entry in map(self._journal.entry, range(1, self._journal.issued + 1)):
             if entry.server == server and (entry.revision or 0) > revision:

@@ -79,11 +79,14 @@ class LoopRun(ServerRun):
 
     @property
     def divergence_code(self) -> str:
-        """The error code with which the run ends if it diverges or cannot align its sessions."""
+        """The error code for a run whose replay differs, or whose sessions cannot be rebuilt."""
         return branching.NOT_FORKABLE if self.plan.is_fork else wire.REPLAY_MISMATCH
 
     def diverge(self, detail: str) -> Refused:
-        """Cancel the run for a replay mismatch, after `go_back` may have started another."""
+        """Cancel the run because its replay differs from the journal, and return the error.
+
+        If configured, a new run first takes over from the last call that matched.
+        """
         if self.go_back is not None and not self.over:
             self.go_back(self, detail)
         return self.cancel(self.divergence_code, detail)
@@ -128,11 +131,11 @@ class LoopRun(ServerRun):
         return super().record()
 
     def parked(self, *, replies_held: bool) -> bool:
-        """Return whether the run is idle, waiting only at parked calls, timers or its result.
+        """Return whether the run can be saved now: it is idle, and no call of it is being served.
 
         Args:
-            replies_held: Model replies are being held back, so a model call in flight also counts
-                as parked (H5).
+            replies_held: Model replies are being held back, so a model call in flight does not
+                count (H5).
         """
         if self.suspended_state is not None:
             return True
@@ -147,6 +150,7 @@ class LoopRun(ServerRun):
 
     @property
     def waits_for_stateless_call(self) -> bool:
+        """Whether a call to a server that keeps no state is in flight."""
         return STATELESS in self.in_flight.values()
 
     def longest_call(self, *, replies_held: bool) -> tuple[Entry, str, float] | None:

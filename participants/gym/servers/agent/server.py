@@ -173,7 +173,7 @@ class AgentServer(RunServer[LoopRun]):
     def _new_run(
         self, request: wire.RunRequest, plan: ResumePlan, _: SavedRun | None = None
     ) -> LoopRun:
-        """Create a run that replays the plan's journal, and may go back if it diverges."""
+        """Create a run of the agent loop, which first replays the plan's journal, if it has one."""
         if plan.is_fork and self.mode == "restart_only":
             why = f'{self.name} cannot replay its loops (mode="restart_only")'
             raise Refused(branching.NOT_FORKABLE, f"{request.rollout_id}: {why}")
@@ -233,12 +233,16 @@ class AgentServer(RunServer[LoopRun]):
             transport.calls.close()
 
     def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
+        """Create the httpx transport that records and replays this run's calls."""
         return JournalTransport(run, self.gate.seen_by(run.during_pause), router)
 
     # -- holds and saves -------------------------------------------------------------------------
 
     async def _precopy(self, message: wire.Precopy) -> wire.Report:
-        """Wait for replays to finish first, so that they do not lengthen the pause."""
+        """Write changed state ahead of a save, after waiting a while for replays to finish.
+
+        A replay that is still running would lengthen the save's pause.
+        """
         runs = map(self._rollouts.entries.get, self._maybe_active)
         replaying = [run for run in runs if isinstance(run, LoopRun) and run.is_replaying]
         end_s = now_s() + message.timeout_s / 3
@@ -272,14 +276,21 @@ class AgentServer(RunServer[LoopRun]):
         return self._unparked_rollouts()
 
     async def _drain(self, message: wire.Drain) -> wire.Report:
-        """Drain, and report the stateless calls in flight, which a weight update needs to know."""
+        """Wait until the runs have paused, and return a report.
+
+        It also counts the runs with a call to a stateless server, which a weight update needs to
+        know.
+        """
         report, entries = await self.gate.drain(message), self._rollouts.entries
         runs = (entries.get(name) for name in self._maybe_active)
         calls = sum(isinstance(run, LoopRun) and run.waits_for_stateless_call for run in runs)
         return evolve(report, counts={weights.STATELESS_CALLS: calls}) if calls else report
 
     def _unparked_rollouts(self) -> list[str]:
-        """Return the ids of the saveable runs that are not parked, and prune `_maybe_active`."""
+        """Return the ids of the rollouts that a save must wait for, as they have not paused yet.
+
+        Those that have paused are removed from `_maybe_active`, so that the next check is faster.
+        """
         unparked, replies_held = list[LoopRun](), self.gate.holds_replies
         for name in list(self._maybe_active):
             run = self._rollouts.entries.get(name)
@@ -328,9 +339,9 @@ class AgentServer(RunServer[LoopRun]):
         return self._part.export()
 
     def _is_idle(self, rollout_id: str) -> bool:
-        """Return whether the rollout cannot change without its journal's version changing.
+        """Return whether the rollout is here and is not executing, so its state can be copied.
 
-        That holds for an idle run, which changes nothing until it receives an event.
+        An idle run changes nothing until it receives an event, which changes its journal's version.
         """
         state = self._rollouts.entries.get(rollout_id)
         return state is not None and (not isinstance(state, LoopRun) or state.scheduler.is_idle)

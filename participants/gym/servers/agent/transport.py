@@ -54,7 +54,10 @@ class AddressResolver:
         ]
 
     def find(self, url: httpx.URL) -> tuple[str, bytes] | None:
-        """Return a URL's service and route like `ServiceRouter.find`, also for a former address."""
+        """Return the service that a URL addresses and the path below it, or None if unknown.
+
+        Addresses that a service had in earlier runs of the rollout are recognized too.
+        """
         now = self._router.find(url)
         if not self._earlier or url.host in self._router.services:
             return now
@@ -166,6 +169,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         return self._addresses.find(url) is not None
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        """Answer an agent loop's request from the journal, or send it and record the outcome."""
         loop = self._run.scheduler.loop
         if asyncio.get_running_loop() is loop:
             return await self._handle(request)
@@ -227,9 +231,10 @@ class JournalTransport(httpx.AsyncBaseTransport):
             raise httpx.TransportError(str(refusal), request=request) from None
 
     def _patch_of(self, body: bytes) -> Patch:
-        """Return the patch that records a new call's body, or nothing for a replayed call.
+        """Return a new call's body as a delta to an earlier request, for the journal.
 
-        A replayed call's saved patch is decoded instead, because later patches build on it.
+        Return () if requests are not recorded, or the call is replayed. A replayed call's saved
+        delta is decoded instead, because later deltas build on it.
         """
         journal = self._run.journal
         number = journal.issued + 1
@@ -252,7 +257,10 @@ class JournalTransport(httpx.AsyncBaseTransport):
     def step_now(
         self, name: str, digest: str, work: Callable[[], Reply | Failure]
     ) -> Reply | Failure:
-        """Do the same as `step` for synchronous work, which blocks the event loop."""
+        """Return a synchronous `@step` function's saved outcome, or call `work` and record it.
+
+        This blocks the event loop. `digest` is the hash of the function's arguments.
+        """
         entry = self._issue_step(name, digest)
         if entry.outcome is None:
             outcome = context_outside_runs().run(work)

@@ -27,7 +27,7 @@ class Growable(Protocol):
 
     @property
     def kept(self) -> tuple[int, ...]:
-        """For each list, how many earlier items come before those of this increment."""
+        """For each list in the history, how many items are stored before this piece of it."""
 
     def since(self, before: Self) -> Self | None:
         """Return the increment from `before` to this, or None if that is a different history."""
@@ -70,18 +70,27 @@ class _SplitRecord(Generic[H]):
     last: tuple[Any, H, H] | None = None
 
     def increment_to(self, complete: H) -> H | None:
-        """Return what `complete` adds to the closed lines, or None if it does not extend them."""
+        """Return what the history `complete` adds to the JSON lines that are already final.
+
+        Return None if it does not begin with their contents.
+        """
         return complete if self.before is None else complete.since(self.before)
 
     def close(self) -> None:
-        """Mark the last line as final if it is long, so that later items start a new one."""
+        """Make the newest JSON line of a history final if it is long, so it is not rewritten.
+
+        Later items of the history then start a new line.
+        """
         if self.last is not None:
             version, part, self.before = self.last
             self.closed.append((version, part))
             self.last = None
 
     def reopen(self, complete: H) -> None:
-        """Drop the closed lines whose contents no longer match `complete`."""
+        """Drop the final JSON lines that the history `complete` no longer begins with.
+
+        Their items are then written again.
+        """
         while self.closed:
             part, (_, last) = self.increment_to(complete), self.closed[-1]
             if part is not None and part.kept != last.kept and _reaches(part.kept, last.kept):
@@ -92,7 +101,7 @@ class _SplitRecord(Generic[H]):
 
 
 def _reaches(kept: tuple[int, ...], begin: tuple[int, ...]) -> bool:
-    """Return whether each count in `kept` is at least its counterpart in `begin`."""
+    """Return whether each number in `kept` is at least the one at the same index in `begin`."""
     return all(now >= then for now, then in zip(kept, begin, strict=True))
 
 
@@ -117,12 +126,16 @@ class GrowingRecords(Generic[H]):
         self._long: dict[str, _SplitRecord[H]] = {}
 
     def version(self, name: str) -> Any:
-        """Return the version that was last passed to `put` for this rollout."""
+        """Return the change marker last passed to `put` for the rollout `name`, or None."""
         long = self._long.get(name)
         return self.versions.entries.get(name if long is None else _key(name, len(long.closed)))
 
     def put(self, name: str, version: Any) -> None:
-        """Set a rollout's version, and close or reopen its lines as needed."""
+        """Note that the history of rollout `name` is now at `version`, so a save writes changes.
+
+        A long history is split over several JSON lines, and only those that changed get a new
+        version.
+        """
         long = self._long.get(name)
         if long is None:
             self.versions.put(name, version)
@@ -138,9 +151,10 @@ class GrowingRecords(Generic[H]):
         self.versions.put(_key(name, len(long.closed)), version)
 
     def restore(self, name: str, saved: SavedIncrements[H], version: Any) -> dict[str, Any]:
-        """Continue from the lines of a restored snapshot, and return their versions by key.
+        """Adopt a rollout's JSON lines from a restored snapshot, so the next one can reuse them.
 
-        `version` stands for the last line. Pass a new object if that line is out of date already.
+        Return each line's version by its key. `version` is that of the last line. Pass a new object
+        if that line is out of date already.
         """
         self.drop(name)
         *earlier, last = saved.parts
@@ -158,14 +172,17 @@ class GrowingRecords(Generic[H]):
         return versions
 
     def drop(self, name: str) -> None:
-        """Remove all lines of the rollout, if it has any."""
+        """Leave the history of the rollout `name` out of later snapshots."""
         self.versions.drop(name)
         if (long := self._long.pop(name, None)) is not None:
             for number in range(1, len(long.closed) + 1):
                 self.versions.drop(_key(name, number))
 
     def line(self, key: str) -> tuple[Any, bytes]:
-        """Serialize the line with this key, and return its version and bytes."""
+        """Serialize a piece of a rollout's history as a JSON line; return its version and bytes.
+
+        `key` is the rollout id, plus `/number` for pieces after the first.
+        """
         name = rollout_of(key)
         if name in self._long:
             return self._line_of_long(name, int(key[len(name) + 1 :] or 0))
@@ -176,7 +193,10 @@ class GrowingRecords(Generic[H]):
         return version, data
 
     def _line_of_long(self, name: str, number: int) -> tuple[Any, bytes]:
-        """Return the version and bytes of line `number` of a rollout that has a long record."""
+        """Serialize piece `number` of a history that is split over several JSON lines.
+
+        Return the piece's version, which changes when its contents do, and its bytes.
+        """
         long = self._long[name]
         if number < len(long.closed):
             version, part = long.closed[number]
@@ -190,17 +210,23 @@ class GrowingRecords(Generic[H]):
 
 
 def _key(name: str, number: int) -> str:
-    """Return the key of a rollout's line: its id, plus `/number` after the first line."""
+    """Return the key of one of the JSON lines that store a rollout's history in a snapshot.
+
+    It is the rollout id `name` for line 0, and `name/number` for later lines.
+    """
     return f"{name}/{number}" if number else name
 
 
 def rollout_of(key: str) -> str:
-    """Return the rollout id at the start of a line's key."""
+    """Return the rollout id in a snapshot record's key, such as `p7_g2` for `p7_g2/3`."""
     return key.partition("/")[0]  # rollout ids contain no slash
 
 
 def key_of(record: Any) -> str:
-    """Return the key under which a saved line was written, or "" if the line is malformed."""
+    """Return the key of a parsed snapshot record, or "" if the record is malformed.
+
+    The key is the rollout id, followed by `/` and a line number or file digest if it has one.
+    """
     match record:
         case {"rollout_id": str(name), "part": [int(number), *_]}:
             return _key(name, number)
@@ -214,18 +240,19 @@ def key_of(record: Any) -> str:
 def join_increments(
     lines: Iterable[tuple[str, int, S, H]],
 ) -> Iterator[tuple[S, SavedIncrements[H]]]:
-    """Join saved lines, and yield each rollout's last metadata with its history.
+    """Reassemble each rollout's history from the JSON lines over which a snapshot split it.
 
-    Each item of `lines` is a rollout id, the line's number, its metadata and its increment. Raises
-    ValueError if a line is missing or appears twice.
+    Each item of `lines` is a rollout id, the line's number, its metadata and what it adds to the
+    history. This yields the last line's metadata with the history. Raises ValueError if a line is
+    missing or appears twice.
     """
     found: dict[str, dict[int, tuple[S, H]]] = {}
     for name, number, metadata, part in lines:
         if found.setdefault(name, {}).setdefault(number, (metadata, part))[1] is not part:
-            raise ValueError(f"A saved line of {name} appears twice")
+            raise ValueError(f"In the snapshot, a piece of rollout {name} appears twice")
     for name, numbered in found.items():
         if max(numbered) != len(numbered) - 1:
-            raise ValueError(f"A saved line of {name} is missing")
+            raise ValueError(f"In the snapshot, a piece of rollout {name} is missing")
         parts = tuple(numbered[number][1] for number in range(len(numbered)))
         before, complete = None, parts[0]
         for part in parts[1:]:
@@ -234,14 +261,19 @@ def join_increments(
 
 
 def increment_key(number: int, part: Growable) -> dict[str, tuple[int, ...]]:
-    """Return the `part` key for an increment's line, or nothing for a rollout's first line."""
+    """Return the JSON field that says where line `number` continues a rollout's history.
+
+    It is {"part": (number, *counts of earlier items)}, or {} for line 0, which continues nothing.
+    """
     return {"part": (number, *part.kept)} if number else {}
 
 
 def parse_increment(record: Any, lists: int) -> tuple[Any, int, tuple[int, ...]]:
-    """Return a line without its `part` key, the line's number, and its `kept` counts.
+    """Split off the `part` field, which says where a JSON line continues a rollout's history.
 
-    `lists` is the expected number of counts. Raises ValueError if the key is malformed.
+    Return the rest of the record, the line's number, and for each of the history's `lists` lists
+    how many items precede this line. Without the field, all are 0. Raises ValueError if it is
+    malformed.
     """
     if not isinstance(record, dict) or "part" not in record:
         return record, 0, (0,) * lists

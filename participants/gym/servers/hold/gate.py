@@ -64,7 +64,7 @@ class GateView(Protocol):
 
     @property
     def drained(self) -> bool:
-        """Whether a pause has drained, so that no saved state may change."""
+        """Whether the server is paused and its calls have ended, so no saved state may change."""
 
     @property
     def holds_replies(self) -> bool:
@@ -88,7 +88,10 @@ class GateView(Protocol):
         """Wake a save that waits for calls in flight, so that it checks them again."""
 
     def touch(self, *, included: bool = True) -> None:
-        """Report a state change. In a drained pause, an `included` one spoils the save."""
+        """Report that the server's state has changed.
+
+        If snapshots include that state (`included`) and a save is copying it, the save fails.
+        """
 
 
 @frozen
@@ -158,7 +161,7 @@ class ServerGate:
 
     @property
     def skips_stragglers(self) -> bool:
-        """Whether this hold leaves out stragglers instead of failing because of them."""
+        """Whether this pause skips rollouts that do not stop in time, instead of failing."""
         return math.isfinite(self._straggler_deadline_s)
 
     # -- for the server behind the gate --------------------------------------------------------
@@ -184,7 +187,11 @@ class ServerGate:
         return self.drained or (self.closed and self.drain_mode == "none")
 
     def seen_by(self, during_pause: str) -> GateView:
-        """Return this gate as it applies to a run with this `RunRequest.during_pause` (U12)."""
+        """Return the pause state as one run sees it (U12).
+
+        An evaluation run names the pause in which it started as `during_pause`, and that pause does
+        not block it. For other runs the argument is "", and the result is this gate.
+        """
         return _EvaluationGate(self, during_pause) if during_pause else self
 
     def is_held_by(self, pause: str) -> bool:
@@ -195,7 +202,7 @@ class ServerGate:
         return pause_id(state.fence) == pause
 
     def receive_context(self, headers: Mapping[str, str]) -> None:
-        """Store the context that the trainer sends in the headers of every request."""
+        """Store the weights' version and the stateless services from a trainer's headers."""
         self.receive_weights(headers.get(WEIGHTS_HEADER))
         if (services := headers.get(wire.STATELESS)) is not None:
             self.stateless = frozenset(filter(None, services.split(",")))
@@ -221,11 +228,15 @@ class ServerGate:
             await self._changed.wait()
 
     async def until_open(self) -> None:
+        """Wait until no pause blocks new work."""
         while self.closed:
             await self._changed.wait()
 
     def hold_replies(self) -> None:
-        """Switch to drain="none", so that rollouts waiting for the model meet the deadline."""
+        """Stop waiting for model calls in this pause, and hold back their replies until it ends.
+
+        Rollouts that wait for the model then count as paused, as with drain="none".
+        """
         self.drain_mode = "none"
         self._notify_waiters()
 
@@ -234,10 +245,10 @@ class ServerGate:
         self._blockers_changed.set()
 
     def touch(self, *, included: bool = True) -> None:
-        """Report a change of state, and wake a waiting drain.
+        """Report that the server's state has changed, and wake a save that waits for calls.
 
-        If the server has to be quiet and the state is `included` in its part, the change
-        invalidates the save (S4, H9).
+        If snapshots include that state (`included`) and the server had already stopped for a save,
+        the change invalidates the save (S4, H9).
         """
         self.moved = self.moved or (included and self.drained)
         self.wake_drain()
@@ -245,7 +256,7 @@ class ServerGate:
     # -- messages that do not change the hold --------------------------------------------------
 
     async def precopy(self, message: wire.Precopy) -> wire.Report:
-        """Write and report what has changed, while the server keeps running (H11)."""
+        """Write changed state ahead of a save, while the server keeps running (H11)."""
         self._expire_if_due()
         if self.closed:
             raise self._wrong_phase("precopy")
@@ -320,9 +331,9 @@ class ServerGate:
         return await self._once("fence", message, close, take_over=message.take_over)
 
     async def commit(self, message: wire.Commit) -> wire.Report:
-        """Write and fsync the part, and respond with its files (H4).
+        """Write and fsync this server's snapshot files, and return a report that lists them (H4).
 
-        It writes only into the unpublished folder of this attempt (F5.4).
+        It writes only into the unpublished folder of this save (F5.4).
         """
         _check_folder(message)
         return await self._once("commit", message, partial(self._commit, self._writer.commit))
@@ -341,11 +352,11 @@ class ServerGate:
         return self._report(wire.Report("", files=await asyncio.shield(syncing)))
 
     async def stage(self, message: wire.Stage) -> wire.Report:
-        """Read, check and stage the saved part. Nothing is activated (R1, H10)."""
+        """Load and validate this server's snapshot files, without using the state yet (R1, H10)."""
         return await self._once("restore", message, self._stage)
 
     async def resume(self, message: wire.Release) -> wire.Report:
-        """Release the hold after a save or an abort. After a restore, activate first (R1)."""
+        """End the pause. After a restore, first switch to the state that was loaded (R1)."""
 
         async def resume(message: wire.Release) -> wire.Report:
             """Activate the restored state, if there is one, and reopen the gate."""
@@ -534,7 +545,7 @@ class ServerGate:
     async def _capture(
         self, message: wire.Commit, export: PartExport, stop: threading.Event
     ) -> wire.Report:
-        """Serialize the export and return its report, while it is written in the background."""
+        """Serialize the state in `export` and return a report, while files are still written."""
         report, syncing = await self._writer.capture(message, export, stop)
         self._syncing = {message.fence: syncing}
         return evolve(
@@ -606,7 +617,7 @@ class _EvaluationGate:
 
     @property
     def drained(self) -> bool:
-        """Whether another pause than the run's own has drained, so nothing may change."""
+        """Whether the server has stopped for a pause other than the one this run began in."""
         return self._gate.drained and self.closed
 
     @property
@@ -625,6 +636,7 @@ class _EvaluationGate:
         return self._gate.stateless
 
     async def until_open(self) -> None:
+        """Wait until no pause blocks this run, ignoring the pause that it began in."""
         await self.until(lambda: not self.closed)
 
 

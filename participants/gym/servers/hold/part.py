@@ -98,7 +98,7 @@ class Part(Protocol[T]):
     _staged: dict[str, T]  # by rollout, the state that was restored but is not active yet (R1)
 
     def begin(self) -> None:
-        """Start a hold. The gate calls this right after it has closed."""
+        """Prepare for a pause. This is called right after the server stops accepting new work."""
 
     def freeze(self) -> None:
         """Let no more calls begin, now that no turn in flight needs this server (H7)."""
@@ -121,19 +121,19 @@ class Part(Protocol[T]):
         """
 
     def before_ahead(self, message: wire.Precopy) -> Iterator[None]:
-        """Do most of the work of `ahead` in small pieces, yielding so that other tasks can run."""
+        """Collect the state to write before a save's pause, yielding so other tasks can run."""
 
     def ahead(self, message: wire.Precopy) -> PartExport:
         """Return the state to write before the pause. Busy rollouts may be missing (H11)."""
 
     def check(self, read: Read) -> tuple[dict[str, T], wire.Report]:
-        """Read and validate a saved part, and return it in the form that `stage` takes.
+        """Parse and validate this server's snapshot files; return state by rollout and a report.
 
-        It runs in a thread, so it must not change the server. It must read every file to its end,
-        because only then is the digest verified.
+        `read(name)` yields the records of one file. This runs in a thread, so it must not change
+        the server. It must read every file to its end, because only then is the digest verified.
 
         Raises:
-            ValueError: The part is invalid.
+            ValueError: The files are invalid.
         """
 
     # Set aside the state that `check` read until it is activated, and return its report.
@@ -145,10 +145,10 @@ class Part(Protocol[T]):
         """Close all runs of older incarnations, and replace the live state with the staged one."""
 
     def share(self, file: str, restored: Mapping[str, T]) -> Mapping[str, Any]:  # noqa: ARG002
-        """Let the next snapshot reuse the saved lines of the state that was just activated (F8.7).
+        """Let the next snapshot reuse the unchanged records of a file that was restored (F8.7).
 
         Returns:
-            The version of each line of this file that can be reused, by key.
+            For each reusable record's key, a version that changes when the record does.
         """
         return {}
 
@@ -202,7 +202,10 @@ def _below(root: Path, path: str) -> str:
 
 
 def check_root(root: Path, fence: Fence) -> None:
-    """Raise Refused(io_error) or OSError unless this trainer's saves could write here (W41)."""
+    """Raise unless `root` is the trainer's snapshot folder, and is writable (W41).
+
+    `fence` identifies the trainer's job. The error is Refused(io_error) or an OSError.
+    """
     lineage = root / "lineage" / incarnation_name(fence.incarnation)
     # The file system may have cached a failed lookup from before these were created.
     for path in (root / "root.json", lineage):
@@ -282,7 +285,10 @@ def _folders(stage: wire.Stage, kind: str, name: str) -> list[str]:
 
 
 def _record_filter(stage: wire.Stage, name: str) -> Callable[[Any], bool] | None:
-    """Return a filter for the records that this server stages, or None if it stages all of them."""
+    """Return a predicate for the snapshot records that the server `name` restores.
+
+    It rejects excluded rollouts and those of other replicas. None means that all are restored.
+    """
     without = frozenset(stage.without)
     if not without and not stage.among:
         return None

@@ -48,7 +48,10 @@ class RecoveryCache(Generic[T]):
 
     @contextmanager
     def serving_call(self) -> Iterator[None]:
-        """Wrap a call, so that its run stays recoverable if a recall clears this server (L7)."""
+        """Wrap a call, and report `server_lost` if this server is declared lost meanwhile (L7).
+
+        The call would otherwise fail as `stale_attempt`, and its run would not be recovered.
+        """
         before = self._times_emptied
         try:
             yield
@@ -58,7 +61,7 @@ class RecoveryCache(Generic[T]):
             raise
 
     async def _recall(self, message: Recall) -> wire.Report:
-        """Handle the trainer's notice of lost servers: cache snapshot state, then call `heed`."""
+        """Handle the trainer's notice of lost servers: cache their state, and notify our server."""
         self._check(message)
         try:
             await self._read(message)
@@ -75,7 +78,8 @@ class RecoveryCache(Generic[T]):
         if fence is not None and message.incarnation < fence.incarnation:
             raise Refused(
                 wire.STALE_FENCE,
-                f"The recall comes from a trainer that a newer one ({fence}) has replaced.",
+                "This notice of lost servers is refused, because it comes from a trainer that a "
+                f"newer one ({fence}) has replaced.",
             )
 
     async def _read(self, message: Recall) -> None:
@@ -109,7 +113,7 @@ class RecoveryCache(Generic[T]):
         asyncio.get_running_loop().call_later(KEEP_S, self._expire, self._reads, [*states])
 
     def _expire(self, read: int, names: list[str]) -> None:
-        """Evict the rollouts cached by read number `read`, unless a later one renewed them."""
+        """Evict the rollouts `names`, unless they were cached again after load number `read`."""
         for name in [name for name in names if self._read_in.get(name) == read]:
             del self._read_in[name]
             self.by_rollout.pop(name, None)

@@ -69,7 +69,11 @@ class Writer:
         self._stop_precopy = threading.Event()
 
     def continue_from(self, files: Mapping[str, SavedLines], activated: Mapping[str, Any]) -> None:
-        """Let the next snapshot share the lines of the one that was just restored (F8.7)."""
+        """Let the next snapshot reuse unchanged records of the one that was restored (F8.7).
+
+        `files` says where each file's records are, and `activated` is the restored state by
+        rollout.
+        """
         self._restored = {}
         if self._lock.locked():  # A write from before the restore still uses the part's lines.
             return
@@ -83,7 +87,7 @@ class Writer:
                 self._restored[name] = RestoredRecords(lines.folder, name, records)
 
     async def precopy(self, message: wire.Precopy) -> wire.Report:
-        """Write what has changed, for a precopy.
+        """Write changed records while the server still runs, so that a save's pause is shorter.
 
         Raises `Refused` if a commit begins, which then writes the rest. The work continues if the
         caller is cancelled, because no other write may start while it is in progress.
@@ -109,9 +113,9 @@ class Writer:
     async def commit(
         self, message: wire.Commit, export: PartExport, stop: threading.Event
     ) -> wire.Report:
-        """Write and fsync every file of the part.
+        """Write the state in `export` to the snapshot, fsync it, and report the files.
 
-        If `stop` is set because the hold has ended, this leaves the part unfinished and raises
+        If `stop` is set because the pause has ended, this leaves the files unfinished and raises
         `Refused`.
         """
         reports = list[wire.Report]()
@@ -121,9 +125,9 @@ class Writer:
     async def capture(
         self, message: wire.Commit, export: PartExport, stop: threading.Event
     ) -> tuple[wire.Report, Syncing]:
-        """Commit, but return once the lines are serialized, with the task that writes them.
+        """Serialize the state in `export`, and return a report and the task that writes it.
 
-        That task needs nothing more from the part, so it may outlast the hold.
+        That task needs nothing more from the server, so it may outlast the pause.
         """
         serialized: asyncio.Future[wire.Report] = asyncio.get_running_loop().create_future()
         committing = self._commit(message, export, serialized.set_result, stop, threading.Event())
@@ -143,7 +147,10 @@ class Writer:
         stop_serializing: threading.Event,
         stop_writing: threading.Event,
     ) -> tuple[FileEntry, ...]:
-        """Write all files and return them, calling `on_report` once lines are serialized."""
+        """Write the server's snapshot files, and return their manifest entries.
+
+        `on_report` is called as soon as the state is serialized, before it is on disk.
+        """
 
         def report(saved: PartExport) -> None:
             on_report(self._delta_report(saved, message))
@@ -244,7 +251,10 @@ class Writer:
         return small_files
 
     async def _record_log(self, name: str, keyed: KeyedRecords) -> SegmentedRecords:
-        """Return the record log of this file, creating it or taking over a restored one."""
+        """Return the incremental writer of the snapshot file `name`, creating it on first use.
+
+        After a restore, it continues from the restored file's records.
+        """
         if name not in self._logs:
             self._logs[name] = SegmentedRecords(name, self._small_bytes)
             self._dirty[name] = keyed.versions.changes()
@@ -262,10 +272,11 @@ class Writer:
         *,
         compact: bool,
     ) -> RecordBatch | None:
-        """Add one log's changed records to the new segments, or return them if the log is small.
+        """Serialize one snapshot file's changed records, and start writing them to `new`.
 
-        During the pause nothing changes, so the lines describe one instant even though this yields
-        to the event loop. During a precopy, busy rollouts are skipped.
+        If the whole file is small, return its records instead, and otherwise None. During the pause
+        nothing changes, so the records describe one instant even though this yields to the event
+        loop. During a precopy, busy rollouts are skipped.
         """
         stale = log.stale(records.keyed.versions.entries, self._dirty[log.name], compact=compact)
         is_complete, lines = not log.size_bytes, RecordBatch()
@@ -291,7 +302,10 @@ class Writer:
     # -- in a thread ---------------------------------------------------------------------------
 
     def _restored_log(self, _: Path, restored: RestoredRecords) -> SegmentedRecords:
-        """Discard a file's current log, and return one that reuses the restored lines."""
+        """Return a new incremental writer for a file, which reuses the restored records.
+
+        The file's current writer is reset.
+        """
         self._logs[restored.name].forget()
         log = SegmentedRecords(restored.name, self._small_bytes)
         log.continue_from(restored)
@@ -325,7 +339,7 @@ class Writer:
         return part.files
 
     def _forget_small(self, _: Path) -> None:
-        """Reset the logs that are small enough to be rewritten in full by each save."""
+        """Forget what was written of small snapshot files, since each save rewrites them."""
         for log in self._logs.values():
             log.forget_if_small()
 

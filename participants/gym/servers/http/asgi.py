@@ -280,20 +280,27 @@ class CallingRun:
         return wire.capture_key(self.rollout_id, self.run.attempt_index)
 
     def is_stale(self, run: wire.RunId, lineage: int) -> bool:
-        """Return whether the given run or lineage has superseded the caller's."""
+        """Return whether this caller is outdated, given the newest run that the server has seen.
+
+        `lineage` is the number of the run in which that run's rollout last started from its prompt.
+        """
         same_controller = self.run.incarnation == run.incarnation
         return self.run < run or (same_controller and self.lineage < lineage)
 
     def has_newer_history(self, run: wire.RunId, lineage: int) -> bool:
-        """Return whether the caller has a newer history than the given one.
+        """Return whether this caller's rollout has started over since `run`.
 
-        Either its lineage began later, or a new controller took over without a restore.
+        Either it last started from its prompt in a later run than number `lineage`, or a new
+        trainer took over without a restore.
         """
         return self.lineage > lineage or self.run.incarnation > run.incarnation
 
 
 def parse_caller(headers: Mapping[str, str]) -> CallingRun:
-    """Parse the caller's headers. Raises Refused(bad_request) if one is missing or invalid."""
+    """Return the rollout and run that sent a request, from quiesce's headers.
+
+    Raises Refused(bad_request) if one is missing or invalid.
+    """
     rollout_id = check_rollout_id(headers.get(wire.ROLLOUT, ""))
     try:
         run = wire.RunId.parse(headers.get(wire.RUN, ""))

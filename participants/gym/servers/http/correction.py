@@ -18,12 +18,15 @@ _HEAD = msgspec.json.Decoder(tuple[int, tuple[tuple[str, str], ...]])
 
 
 def encode(reply: Reply) -> bytes:
-    """Return the bytes to end a stream with, so that `apply` returns this reply."""
+    """Return a trailer that tells a stream's reader to use `reply` instead of the stream.
+
+    It is sent when the final reply differs from what was already streamed, as after a retry.
+    """
     return _MARK + json.dumps([reply.status, reply.headers]).encode() + b"\n" + reply.body
 
 
 def apply(stream: Reply) -> Reply:
-    """Return the reply in a complete stream's correction, or the stream itself if it has none."""
+    """Return the replacement reply in a streamed reply's trailer, or `stream` if it has none."""
     head, _, body = stream.body.partition(_MARK)[2].partition(b"\n")
     try:
         return Reply(*_HEAD.decode(head), body)

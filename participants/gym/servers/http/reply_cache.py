@@ -84,6 +84,7 @@ class ReplyCache:
             self._remove(rollout_id, call)
 
     def _remove(self, rollout_id: str, call: str) -> None:
+        """Evict one call's reply if it is cached, and free the token ids that only it used."""
         if (entry := self._replies.pop((rollout_id, call), None)) is not None:
             self._bytes -= _own_bytes(entry[3])
             self._release(chain.from_iterable(entry[3][1]))
@@ -141,7 +142,7 @@ def _unpacked(body: _Body) -> bytes:
 
 
 def _own_bytes(body: _Body) -> int:
-    """Return the size of a reply without its blocks."""
+    """Return the memory that a cached reply takes, without token ids that replies share."""
     texts, arrays = body
     text_bytes = sum([end - start for _, start, end in texts])
     return OVERHEAD_BYTES + text_bytes + _REFERENCE_BYTES * sum(map(len, arrays))

@@ -92,7 +92,10 @@ class StateWalker:
         self._modules = _modules_of(self._classes)
 
     def walk(self, session_ids: Container[str]) -> Iterator[_StateNode]:
-        """Yield each object once, under its shortest path, skipping entries of these sessions."""
+        """Yield each object reachable from the server once, with its shortest attribute path.
+
+        Dictionary entries whose key is in `session_ids` are skipped.
+        """
         seen = {id(self._server): self._server}
         queue = deque((name, value, True, 1) for name, value in self._roots())
         while queue:
@@ -305,6 +308,7 @@ class StateInventory:
         return self._counters
 
     def warn_once(self, names: Iterable[str], problem: str) -> None:
+        """Log `problem` for each of these server attributes that has had no warning yet."""
         for name in sorted(set(names) - self._warned):
             self._warned.add(name)
             log.warning("%s: `%s` %s", self._title, name, problem)

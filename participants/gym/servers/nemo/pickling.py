@@ -57,6 +57,7 @@ class Unpickler(pickle.Unpickler):
     """An unpickler that finds moved classes in their current modules."""
 
     def find_class(self, module: str, name: str) -> Any:
+        """Look up a pickled class, also if it was saved under a former module name of quiesce."""
         if module.partition(".")[0] in TOPS:
             with contextlib.suppress(ImportError, AttributeError):  # or it is the user's own module
                 return super().find_class(f"quiesce.{MOVED.get(module, module)}", name)

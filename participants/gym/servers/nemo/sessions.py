@@ -24,7 +24,7 @@ _REPORT = "quiesce.report_session"  # key of a callback in a request's ASGI scop
 
 
 def report_sessions(app: Any) -> None:
-    """Make a FastAPI app's router report each call's session to `StockSessions`.
+    """Patch a FastAPI app's router, so that quiesce learns which session id each call uses.
 
     An outer wrapper cannot see the session if middleware copies the scope, as in NeMo Gym 0.7.
     """
@@ -111,12 +111,14 @@ class StockSessions:
         return {session_id: self._codec.export_session(session_id) for session_id in ids}
 
     def import_session(self, rollout_id: str, state: Any) -> None:
+        """Replace the rollout's sessions with those in `state`, which is keyed by session id."""
         self.drop_session(rollout_id)
         self._ids[rollout_id] = list(state)
         for session_id, session_state in state.items():
             self._codec.import_session(session_id, session_state)
 
     def drop_session(self, rollout_id: str) -> None:
+        """Delete every session that the rollout has used."""
         for session_id in self._ids.pop(rollout_id, ()):
             self._codec.drop_session(session_id)
 
@@ -154,6 +156,7 @@ class Dictionaries:
         return pickled(values, self._server)
 
     def import_session(self, session_id: str, state: Any) -> None:
+        """Unpickle a session's entries, and put them back in the server's dictionaries and sets."""
         self.inventory.session_ids.add(session_id)
         for name, value in unpickled(state, self._server).items():
             collection = self._collection(name)
@@ -163,6 +166,7 @@ class Dictionaries:
                 collection[session_id] = value
 
     def drop_session(self, session_id: str) -> None:
+        """Remove the session id from the server's saved dictionaries and sets."""
         for collection in self._holding(session_id).values():
             if isinstance(collection, MutableSet):
                 collection.discard(session_id)

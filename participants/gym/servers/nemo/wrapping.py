@@ -135,7 +135,10 @@ class NemoSettings:
 
 
 def _needs_a_class(function: Callable[P, S]) -> Callable[P, S]:
-    """Catch a mix-up with `quiesce.local.checkpointed` before Python rejects its arguments."""
+    """Decorate a function to raise a helpful TypeError unless its first argument is a class.
+
+    That catches a mix-up with `quiesce.local.checkpointed` before Python rejects the arguments.
+    """
 
     @functools.wraps(function)
     def checked(*args: P.args, **kwargs: P.kwargs) -> S:
@@ -287,7 +290,7 @@ def _wrapper_app(
     sink: CaptureSink | None,
     records: bool,
 ) -> App:
-    """Return the app of the quiesce server that fits this kind of stock server."""
+    """Wrap a NeMo Gym server's app in quiesce's agent, policy or resource server, by kind."""
     if workers := (server.config.num_workers or 1) - 1:
         raise ValueError(
             f"{server.config.name} has num_workers={workers + 1}, but a snapshot would see only "

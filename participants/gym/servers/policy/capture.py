@@ -58,18 +58,21 @@ class CallVersions:
 
     @property
     def certain(self) -> int:
-        """The version of all its tokens, or UNKNOWN_VERSION if the weights changed meanwhile."""
+        """The weight version of all the call's tokens, or UNKNOWN_VERSION if it changed midway."""
         return self.first if self.first == self.last else UNKNOWN_VERSION
 
     def reported_as(self, header: str) -> CallVersions:
-        """Apply the version in a reply's header, unless the weights changed during the call."""
+        """Return the call's weight versions, corrected to the number in a reply's header.
+
+        The header is ignored if it is no number, or if the weights changed during the call.
+        """
         version = parse_unsigned(header)
         changed = self.first != self.last and UNKNOWN_VERSION not in (self.first, self.last)
         return self if version is None or changed else CallVersions(version, version)
 
 
 def version_columns(outputs: Sequence[Output], call: CallVersions) -> dict[str, Any]:
-    """Return the columns of a capture row that hold versions."""
+    """Return the row columns that say which weight version generated each span of tokens."""
     spans = [span for output in outputs for span in _spans(output, call) if span[1]]
     merged = [
         (version, sum(length for _, length in same))
@@ -158,13 +161,17 @@ class Capture:
         if self._wanted and (reply.format.name, hint) not in self._warned:
             self._warned.add((reply.format.name, hint))
             log.warning(
-                "%s: %s. The rows of such calls name what is missing. This is logged only once.",
+                "%s: %s. Such calls are stored without that data, and the `missing` column of "
+                "their token rows says so. This is logged only once.",
                 self._name,
                 problem,
             )
 
     async def put(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        """Write a row to the sink, with retries. Raises Refused(io_error)."""
+        """Store a model call's token row under `key`, with retries. Raises Refused(io_error).
+
+        `base` names an earlier row with the same prompt prefix, which need not be sent again.
+        """
         self._puts_in_flight += 1
         try:
             await self._put(key, row, base)
@@ -224,7 +231,9 @@ def _has_gaps(reply: ModelReply) -> bool:
 def build_row(
     request: LoopRequest, reply: Any, versions: CallVersions, *, has_gaps: bool = False
 ) -> PackedRow:
-    """Return the columns of a capture row, which specs/wire.md lists.
+    """Return the row that stores a model call's token ids, logprobs and weight versions.
+
+    specs/wire.md lists its columns.
 
     Args:
         reply: The parsed reply. A stream must be folded into a single reply.

@@ -144,7 +144,10 @@ class CallLedger:
                 del self.recent[number]
 
     def images_up_to(self, after: int | None, row: str) -> frozenset[str]:
-        """Return the images that the caller's history holds for certain, given its last row."""
+        """Return the ids of the images in the prompt of call `after`, which are already stored.
+
+        The set is empty unless that call is known here, and its token row has the key `row`.
+        """
         call = None if after is None else self.calls.get(after)
         return call.image_ids if call is not None and call.row == row else frozenset()
 
@@ -211,7 +214,10 @@ class LedgerPart(ExportCache):
             self._restarts[name] = wire.Restart(name, wire.LINEAGE_LOST)
 
     def _select_calls(self, name: str, ledger: CallLedger | None, line: wire.Continuation) -> bool:
-        """Select the calls to save, or return False if the continuation's turn is missing."""
+        """Select for the snapshot a rollout's model calls, up to the last that its agent saved.
+
+        `line` names that call. Return False if this server has not recorded it.
+        """
         if ledger is None:
             return False
         version = ledger.number, ledger.recorded, line
@@ -232,7 +238,10 @@ class LedgerPart(ExportCache):
             tracked.drop(name)
 
     def share(self, file: str, restored: Mapping[str, CallLedger]) -> dict[str, Any]:
-        """Let the next snapshot reuse a restored file's lines, and return their versions."""
+        """Let the next snapshot reuse the unchanged records of a file that was restored.
+
+        Return each record's version, which is a marker for detecting changes, by its key.
+        """
         records = self._lines if file == "ledger" else self._index_lines
         versions: dict[str, Any] = {}
         for name, ledger in restored.items():
@@ -240,16 +249,19 @@ class LedgerPart(ExportCache):
         return versions
 
     def _calls_of(self, name: str) -> tuple[Any, GrowingList[_Numbered]]:
-        """Return the version and the numbered model calls to save for a rollout."""
+        """Return a change marker and the numbered model calls to save for the rollout `name`."""
         version, _, calls = self._selected[name]
         return version, GrowingList(calls)
 
     def _rows_of(self, name: str) -> tuple[Any, GrowingList[str]]:
-        """Return the version and the token row keys to save for a rollout."""
+        """Return a change marker and the token row keys to save for the rollout `name`."""
         return self._selected[name][0], GrowingList(self._rows.entries[name])
 
     def _line(self, name: str, calls: GrowingList[_Numbered], number: int) -> bytes:
-        """Encode a `_SavedLedger`, or part `number` of one."""
+        """Encode a rollout's model calls as a line of ledger.jsonl.
+
+        A long list is split over several lines, and `number` counts them from 0.
+        """
         (_, _, line), lineage, _ = self._selected[name]
         return trusted_json_line(
             {
@@ -277,7 +289,10 @@ class LedgerPart(ExportCache):
 
 
 def _calls_up_to(ledger: CallLedger, line: wire.Continuation) -> tuple[_Numbered, ...] | None:
-    """Return the calls up to the continuation's last one, or None if that is not recorded."""
+    """Return a rollout's finished model calls, up to the last one that its agent has saved.
+
+    `line` names that call. Return None if the ledger lacks it, or it has not finished.
+    """
     if line.last_committed_model_call_id is None:
         return ()
     calls, last = ledger.calls, call_number(line.last_committed_model_call_id)
@@ -293,14 +308,20 @@ def _calls_up_to(ledger: CallLedger, line: wire.Continuation) -> tuple[_Numbered
 
 
 def _index_line(name: str, rows: GrowingList[str], number: int) -> bytes:
-    """Encode a `_SavedRows`, or part `number` of one."""
+    """Encode the keys of a rollout's token rows as a line of rows.jsonl.
+
+    A long list is split over several lines, and `number` counts them from 0.
+    """
     return trusted_json_line(
         {"rollout_id": name, "rows": rows.items, **increment_key(number, rows)}
     )
 
 
 def read_and_check(read: Read) -> tuple[dict[str, CallLedger], wire.Report]:
-    """Read and validate a saved part, and return its ledgers and a report. Raises ValueError."""
+    """Load a policy server's snapshot files; return each rollout's model calls and a report.
+
+    `read(name)` yields the records of one file. Raises ValueError if they are invalid.
+    """
     ledgers, rows = dict(_ledgers(read("ledger"))), dict(_rows(read("rows")))
     index = {name: saved.complete.items for name, saved in rows.items()}
     if index != {name: ledger.rows() for name, ledger in ledgers.items()}:

@@ -65,7 +65,10 @@ def image_id(image: Any) -> str:
 
 
 def checked_paths(paths: Iterable[str]) -> tuple[str, ...]:
-    """Validate `keep_fields`. Raises ValueError."""
+    """Validate the dotted paths of the `keep_fields` option, and return them as a tuple.
+
+    Raises ValueError unless each has a form such as `request.temperature` or `reply.usage`.
+    """
     listed = (paths,) if isinstance(paths, str) else tuple(paths)
     for path in listed:
         source, *keys = str(path).split(".")
@@ -80,9 +83,9 @@ def checked_paths(paths: Iterable[str]) -> tuple[str, ...]:
 def named_fields(
     paths: Iterable[str], request: Any, reply: Any, events: Sequence[Any] | None
 ) -> dict[str, Any]:
-    """Return the value at each path, or None where there is none.
+    """Return the value at each dotted path, such as `request.temperature`, or None if absent.
 
-    A field of a streamed reply is the list of its values in the events that have it.
+    For a streamed reply, the value is a list with one item from each of the `events` that have it.
     """
     found = {}
     for path in paths:
@@ -143,14 +146,14 @@ def read_request(
     overrides: Mapping[str, str] = {},
     stored_images: Container[str] = (),
 ) -> LoopRequest:
-    """Parse a request.
+    """Parse an agent loop's request to the model, to forward it and record its prompt.
 
     Args:
-        path: Decides its format, together with its fields.
-        body: Its body.
-        parser: The parser of its rollout.
-        overrides: Fields to set in it.
-        stored_images: The images that an earlier row of its rollout has.
+        path: The URL's path, which together with the body's fields decides the API format.
+        body: The request's body.
+        parser: The rollout's parser, which reuses the token ids of earlier prompts.
+        overrides: Fields to set in the request.
+        stored_images: The ids of the images that an earlier row of the rollout has.
     """
     data = parser.shorten(body, IN_REQUEST).parse()
     if overrides and isinstance(data, dict):

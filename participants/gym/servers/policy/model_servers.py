@@ -237,7 +237,10 @@ class ModelServer:
 def model_servers_at(
     urls: Sequence[str], upstream: httpx.AsyncClient, routes: PauseRoutes | None
 ) -> list[ModelServer]:
-    """Return the listed model servers, or else the upstream. Raises ValueError for a bad URL."""
+    """Return a client for pausing each model server in `urls`. Raises ValueError if invalid.
+
+    Without `urls`, the only server is the one at the base URL of the HTTP client `upstream`.
+    """
     listed = [base_url(url, "model_servers") for url in _as_tuple(urls)]
     return [
         ModelServer(upstream, url, routes, may_be_router=not listed)

@@ -60,7 +60,7 @@ class Shortened(NamedTuple):
     places: PromptIdKeys
 
     def parse(self) -> Any:
-        """Return the equivalent of `json_of(original)`, with `arrays` in place of their lists."""
+        """Return the parsed JSON, with prompt token ids as compact arrays, or None if invalid."""
         value = json_of(self.text)
         if not self.arrays or self._fill_in(value) == len(self.arrays):
             return value

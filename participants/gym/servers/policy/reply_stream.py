@@ -27,14 +27,21 @@ class ReplyStream:
         self._grown: asyncio.Event | None = None  # Created lazily, since every call has a stream.
 
     def add(self, head: Reply, piece: bytes) -> None:
-        """Append a piece. A retry's pieces are sent too, which keeps readers from timing out."""
+        """Append bytes of a streamed model reply, and wake the readers.
+
+        `head` has the status and headers, and only the first counts. A retry's bytes are sent too,
+        which keeps readers from timing out.
+        """
         if piece:
             self.head = self.head or head
             self._pieces.append(piece)
             self._notify_readers()
 
     def is_replaceable(self) -> bool:
-        """Return whether readers can still be given a different reply."""
+        """Return whether the model call may be retried without corrupting what readers receive.
+
+        That holds if nothing was streamed yet, or if readers accept a replacement at the end.
+        """
         return self.head is None or self.correctable
 
     def finish(self, reply: Reply, row_header: tuple[str, str]) -> None:

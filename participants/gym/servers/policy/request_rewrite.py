@@ -68,10 +68,10 @@ class ModelRequest:
     added: frozenset[str] = frozenset()
 
     def stripped(self, reply: bytes, data: Any, first: Any = None) -> bytes:
-        """Return a reply, or an event's data, without the `extra` fields.
+        """Return a reply or event without the token data that only quiesce had requested.
 
         The result keeps the server's JSON style. It is `reply` itself if there is nothing to strip,
-        and empty for an event that was sent only for those fields.
+        and empty for an event that was sent only for that data.
 
         Args:
             data: `reply`, parsed.
@@ -81,7 +81,10 @@ class ModelRequest:
         return reply if stripped is None else stripped
 
     def _stripped(self, reply: bytes, data: Any, first: Any) -> bytes:
-        """Re-encode `reply` without the `extra` fields. Unlike `stripped`, this may raise."""
+        """Re-encode `reply` without the token data that only quiesce had requested.
+
+        `data` is `reply` parsed, and `first` a stream's first event. An unexpected reply may raise.
+        """
         stripped = _copied(data, self.format.brought)
         self.format.strip(stripped, self.extra, first or stripped)
         if stripped is data or stripped == data:
@@ -117,9 +120,9 @@ def decodable(text: bytes) -> bytes:
 
 
 def with_capture_fields(request: LoopRequest, wanted: Mapping[str, Any]) -> ModelRequest:
-    """Return the request with the `wanted` capture fields added.
+    """Add the `wanted` fields, which ask the model server for token ids and logprobs.
 
-    The body is unchanged if they add nothing, or if it is not a JSON object.
+    The returned request's body is unchanged if they add nothing, or if it is not a JSON object.
     """
     api, options = request.format, request.options
     unchanged = ModelRequest(request.body, api, request.parser)
@@ -136,10 +139,10 @@ def with_capture_fields(request: LoopRequest, wanted: Mapping[str, Any]) -> Mode
 
 
 def _merged(own: Any, wanted: Any) -> Any:
-    """Merge `wanted` into `own`, keeping each value that the loop set, even an invalid one.
+    """Merge the request fields `wanted` into the agent's `own`, whose values take precedence.
 
-    A missing object is never created, because TGI samples without `parameters` and decodes greedily
-    with them.
+    Even an invalid value is kept. A missing object is never created, because TGI samples without
+    `parameters` and decodes greedily with them.
     """
     if isinstance(wanted, dict):
         if not isinstance(own, dict):

@@ -86,7 +86,7 @@ class ModelReply:
         return not mapping(self.data).get("choices", True)
 
     def for_the_caller(self) -> Reply:
-        """Return the reply, with a header if it hides a server's error behind a good status."""
+        """Return the reply for the agent, with a header if it is a server error sent as 200."""
         status = self.reply.status
         if self.error is None or not self.reply.good or caused_by_request(status, self.error):
             return self.reply
@@ -217,7 +217,10 @@ class _Events:
         return self.to_reply(reply)
 
     def take(self, event: bytes) -> None:
-        """Record one event, and forward it without capture data unless the stream has ended."""
+        """Record one server-sent event, and forward it without the token data quiesce requested.
+
+        The last event, an error and anything after them are not forwarded yet.
+        """
         text = sse.text_of(event)
         data = sse.data_in(decodable(text), self._parse)
         if isinstance(data, str) and b"\n" in text:  # events without empty lines between them
@@ -254,7 +257,10 @@ class _Events:
 
 
 def _error_text(failed: Any) -> str:
-    """Return only the error, since a failed response also echoes the added capture fields."""
+    """Return the error in a failed reply or event as JSON text, without the other fields.
+
+    Those may echo the request options that quiesce added, which would look like their rejection.
+    """
     inside = mapping(mapping(failed).get("response")) or mapping(failed)
     error = inside.get("error")
     if isinstance(error, str):  # TGI's `error_type` says whether the request was at fault

@@ -236,7 +236,7 @@ class PolicyServer(Part[CallLedger]):
             task.exception()  # mark it as retrieved, since the caller may be gone
 
     def _ledger_for(self, caller: CallingRun) -> CallLedger:
-        """Return the caller's ledger, or a new one for a new history.
+        """Return the calling rollout's list of model calls, or an empty one if it starts afresh.
 
         Raises Refused(stale_attempt) if the caller's run has been superseded.
         """
@@ -433,7 +433,10 @@ class PolicyServer(Part[CallLedger]):
         self._freezer.recover()
 
     async def _before_update(self, message: weights.BeforeUpdate) -> wire.Report:
-        """Prepare for a weight update: wait for tools' model calls if asked, and list models."""
+        """Before a weight update, note which models are served, to detect any that it adds.
+
+        With `message.wait_for_tools`, first wait a limited time for tools' own model calls to end.
+        """
         if message.wait_for_tools:
             try:
                 async with asyncio.timeout(message.timeout_s / 2):
@@ -526,7 +529,10 @@ class PolicyServer(Part[CallLedger]):
         return self._export()
 
     def _update_continuations(self, message: wire.Precopy) -> None:
-        """Update the known continuations from a message, which may contain only changes."""
+        """Record at which model call each rollout is saved, as the trainer's message says.
+
+        The message may contain only the changes since the last one.
+        """
         by_rollout = {line.rollout_id: line for line in message.continuations}
         self._received.apply({"continuations": by_rollout}, message.delta)
 
@@ -591,7 +597,10 @@ class _StreamedResponse(Response):
 
 
 async def _pieces(stream: ReplyStream, gate: GateView) -> AsyncIterator[bytes]:
-    """Yield the stream's pieces. While replies are held, wait unless the stream has ended."""
+    """Yield a streamed model reply's bytes, waiting while a pause holds back replies.
+
+    A stream that has already ended is not held back.
+    """
     async for piece in stream.read():
         await gate.until(lambda: stream.ended or not gate.holds_replies)
         if stream.broken:

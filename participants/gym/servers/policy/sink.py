@@ -92,7 +92,10 @@ class _Head:
 
 
 def encode(key: str, row: PackedRow, base: SharedPrefix | None) -> bytes:
-    """Encode the row, omitting the ids that its prompt shares with `base`."""
+    """Encode a token row for the trainer, as a JSON line followed by its arrays' raw bytes.
+
+    The prompt ids that it shares with the earlier row `base` are omitted.
+    """
     arrays, prefix = dict(_arrays_in(row)), None
     if base is not None and PROMPT in arrays and arrays[PROMPT].typecode == TOKEN_TYPE:
         digest = hashlib.sha256(memoryview(arrays[PROMPT])[: base.length]).hexdigest()
@@ -120,7 +123,10 @@ def _arrays_in(row: PackedRow) -> Iterator[tuple[str, Any]]:
 
 
 def _decode(body: bytes) -> tuple[str, dict[str, Any], _OmittedPrefix | None]:
-    """Return the key, the row and its prompt's omitted prefix. Raises Refused or ValueError."""
+    """Parse a binary token row, and return its key, its columns and its omitted prefix.
+
+    The prefix refers to prompt ids in an earlier row, or is None. Raises Refused or ValueError.
+    """
     line, _, data = body.partition(b"\n")
     head, start = parse_message(_Head, line, "not a capture row"), 0
     sizes = [part.size_bytes for part in head.arrays]
@@ -280,7 +286,11 @@ async def _put_binary(plane: CaptureSink, body: bytes) -> None:
     elif complete := _with_full_prompt(row, prefix, await _capture_row(plane, prefix.key)):
         await put_capture(plane, key, complete, SharedPrefix(prefix.key, prefix.length))
     else:
-        raise Refused(wire.CONFLICT, "The base row is missing or differs. Send the whole prompt.")
+        raise Refused(
+            wire.CONFLICT,
+            "This token row omits a prompt prefix that it shares with an earlier row, but that row "
+            "is missing or differs. Send the whole prompt.",
+        )
 
 
 async def _capture_row(plane: CaptureSink, key: str) -> PackedRow:

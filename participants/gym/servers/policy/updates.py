@@ -69,7 +69,10 @@ class Updates:
         self._superseded = frozenset[str]()  # models from before the last update that added one
 
     def follow(self, before: WeightsState | None, now: WeightsState) -> None:
-        """Adopt the trainer's version, but only when it changes, as users may set `version` too."""
+        """Adopt the weight version that the trainer announces in `now`, if that has changed.
+
+        An unchanged announcement is ignored, because users may also set `version` themselves.
+        """
         if now.version is None:
             if before is not None and before.version is not None:  # another job has taken over
                 self.version = self._initial_version
@@ -83,7 +86,10 @@ class Updates:
             self.version = now.version
 
     def current(self) -> int:
-        """Return the version that generates now, which is unknown if a pause lost its hold here."""
+        """Return the version of the weights that the model servers generate with now.
+
+        It is UNKNOWN_VERSION if the trainer is updating them, but this server is no longer paused.
+        """
         state = self._gate.weights
         unheld = state is not None and state.paused and not self._gate.closed
         return UNKNOWN_VERSION if unheld else self.version
@@ -91,7 +97,10 @@ class Updates:
     # -- requests ------------------------------------------------------------------------------
 
     def versioned_fields(self) -> dict[str, str]:
-        """Return the fields to set in a request, filled in with the current version (U10)."""
+        """Return the configured request fields, with the weight version filled in (U10).
+
+        An example is {"model": "policy-7"}. Raises Refused if the version is unknown.
+        """
         if not self._fields:
             return {}
         if self.version == UNKNOWN_VERSION:
@@ -134,7 +143,11 @@ class Updates:
             await gather_all({str(n): s.reset_cache() for n, s in enumerate(self._servers)})
 
     async def _model_names(self) -> frozenset[str]:
-        """Return the first server's model ids, or none if requests get a versioned model."""
+        """Return the ids of the models that the first model server lists.
+
+        The set is empty if `versioned_fields` sets the model, since no call can then name an old
+        one.
+        """
         if "model" in self._fields:
             return frozenset()
         return frozenset(str(model.get("id")) for model in await self._servers[0].models())
@@ -209,7 +222,10 @@ class Freezer:
             await self._count_evaluation(freeze, -1)
 
     async def _count_evaluation(self, freeze: _Freeze, change: int) -> None:
-        """Add `change` to the calls that need the model, and pause or resume it to match."""
+        """Count an evaluation's model call as begun (`change` is 1) or ended (-1) in a pause.
+
+        The model servers run while any such call is in flight, and are paused again afterwards.
+        """
         freeze.evaluations += change
         if self._is_held(freeze.fence):
             await asyncio.shield(self._enqueue(partial(self._adjust, freeze)))
@@ -225,7 +241,11 @@ class Freezer:
                 "pause_routes='vllm' or 'sglang', or pause with generations='finish'",
             )
         if not self._is_held(fence := message.fence):
-            raise Refused(wire.INVALID_PHASE, f"{message.label} does not hold this server")
+            raise Refused(
+                wire.INVALID_PHASE,
+                "Cannot pause the model servers, because this policy server is not paused for "
+                f"{message.label}.",
+            )
         if self._freeze is None or self._freeze.fence != fence:
             self._freeze = freeze = _Freeze(fence)
             freeze.pausing = self._enqueue(partial(self._adjust, freeze))
@@ -234,7 +254,7 @@ class Freezer:
         return self._gate.status()
 
     async def resume(self, message: wire.Release) -> wire.Report:
-        """Open the gate at once, and confirm the release when the model servers run again."""
+        """End this server's pause at once, and return when the model servers run again too."""
         report = await self._gate.resume(message)
         if self._freeze is not None and self._freeze.fence == message.fence:
             await wait_before_timeout(
@@ -270,7 +290,7 @@ class Freezer:
         await self._enqueue(partial(self._adjust, freeze))
 
     async def _adjust(self, freeze: _Freeze) -> None:
-        """Pause or resume the model servers, whichever this freeze needs now."""
+        """Pause the model servers if the pause lasts and no evaluation runs, or resume them."""
         if self._is_held(freeze.fence) and not freeze.evaluations:
             if not self.frozen:
                 self.frozen = True  # set first, since a failed request may still pause them

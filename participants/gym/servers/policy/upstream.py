@@ -87,7 +87,10 @@ _OURS = frozenset(
 
 
 def _rejects_fields(model_reply: ModelReply, sent: ModelRequest) -> bool:
-    """Return whether the error calls the request invalid, or mentions a capture field."""
+    """Return whether the model server seems to reject the fields added to get token ids.
+
+    That is so if its error calls the request invalid, or mentions one of those fields.
+    """
     if model_reply.error is None or not sent.added:
         return False
     # Skip plain words such as `include`, which any error may contain.
@@ -99,14 +102,17 @@ def _rejects_fields(model_reply: ModelReply, sent: ModelRequest) -> bool:
 
 
 def _may_reject_fields(model_reply: ModelReply, sent: ModelRequest) -> bool:
-    """Return whether the error is a 404 or 500, which may be a rejection or just transient."""
+    """Return whether a request to which quiesce added fields failed with a 404 or 500.
+
+    Such an error may be a rejection of those fields, or just transient.
+    """
     return bool(sent.added) and model_reply.reply.status in _VAGUE
 
 
 def _request_kind(request: Mapping[str, Any]) -> Hashable:
     """Return a key for the request's model and the options that it uses, such as `stream`.
 
-    Servers reject capture fields only in certain combinations with these.
+    Whether a server accepts the added fields that ask for token ids depends on these.
     """
     used = frozenset(name for name, value in request.items() if value)
     return hash((str(request.get("model")), used))
@@ -126,14 +132,20 @@ class _AcceptedLevel:
     _lower_in_a_row: int = 0
 
     def first_level(self) -> int:
-        """Count a new call, and return the level to try first."""
+        """Count a model call, and return which set of token-requesting fields to try first.
+
+        Level 0 has the most fields. It is tried again now and then, even if it was rejected.
+        """
         self._calls += 1
         return self._level if self._calls % RECHECK_CALLS else 0
 
     def record_success(self, level: int, *, refused: bool) -> bool:
-        """Record a success at `level`, and return whether fewer fields are sent from now on.
+        """Record which set of token-requesting fields a model server has accepted.
+
+        Return whether fewer fields are sent from now on.
 
         Args:
+            level: The index of the set. Level 0 has the most fields.
             refused: Whether the server clearly rejected a try with more fields.
         """
         self._lower_in_a_row = self._lower_in_a_row + 1 if level > self._level else 0
@@ -255,9 +267,9 @@ class Upstream:
         stream: ReplyStream,
         before_send: Callable[[], None],
     ) -> ModelReply:
-        """Make a model call with the largest set of capture fields that the server accepts.
+        """Send a model call with added fields that ask for token ids and logprobs.
 
-        The last resort is the loop's unmodified request (W12). Raises
+        If the server rejects them, fewer are added, and finally none (W12). Raises
         Refused(upstream_unreachable).
 
         Args:

@@ -85,7 +85,10 @@ class ProgramAttempt:
         self.run.stopwatch.set(STARTING, stopped=not self.live.is_set())
 
     def diverge(self, why: str) -> None:
-        """Report a replay mismatch, which ends this start. Only the first reason counts."""
+        """Report that the program's replay differs from its saved run, so that it is stopped.
+
+        Only the first reason counts.
+        """
         if not self.mismatch.done():
             self.mismatch.set_result(why)
 
@@ -125,7 +128,10 @@ class ProgramAttempt:
         return outcome
 
     def check_own_limits(self) -> None:
-        """Raise ReplayMismatch if a restore has let the program exceed its own limit (P16)."""
+        """Raise ReplayMismatch if the program exceeds a turn or time limit in its command (P16).
+
+        That can happen because a restore resets the program's own counters.
+        """
         own, advice = self._own_limits, "which the restore has reset. Set the server's"
         if self._method == "handoff" and self.budget.turns > own.turns:
             raise ReplayMismatch(
@@ -170,7 +176,10 @@ class ProgramAttempt:
         return None if entry is None else entry.outcome
 
     def _claim(self, request: Request) -> Entry | None:
-        """Match the request to a saved call. At an open call, begin restoring the save point."""
+        """Return the saved call that answers a resumed program's request, or None to send it.
+
+        At a call that was in flight at the save, this also begins to restore the sandbox's files.
+        """
         entry = (self.recorded.replay if self._method == "replay" else self.recorded.hand_off)(
             request
         )
@@ -204,10 +213,10 @@ class ProgramAttempt:
                 )
 
     async def _finish_replay(self) -> None:
-        """Wait for the remaining saved calls, then restore the save point's files.
+        """Wait for the program to repeat its remaining saved calls, then restore its files.
 
-        This runs once a conversation waits at its open call. It is cancelled and started again each
-        time another saved call arrives.
+        This runs once the program repeats a call that was in flight at the save. It is cancelled
+        and started again each time another saved call arrives.
         """
         if self.recorded.left:
             await asyncio.sleep(NESTED_PATIENCE_S if self.recorded.may_be_over else PATIENCE_S)
@@ -250,7 +259,10 @@ class ProgramAttempt:
     async def _generate(
         self, request: Request, target: bytes, headers: Mapping[str, str], body: bytes
     ) -> Outcome:
-        """Check the limits, journal a new call with its history corrected, and send it."""
+        """Check the rollout's limits, then journal a new model call and send it.
+
+        After a restore, its earlier messages are replaced by those that the model originally saw.
+        """
         await self.budget.admit()
         outcome = None
         try:

@@ -106,7 +106,7 @@ def _start_s(headers: Mapping[str, str]) -> float:
 
 
 def _filler(request: Request, headers: Mapping[str, str]) -> tuple[bytes, bytes]:
-    """Return a content type, and bytes that may come before a reply of that type."""
+    """Return the reply's content type, and keep-alive bytes that its client will ignore."""
     api = api_of(request.path, request.body)
     if not api.streams(request.body):
         return b"application/json", b" "
@@ -140,7 +140,10 @@ class SandboxGateway:
 
     @contextlib.asynccontextmanager
     async def opened(self, attempt: ProgramAttempt) -> AsyncIterator[str]:
-        """Admit a program and yield its key. On exit, cancel its requests and background tasks."""
+        """Accept this program's requests during the block, and yield the secret for its URL.
+
+        On exit, its requests and background tasks are cancelled.
+        """
         key = secrets.token_hex(16)
         self._clients[key] = client = _Client(attempt)
         try:
@@ -183,7 +186,10 @@ class SandboxGateway:
     async def _serve(
         self, attempt: ProgramAttempt, path: str, incoming: Incoming, keep_alive: KeepAlive
     ) -> Response:
-        """Serve a shell report or a model call. A replay mismatch never gets a response."""
+        """Serve a sandboxed program's model call, or a request to record or replay a command.
+
+        A request that differs from the saved run never gets a response.
+        """
         try:
             if incoming.method == "POST" and path.startswith("/commands"):
                 return await _serve_command(attempt, path, incoming)
@@ -250,7 +256,11 @@ class SandboxGateway:
 
 
 async def _serve_command(attempt: ProgramAttempt, path: str, incoming: Incoming) -> Response:
-    """Serve the shell stand-in, which first asks how to run a command and then streams output."""
+    """Serve the wrapper that replaces the sandbox's shell to record and replay commands.
+
+    At /commands it gets a command's recorded output, or is told to run the command. It then posts
+    the output to a path below /commands, to be recorded.
+    """
     if path == "/commands":
         arguments = await read_body(incoming, limits.CALL_BYTES)
         if attempt.patterns.is_helper(arguments):

@@ -77,10 +77,11 @@ class HistoryGuard:
         self.sent(request, number)
 
     def hand_off(self) -> None:
-        """Limit the history's length, because a handed-off program counts too few messages.
+        """Limit the conversation's length for a program that was resumed without a replay.
 
-        If the saved run shows that the program acts at a certain number of messages, it must do so
-        again before its history grows past that number.
+        Such a program does not know the earlier messages, so it counts too few. If the saved run
+        shows that it acts at a certain number of messages, as by summarizing, it must do so again
+        before its history grows past that number.
         """
         line = MainConversation(self._saved)
         self._max_items = line.summarized_at or math.inf
@@ -88,7 +89,10 @@ class HistoryGuard:
             self._detour_after, self._detour_items = line.tip, self._saved.length(line.tip)
 
     def sent(self, request: Request, number: int) -> None:
-        """Record that entry `number` holds what the model saw for this request."""
+        """Record that the program's request reached the model as journal entry `number`.
+
+        Later requests that extend it get that entry's messages as their beginning.
+        """
         count = self._longest_seen_prefix(request)
         if count and request.turns_after(count):
             self._tips.discard(request.prefixes[count - 1])
@@ -96,9 +100,10 @@ class HistoryGuard:
         self._tips.add(request.end)
 
     def corrected(self, request: Request) -> Request:
-        """Return the request as the undisturbed program would have sent it.
+        """Return the request as the program would have sent it if it had never been restored.
 
-        Raises ReplayMismatch if that cannot be known.
+        Earlier messages are replaced by those that the model saw. Raises ReplayMismatch if the
+        right request cannot be known.
         """
         if not self._differs or request.body.get("previous_response_id"):
             return request
@@ -138,20 +143,30 @@ class HistoryGuard:
         )
 
     def _is_next_turn(self, request: Request, count: int) -> bool:
-        """Return whether it adds one reply and its results to a conversation's newest request."""
+        """Return whether the request is a conversation's newest one plus at most one more turn.
+
+        `count` is the number of messages that it shares with that earlier request.
+        """
         end = request.prefixes[count - 1]
         is_newest = end in self._tips and request.head == self._seen[end].head
         return is_newest and request.continues_from(count) and request.turns_after(count) <= 1
 
     def _was_sent(self, request: Request) -> bool:
-        """Return whether the saved run sent the same request, which may lift the detour's limit."""
+        """Return whether the saved run sent the same request.
+
+        If it did so after leaving its main conversation, the resumed program has caught up, and the
+        length limit for that is lifted.
+        """
         number = self._saved.find(request)
         if number > self._detour_after:
             self._detour_items = math.inf
         return number > 0
 
     def _check_length(self, request: Request, spliced: Request) -> None:
-        """Raise ReplayMismatch if the corrected history has outgrown a handoff's limit."""
+        """Raise ReplayMismatch if the conversation is longer than the saved run would allow.
+
+        `spliced` is the program's `request` plus the earlier messages that it no longer knows.
+        """
         length, limit = len(spliced.items), min(self._max_items, self._detour_items)
         if length > len(request.items) and length > limit:
             raise ReplayMismatch(
@@ -161,7 +176,10 @@ class HistoryGuard:
             )
 
     def _quotes_noise(self, spliced: Request, count: int) -> bool:
-        """Return whether the head or the items after `count` use a word the replay changed."""
+        """Return whether the request uses a word, such as an id, that came out anew in the replay.
+
+        Only its system fields and the messages after the first `count` are searched.
+        """
         text = "\n".join(texts_in([spliced.head, spliced.items[count:]]))
         words = set(_WORD.findall(text))
         return any(
@@ -170,7 +188,11 @@ class HistoryGuard:
 
 
 def _differing_words(now: Any, then: Any) -> set[str] | None:
-    """Return the words that differ in `now`, or None unless all of them have digits."""
+    """Return the words of `now` that differ from `then`, if they are only noise such as ids.
+
+    Each argument is a request's system fields and messages. Return None if the word counts differ,
+    or a differing word has no digit.
+    """
     ours, saved = list(_words(*now)), list(_words(*then))
     if len(ours) != len(saved):
         return None

@@ -46,7 +46,10 @@ class MainConversation:
         self.update()
 
     def update(self) -> None:
-        """Process the calls that were made since the last update."""
+        """Read the journal's new model calls, to find the newest one of the main conversation.
+
+        Side calls, such as those of sub-agents or for a title, are skipped.
+        """
         journal = self._journal
         for number in journal.calls_after(self.last):
             if self.last and journal.entry(self.last).committed:
@@ -69,7 +72,7 @@ class MainConversation:
         return outcome if isinstance(outcome, Reply) and outcome.good else None
 
     def _only_answers(self, number: int) -> bool:
-        """Return whether this call adds nothing but results to the main conversation.
+        """Return whether call `number` adds only tool results to the main conversation.
 
         A program that continues after a final answer, or adds an instruction of its own, has
         entered a phase that a new start would not be in.
@@ -142,7 +145,10 @@ class RecordedHistory:
 
     @property
     def may_be_over(self) -> bool:
-        """Whether shell commands may have made all remaining calls. Commands do not run again."""
+        """Whether the replay may be complete although some saved model calls were not repeated.
+
+        That is so if shell commands may have made them all, because commands do not run again.
+        """
         left = [entry.number for entry in self.left]
         return all(self._journal.is_nested(at) and at not in self._open_calls for at in left)
 
@@ -168,9 +174,10 @@ class RecordedHistory:
         return alike[0]
 
     def hand_off(self, request: Request) -> Entry | None:
-        """Return the single open call, whose reply answers the new program's first request (P7).
+        """Return the saved call whose reply answers the first request of a restarted program (P7).
 
-        Return None for a side request without tools, such as for a title. Raises ReplayMismatch.
+        It is the one call that was in flight at the save. Return None for a side request without
+        tools, such as for a title. Raises ReplayMismatch.
         """
         [entry] = [entry for entry in self.left if entry.number in self._open_calls]
         journal, tools = self._journal, self._journal.tools(entry.number)

@@ -32,10 +32,12 @@ class Stopwatch:
 
     @property
     def active_s(self) -> float:
+        """The seconds for which the program has run, without the time the clock was stopped."""
         return self._active_s + (0.0 if self._reasons else now_s() - self._since_s)
 
     @property
     def stopped_s(self) -> float:
+        """The total seconds for which the clock has been stopped."""
         return self._stopped_s + (now_s() - self._since_s if self._reasons else 0.0)
 
     def reset(self, active_s: float) -> None:
@@ -106,7 +108,7 @@ class ProgramRun(ServerRun):
         self._set_saved(self.journal.record(), point)
 
     def save_reply(self, number: int) -> None:
-        """Add a good reply to an open call to the save point.
+        """Add the reply of model call `number` to the save point that was taken during the call.
 
         An error is not added, so a restored program sends that call again.
         """

@@ -49,10 +49,10 @@ class Splitting(Protocol):
     """A sandbox whose `put` can also advance the files to each later state of the same rollout."""
 
     async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
-        """Split the state that `save` last returned in two, or return None if that is impossible.
+        """Split the sandbox's last saved files into the home folder and the rest, or return None.
 
-        The first part is the home folder, on which a program can start. The second is the other
-        files, which `put` restores.
+        None means that they cannot be split. A program can start on the first part, and `put`
+        restores the second.
         """
 
 
@@ -76,7 +76,10 @@ class TurnFiles:
     newest: frozenset[str] = frozenset()
 
     def with_turn(self, number: int, home: State, files: State, contents: Contents) -> TurnFiles:
-        """Return a copy with one more step. This reads and writes `contents`, so it blocks."""
+        """Return a copy that also has the sandbox's files as of journal entry `number`.
+
+        This reads and writes `contents`, so it blocks.
+        """
         digest, states = contents.add(json.dumps(files.value).encode()), dict(self.states)
         if not states or states[max(states)] != digest:
             states[number] = digest
@@ -122,7 +125,7 @@ class SavePoint:
         return [self, *(self.fallback.with_fallbacks() if self.fallback else ())]
 
     def needed(self) -> frozenset[str]:
-        """Return the digests of all contents that a snapshot stores for it."""
+        """Return the digests of all sandbox files that this save point and its fallbacks need."""
         steps = (self.steps.contents, self.steps.home.contents) if self.steps else ()
         return self.state.contents.union(*steps, self.fallback.needed() if self.fallback else ())
 
@@ -214,7 +217,10 @@ class ProgramPart(of_runs.AgentPart):
             self.points.put(name, point)
 
     def share(self, file: str, restored: Mapping[str, RolloutState]) -> dict[str, Any]:
-        """Let the next snapshot reuse a restored file's lines, and return their versions."""
+        """Let the next snapshot reuse the unchanged records of a file that was restored.
+
+        Return each record's version, which is a marker for detecting changes, by its key.
+        """
         if file != CONTENTS:
             return super().share(file, restored)
         return {
@@ -240,7 +246,10 @@ class ProgramPart(of_runs.AgentPart):
         return point, trusted_json_line(asdict(line))
 
     def _content_line(self, key: str) -> tuple[None, bytes]:
-        """Return no version, and the contents.jsonl line for the key `<rollout>/<digest>`."""
+        """Encode the sandbox file with the key `<rollout>/<digest>` as a line of contents.jsonl.
+
+        The version that is returned with it is None, because the contents never change.
+        """
         name, _, digest = key.partition("/")
         data = base64.b64encode(self.points.entries[name].contents.get(digest))
         return None, trusted_json_line(_ContentLine(name, digest, data.decode()))
@@ -277,9 +286,10 @@ def _to_stored(point: SavePoint) -> _StoredSavePoint:
 def read_part(
     read: Read, new_contents: Callable[[], Contents] | None = None
 ) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
-    """Read and validate a saved part, and return its rollouts and a report. Raises ValueError.
+    """Load a program server's snapshot files, and return its rollouts and a report.
 
-    Without `new_contents`, file contents are verified but not retained.
+    `read(name)` yields the records of one file. `new_contents` creates a store for sandbox files;
+    without it they are only verified. Raises ValueError if the files are invalid.
     """
     rollouts, report = of_runs.read_part(read)
     points = dict(_read_save_points(read, new_contents))
@@ -339,9 +349,9 @@ def _read_save_points(
 
 
 def _save_point(place: _StoredSavePoint, digests: frozenset[str], contents: Contents) -> SavePoint:
-    """Build a save point from its stored form.
+    """Build a save point from its snapshot record `place` and its sandbox files' contents.
 
-    Snapshots do not record which digests belong to the steps, so each state gets all of them.
+    Snapshots do not record which of the `digests` belong to which turn, so each gets all of them.
     """
     state, steps = State(place.state, digests, place.external), None
     if place.steps is not None:

@@ -49,7 +49,7 @@ class ConversationTracker:
         self._ends, self._replies = set[str](), 0
 
     def record_request(self, request: Request) -> int:
-        """Record a request, and return how many replies in its history bypassed the gateway."""
+        """Record a model request, and return how many replies in it bypassed quiesce."""
         seen_lengths = [at for at, prefix in enumerate(request.prefixes, 1) if prefix in self._ends]
         self._ends.add(request.end)
         waiting = self.working.keys() & request.prefixes
@@ -102,7 +102,11 @@ class LostCalls:
         return next(self._sequence)
 
     def record_reply(self, request: Request, sequence: int) -> None:
-        """Record a reply. Its route works, so earlier failures on it now count as lost calls."""
+        """Record that model call number `sequence` got a reply, which shows that its path works.
+
+        Earlier failures on that path then count as lost calls, and not as probes of an unknown
+        route.
+        """
         self._last_answered = max(self._last_answered, sequence)
         self._working_paths.add(request.path)
         for end, (path, why) in list(self._probes.items()):
@@ -224,7 +228,7 @@ class Saver:
                 return
 
     async def _take_save_point(self) -> SavePoint:
-        """Copy the sandbox's files, and return a save point that lists no way to resume yet."""
+        """Copy the sandbox's files into a new save point. The caller sets its resume methods."""
         open_calls, entries = tuple(sorted(self.calls)), self._run.journal.issued
         active_s, state = self._run.stopwatch.active_s, await self._save_sandbox()
         earlier = await self._turn_files(open_calls[-1])
@@ -240,7 +244,11 @@ class Saver:
         return state
 
     async def _turn_files(self, number: int) -> saved.TurnFiles | None:
-        """Return the files of all turns so far, or None if any turn's were not retained (P20)."""
+        """Return the sandbox's files at each turn up to journal entry `number`, for replay (P20).
+
+        Return None if no replay could use them, an earlier turn's are missing, or they are too
+        large.
+        """
         sandbox, last = self._context.sandbox, self._run.saved.point
         is_of_use = self.replayable and "replay" in self._context.resume
         if not (is_of_use and isinstance(sandbox, saved.Splitting)) or (last and not last.steps):
@@ -259,7 +267,10 @@ class Saver:
         return None
 
     def _with_fallback(self, point: SavePoint) -> SavePoint:
-        """Fill in the ways to resume from this save point, and fallbacks for the missing ones."""
+        """Return the save point with the methods (replay, handoff) that can resume from it.
+
+        For each configured method that cannot, an older save point is attached as a fallback.
+        """
         self._main_conversation.update()
         can_hand_off = point.open_calls == (self._main_conversation.tip,)
         possible: dict[ResumeMethod, bool] = {"replay": self.replayable, "handoff": can_hand_off}
@@ -278,7 +289,10 @@ class Saver:
 
 
 def _newest_with(ways: Collection[ResumeMethod], point: SavePoint | None) -> SavePoint | None:
-    """Return the newest save point for each of these ways, linked by `fallback` (P18)."""
+    """Return a chain with the newest save point for each resume method in `ways` (P18).
+
+    It searches `point` and its older fallbacks, and returns None if none supports any of them.
+    """
     if point is None or not ways:
         return None
     rest = _newest_with(set(ways).difference(point.ways), point.fallback)

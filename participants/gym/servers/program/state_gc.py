@@ -46,14 +46,17 @@ class StateCollector:
         self._task: asyncio.Task[None] | None = None
 
     def note(self, state: State, *, made_here: bool = True) -> None:
-        """Write a note for an external state, so that a later sweep can collect it."""
+        """Write a tracking file for a sandbox state that is stored outside snapshots.
+
+        That lets the state be found and deleted once nothing needs it.
+        """
         if state.external:
             name = digest(state.value)
             (self._folder() / name).write_text(json.dumps(state.value), encoding="utf-8")
             self._made_here.update([name] if made_here else [])
 
     def _folder(self) -> Path:
-        """Return this process's folder for notes, claiming one on first use."""
+        """Return this process's folder of files that track sandbox states, creating it once."""
         self._claim = self._claim or self._scratch.claim(uuid4().hex)
         return self._claim.path
 
@@ -63,7 +66,7 @@ class StateCollector:
             self._task = asyncio.create_task(self._sweep())
 
     async def aclose(self) -> None:
-        """Wait for the running sweep, and leave the notes for the next server."""
+        """Wait for a running cleanup, and leave the remaining sandbox states to the next server."""
         if self._task is not None:
             await self._task
         if self._claim is not None:
@@ -93,7 +96,7 @@ class StateCollector:
             )
 
     def _collect_notes(self, folder: Path) -> set[str]:
-        """Take over the notes of dead servers, and return the names of all notes."""
+        """Move dead servers' files that track sandbox states to `folder`; return all its names."""
         for claim in self._scratch.abandoned():
             for note in claim.path.iterdir():
                 note.replace(folder / note.name)
@@ -122,5 +125,8 @@ class StateCollector:
 
 
 def _read_notes(notes: Iterable[Path]) -> list[State]:
-    """Read the notes, skipping empty ones, which a server leaves if it dies while writing."""
+    """Return the saved sandbox states that these tracking files name.
+
+    Empty files are skipped. A server leaves one if it dies while writing.
+    """
     return [State(json.loads(text)) for note in notes if (text := note.read_bytes())]

@@ -119,7 +119,7 @@ class RequestIdentity:
         )
 
     def on(self, session: ResourceSession) -> RequestIdentity:
-        """Return a copy with the session's current revision and chain."""
+        """Return a copy that expects the session's current change count and history digest."""
         return RequestIdentity(self.request_id, self.digest, session.revision, session.chain)
 
     def __str__(self) -> str:

@@ -93,7 +93,10 @@ class LoggedRequests(IncrementalHistory[LoggedRequest]):
 
     @classmethod
     def of(cls, log: SavedLog, kept: tuple[int, int] = (0, 0)) -> LoggedRequests:
-        """Convert a log from its saved form. `kept` counts the items in earlier parts."""
+        """Build a session's request log from the form that a snapshot stores.
+
+        If `log` continues an earlier piece, `kept` counts the items that precede it.
+        """
         reads = {"": log.reads} if log.reads.looks else {}  # otherwise the reads are unchanged
         return cls(log.beginning, log.asked, reads=reads, kept=kept)
 
@@ -102,7 +105,7 @@ class LoggedRequests(IncrementalHistory[LoggedRequest]):
         return SavedLog(self.beginning, self.entries, self.reads.get("", Reads()))
 
     def record(self) -> dict[str, Any]:
-        """Return the fields of a `SavedLog`, for `trusted_json_line` to encode."""
+        """Return the session's starting values, requests and clock reads as a snapshot's fields."""
         reads = self.reads.get("", _NO_READS)
         return {"beginning": self.beginning, "asked": self.entries, "reads": reads}
 

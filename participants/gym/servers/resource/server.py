@@ -296,9 +296,11 @@ class ResourceServer(Part[ResourceSession]):
     def _rewind(
         self, rollout_id: str, session: ResourceSession, limit: int, *, branch: bool
     ) -> Response:
-        """Set a session back to revision `limit` or earlier, and say where it is now (L5, B3).
+        """Set a tool session back to a state with at most `limit` changes (L5, B3).
 
-        Except for a branch, nothing is rewound until the trainer's `recall` has named the snapshot.
+        The response gives the revision reached, so that the caller can resend the later calls.
+        Unless this is for a fork or a truncated journal (`branch`), nothing is rewound until the
+        trainer has named the snapshot to recover from.
         """
         if self.mode == "restart_only" or self.isolation == "shared":
             raise Refused(

@@ -137,7 +137,10 @@ class ResourceSession:
             raise Refused(wire.REVISION_MISMATCH, detail)
 
     def reset(self, run: wire.RunId, lineage: int) -> None:
-        """Reset the session for a new history."""
+        """Empty the session's records, because its rollout starts from its prompt again.
+
+        `lineage` is the number of the run in which it did so.
+        """
         self.run, self.lineage, self.revision = run, lineage, 0
         self.answers.clear()
         self.uncertain, self.log, self.chain = False, RequestLog(), ""
@@ -230,10 +233,10 @@ class SessionsPart(ExportCache):
         self._revisions.drop(name)
 
     def share(self, restored: Mapping[str, ResourceSession]) -> dict[str, Any]:
-        """Let the next snapshot reuse each restored session's lines until it changes.
+        """Let the next snapshot reuse each restored session's records, and return their versions.
 
-        The line names an earlier run. That is harmless, because a session accepts every later run
-        of its history.
+        A record is reused until its session changes. It names an earlier run, which is harmless,
+        because a session accepts every later run of its history.
         """
         versions: dict[str, Any] = {}
         for name, session in restored.items():
@@ -264,7 +267,10 @@ class SessionsPart(ExportCache):
         return (session.version, self.global_changes), session.log.record()
 
     def _line(self, rollout_id: str, requests: LoggedRequests, number: int) -> bytes:
-        """Export the session through the codec, and encode line `number` of its record."""
+        """Export a rollout's session through the codec, and encode it for sessions.jsonl.
+
+        A long request log is split over several lines, and `number` counts them from 0.
+        """
         session = self._sessions.entries[rollout_id]
         state = "null" if self._codec is None else _exported(self._codec, rollout_id)
         return _line(rollout_id, session, requests, number, state)
@@ -282,7 +288,11 @@ def _exported(codec: SessionCodec, rollout_id: str) -> str:
 def _line(
     rollout_id: str, session: ResourceSession, requests: LoggedRequests, number: int, state: str
 ) -> bytes:
-    """Encode a `_SavedSession`, or part `number` of one. `state` is JSON text, and goes last."""
+    """Encode a tool session as a line of sessions.jsonl.
+
+    A long request log is split over several lines, and `number` counts them from 0. `state` is the
+    codec's export as JSON text, and goes last.
+    """
     record = {
         "rollout_id": rollout_id,
         "attempt_index": session.run.attempt_index,
@@ -315,7 +325,10 @@ def _counts(sessions: Sized, restarts: Sized) -> dict[str, int]:
 
 
 def read_and_check(read: Read) -> tuple[dict[str, ResourceSession], wire.Report]:
-    """Read and validate a saved part, and return its sessions and a report. Raises ValueError."""
+    """Load a resource server's snapshot files, and return sessions by rollout and a report.
+
+    `read(name)` yields the records of one file. Raises ValueError if they are invalid.
+    """
     sessions = dict(_sessions(read("sessions")))
     revisions = {name: session.revision for name, session in sessions.items()}
     return sessions, wire.Report("", counts=_counts(sessions, ()), revisions=revisions)
@@ -406,9 +419,10 @@ class CodecAdapter:
 
 
 def chained(before: str, request_digest: str, reply: Reply) -> Reply:
-    """Return the reply to a mutation, with the session's next chain digest in a header.
+    """Return the reply with a header that hashes the session's changes, including this call.
 
-    Two histories can reach the same revision, and only the chain tells them apart.
+    `before` is the previous hash. Two histories can have the same number of changes, and only this
+    hash tells them apart.
     """
     headers = [pair for pair in reply.headers if pair[0] not in _VOLATILE_HEADERS]
     digest = hashlib.sha256(repr((before, request_digest, reply.status, headers)).encode())

@@ -57,7 +57,10 @@ def _nested_errors(error: BaseException | None, seen: set[int]) -> Iterator[Base
 
 
 def rollout_error(record: Record, error: str | None) -> str | None:
-    """Return `RunReply.error` for a loop, given its journal and the error that it raised."""
+    """Return the error message to report for a finished agent loop, or None if it succeeded.
+
+    `error` is what the loop raised. A server failure found in its journal `record` goes first.
+    """
     if ends.end_of(error) in ends.OUTAGES:
         return error
     outage = _reported_outage(record) or model_outage(record, error) or _tool_outage(record)

@@ -21,7 +21,7 @@ Saved = SavedRun | RetainedResult
 
 
 def plan_for(request: wire.RunRequest, saved: SavedRun | None) -> ResumePlan:
-    """Return how the requested run continues `saved`, or its parent's journal, or begins afresh.
+    """Decide whether a run replays its `saved` journal, its fork parent's, or none.
 
     Raises:
         Refused: The parent's journal in the request is invalid.

@@ -59,7 +59,7 @@ class ServerRun:
 
     @property
     def recovering(self) -> bool:
-        """Whether servers may lack its sessions and calls, or have later ones than its journal."""
+        """Whether other servers' state for this run may not match its journal, as after a crash."""
         return self.plan.sessions != "trust"
 
     @property
@@ -120,7 +120,7 @@ class ServerRun:
             self.work.cancel()
 
     def move(self, number: int, place: str) -> None:
-        """Record the place that a call in flight has reached."""
+        """Record what call `number` is waiting for, such as the model, a retry or a pause's end."""
         self.in_flight[number] = place
         self._mark_dirty()
 
@@ -130,7 +130,7 @@ class ServerRun:
         self._mark_dirty()
 
     def pause_clock_if_parked(self) -> None:
-        """Let a subclass react when one of the run's calls has stopped at the gate."""
+        """Stop the run's clock if a pause has blocked the run. The base class has no clock."""
 
     def start_over_reason(self) -> str | None:
         """Return the reason why the run cannot be saved, or None if it can."""

@@ -115,7 +115,7 @@ class AgentPart(ExportCache):
             self._lists["rows"].put(name, retained.reply.rows)
 
     def _cache_run(self, run: ServerRun | SavedRun) -> None:
-        """Cache an unfinished rollout's continuation and journal version, if they have changed."""
+        """Update what the next snapshot saves of an unfinished rollout, if its journal changed."""
         name, version = run.rollout_id, _version(run)
         if self._journals.version(name) != version:
             self._results.drop(name)
@@ -127,7 +127,10 @@ class AgentPart(ExportCache):
             self._lists["rows"].put(name, run.journal.rows())
 
     def share(self, file: str, restored: Mapping[str, RolloutState]) -> dict[str, Any]:
-        """Let the next snapshot reuse the restored journals' lines, and return their versions."""
+        """Let the next snapshot reuse the unchanged records of the restored journals.
+
+        Return each record's version, which is a marker for detecting changes, by its key.
+        """
         versions: dict[str, Any] = {}
         for name, run in restored.items() if file == "journals" else ():
             if isinstance(run, SavedRun) and run.lines is not None:
@@ -177,7 +180,10 @@ def _version(run: ServerRun | SavedRun) -> Any:
 
 
 def journal_line(run: ServerRun | SavedRun, journal: Record, number: int) -> bytes:
-    """Serialize a `_SavedJournal`, or its increment with this `number`, as one line."""
+    """Encode a run's journal as a line of journals.jsonl.
+
+    A long journal is split over several lines, and `number` counts them from 0.
+    """
     return trusted_json_line(
         increment_key(number, journal)
         | {
@@ -196,7 +202,10 @@ def _result_line(reply: wire.RunReply) -> bytes:
 
 
 def read_part(read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
-    """Read and validate a saved part, and return its rollouts and its report. Raises ValueError."""
+    """Load an agent server's snapshot files, and return its rollouts by id and a report.
+
+    `read(name)` yields the records of one file. Raises ValueError if they are invalid.
+    """
     lines, runs = list[wire.Continuation](), list[SavedRun]()
     for line, run in _read_continuations(read):
         lines.append(line)
@@ -235,7 +244,10 @@ def read_runs(read: Read) -> dict[str, SavedRun]:
 
 
 def _read_continuations(read: Read) -> Iterator[tuple[wire.Continuation, SavedRun]]:
-    """Yield each saved continuation with its run. Raises ValueError if they disagree."""
+    """Yield each unfinished rollout in a snapshot, as a summary of where it stopped and its run.
+
+    `read(name)` yields the records of one file. Raises ValueError if the two disagree.
+    """
     runs = read_runs(read)
     for number, record in enumerate(read("continuations"), start=1):
         line = strict.read(wire.Continuation, record, f"continuations.jsonl:{number}")
@@ -264,7 +276,10 @@ def _read_continuations(read: Read) -> Iterator[tuple[wire.Continuation, SavedRu
 
 
 def _decode_journals(read: Read) -> Iterator[tuple[str, int, _SavedJournal, Record]]:
-    """Decode the parts in their order, because each may quote the replies of those before it."""
+    """Yield the rollout id, number, record and contents of each piece in journals.jsonl.
+
+    A journal's pieces are decoded in order, because each may quote replies from earlier ones.
+    """
     latest: dict[str, tuple[Entry, ...]] = {}
     for number, saved, kept in _in_order(_journal_lines(read)):
         part = decode_journal(saved.journal, kept, latest.get(saved.rollout_id, ()))
@@ -273,7 +288,10 @@ def _decode_journals(read: Read) -> Iterator[tuple[str, int, _SavedJournal, Reco
 
 
 def _in_order(lines: Iterable[_Line]) -> Iterator[_Line]:
-    """Yield first parts at once, so that most lines are not held in memory, and then the rest."""
+    """Yield the pieces of saved journals so that each journal's come in ascending order.
+
+    First pieces are yielded at once, so that most lines are not held in memory.
+    """
     later = list[_Line]()
     for line in lines:
         if line[0]:
@@ -284,7 +302,10 @@ def _in_order(lines: Iterable[_Line]) -> Iterator[_Line]:
 
 
 def _journal_lines(read: Read) -> Iterator[_Line]:
-    """Parse journals.jsonl, and yield each line's part number, record and `kept` counts."""
+    """Parse journals.jsonl, in which a long journal is split over several lines.
+
+    For each, yield its number in its journal, its record, and how many calls and events precede it.
+    """
     for number, record in enumerate(read("journals"), start=1):
         where = f"journals.jsonl:{number}"
         if not isinstance(record, dict) or "journal" not in record:

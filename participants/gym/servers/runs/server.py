@@ -225,7 +225,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     def _start(
         self, request: wire.RunRequest, state: RolloutState | None, saved: SavedRun | None
     ) -> ServerRun:
-        """Cancel the rollout's `state` run, and start a new one, from `saved` if given."""
+        """Start the requested run, from `saved` if given. Cancel `state` if it is an older run."""
         older = state if isinstance(state, ServerRun) else None
         if older is not None:
             older.cancel(wire.STALE_ATTEMPT, f"It was replaced by run {request.run}.")
@@ -385,7 +385,10 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         return evolve(self._part.export(), is_idle=self._is_idle)
 
     def _is_idle(self, rollout_id: str) -> bool:
-        """Return whether the rollout may be saved without a pause, as any known one may."""
+        """Return whether the rollout's state can be copied without a pause.
+
+        By default that holds for every rollout that this server has.
+        """
         return rollout_id in self._rollouts.entries
 
     # Cancel all runs, and replace the live rollouts with the restored ones.
