@@ -15,20 +15,17 @@ from starlette.responses import JSONResponse
 from quiesce import Anchor, Config, Engine, FolderStore
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import ListLoader
-from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import DataPlanePart
-from quiesce.participants.gym.client.actor import GymCoordinator
-from quiesce.participants.gym.client.client import GymServer
-from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.testing.in_process import ByHost, InProcess
 from tests.gym_world import TOKEN, Counter, Upstream, play
+from tests.harness.job import agent_server, all_participants, coordinator
+from tests.harness.network import url_of
 
 Names = dict[str, wire.Kind]  # by name of server
 Server = AgentServer | PolicyServer | ResourceServer
@@ -74,7 +71,7 @@ async def rollout(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
     return {"reward": 1.0, "history": await play(task, http)}
 
 
-class Cluster:
+class JobAttempt:
     """One life of the trainer and of all Gym servers. Nothing but `root` outlives it.
 
     answers: of the model, then it stands still. lives_on: servers of an earlier life. changes:
@@ -97,9 +94,8 @@ class Cluster:
         for name in kinds.keys() - self.servers.keys():
             self.servers[name] = self._server(kinds[name], name)
         for name, server in self.servers.items():
-            self.network.apps[_host(name)] = InProcess(server.app)
-        listed = [GymServer(kind, name, f"http://{_host(name)}") for name, kind in kinds.items()]
-        self.actor = GymCoordinator(listed, TOKEN, run_token=TOKEN, transport=self.network)
+            self.network.apps[httpx.URL(url_of(name)).host] = InProcess(server.app)
+        self.actor = coordinator(kinds, self.network)
         barrier = AsyncBarrier()
         prompts = [{"turns": TURNS, "say": f"prompt {n}"} for n in range(GROUPS)]
         self.rl = RlController(
@@ -109,7 +105,7 @@ class Cluster:
         self.engine = Engine(
             Config(drain="none"),
             FolderStore(root),
-            [Gym([self.actor]), DataPlanePart(self.plane), Controller(self.rl)],
+            all_participants([self.actor], self.plane, self.rl),
             barrier=barrier,
             anchor=lambda: ANCHOR,
         )
@@ -117,19 +113,7 @@ class Cluster:
     def _server(self, kind: wire.Kind, name: str) -> Server:
         changes = self.changes.get(name.partition("/")[0], {})
         if kind == "agent":
-            others = {
-                server: f"http://{_host(server)}"
-                for server, its in self.kinds.items()
-                if its != kind
-            }
-            return AgentServer(
-                name,
-                rollout,
-                others,
-                self.root,
-                TOKEN,
-                **{"inner": self.network, "run_token": TOKEN} | changes,
-            )
+            return agent_server(name, rollout, self.kinds, self.root, self.network, **changes)
         if kind == "policy":
             inner = InProcess(self.model.app)
             return PolicyServer(name, "http://up", self.plane, self.root, TOKEN, inner=inner)
@@ -152,7 +136,3 @@ class Cluster:
     def applied(self) -> list[str]:
         """Every effect of a tool in this life, by rollout."""
         return sorted(effect for counter in self.tools.values() for effect in counter.applied)
-
-
-def _host(name: str) -> str:
-    return name.replace("/", "-")

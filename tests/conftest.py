@@ -16,7 +16,7 @@ from quiesce.demo.local_ray import private_home
 from quiesce.fsm.running.execution import Execution
 from quiesce.participants.gym.servers.hold.part import ExportCache, IsIdle
 from tests import own_mounts
-from tests.http_faults.processes import was_killed
+from tests.harness.processes import was_killed
 from tests.traces import problems
 
 pytest_plugins = (

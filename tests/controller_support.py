@@ -33,7 +33,7 @@ SERVERS = ("agent/0", "agent/1")
 
 
 @define
-class Run:
+class FakeRun:
     """What an agent server knows of one rollout."""
 
     server: str
@@ -47,7 +47,7 @@ class Run:
 class FakeGym:
     def __init__(self, plane: MemoryDataPlane, servers: Sequence[str] = SERVERS) -> None:
         self.plane, self.servers = plane, servers
-        self.runs: dict[str, Run] = {}
+        self.runs: dict[str, FakeRun] = {}
         self.acknowledged: list[ResultRef] = []
         self.retired: list[str] = []
         self.asked: list[RunRequest] = []
@@ -97,13 +97,13 @@ class FakeGym:
 
     # -- what happens inside ---------------------------------------------------------------------
 
-    def accept(self, server: str, request: RunRequest) -> Run:
+    def accept(self, server: str, request: RunRequest) -> FakeRun:
         run = self.runs.get(request.rollout_id)
         if request.expect == "fresh":
             if run is not None and run.attempt_index > request.attempt_index:
                 raise Refused(STALE_ATTEMPT, request.rollout_id)
             if run is None or run.attempt_index < request.attempt_index:
-                run = Run(server, request.attempt_index)
+                run = FakeRun(server, request.attempt_index)
         elif run is None or run.server != server:
             raise Refused(NO_CONTINUATION, request.rollout_id)
         elif request.expect == "continuation":
@@ -181,12 +181,12 @@ class FakeGym:
         }
 
 
-def last_call(run: Run) -> str | None:
+def last_call(run: FakeRun) -> str | None:
     return f"call-{run.calls - 1}" if run.calls else None
 
 
 @define
-class World:
+class ControllerHarness:
     """One trainer with its controller, data plane and Gym; `saved` is what a snapshot holds."""
 
     rl: RlController
@@ -198,7 +198,7 @@ class World:
     def save(self, anchor_step: int | None = None) -> Saved:
         cut = self.rl.state()
         runs = {
-            name: Run(r.server, r.attempt_index, r.calls, list(r.rows), r.result)
+            name: FakeRun(r.server, r.attempt_index, r.calls, list(r.rows), r.result)
             for name, r in self.gym.runs.items()
         }
         plane = MemoryDataPlane()
@@ -212,7 +212,7 @@ class World:
 @define
 class Saved:
     records: dict[str, list[Any]]
-    runs: dict[str, Run]
+    runs: dict[str, FakeRun]
     servers: Sequence[str]
     plane: MemoryDataPlane
     anchor_step: int
@@ -240,22 +240,24 @@ def world(
     opened: bool = True,
     servers: Sequence[str] = SERVERS,
     **options: Any,
-) -> World:
+) -> ControllerHarness:
     plane, barrier = plane or MemoryDataPlane(), AsyncBarrier()
     gym = FakeGym(plane, servers)
     loader = ListLoader([{"seed": n} for n in range(tasks)], epochs)
     rl = RlController(plane, barrier, gym, loader, group_size=group_size, **options)
     if opened:
         rl.open_dispatch(frozenset())
-    return World(rl, gym, plane, barrier)
+    return ControllerHarness(rl, gym, plane, barrier)
 
 
-async def restore(saved: Saved, incarnation: int = 2, **options: Any) -> World:
+async def restore(saved: Saved, incarnation: int = 2, **options: Any) -> ControllerHarness:
     """Fresh processes, and every step of a restore up to its resume."""
     return await restored_into(world(opened=False, **options), saved, incarnation)
 
 
-async def restored_into(new: World, saved: Saved, incarnation: int = 2) -> World:
+async def restored_into(
+    new: ControllerHarness, saved: Saved, incarnation: int = 2
+) -> ControllerHarness:
     """The same with a trainer that is made already."""
     new.plane._partitions = copy.deepcopy(saved.plane._partitions)
     new.gym.take(saved)
@@ -274,7 +276,7 @@ async def restored_into(new: World, saved: Saved, incarnation: int = 2) -> World
     return new
 
 
-async def send_all(job: World) -> list[RunRequest]:
+async def send_all(job: ControllerHarness) -> list[RunRequest]:
     """Send what is unsent, as the pump would."""
     requests = [await job.rl.send(name) for name in list(job.rl.ledger.unsent())]
     sent = [request for request in requests if request is not None]
@@ -283,7 +285,7 @@ async def send_all(job: World) -> list[RunRequest]:
     return sent
 
 
-async def play(job: World, request: RunRequest, turns: int = 2) -> bool:
+async def play(job: ControllerHarness, request: RunRequest, turns: int = 2) -> bool:
     """Some turns, the end, and the result taken in."""
     for _ in range(turns):
         await job.gym.turn(request.rollout_id)
@@ -291,7 +293,7 @@ async def play(job: World, request: RunRequest, turns: int = 2) -> bool:
     return await job.rl.finish(request, job.gym.reply(request))
 
 
-def _server(job: World, request: RunRequest) -> str:
+def _server(job: ControllerHarness, request: RunRequest) -> str:
     entry = job.rl.ledger.get(request.rollout_id)
     assert entry is not None
     return entry.server

@@ -142,7 +142,7 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
     return history
 
 
-class World(InProcessServers, Protocol):
+class GymHarness(InProcessServers, Protocol):
     """One policy, one agent, one resource server, each with a control client of that name."""
 
     def __init__(

@@ -163,7 +163,7 @@ class Model:
         await self.reached[str((prompt, turn))].wait()
 
 
-class World:
+class ProgramServerHarness:
     """One life of a job. rows: snapshots have its token-capture rows, and can be verified but not
     restored, for lack of a controller. options: of its program servers."""
 
@@ -262,16 +262,19 @@ class World:
 
 async def saved_at(root, sandbox, turn, **options):
     """A life that ends with a snapshot at this open call. Returns what the model was asked."""
-    async with World(root, sandbox, **options) as world:
+    async with ProgramServerHarness(root, sandbox, **options) as world:
         await world.stop_at(turn)
         await world.save()
     return world.model.asked
 
 
 async def starts_over(root, sandbox, why, **options):
-    async with World(root, sandbox, **options) as world:
+    async with ProgramServerHarness(root, sandbox, **options) as world:
         with pytest.raises(Refused, match=why) as refused:
             await world.run()
     assert (refused.value.code, world.server.counts["started_over"]) == ("replay_mismatch", 1)
     assert sandbox.running == {}
     return world
+
+
+World = ProgramServerHarness  # the name that tests/released imports

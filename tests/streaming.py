@@ -11,7 +11,7 @@ import httpx
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.testing.in_process import read_body
-from tests.gym_world import World
+from tests.gym_world import GymHarness
 
 PATH = "/v1/chat/completions"
 DONE = b"data: [DONE]\n\n"
@@ -82,7 +82,7 @@ class Listener:
 def play(root: Any, main: Any, loop: Any = None, **options: Any) -> None:
     async def all_of_it() -> None:
         model = Model()
-        world = World(root, *([loop] if loop else []), upstream=model, **options)
+        world = GymHarness(root, *([loop] if loop else []), upstream=model, **options)
         await main(world, model)
 
     asyncio.run(all_of_it())

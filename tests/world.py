@@ -259,7 +259,7 @@ class WiredStore:
 class Controller:
     """One engine with its own store on the world's disk, and its own cable."""
 
-    def __init__(self, world: World, config: EngineConfig) -> None:
+    def __init__(self, world: FaultyEngineHarness, config: EngineConfig) -> None:
         self.cable = Cable(world.witness, latency_s=world.latency_s)
         self.memory = MemoryStore(world.disk)
         self.store = WiredStore(self.memory, self.cable)
@@ -278,7 +278,7 @@ class Controller:
             task.cancel()
 
 
-class World:
+class FaultyEngineHarness:
     """Three stations, a disk that outlives everybody, and the controller in charge."""
 
     def __init__(self, config: EngineConfig = CONFIG, latency_s: float = 0.0) -> None:

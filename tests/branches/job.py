@@ -6,38 +6,21 @@ import asyncio
 import json
 from typing import Any
 
-from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.loader import ListLoader
-from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.rollouts import Runner
-from tests.http_faults import job as base
-from tests.http_faults.job import MODEL_S, ask
+from tests.harness.job import MODEL_S, ask
 from tests.recovery import job as recovery
 from tests.recovery.job import generate
 
 PARENT = "p0_g0"
 
 
-class Trainer(base.Trainer):
-    def _controller(self, job, barrier, gym):
-        rl = RlController(
-            self.plane, barrier, gym, ListLoader(job.tasks), group_size=job.group_size,
-            keep_rollouts=job.root / "rollouts" if job.keeps else None,
-        )  # fmt: skip
-        self.pump = RolloutPump(rl, concurrency=job.concurrency, max_open_groups=job.ahead)
-        return rl
-
-
-class Job(recovery.Sampling):
+class ForkableJob(recovery.Sampling):
     """Its model never says the same twice, and its tool answers with all that it was told."""
 
-    turns, concurrency, keeps = 6, 100, False
+    turns, concurrency = 6, 100
 
     def __init__(self, root, *names, forkable=True, **options):
         super().__init__(root, *names, forkable=forkable, **options)
-
-    def _trainer(self, process, root):
-        return Trainer(self, process, root)
 
     async def loop(self, task, http):
         tokens, answers = [], []

@@ -11,14 +11,14 @@ import time
 import pytest
 
 from quiesce.participants.data_plane.plane import CAPTURE
-from tests.branches.job import PARENT, Job
+from tests.branches.job import PARENT, ForkableJob
 from tests.branches.test_forks import REPLAYED, TASK, Drawing, job_with, members
 from tests.branches.test_going_back import Fixed
-from tests.http_faults.job import MODEL_S, ask
+from tests.harness.job import MODEL_S, ask
 from tests.recovery.job import Transcript, generate, simulated
 
 
-class Budget(Job):
+class Budget(ForkableJob):
     async def loop(self, task, http):
         turns = 0
         try:
@@ -48,7 +48,7 @@ async def test_a_recovered_fork_does_not_go_back_behind_its_fork_point(root, kin
     if kind == "replay":
         job = job_with(Drawing, root, **REPLAYED)
     else:  # each process of the tools answers otherwise
-        job = type("Marked", (Job,), {"marked": True})(root)
+        job = type("Marked", (ForkableJob,), {"marked": True})(root)
     await job.until_turn(4)
     await job.save()
     group = await job.fork(PARENT, 2, actions=["1001", "1002"])
@@ -61,7 +61,7 @@ async def test_a_recovered_fork_does_not_go_back_behind_its_fork_point(root, kin
 
 @simulated
 async def test_a_runner_that_is_cancelled_leaves_nothing(root):
-    job = Job(root)
+    job = ForkableJob(root)
     await job.until_turn(0)
     await job.ended()
     parent = await job.trainer.does(job.runner().run(TASK))
@@ -76,7 +76,7 @@ async def test_a_runner_that_is_cancelled_leaves_nothing(root):
 @pytest.mark.parametrize("after_s", [0.3, 2.5])
 @simulated
 async def test_a_fork_dropped_while_it_aligns_leaves_nothing(root, after_s):
-    job = Job(root)
+    job = ForkableJob(root)
     await job.until_turn(4)
     group = await job.fork(PARENT, 3)
     await asyncio.sleep(after_s)
@@ -98,7 +98,7 @@ async def test_a_fork_of_a_parent_whose_tool_call_timed_out(root):
                 await asyncio.sleep(15)
             return await super().add(request)
 
-    class Impatient(Job):
+    class Impatient(ForkableJob):
         environment = Slow
 
         async def loop(self, task, http):
@@ -121,7 +121,7 @@ async def test_a_fork_of_a_parent_whose_tool_call_timed_out(root):
 async def test_a_fork_whose_reply_was_given_up_by_a_timeout(root):
     """The loop's own timeout, with a retry: the fork point is the call that was answered."""
 
-    class Retries(Job):
+    class Retries(ForkableJob):
         async def loop(self, task, http):
             tokens = []
             for turn in range(3):

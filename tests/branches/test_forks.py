@@ -15,8 +15,8 @@ from quiesce import Refused, rollouts
 from quiesce._query import inspection
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol import wire
-from tests.branches.job import PARENT, Job, consistent
-from tests.http_faults.job import MODEL_S
+from tests.branches.job import PARENT, ForkableJob, consistent
+from tests.harness.job import MODEL_S
 from tests.recovery.job import REPLICAS, SINGLE, Sampling, Transcript, generate, simulated
 
 TASK = {"say": "anything"}
@@ -41,7 +41,7 @@ class Drawing(Transcript):
 
 
 def job_with(tools, root, *arguments, **options):
-    return type("Special", (Job,), {"environment": tools})(root, *arguments, **options)
+    return type("Special", (ForkableJob,), {"environment": tools})(root, *arguments, **options)
 
 
 def members(rows, group):
@@ -54,17 +54,17 @@ def assert_forked(rows, group, turn, n=2):
     for fork in forks:
         assert fork["tokens"][:turn] == parent[:turn]
         assert fork["token_ids"] == fork["tokens"]
-        assert (fork["parent"], fork["turns"]) == (PARENT, Job.turns)
-        assert fork["shared"] == [1] * turn + [0] * (Job.turns - turn)
+        assert (fork["parent"], fork["turns"]) == (PARENT, ForkableJob.turns)
+        assert fork["shared"] == [1] * turn + [0] * (ForkableJob.turns - turn)
     own = [token for row in (rows[PARENT], *forks) for token in row["tokens"][turn:]]
-    assert len(own) == len(set(own)) == (n + 1) * (Job.turns - turn)
+    assert len(own) == len(set(own)) == (n + 1) * (ForkableJob.turns - turn)
 
 
 @pytest.mark.parametrize("names", [SINGLE, REPLICAS], ids=["single", "replicas"])
 @pytest.mark.parametrize("turn", [0, 1, 3, None])
 @simulated
 async def test_forks_of_a_live_rollout_are_trained_on_like_any_group(root, names, turn):
-    job = Job(root, names)
+    job = ForkableJob(root, names)
     await job.until_turn(3)
     group = await job.fork(PARENT, turn, n=3)
     assert_forked(await job.trained(), group, 3 if turn is None else turn, n=3)
@@ -77,7 +77,7 @@ async def test_forks_of_a_live_rollout_are_trained_on_like_any_group(root, names
 @simulated
 @pytest.mark.smoke
 async def test_a_fork_can_be_given_its_next_action_and_has_no_tokens_for_it(root):
-    job = Job(root)
+    job = ForkableJob(root)
     await job.until_turn(3)
     group = await job.fork(PARENT, 2, actions=["1001", None])
     rows = await job.trained()
@@ -129,7 +129,7 @@ async def test_a_session_without_a_codec_is_made_again_with_what_it_drew(root, t
 )
 @simulated
 async def test_what_cannot_be_forked_says_so_and_changes_nothing(root, tools, why):
-    job = Job(root, **tools)
+    job = ForkableJob(root, **tools)
     await job.until_turn(2)
     with pytest.raises(Refused, match=f"not_forkable.*tools cannot fork a session.*{why}"):
         await job.fork(PARENT)
@@ -138,7 +138,7 @@ async def test_what_cannot_be_forked_says_so_and_changes_nothing(root, tools, wh
 
 @simulated
 async def test_a_server_refuses_a_fork_that_nobody_has_announced(root):
-    job = Job(root, forkable=False)
+    job = ForkableJob(root, forkable=False)
     await job.until_turn(2)
 
     async def silent(*_):
@@ -163,7 +163,7 @@ async def test_a_server_refuses_a_fork_that_nobody_has_announced(root):
 )
 @simulated
 async def test_bad_arguments(root, arguments, error, why):
-    job = Job(root)
+    job = ForkableJob(root)
     await job.until_turn(2)
     with pytest.raises(error, match=why):
         await job.fork(**{"parent": PARENT} | arguments)
@@ -176,7 +176,7 @@ async def test_bad_arguments(root, arguments, error, why):
 )
 @simulated
 async def test_an_agent_that_cannot_fork_says_so(root, agent, why):
-    job = Job(root, agent=agent)
+    job = ForkableJob(root, agent=agent)
     await job.until_turn(2)
     with pytest.raises(Refused, match=f"not_forkable.*{why}"):
         await job.trainer.does(job.runner().fork(PARENT))
@@ -188,7 +188,7 @@ async def test_an_agent_that_cannot_fork_says_so(root, agent, why):
 @simulated
 async def test_forks_survive_a_crash_at_any_point(root, concurrency, after_s):
     """Also while they wait for their turn, or make their sessions again."""
-    job = Job(root)
+    job = ForkableJob(root)
     job.concurrency = concurrency
     await job.until_turn(3)
     group = await job.fork(PARENT, 2)
@@ -205,7 +205,7 @@ async def test_forks_survive_a_crash_at_any_point(root, concurrency, after_s):
 @pytest.mark.parametrize("after_s", [0.5, MODEL_S])
 @simulated
 async def test_forks_survive_a_lost_server(root, lost, after_s):
-    job = Job(root)
+    job = ForkableJob(root)
     await job.until_turn(3)
     await job.save()
     group = await job.fork(PARENT, 2)
@@ -231,7 +231,7 @@ async def test_a_saved_rollout_is_forked_with_its_saved_session(root):
 
 @simulated
 async def test_a_kept_rollout_is_forked_when_nothing_else_is_left_of_it(root):
-    job = Job(root)
+    job = ForkableJob(root)
     job.keeps = True
     await job.until_turn(0)
     await job.ended()
@@ -244,7 +244,7 @@ async def test_a_kept_rollout_is_forked_when_nothing_else_is_left_of_it(root):
 
 @simulated
 async def test_a_runner_forks_forks_and_leaves_nothing_behind(root):
-    job = Job(root, REPLICAS)
+    job = ForkableJob(root, REPLICAS)
     await job.until_turn(0)
     runner, does = job.runner(), job.trainer.does
     first = await does(runner.run(TASK))
@@ -257,7 +257,7 @@ async def test_a_runner_forks_forks_and_leaves_nothing_behind(root):
     assert (two[:2], three[:3], four[:3]) == ([one[0], 1001], two[:3], two[:3])
     assert len({one[3], two[3], three[3], four[3]}) == 4
     assert not set(five) & set(three)
-    assert (third.parent, third.turns, third.task) == (second.rollout_id, Job.turns, TASK)
+    assert (third.parent, third.turns, third.task) == (second.rollout_id, ForkableJob.turns, TASK)
     assert [row["token_ids"][0] for row in third.rows.values()] == [three[0], *three[2:]]
     await asyncio.sleep(1)
     assert await job.trainer.plane.keys(CAPTURE) == {}
@@ -266,7 +266,7 @@ async def test_a_runner_forks_forks_and_leaves_nothing_behind(root):
 
 @simulated
 async def test_forks_draw_the_parents_random_numbers_up_to_their_turn_and_their_own_after(root):
-    class Random(Job):
+    class Random(ForkableJob):
         async def loop(self, task, http):
             drawn = []
             for _ in range(self.turns):
@@ -291,7 +291,7 @@ async def test_forks_draw_the_parents_random_numbers_up_to_their_turn_and_their_
 @pytest.mark.parametrize("turn", range(7))
 @simulated
 async def test_a_loop_with_calls_in_parallel_is_forked_at_each_turn(root, turn):
-    class Parallel(Job):
+    class Parallel(ForkableJob):
         turns, width = 2, 3
         loop = Sampling.loop
 
@@ -308,7 +308,7 @@ async def test_a_loop_with_calls_in_parallel_is_forked_at_each_turn(root, turn):
 
 @simulated
 async def test_a_session_of_another_history_is_not_taken_for_the_parents(root):
-    job = Job(root)
+    job = ForkableJob(root)
     await job.until_turn(2)
     rl, does = job.trainer.rl, job.trainer.does
     parent, sibling = await does(rl.history(PARENT)), await does(rl.history("p0_g1"))

@@ -14,10 +14,10 @@ from quiesce import Refused
 from quiesce._query import inspection
 from quiesce.controller import StepRollouts
 from quiesce.participants.gym.protocol import wire
-from tests.branches.job import PARENT, Job
+from tests.branches.job import PARENT, ForkableJob
 from tests.branches.test_forks import REPLAYED, TASK, Drawing, job_with, members
 from tests.branches.test_going_back import Fixed
-from tests.http_faults.job import MODEL_S, ask
+from tests.harness.job import MODEL_S, ask
 from tests.recovery.job import Transcript, generate, simulated
 
 
@@ -34,7 +34,7 @@ class ById(Transcript):
         return JSONResponse({"count": self.counts[said["id"]]})
 
 
-class ThinksFirst(Job):
+class ThinksFirst(ForkableJob):
     environment = ById
 
     async def loop(self, task, http):
@@ -60,7 +60,7 @@ async def test_a_fork_before_the_first_mutation_leaves_an_unforkable_parents_ses
 
 @simulated
 async def test_a_fork_whose_shared_turns_only_read_is_saved(root):
-    class Reads(Job):
+    class Reads(ForkableJob):
         async def loop(self, task, http):
             await ask(http, "http://tools/look", {})
             for turn in range(6):
@@ -74,7 +74,7 @@ async def test_a_fork_whose_shared_turns_only_read_is_saved(root):
     assert restarts(root, await job.save()) == {}
 
 
-class Uneven(Job):
+class Uneven(ForkableJob):
     """Two model calls at once; the first one takes longer."""
 
     async def _model(self, scope, receive, send):
@@ -118,7 +118,7 @@ async def test_a_fork_with_an_own_turn_before_a_shared_one_survives(root):
 
 @simulated
 async def test_a_snapshot_taken_while_a_runner_forks_can_be_restored(root):
-    job = Job(root)
+    job = ForkableJob(root)
     await job.until_turn(3)
     job.trainer.process.start(job.runner().fork(PARENT, 2))
     await asyncio.sleep(MODEL_S)
@@ -130,7 +130,7 @@ async def test_a_snapshot_taken_while_a_runner_forks_can_be_restored(root):
 
 @simulated
 async def test_a_fork_that_starts_over_does_not_meet_its_old_session_in_the_app(root):
-    class Once(Job):
+    class Once(ForkableJob):
         environment, lives = Drawing, 0
 
         async def loop(self, task, http):
@@ -146,7 +146,7 @@ async def test_a_fork_that_starts_over_does_not_meet_its_old_session_in_the_app(
     assert job.start_overs() == ["loop_failed"]
 
 
-class Flaky(Job):
+class Flaky(ForkableJob):
     broken = False
 
     async def _model(self, scope, receive, send):
@@ -176,7 +176,7 @@ async def test_a_rollout_whose_last_model_call_failed_is_forked_at_its_last_turn
 @pytest.mark.parametrize("between", ["sleep", "thread"])
 @simulated
 async def test_forks_draw_their_own_seed_for_their_first_call(root, between):
-    class Seeds(Job):
+    class Seeds(ForkableJob):
         async def loop(self, task, http):
             seeds = []
             for _ in range(3):
@@ -232,7 +232,7 @@ async def test_a_parent_in_a_long_tool_call_can_be_forked(root):
 
 @simulated
 async def test_a_dropped_fork_puts_no_prompt_back(root):
-    job = Job(root)
+    job = ForkableJob(root)
     await job.until_turn(2)
     group = await job.fork(PARENT)
     rl = job.trainer.rl
@@ -243,7 +243,7 @@ async def test_a_dropped_fork_puts_no_prompt_back(root):
 
 @simulated
 async def test_a_fork_that_starts_over_keeps_its_shared_rows(root):
-    class Once(Job):
+    class Once(ForkableJob):
         failed = False
 
         async def loop(self, task, http):
@@ -268,7 +268,7 @@ async def test_a_fork_that_starts_over_keeps_its_shared_rows(root):
 @pytest.mark.parametrize("after_s", [0, 5])
 @simulated
 async def test_a_save_does_not_wait_for_a_long_fork_and_loses_nothing(root, after_s):
-    job = Job(root)
+    job = ForkableJob(root)
     job.turns = 24
     await job.until_turn(22)
     group = await job.fork(PARENT, 21, n=1)

@@ -10,18 +10,18 @@ import pytest
 from quiesce._query import inspection
 from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
-from tests.branches.job import Job
+from tests.branches.job import ForkableJob
 from tests.branches.test_forks import REPLAYED, Drawing, Stamping
-from tests.http_faults.job import MODEL_S
+from tests.harness.job import MODEL_S
 from tests.recovery.job import REPLICAS, SINGLE, simulated
 
 SAVED_TURNS = 4
 
 
-class Fixed(Job):
+class Fixed(ForkableJob):
     """changed_from: the turn from which today's loop asks something else."""
 
-    changed_from = Job.turns
+    changed_from = ForkableJob.turns
 
     def prompt(self, turn, answers):
         return "changed" * (turn >= self.changed_from), super().prompt(turn, answers)

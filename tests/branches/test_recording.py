@@ -15,7 +15,7 @@ from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.deltas import Patcher
 from quiesce.participants.rollouts.model_apis import APIS, sse
 from quiesce.participants.rollouts.model_apis.scripted import response_to
-from tests.branches.job import PARENT, Job
+from tests.branches.job import PARENT, ForkableJob
 from tests.recovery.job import simulated
 
 BLOCKS = [f"{number} " * 30 for number in range(8)]
@@ -67,7 +67,7 @@ def test_a_recorded_body_has_no_credentials(body, kept):
     assert recorded_body(body) == kept
 
 
-class Talking(Job):
+class Talking(ForkableJob):
     keeps = True
 
     def prompt(self, turn, answers):

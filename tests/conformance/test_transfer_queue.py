@@ -17,11 +17,11 @@ from quiesce.participants.transfer_queue.participant import (  # noqa: E402
     TransferQueueRows,
 )
 from tests.conformance.test_data_plane import DataPlaneConformance  # noqa: E402
-from tests.integration.test_transfer_queue import Cluster  # noqa: E402
+from tests.integration.test_transfer_queue import TransferQueueCluster  # noqa: E402
 
 
 @pytest.fixture(scope="module")
-def running() -> Iterator[Cluster]:
+def running() -> Iterator[TransferQueueCluster]:
     ray.init(
         num_cpus=12,
         include_dashboard=False,
@@ -29,7 +29,7 @@ def running() -> Iterator[Cluster]:
         logging_level=logging.ERROR,
         object_store_memory=200 * 2**20,
     )
-    cluster = Cluster()
+    cluster = TransferQueueCluster()
     yield cluster
     cluster.close()
     ray.shutdown()
@@ -43,10 +43,10 @@ class TestTransferQueue(DataPlaneConformance):
     units = 2  # after the old ones have ended
     ends = False
     limit_s = 400.0  # A new queue takes a minute to start on a busy machine.
-    cluster: Cluster
+    cluster: TransferQueueCluster
 
     @pytest.fixture(autouse=True)
-    def _running(self, running: Cluster) -> None:
+    def _running(self, running: TransferQueueCluster) -> None:
         self.cluster = running
 
     async def make(self) -> TransferQueue | TransferQueueRows:

@@ -38,7 +38,7 @@ class Step:
     after: Facts
 
 
-class Life:
+class StoreWorkload:
     """Of one root. now: the end of the disk's log."""
 
     def __init__(self, root: Path, now: Callable[[], int]) -> None:
@@ -118,15 +118,15 @@ class Life:
         return draft
 
 
-STEPS: Mapping[str, Callable[[Life], Awaitable[None]]] = {
-    "open": Life.open,
-    "restore": Life.restore,
-    "save": Life.save,
-    "prune": Life.prune,
-    "discard": Life.discard,
-    "die": Life.die,
-    "go_back": Life.go_back,
-    "hand_over": Life.hand_over,
+STEPS: Mapping[str, Callable[[StoreWorkload], Awaitable[None]]] = {
+    "open": StoreWorkload.open,
+    "restore": StoreWorkload.restore,
+    "save": StoreWorkload.save,
+    "prune": StoreWorkload.prune,
+    "discard": StoreWorkload.discard,
+    "die": StoreWorkload.die,
+    "go_back": StoreWorkload.go_back,
+    "hand_over": StoreWorkload.hand_over,
 }
 
 

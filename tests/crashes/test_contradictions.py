@@ -19,7 +19,7 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.forging import places, put, rewrite
 from tests.crashes.whole import ThreeSpeeds, Whole, with_whole
-from tests.http_faults.job import Trainer
+from tests.harness.job import InProcessTrainer
 from tests.http_faults.scenarios import finish
 
 # What another program, or somebody's script, could have put there.
@@ -128,7 +128,7 @@ def _verdict(whole: Whole) -> str | None:
     return refused
 
 
-async def _outcome(trainer: Trainer) -> str | None:
+async def _outcome(trainer: InProcessTrainer) -> str | None:
     """Why the restore was refused. Nothing else is an answer."""
     try:
         restored = await trainer.does(trainer.engine.restore(if_none="start"))

@@ -17,7 +17,7 @@ from quiesce._query import inspection
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.whole import ThreeSpeeds, Whole, calls_of, told, with_whole
-from tests.http_faults.job import Trainer
+from tests.harness.job import InProcessTrainer
 from tests.http_faults.scenarios import finish
 
 REGION_BYTES = 64
@@ -147,7 +147,7 @@ def test_a_damaged_root_never_gives_another_state(
     with_whole(tmp_path / "root", walk)
 
 
-async def _refused(whole: Whole, trainer: Trainer, file: str, *, others: bool) -> None:
+async def _refused(whole: Whole, trainer: InProcessTrainer, file: str, *, others: bool) -> None:
     with pytest.raises(SnapshotRejected) as restoring:
         await trainer.does(trainer.engine.restore(if_none="start"))
     with pytest.raises(SnapshotRejected) as verifying:

@@ -13,10 +13,10 @@ import pytest
 from quiesce.fsm.ports.outcome import Aborted, Saved, Skipped
 from tests.crashes import turns
 from tests.crashes.test_nth_operation import Sample
-from tests.crashes.trainer import Trainer
+from tests.crashes.trainer import DiskFaultTrainer
 from tests.faults.disk import FOR_EVER, Fault, FaultyDisk
 from tests.folders import folders
-from tests.http_faults.processes import run
+from tests.harness.processes import run
 from tests.sampling import numbers
 
 HANGS_S = 3000.0
@@ -32,7 +32,7 @@ def test_a_save(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sample: Sample, tried: Callable[[], None]
 ) -> None:
     async def main() -> None:
-        trainer, now_s = Trainer(tmp_path / "root"), asyncio.get_running_loop().time
+        trainer, now_s = DiskFaultTrainer(tmp_path / "root"), asyncio.get_running_loop().time
         await trainer.begin()
         for number in numbers(sample, stride=50):
             until_s, known = now_s() + HANGS_S, folders(trainer.root, "snapshot")

@@ -20,10 +20,10 @@ pytest.importorskip("gymnasium", reason="the job uses parts of the demo (extra d
 from quiesce import storage
 from quiesce.storage.folder.maintenance import read_catalog
 from tests.kills import matrix
-from tests.kills.job import Job
+from tests.kills.job import SubprocessJob
 from tests.kills.processes import SERVERS
 
-Jobs = Callable[..., Job]
+Jobs = Callable[..., SubprocessJob]
 Sample = Callable[[Sequence[Any], int], list[Any]]
 Tried = Callable[[], None]
 # For all of it on a busy machine: no test waits for time to pass but for leases.
@@ -43,10 +43,10 @@ SHORT = {
 @pytest.fixture
 def jobs(tmp_path: Path) -> Iterator[Jobs]:
     """Starts a job, with this configuration of its engine. There is a snapshot already."""
-    started: list[Job] = []
+    started: list[SubprocessJob] = []
 
-    def start(**engine: Any) -> Job:
-        job = Job(tmp_path, **engine)
+    def start(**engine: Any) -> SubprocessJob:
+        job = SubprocessJob(tmp_path, **engine)
         started.append(job)
         job.start("model", *SERVERS, "trainer")
         job.saves()

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from quiesce.fsm.ports.outcome import Aborted, Saved, SaveOutcome, Skipped
-from tests.crashes.trainer import Trainer
+from tests.crashes.trainer import DiskFaultTrainer
 from tests.faults.test_real_disk import administer
 from tests.folders import folders
-from tests.http_faults.processes import run
+from tests.harness.processes import run
 
 Sample = Callable[[Sequence[int], int], list[int]]
 Room = Callable[[Path, int], AbstractContextManager[None]]
@@ -106,7 +106,7 @@ def test_a_save(folder: Path, kind: str, sample: Sample, tried: Callable[[], Non
     _, room, stride = KINDS[kind]
 
     async def main() -> None:
-        trainer = Trainer(folder / "root")
+        trainer = DiskFaultTrainer(folder / "root")
         await trainer.begin()
         outcome = None
         begins = sample(range(stride), 1)

@@ -26,11 +26,11 @@ from quiesce.fsm.ports.outcome import (
 from quiesce.storage.folder.maintenance import Pruned, PruneRule, prune
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.store import FolderStore
-from tests.cluster import ROLLOUTS, TURNS, Cluster
-from tests.crashes.trainer import SERVERS, Trainer, content_of
+from tests.cluster import ROLLOUTS, TURNS, JobAttempt
+from tests.crashes.trainer import SERVERS, DiskFaultTrainer, content_of
 from tests.faults.disk import FOR_EVER, Fault, FaultyDisk, descriptors
 from tests.folders import folders, newest_id, root_with
-from tests.http_faults.processes import run
+from tests.harness.processes import run
 from tests.sampling import numbers
 
 HEALS_AFTER_S = 200.0  # longer than every deadline
@@ -64,7 +64,7 @@ pytestmark = [pytest.mark.timeout(3600), pytest.mark.usefixtures("quickly")]  # 
 @pytest.mark.parametrize("kind", FAULTS)
 def test_a_save(tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], None]) -> None:
     async def main() -> None:
-        trainer = Trainer(tmp_path / "root")
+        trainer = DiskFaultTrainer(tmp_path / "root")
         await trainer.begin()
         for number in numbers(sample, STRIDE):
             disk = FaultyDisk(number, FAULTS[kind])
@@ -78,7 +78,7 @@ def test_a_save(tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], N
     run(main(), seed=1)
 
 
-async def disturbed_save(trainer: Trainer, disk: FaultyDisk) -> SaveOutcome:
+async def disturbed_save(trainer: DiskFaultTrainer, disk: FaultyDisk) -> SaveOutcome:
     """And all that must hold after it."""
     known = folders(trainer.root, "snapshot")
     outcome = await on(disk, trainer.cluster.engine.save())
@@ -130,14 +130,14 @@ def test_a_restore(tmp_path: Path, kind: str, sample: Sample, tried: Callable[[]
 
     async def main() -> None:
         saved, root = tmp_path / "saved", tmp_path / "root"
-        trainer = Trainer(saved)
+        trainer = DiskFaultTrainer(saved)
         await trainer.begin()
         newest, applied = folders(saved, "snapshot")[-1], trainer.cluster.applied()
         shutil.copytree(saved / newest, saved / "tmp_000001-000009_0123abcd")
         shutil.copytree(saved / newest, saved / "trash_snapshot_000001-000001_0123abcd")
         for number in numbers(sample, STRIDE):
             shutil.copytree(saved, root)
-            disk, life = FaultyDisk(number, FAULTS[kind]), Cluster(root, SERVERS)
+            disk, life = FaultyDisk(number, FAULTS[kind]), JobAttempt(root, SERVERS)
             try:
                 restored = await on(disk, life.engine.restore(if_none="start"))
             except (OSError, RestoreFailed, SnapshotRejected) as error:

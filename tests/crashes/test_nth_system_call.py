@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from quiesce.fsm.ports.outcome import Restored, RestoreFailed, Saved
-from tests.cluster import Cluster
+from tests.cluster import JobAttempt
 from tests.crashes.traced import WORKS, Call, Ended, calls_on, traced
-from tests.crashes.trainer import SERVERS, Trainer, content_of
+from tests.crashes.trainer import SERVERS, DiskFaultTrainer, content_of
 from tests.folders import folders
-from tests.http_faults.processes import run
+from tests.harness.processes import run
 
 ERRORS = ("EIO", "ENOSPC", "EDQUOT", "EMFILE", "EROFS", "ESTALE")
 SAMPLE = 4  # of each kind and work
@@ -26,12 +26,12 @@ pytestmark = [pytest.mark.timeout(3600), pytest.mark.xdist_group("system calls")
 
 
 @pytest.fixture(scope="module")
-def saved(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Trainer]:
+def saved(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DiskFaultTrainer]:
     """Two snapshots, and the trainer that took them: it has ended."""
     if not can_trace():
         pytest.skip("needs strace, and leave to trace other processes (ptrace)")
     logging.disable()
-    trainer = Trainer(tmp_path_factory.mktemp("saved") / "root")
+    trainer = DiskFaultTrainer(tmp_path_factory.mktemp("saved") / "root")
 
     async def main() -> None:
         await trainer.begin()
@@ -52,7 +52,7 @@ class Root:
     """Copies of the root, one after the other at the same place. reference: what a snapshot holds
     that was taken in it."""
 
-    def __init__(self, saved: Trainer, folder: Path) -> None:
+    def __init__(self, saved: DiskFaultTrainer, folder: Path) -> None:
         self.saved, self.path, self._log = saved, folder / "root", folder / "strace"
         self.known = folders(saved.root, "snapshot")
 
@@ -76,7 +76,7 @@ class Root:
             assert content_of(self.path, snapshot) == (self.saved if known else self).reference
 
         async def main() -> None:
-            cluster = Cluster(self.path, SERVERS, answers=0)
+            cluster = JobAttempt(self.path, SERVERS, answers=0)
             assert (await cluster.engine.restore()).snapshot == there[-1]
             assert folders(self.path, "tmp") == folders(self.path, "trash") == []
             await cluster.play()
@@ -87,7 +87,7 @@ class Root:
 
 
 @pytest.fixture
-def root(saved: Trainer, tmp_path: Path) -> Root:
+def root(saved: DiskFaultTrainer, tmp_path: Path) -> Root:
     return Root(saved, tmp_path)
 
 

@@ -18,9 +18,9 @@ from quiesce.storage.folder.draft import Publisher
 from quiesce.storage.folder.root import Root
 from quiesce.storage.parts import part
 from tests.crashes.test_nth_operation import disturbed_save
-from tests.crashes.trainer import Trainer
+from tests.crashes.trainer import DiskFaultTrainer
 from tests.faults.disk import FOR_EVER, Fault, FaultyDisk
-from tests.http_faults.processes import run
+from tests.harness.processes import run
 
 pytestmark = pytest.mark.usefixtures("quickly")
 
@@ -98,7 +98,7 @@ def test_it_is_found(tmp_path: Path, what: str, tried: Callable[[], None]) -> No
     planted = PLANTED[what]
 
     async def main() -> None:
-        trainer = Trainer(tmp_path / "root")
+        trainer = DiskFaultTrainer(tmp_path / "root")
         await trainer.begin()
         whole = FaultyDisk(0, Fault())
         await disturbed_save(trainer, whole)

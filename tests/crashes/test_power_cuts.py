@@ -22,7 +22,7 @@ from quiesce.storage.folder.root import Root
 from quiesce.storage.parts.part import HashingWriter
 from tests import sampling
 from tests.crashes.disk import FILE_SYSTEMS, Disk, State, skip_without
-from tests.crashes.life import Life, Step, check
+from tests.crashes.life import Step, StoreWorkload, check
 
 pytestmark = pytest.mark.timeout(3600)  # of all cases
 
@@ -84,7 +84,7 @@ def test_whole_or_absent_and_durable_is_there(
 ) -> None:
     chance = random.Random(sampling.name())
     with disk:
-        lived = Life(disk.live / "root", disk.now)
+        lived = StoreWorkload(disk.live / "root", disk.now)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(durable, "crash_point", neighbour(disk, chance))
             asyncio.run(lived.live(LIVES[life]))
@@ -156,7 +156,7 @@ def test_the_search_finds_what_an_fsync_is_for(
     disk: Disk, left_out: Omission, tried: Callable[[], None]
 ) -> None:
     with disk:
-        lived = Life(disk.live / "root", disk.now)
+        lived = StoreWorkload(disk.live / "root", disk.now)
         with pytest.MonkeyPatch.context() as patch:
             left_out(patch)
             asyncio.run(lived.live("open restore save"))

@@ -8,7 +8,7 @@ import random
 from quiesce import FolderStore
 from tests import sampling
 from tests.crashes.test_power_cuts import disk, on_each, pytestmark  # noqa: F401
-from tests.program_world import DictSandbox, World
+from tests.program_world import DictSandbox, ProgramServerHarness
 
 SAVED_AT = (2, 3, 5)
 
@@ -30,14 +30,16 @@ async def program(box):
 async def live(disk):  # noqa: F811
     """Returns where the disk's log ended when each save had returned."""
     root = disk.live / "root"
-    async with World(root, DictSandbox(program), store=FolderStore(root, keep_latest=1)) as world:
+    async with ProgramServerHarness(
+        root, DictSandbox(program), store=FolderStore(root, keep_latest=1)
+    ) as world:
         return [disk.now() async for _ in world.save_at_each(SAVED_AT)]
 
 
 async def restored_turns(root, scratch):
     """0 without a snapshot."""
     sandbox = DictSandbox(program)
-    async with World(root, sandbox, turns=0, scratch=scratch) as world:
+    async with ProgramServerHarness(root, sandbox, turns=0, scratch=scratch) as world:
         if not world.server._rollouts.entries:
             return 0
         reply = await world.run()

@@ -32,10 +32,10 @@ from quiesce.fsm.ports.outcome import (
     SnapshotRejected,
 )
 from quiesce.storage.disk import durable, tree
-from tests.cluster import Cluster
+from tests.cluster import JobAttempt
 from tests.crashes.trainer import SERVERS
 from tests.faults.disk import NoThreads
-from tests.http_faults.processes import run
+from tests.harness.processes import run
 
 CALLS = (
     "openat,mkdir,mkdirat,read,pread64,write,pwrite64,ftruncate,fsync,close,dup,getdents64,"
@@ -131,7 +131,7 @@ def _begin(work: str, root: Path) -> None:
 
 async def _save(root: Path) -> int:
     """And a second time, undisturbed."""
-    cluster = Cluster(root, SERVERS, answers=0)
+    cluster = JobAttempt(root, SERVERS, answers=0)
     await cluster.engine.restore()
     await cluster.play()
     os.kill(os.getpid(), signal.SIGSTOP)
@@ -142,7 +142,7 @@ async def _save(root: Path) -> int:
 
 
 async def _restore(root: Path) -> int:
-    cluster = Cluster(root, SERVERS, answers=0)
+    cluster = JobAttempt(root, SERVERS, answers=0)
     os.kill(os.getpid(), signal.SIGSTOP)
     try:
         await cluster.engine.restore()

@@ -16,7 +16,7 @@ from quiesce.storage.folder.draft import POLL_EVERY_S
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.parts.part import SavedFolder
-from tests.cluster import GROUP_SIZE, GROUPS, Cluster, replicas
+from tests.cluster import GROUP_SIZE, GROUPS, JobAttempt, replicas
 from tests.faults.disk import FOR_EVER, descriptors
 from tests.folders import folders
 
@@ -25,12 +25,12 @@ ANSWERS = GROUPS * GROUP_SIZE + 2  # of the model, before it stands still: someb
 BEGINNING = re.compile(r'"beginning": {[^}]*}')  # of a session: another one in each life
 
 
-class Trainer:
+class DiskFaultTrainer:
     """Its rollouts wait for the model, so that every snapshot has the same content."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.cluster = Cluster(root, SERVERS, answers=ANSWERS)
+        self.cluster = JobAttempt(root, SERVERS, answers=ANSWERS)
         self.reference: dict[str, list[str]] = {}
         self._opened = FOR_EVER
 

@@ -14,7 +14,7 @@ import pytest
 from quiesce._monitoring import watch
 from quiesce.storage.disk import durable
 from quiesce.storage.folder import store
-from tests.http_faults.processes import DISK_S, ProcessLoop
+from tests.harness.processes import DISK_S, ProcessLoop
 
 LOOK_AGAIN_S = 1.0
 _own = threading.local()

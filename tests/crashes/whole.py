@@ -21,15 +21,23 @@ from quiesce.cli import main
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.storage.parts.log import SegmentedRecords
 from tests.gym_world import Upstream
+from tests.harness.job import (
+    CONFIG,
+    GROUP,
+    MODEL,
+    TRAINER,
+    InProcessJob,
+    InProcessTrainer,
+    result_of,
+)
+from tests.harness.processes import run
 from tests.http_faults import scenarios
-from tests.http_faults.job import CONFIG, GROUP, MODEL, TRAINER, Job, Trainer, result_of
-from tests.http_faults.processes import run
 
 SPEEDS_S = {b"prompt 0": 1.0, b"prompt 1": 10.0, b"prompt 2": 12.0}
 SAVES, BETWEEN_S = 3, 3.7  # the last one after a turn of `prompt 1` only
 
 
-class ThreeSpeeds(Job):
+class ThreeSpeeds(InProcessJob):
     config, ahead = evolve(CONFIG, drain="none"), len(SPEEDS_S)
     tasks: Sequence[dict[str, Any]] = [{"say": say.decode()} for say in SPEEDS_S]
 
@@ -59,7 +67,7 @@ def _at_its_speed(model: Any) -> Any:
 class Whole:
     """A job whose trainer is gone. Its servers live on, and `snapshot` is the newest."""
 
-    job: Job
+    job: InProcessJob
     snapshot: Path
     content: dict[str, bytes]  # of the snapshot, by path
 
@@ -83,7 +91,7 @@ class Whole:
 
 
 def with_whole(
-    root: Path, test: Callable[[Whole], Awaitable[None]], kind: type[Job] = ThreeSpeeds
+    root: Path, test: Callable[[Whole], Awaitable[None]], kind: type[InProcessJob] = ThreeSpeeds
 ) -> None:
     """Run a test on a snapshot of its own."""
 
@@ -108,7 +116,7 @@ def simulated(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
         logging.disable(logging.NOTSET)
 
 
-async def _saved(job: Job) -> Whole:
+async def _saved(job: InProcessJob) -> Whole:
     trainer = job.start_trainer()
     await trainer.restore()
     for _ in range(SAVES):
@@ -126,7 +134,7 @@ async def _saved(job: Job) -> Whole:
 
 
 @contextmanager
-def calls_of(trainer: Trainer, job: Job) -> Iterator[list[str]]:
+def calls_of(trainer: InProcessTrainer, job: InProcessJob) -> Iterator[list[str]]:
     """What the trainer asks of servers meanwhile."""
     asked: list[str] = []
     deliver = job.network._deliver

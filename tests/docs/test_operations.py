@@ -10,7 +10,7 @@ import pytest
 from quiesce import AbortReason, SkipReason
 from tests.docs import nights
 from tests.docs.troubles import TROUBLES, Night
-from tests.http_faults.processes import run
+from tests.harness.processes import run
 
 OPERATIONS = Path(__file__).parents[2] / "docs" / "reference" / "operations.md"
 SECTIONS = nights.sections(OPERATIONS)

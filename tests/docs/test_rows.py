@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.branches.job import PARENT, Job
+from tests.branches.job import PARENT, ForkableJob
 from tests.docs.snippets import play
 from tests.docs.walkthrough import ACTIVATED
 from tests.fresh import REPOSITORY
@@ -20,7 +20,7 @@ def test_the_example_works(tmp_path):
 
 @simulated
 async def test_the_table_has_exactly_the_columns_of_a_row(root):
-    job = Job(root)
+    job = ForkableJob(root)
     await job.until_turn(2)
     fork = await job.fork(PARENT, 1)
     await job.ended()

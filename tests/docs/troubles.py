@@ -25,8 +25,8 @@ from quiesce.storage.disk import durable, tree
 from tests.docs.snippets import prints_as_said
 from tests.faults.disk import NoThreads
 from tests.folders import folders
-from tests.http_faults import job as jobs
-from tests.http_faults.processes import OWN
+from tests.harness import job as jobs
+from tests.harness.processes import OWN
 from tests.http_faults.scenarios import RESULTS, busy
 
 WRITING = frozenset({"write", "pwrite", "mkdir"})
@@ -34,7 +34,7 @@ INTERVAL_S = 2.0
 ATTEMPTS = 30
 
 
-class Night(jobs.Job):
+class Night(jobs.InProcessJob):
     """A job that saves all the time. ended_with: what its last trainer ended with, if one did.
     full: processes whose disk is full."""
 

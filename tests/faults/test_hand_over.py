@@ -23,7 +23,7 @@ from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
-from tests.controller_support import World, world
+from tests.controller_support import ControllerHarness, world
 from tests.gym_support import actor_of, five_servers
 from tests.scripted_gym import Fault, ScriptedGym
 from tests.unit.participants.controller.test_controller import buffered
@@ -51,7 +51,7 @@ class Stack:
 
     def controller(
         self, wire_to: httpx.AsyncBaseTransport | None = None
-    ) -> tuple[SnapshotEngine, World]:
+    ) -> tuple[SnapshotEngine, ControllerHarness]:
         made = world(plane=self.plane, opened=False)
         return self.engine(Controller(made.rl, calls=CALLS), wire_to), made
 

@@ -16,7 +16,7 @@ import pytest
 
 pytest.importorskip("gymnasium", reason="the job uses parts of the demo (extra demo)")
 
-from tests.kills.job import Job
+from tests.kills.job import SubprocessJob
 from tests.kills.processes import SERVERS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -33,10 +33,12 @@ def administer(*command: str) -> None:
 
 
 @pytest.fixture
-def job(tmp_path: Path) -> Iterator[Job]:
+def job(tmp_path: Path) -> Iterator[SubprocessJob]:
     """Its snapshots are on a file system of 4 MB. There is one already, and the trainer stands
     still at the beginning of the next."""
-    job = Job(tmp_path, hold_after_seal_s=1.0)  # nobody waits longer for a disk that says nothing
+    job = SubprocessJob(
+        tmp_path, hold_after_seal_s=1.0
+    )  # nobody waits longer for a disk that says nothing
     root = job.folder.root
     root.mkdir()
     try:
@@ -57,7 +59,7 @@ def fill(path: Path) -> None:
             file.write(b"\0" * 4096)
 
 
-def goes_on(job: Job) -> None:
+def goes_on(job: SubprocessJob) -> None:
     """The trainer trains on rollouts that end from now on."""
 
     def steps() -> int:
@@ -67,7 +69,7 @@ def goes_on(job: Job) -> None:
     job.until(lambda: steps() >= wanted, "more rollouts")
 
 
-def test_a_full_disk_costs_attempts_and_nothing_else(job: Job) -> None:
+def test_a_full_disk_costs_attempts_and_nothing_else(job: SubprocessJob) -> None:
     snapshots, ballast = sorted(job.folder.root.glob("snapshot_*")), job.folder.root / "ballast"
     fill(ballast)
     job.processes.send("trainer", signal.SIGCONT)
@@ -79,7 +81,7 @@ def test_a_full_disk_costs_attempts_and_nothing_else(job: Job) -> None:
     job.finish()
 
 
-def test_a_root_that_takes_no_more_folders(job: Job) -> None:
+def test_a_root_that_takes_no_more_folders(job: SubprocessJob) -> None:
     administer("chattr", "+i", str(job.folder.root))
     try:
         known = len(job.outcomes())

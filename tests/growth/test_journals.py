@@ -13,7 +13,7 @@ from starlette.responses import JSONResponse
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.disk import durable
-from tests.gym_world import TIMED, Upstream, World, fence, until
+from tests.gym_world import TIMED, GymHarness, Upstream, fence, until
 
 TURN_BYTES = 20_000
 SAVES = 10  # of some a segment is written anew
@@ -49,12 +49,12 @@ async def talk(task: dict[str, Any], http: Any) -> Any:
     return heard
 
 
-class Job:
+class GrowingRollout:
     """One rollout that is saved while it goes on, by servers that write no small part anew."""
 
     def __init__(self, root: Path, said: str, **tools: Any) -> None:
         self.model, self.saved = Model(said), 0
-        self.world = World(root, talk, upstream=self.model, **tools)
+        self.world = GymHarness(root, talk, upstream=self.model, **tools)
         for server in self.world.servers.values():
             server.gate._writer._small_bytes = 0
 
@@ -97,7 +97,7 @@ def written(monkeypatch) -> list[int]:
 async def test_a_late_turn_is_saved_in_as_few_bytes_as_an_early_one(
     tmp_path, written, said, tells, tools
 ):
-    job = Job(tmp_path, said, **tools)
+    job = GrowingRollout(tmp_path, said, **tools)
     job.world.start(task={"turns": 2 * LONG, "tells": tells})
     bytes_each = []
     for after in (SHORT, LONG):
@@ -116,7 +116,7 @@ async def test_a_late_turn_is_saved_in_as_few_bytes_as_an_early_one(
 @pytest.mark.parametrize("tools", [{}, REPLAYED], ids=["codec", "replay"])
 async def test_what_was_saved_in_parts_continues_as_one(tmp_path, tools):
     said, task = "x" * 5000, {"turns": SHORT, "tells": 5000}
-    job = Job(tmp_path, said, **tools)
+    job = GrowingRollout(tmp_path, said, **tools)
     whole = job.world.start(task=task)
     for turn in range(3, SHORT, 3):
         await job.play_to(turn)
@@ -127,7 +127,7 @@ async def test_what_was_saved_in_parts_continues_as_one(tmp_path, tools):
         job.model.turns.release()
     result = (await whole).json()["result"]
 
-    again, by = Job(tmp_path, said, **tools), fence(1, incarnation=2)
+    again, by = GrowingRollout(tmp_path, said, **tools), fence(1, incarnation=2)
     await again.world.stage(by, snapshot, reports)
     await again.world.release(by)
     for _ in range(SHORT):

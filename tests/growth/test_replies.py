@@ -21,7 +21,7 @@ from quiesce.participants.replay.context import current_run
 from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.reply import Reply
-from tests.gym_world import World
+from tests.gym_world import GymHarness
 from tests.streaming import BODY, DONE, Model, chunk, stripped
 
 URL = "http://policy/v1/chat/completions"
@@ -112,7 +112,7 @@ async def test_others_go_on_while_a_loop_reads_a_long_reply(ask: Any, tmp_path: 
     model = Model()
     model.script.append([chunk("word", 7) * count, DONE, None])
     others = asyncio.create_task(other())
-    reply = await World(tmp_path, loop, upstream=model).run()
+    reply = await GymHarness(tmp_path, loop, upstream=model).run()
     others.cancel()
     assert reply.error is None
     assert heard == stripped("word") * count + DONE
@@ -137,7 +137,7 @@ async def test_the_row_of_a_long_reply_is_made_aside(
     monkeypatch.setattr(capture, "build_row", row_of)
     model = Model()
     model.script += [[chunk("word", 7) * count, DONE, None] for count in (2, 2000)]
-    world = World(tmp_path, loop, upstream=model)
+    world = GymHarness(tmp_path, loop, upstream=model)
     assert (await world.run()).error is None
     assert [len(row["token_ids"]) for row in world.sink.rows.values()] == [2, 2000]
     assert threads == [True, False]
@@ -175,6 +175,6 @@ async def test_a_turn_costs_the_same_after_20_and_after_200(tmp_path: Path) -> N
             if turn - 4 in lines:
                 sys.settrace(None)
 
-    reply = await World(tmp_path, loop).run()
+    reply = await GymHarness(tmp_path, loop).run()
     assert (reply.error, reply.turns) == (None, 205)
     assert 1000 < lines[200].count < 1.1 * lines[20].count

@@ -23,8 +23,8 @@ from attrs import field, frozen
 
 from quiesce.fsm.tables.hold import HOLD
 from tests import sampling
+from tests.harness.processes import disk, run
 from tests.http_faults.faults import FAULTS
-from tests.http_faults.processes import disk, run
 from tests.http_faults.scenarios import SAVES, SCENARIOS, Hit
 
 AT_A_TIME = 2

@@ -9,26 +9,26 @@ from functools import partial
 
 import httpx
 
-from tests.http_faults.job import CONFIG, TRAINER, Job
-from tests.http_faults.network import Call, Deliver
-from tests.http_faults.processes import Process
+from tests.harness.job import CONFIG, TRAINER, InProcessJob
+from tests.harness.network import Call, Deliver
+from tests.harness.processes import Process
 
 SHORT_S, LONG_S = CONFIG.lease_s / 3, CONFIG.lease_s * 1.5  # shorter and longer than a lease
 NEXT_S = LONG_S + CONFIG.lease_s  # the next attempt begins so long after the end of this one
 RESTART_S = 0.5
-Fault = Callable[[Job, Call, Deliver], Awaitable[httpx.Response]]
+Fault = Callable[[InProcessJob, Call, Deliver], Awaitable[httpx.Response]]
 
 
-async def refused(_: Job, call: Call, __: Deliver) -> httpx.Response:
+async def refused(_: InProcessJob, call: Call, __: Deliver) -> httpx.Response:
     raise httpx.ConnectError(f"{call} was refused")
 
 
-async def reply_lost(_: Job, call: Call, deliver: Deliver) -> httpx.Response:
+async def reply_lost(_: InProcessJob, call: Call, deliver: Deliver) -> httpx.Response:
     await deliver()
     raise httpx.ReadError(f"the reply to {call} was lost")
 
 
-async def late(after_s: float, _: Job, call: Call, deliver: Deliver) -> httpx.Response:
+async def late(after_s: float, _: InProcessJob, call: Call, deliver: Deliver) -> httpx.Response:
     """Its caller takes it for lost, and it arrives all the same."""
 
     async def arrive() -> None:
@@ -40,21 +40,21 @@ async def late(after_s: float, _: Job, call: Call, deliver: Deliver) -> httpx.Re
     raise httpx.ReadError(f"nothing was heard of {call}")
 
 
-async def twice(_: Job, __: Call, deliver: Deliver) -> httpx.Response:
+async def twice(_: InProcessJob, __: Call, deliver: Deliver) -> httpx.Response:
     first, _second = await asyncio.gather(deliver(), deliver())
     return first
 
 
-async def error_before(_: Job, __: Call, ___: Deliver) -> httpx.Response:
+async def error_before(_: InProcessJob, __: Call, ___: Deliver) -> httpx.Response:
     return httpx.Response(500, text="Internal Server Error")
 
 
-async def error_after(_: Job, __: Call, deliver: Deliver) -> httpx.Response:
+async def error_after(_: InProcessJob, __: Call, deliver: Deliver) -> httpx.Response:
     await deliver()
     return httpx.Response(500, text="Internal Server Error")
 
 
-async def garbled(_: Job, __: Call, deliver: Deliver) -> httpx.Response:
+async def garbled(_: InProcessJob, __: Call, deliver: Deliver) -> httpx.Response:
     answer = await deliver()
     return httpx.Response(answer.status_code, content=answer.content[: len(answer.content) // 2])
 
@@ -62,42 +62,48 @@ async def garbled(_: Job, __: Call, deliver: Deliver) -> httpx.Response:
 # -- processes -------------------------------------------------------------------------------------
 
 
-async def server_killed(job: Job, call: Call, deliver: Deliver) -> httpx.Response:
+async def server_killed(job: InProcessJob, call: Call, deliver: Deliver) -> httpx.Response:
     """Before the call reaches it. It is started again, empty."""
     _kill(job, call.callee)
     return await deliver()
 
 
-async def server_killed_after(job: Job, call: Call, deliver: Deliver) -> httpx.Response:
+async def server_killed_after(job: InProcessJob, call: Call, deliver: Deliver) -> httpx.Response:
     """It has done what it was asked to, and nobody hears of it."""
     await deliver()
     _kill(job, call.callee)
     raise httpx.ReadError("the connection was reset")
 
 
-async def server_stopped(for_s: float, job: Job, call: Call, deliver: Deliver) -> httpx.Response:
+async def server_stopped(
+    for_s: float, job: InProcessJob, call: Call, deliver: Deliver
+) -> httpx.Response:
     """SIGSTOP; the call waits in its socket."""
     _stop(job.network.hosts[call.callee].process, for_s)
     return await deliver()
 
 
-async def trainer_killed(job: Job, _: Call, deliver: Deliver) -> httpx.Response:
+async def trainer_killed(job: InProcessJob, _: Call, deliver: Deliver) -> httpx.Response:
     job.trainer.process.kill()
     return await deliver()
 
 
-async def trainer_killed_after(job: Job, _: Call, deliver: Deliver) -> httpx.Response:
+async def trainer_killed_after(job: InProcessJob, _: Call, deliver: Deliver) -> httpx.Response:
     answer = await deliver()
     job.trainer.process.kill()
     return answer
 
 
-async def trainer_stopped(for_s: float, job: Job, _: Call, deliver: Deliver) -> httpx.Response:
+async def trainer_stopped(
+    for_s: float, job: InProcessJob, _: Call, deliver: Deliver
+) -> httpx.Response:
     _stop(job.trainer.process, for_s)
     return await deliver()
 
 
-async def parted(ways: str, for_s: float, job: Job, call: Call, deliver: Deliver) -> httpx.Response:
+async def parted(
+    ways: str, for_s: float, job: InProcessJob, call: Call, deliver: Deliver
+) -> httpx.Response:
     """The trainer and the server at the other end: what one sends does not reach the other."""
     server = call.callee if call.caller == TRAINER else call.caller
     if "to" in ways:
@@ -113,7 +119,7 @@ async def parted(ways: str, for_s: float, job: Job, call: Call, deliver: Deliver
     return await deliver()
 
 
-def _kill(job: Job, name: str) -> None:
+def _kill(job: InProcessJob, name: str) -> None:
     job.network.hosts[name].process.kill()
 
     async def restart() -> None:

@@ -13,20 +13,20 @@ from attrs import evolve, frozen
 from quiesce.fsm.ports.outcome import Aborted, RestoreFailed, Saved, SaveOutcome, Skipped
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.maintenance import read_catalog
-from tests.http_faults.faults import ANSWERS, FAULTS, NEXT_S
-from tests.http_faults.job import (
+from tests.harness.job import (
     GROUP,
     MODEL,
     MODEL_S,
     ONE_ACTOR,
     PROMPTS,
     TURNS,
-    Job,
+    InProcessJob,
+    InProcessTrainer,
     Servers,
-    Trainer,
     result_of,
 )
-from tests.http_faults.network import Call, Deliver
+from tests.harness.network import Call, Deliver
+from tests.http_faults.faults import ANSWERS, FAULTS, NEXT_S
 
 RESULTS = {f"p{prompt}_g{n}": result_of(prompt) for prompt in range(PROMPTS) for n in range(GROUP)}
 BUSY_S = MODEL_S - 1.5  # an attempt that begins then waits a little for the model
@@ -63,7 +63,7 @@ Scenario = Callable[[Path, str, int], Awaitable[Hit | None]]
 async def save(root: Path, kind: str, at: int, actors: Sequence[Servers] = ONE_ACTOR) -> Hit | None:
     """Call `at` of a save goes wrong. None: the save has fewer calls. Every other one begins in the
     second turn: rollouts have sessions then, and something to lose."""
-    job = Job(root, actors)
+    job = InProcessJob(root, actors)
     trainer = await busy(job)
     await asyncio.sleep(MODEL_S * (at % 2))
     hits = _arm(job, kind, at)
@@ -95,7 +95,7 @@ def _became(outcome: SaveOutcome | None) -> str:
 
 async def restore(root: Path, kind: str, at: int) -> Hit | None:
     """As `save`, for a restore into servers that live on."""
-    job = Job(root)
+    job = InProcessJob(root)
     trainer = await busy(job)
     saved = await trainer.does(trainer.engine.save())
     _must(isinstance(saved, Saved), str(saved))
@@ -119,7 +119,7 @@ async def restore(root: Path, kind: str, at: int) -> Hit | None:
 SCENARIOS: dict[str, Scenario] = {"save": save, "restore": restore}
 
 
-async def busy(job: Job) -> Trainer:
+async def busy(job: InProcessJob) -> InProcessTrainer:
     """A trainer whose rollouts are all in flight."""
     trainer = job.start_trainer()
     await trainer.restore()
@@ -127,7 +127,7 @@ async def busy(job: Job) -> Trainer:
     return trainer
 
 
-def _arm(job: Job, kind: str, at: int) -> list[Hit]:
+def _arm(job: InProcessJob, kind: str, at: int) -> list[Hit]:
     """The list has what went wrong, once it did."""
     hits: list[Hit] = []
 
@@ -139,13 +139,13 @@ def _arm(job: Job, kind: str, at: int) -> list[Hit]:
     return hits
 
 
-async def _free(job: Job) -> None:
+async def _free(job: InProcessJob) -> None:
     """H3: whatever happened, nobody is held when the leases are over."""
     await asyncio.sleep(NEXT_S)
     _must(not job.held(), f"still held: {job.held()}")
 
 
-async def finish(job: Job, hit: Hit | None = None) -> None:
+async def finish(job: InProcessJob, hit: Hit | None = None) -> None:
     """A trainer takes the job to its end: each rollout has one row, with each effect once."""
     trainer = job.trainer
     if trainer.process.state == "dead":

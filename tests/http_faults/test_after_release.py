@@ -16,14 +16,14 @@ from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.hold import writing
 from quiesce.storage.folder.draft import FolderPart
+from tests.harness.job import MODEL_S, InProcessJob
+from tests.harness.processes import OWN, run
 from tests.http_faults import scenarios
-from tests.http_faults.job import MODEL_S, Job
-from tests.http_faults.processes import OWN, run
 
 DISK_S = 2 * MODEL_S  # rollouts take turns meanwhile
 
 
-class ReleasingJob(Job):
+class ReleasingJob(InProcessJob):
     config = Config(drain="none", release_at="cut")
 
     async def save(self) -> Any:

@@ -9,17 +9,17 @@ from typing import Any
 from starlette.responses import HTMLResponse
 
 from quiesce.fsm.ports.outcome import Saved
+from tests.harness.job import InProcessJob
+from tests.harness.network import Call
+from tests.harness.processes import run
 from tests.http_faults import scenarios
-from tests.http_faults.job import Job
-from tests.http_faults.network import Call
-from tests.http_faults.processes import run
 
 ASKED = Call(0, "trainer", "agent.0", "/run")
 
 
 def test_one_that_never_comes_back_costs_no_group(tmp_path: Path) -> None:
     async def main() -> None:
-        job = Job(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root")
         trainer = await scenarios.busy(job)
         job.network.hosts["agent.0"].process.kill()
         await scenarios.finish(job, scenarios.Hit("server killed", ASKED, "open"))
@@ -32,7 +32,7 @@ def test_one_behind_an_ingress_that_lost_it_is_saved_with_the_others(tmp_path: P
     """Its old run plays on there: each effect is applied once all the same."""
 
     async def main() -> None:
-        job = Job(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root")
         trainer = await scenarios.busy(job)
         host = job.network.hosts["agent.0"]
         served = host.app

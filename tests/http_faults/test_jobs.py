@@ -15,12 +15,12 @@ from quiesce._query.inspection import show, verify
 from quiesce.fsm.ports.outcome import RestoreFailed, Saved
 from quiesce.fsm.tables import hold
 from quiesce.participants.data_plane.plane import CAPTURE
+from tests.harness.job import MODEL_S, TURNS, TWO_ACTORS, InProcessJob, ask
+from tests.harness.network import Call
+from tests.harness.processes import run
 from tests.http_faults import scenarios
 from tests.http_faults.__main__ import once
 from tests.http_faults.faults import FAULTS
-from tests.http_faults.job import MODEL_S, TURNS, TWO_ACTORS, Job, ask
-from tests.http_faults.network import Call
-from tests.http_faults.processes import run
 
 
 @pytest.mark.sampled(5)
@@ -32,7 +32,7 @@ def test_a_call_goes_wrong(number: int, kind: str) -> None:
 
 def test_a_restore_waits_for_no_model_call(tmp_path: Path) -> None:
     async def main() -> None:
-        job = Job(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root")
         first = await scenarios.busy(job)
         assert isinstance(await first.does(first.engine.save()), Saved)
         await asyncio.sleep(1.0)
@@ -49,7 +49,7 @@ def test_an_agent_server_comes_back_empty_in_the_second_turn(tmp_path: Path) -> 
     """It asks for a reply that the policy server no longer has: those rollouts start over."""
 
     async def main() -> None:
-        job = Job(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root")
         await scenarios.busy(job)
         await asyncio.sleep(MODEL_S)
         killed = scenarios.Hit(
@@ -62,7 +62,7 @@ def test_an_agent_server_comes_back_empty_in_the_second_turn(tmp_path: Path) -> 
     run(main(), seed=1)
 
 
-class Talking(Job):
+class Talking(InProcessJob):
     """Of its four rollouts those of prompt 0 use the tool once, and then talk to their model only;
     the others never use it."""
 
@@ -122,7 +122,7 @@ def test_a_rollout_whose_capture_row_is_gone_costs_nobody_else_the_snapshot(
     """S13: what the data plane says of it reaches every server at the restore."""
 
     async def main() -> None:
-        job = Job(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root")
         first = await scenarios.busy(job)
         await asyncio.sleep(MODEL_S)
         await first.plane.clear(CAPTURE, ["p0_g1/call-1"])
@@ -146,7 +146,7 @@ def test_it_is_said_which_server_was_started_anew(
     server: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
-        job = Job(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root")
         await scenarios.busy(job)
         await asyncio.sleep(MODEL_S)
         job.network.hosts[server].process.kill()
@@ -161,7 +161,7 @@ def test_it_is_said_which_server_was_started_anew(
 
 def test_two_controllers_on_one_root(tmp_path: Path) -> None:
     async def main() -> None:
-        job = Job(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root")
         first = await scenarios.busy(job)
         with pytest.raises(OSError, match="a root has one writer"):
             await job.start_trainer().restore()
@@ -176,7 +176,7 @@ def test_two_controllers_on_a_root_and_its_copy(tmp_path: Path) -> None:
     """W41: the trainer on the copy is stopped at its start, and the other one is undisturbed."""
 
     async def main() -> None:
-        job = Job(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root")
         first = await scenarios.busy(job)
         assert isinstance(await first.does(first.engine.save()), Saved)
         shutil.copytree(job.root, tmp_path / "copy")

@@ -14,16 +14,16 @@ from quiesce._monitoring.watch import outcome_to_json
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.maintenance import read_catalog
 from tests.gym_world import Counter
+from tests.harness.job import MODEL, MODEL_S, InProcessJob, InProcessTrainer
+from tests.harness.network import Call
+from tests.harness.processes import run, this_loop
 from tests.http_faults import scenarios
-from tests.http_faults.job import MODEL, MODEL_S, Job, Trainer
-from tests.http_faults.network import Call
-from tests.http_faults.processes import run, this_loop
 
 NOTICE_S = 30.0
 HANGS = "p0_g0"
 
 
-class DefaultJob(Job):
+class DefaultTimeoutsJob(InProcessJob):
     config = Config()
 
 
@@ -41,20 +41,20 @@ def tool_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Counter, "add", hanging)
 
 
-async def in_second_turn(job: Job) -> Trainer:
+async def in_second_turn(job: InProcessJob) -> InProcessTrainer:
     trainer = await scenarios.busy(job)
     await asyncio.sleep(MODEL_S)
     return trainer
 
 
-async def last_save(trainer: Trainer) -> SaveOutcome:
+async def last_save(trainer: InProcessTrainer) -> SaveOutcome:
     begun_s = this_loop().time()
     outcome: SaveOutcome = await trainer.does(trainer.engine.save_before(NOTICE_S, "stay_paused"))
     assert this_loop().time() - begun_s < NOTICE_S
     return outcome
 
 
-async def finish_elsewhere(job: Job, snapshot: str, *starting_over: str) -> None:
+async def finish_elsewhere(job: InProcessJob, snapshot: str, *starting_over: str) -> None:
     """The machine goes, and the job ends on another one with each effect applied once."""
     job.trainer.process.kill()
     for host in job.network.hosts.values():
@@ -72,7 +72,7 @@ async def finish_elsewhere(job: Job, snapshot: str, *starting_over: str) -> None
 @pytest.mark.parametrize("periodic", [False, True], ids=["alone", "behind a periodic save"])
 def test_a_hanging_tool_costs_only_its_own_rollout(tmp_path: Path, periodic: bool) -> None:
     async def main() -> None:
-        job = DefaultJob(tmp_path / "root")
+        job = DefaultTimeoutsJob(tmp_path / "root")
         trainer = await in_second_turn(job)
         if periodic:
             stuck = trainer.process.start(trainer.engine.save())
@@ -91,7 +91,7 @@ def test_a_hanging_tool_costs_only_its_own_rollout(tmp_path: Path, periodic: boo
 
 def test_a_long_generation_costs_no_rollout(tmp_path: Path) -> None:
     async def main() -> None:
-        job = DefaultJob(tmp_path / "root")
+        job = DefaultTimeoutsJob(tmp_path / "root")
         trainer = await in_second_turn(job)
         job.network.hosts[MODEL].process.stop()
         saved = await last_save(trainer)
@@ -105,7 +105,7 @@ def test_a_long_generation_costs_no_rollout(tmp_path: Path) -> None:
 @pytest.mark.parametrize("periodic", [False, True], ids=["alone", "behind a periodic save"])
 def test_a_silent_server_without_a_replica_is_named_in_time(tmp_path: Path, periodic: bool) -> None:
     async def main() -> None:
-        job = DefaultJob(tmp_path / "root")
+        job = DefaultTimeoutsJob(tmp_path / "root")
         trainer = await in_second_turn(job)
         before = await trainer.does(trainer.engine.save())
         await asyncio.sleep(1)

@@ -17,12 +17,12 @@ from quiesce.participants.gym.servers.hold import chunked_records
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.scheduler import Scheduler
 from tests.gym_world import TOKEN, Counter
+from tests.harness.job import MODEL_S, InProcessJob
+from tests.harness.processes import run
 from tests.http_faults import scenarios
-from tests.http_faults.job import MODEL_S, Job
-from tests.http_faults.processes import run
 
 
-class SharingJob(Job):
+class SharingJob(InProcessJob):
     """Its servers share even the smallest files."""
 
     config, replays_sessions = Config(drain="none"), False

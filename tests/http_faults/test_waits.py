@@ -9,8 +9,8 @@ import pytest
 
 from quiesce import Attempt, Config, Engine, Participant, Saved
 from quiesce.fsm.running.timing import now_s
-from tests.http_faults.job import MODEL_S, Job
-from tests.http_faults.processes import run
+from tests.harness.job import MODEL_S, InProcessJob
+from tests.harness.processes import run
 
 PAUSE_S = 4.0
 
@@ -29,7 +29,7 @@ def test_a_rollout_waits_from_its_reply_until_the_release(
     tmp_path: Path, drain, reply_in_s, waited_s
 ):
     async def main() -> None:
-        job = Job(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root")
         trainer = job.start_trainer()
         participants = [*trainer.engine.participants, SlowCut()]
         trainer.engine = Engine(Config(drain=drain), trainer.store, participants)

@@ -101,7 +101,7 @@ async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
     return {"said": said, "counts": counts}
 
 
-class World:
+class HttpGymHarness:
     """All processes of one incarnation: Gym's servers, the model, the trainer's engine."""
 
     def __init__(self, root: Path, sink: MemoryDataPlane, **config: Any) -> None:
@@ -135,7 +135,7 @@ class World:
         self.engine = SnapshotEngine(EngineConfig(**config), self.store, participants)
 
     @contextlib.asynccontextmanager
-    async def up(self) -> AsyncIterator[World]:
+    async def up(self) -> AsyncIterator[HttpGymHarness]:
         async with served(self.apps, self.ports), contextlib.aclosing(self.network):
             yield self
             await self.stop_trainer()
@@ -213,7 +213,7 @@ def rows_of(rollout: str, *runs: int) -> tuple[str, ...]:
 def test_rollouts_go_on_after_their_last_turn(tmp_path: Path) -> None:
     async def main() -> None:
         sink = MemoryDataPlane()
-        first = World(tmp_path / "root", sink)
+        first = HttpGymHarness(tmp_path / "root", sink)
         async with first.up():
             runs = await first.until_all_wait()
             outcome = await first.engine.save()
@@ -231,7 +231,7 @@ def test_rollouts_go_on_after_their_last_turn(tmp_path: Path) -> None:
             assert [reply.result for reply in replies] == [expected(name) for name in ROLLOUTS]
 
         # All of that work is lost but the snapshot: fresh processes everywhere.
-        second = World(tmp_path / "root", sink)
+        second = HttpGymHarness(tmp_path / "root", sink)
         second.controller.discard = ["p8_g0"]
         second.upstream.may_answer.set()
         async with second.up():
@@ -262,7 +262,7 @@ def test_rollouts_go_on_after_their_last_turn(tmp_path: Path) -> None:
 
 def test_what_show_reads_from_the_folder(tmp_path: Path) -> None:
     async def main() -> None:
-        world = World(tmp_path / "root", MemoryDataPlane())
+        world = HttpGymHarness(tmp_path / "root", MemoryDataPlane())
         async with world.up():
             runs = await world.until_all_wait()
             assert isinstance(await world.engine.save(), Saved)
@@ -292,7 +292,7 @@ def test_what_show_reads_from_the_folder(tmp_path: Path) -> None:
 
 def test_a_model_that_does_not_answer_aborts_and_everyone_goes_on(tmp_path: Path) -> None:
     async def main() -> None:
-        world = World(
+        world = HttpGymHarness(
             tmp_path / "root", MemoryDataPlane(), prepare_timeout_s=2.0, straggler="abort"
         )
         world.controller.answers = False
@@ -315,7 +315,7 @@ def test_drain_none_does_not_wait_for_the_model(tmp_path: Path) -> None:
 
     async def main() -> None:
         sink = MemoryDataPlane()
-        first = World(tmp_path / "root", sink, drain="none")
+        first = HttpGymHarness(tmp_path / "root", sink, drain="none")
         first.controller.answers = False
         async with first.up():
             runs = await first.until_all_wait()
@@ -325,7 +325,7 @@ def test_drain_none_does_not_wait_for_the_model(tmp_path: Path) -> None:
             assert [reply.result for reply in replies] == [expected(name) for name in ROLLOUTS]
             assert first.upstream.calls.count(("p7_g2", 2)) == 1
 
-        second = World(tmp_path / "root", sink)
+        second = HttpGymHarness(tmp_path / "root", sink)
         second.upstream.may_answer.set()
         async with second.up():
             await second.engine.restore()
@@ -345,7 +345,7 @@ def test_a_straggler_in_a_tool_is_left_out_and_named(
     monkeypatch.setattr(gate, "STRAGGLER_SHARE", 0.01)  # the rest is for messages
 
     async def main() -> None:
-        world = World(tmp_path / "root", MemoryDataPlane(), prepare_timeout_s=60.0)
+        world = HttpGymHarness(tmp_path / "root", MemoryDataPlane(), prepare_timeout_s=60.0)
         world.counter.slow = "p7_g2"
         world.upstream.may_answer.set()
         async with world.up():
@@ -367,7 +367,7 @@ def test_servers_that_lived_on_close_the_old_runs(tmp_path: Path) -> None:
     """Only the trainer died: its runs go on in the servers until the restore ends them (R4)."""
 
     async def main() -> None:
-        world = World(tmp_path / "root", MemoryDataPlane())
+        world = HttpGymHarness(tmp_path / "root", MemoryDataPlane())
         async with world.up():
             lost = await world.saved_and_busy()
             old_actor, old_incarnation = world.actor, world.store.incarnation
@@ -399,7 +399,7 @@ def test_a_restore_gets_past_a_tool_that_hangs_since_the_trainer_died(
     monkeypatch.setattr(gate, "FENCE_WAIT_S", 0.1)
 
     async def main() -> None:
-        world = World(tmp_path / "root", MemoryDataPlane())
+        world = HttpGymHarness(tmp_path / "root", MemoryDataPlane())
         async with world.up():
             runs = await world.until_all_wait()
             assert isinstance(await world.engine.save(then="stay_paused"), Saved)
@@ -425,7 +425,7 @@ def test_servers_with_runs_of_another_job_are_taken_over_only_on_purpose(tmp_pat
     """H1: another root's uuid; a wrong address must not end somebody else's rollouts."""
 
     async def main() -> None:
-        world = World(tmp_path / "root", MemoryDataPlane())
+        world = HttpGymHarness(tmp_path / "root", MemoryDataPlane())
         async with world.up():
             theirs = await world.saved_and_busy()
             await world.stop_trainer()

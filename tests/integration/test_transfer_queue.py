@@ -39,7 +39,7 @@ from tests.saving import attempt, newest, save  # noqa: E402
 GYM = {"gym": {"_rows": {"p1_g0": ["p1_g0/call-1"]}}}
 
 
-class Cluster:
+class TransferQueueCluster:
     """One TransferQueue for the module; `empty` between tests, `fresh` where that is the point."""
 
     def __init__(self) -> None:
@@ -63,7 +63,7 @@ class Cluster:
 
 
 @pytest.fixture(scope="module")
-def running() -> Iterator[Cluster]:
+def running() -> Iterator[TransferQueueCluster]:
     ray.init(
         num_cpus=12,
         include_dashboard=False,
@@ -71,13 +71,15 @@ def running() -> Iterator[Cluster]:
         logging_level=logging.ERROR,
         object_store_memory=200 * 2**20,
     )
-    tq_cluster = Cluster()
+    tq_cluster = TransferQueueCluster()
     yield tq_cluster
     tq_cluster.close()
     ray.shutdown()
 
 
-def run(running: Cluster, main: Callable[[TransferQueuePlane], Awaitable[None]]) -> None:
+def run(
+    running: TransferQueueCluster, main: Callable[[TransferQueuePlane], Awaitable[None]]
+) -> None:
     async def whole() -> None:
         await main(await running.empty())
 
@@ -103,7 +105,7 @@ async def fill(plane: TransferQueuePlane) -> None:
 
 class TestTransferQueuePlane(DataPlaneConformance):
     @pytest.fixture(autouse=True)
-    def _running(self, running: Cluster) -> None:
+    def _running(self, running: TransferQueueCluster) -> None:
         self.cluster = running
 
     def run(self, main: Callable[[Any], Awaitable[None]]) -> None:
@@ -165,7 +167,7 @@ class TestTransferQueuePlane(DataPlaneConformance):
 
 
 def test_a_dense_batch_becomes_a_checkpoint_of_its_own_size(
-    running: Cluster, tmp_path: Path
+    running: TransferQueueCluster, tmp_path: Path
 ) -> None:
     rows, numbers = 1000, 128
 
@@ -186,7 +188,9 @@ def test_a_dense_batch_becomes_a_checkpoint_of_its_own_size(
     run(running, main)
 
 
-def test_everything_comes_back_in_a_fresh_transfer_queue(running: Cluster, tmp_path: Path) -> None:
+def test_everything_comes_back_in_a_fresh_transfer_queue(
+    running: TransferQueueCluster, tmp_path: Path
+) -> None:
     async def before(plane: TransferQueuePlane) -> None:
         await fill(plane)
         await plane.put_rows("other", {"kept": {"x": [1]}}, {})
@@ -230,7 +234,7 @@ def test_everything_comes_back_in_a_fresh_transfer_queue(running: Cluster, tmp_p
 
 @pytest.mark.parametrize("rolled_back", [False, True])
 def test_a_restore_into_a_transfer_queue_that_lived_on(
-    running: Cluster, tmp_path: Path, rolled_back: bool
+    running: TransferQueueCluster, tmp_path: Path, rolled_back: bool
 ) -> None:
     """Rows of the line that is left are put aside, and back again on a rollback (R9)."""
 
@@ -267,7 +271,9 @@ def test_a_restore_into_a_transfer_queue_that_lived_on(
     run(running, main)
 
 
-def test_a_missing_row_leaves_its_rollout_out(running: Cluster, tmp_path: Path) -> None:
+def test_a_missing_row_leaves_its_rollout_out(
+    running: TransferQueueCluster, tmp_path: Path
+) -> None:
     async def main(plane: TransferQueuePlane) -> None:
         store = await open_store(tmp_path)
         part = TransferQueue(plane)
@@ -279,7 +285,7 @@ def test_a_missing_row_leaves_its_rollout_out(running: Cluster, tmp_path: Path) 
 
 
 def test_a_full_target_and_a_moving_row_end_the_cut(
-    running: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    running: TransferQueueCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
         await fill(plane)
@@ -308,7 +314,7 @@ def test_a_full_target_and_a_moving_row_end_the_cut(
 
 
 def test_a_save_that_outlives_its_deadline_is_still_known_to_run(
-    running: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    running: TransferQueueCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
         await fill(plane)
@@ -346,7 +352,7 @@ def test_a_save_that_outlives_its_deadline_is_still_known_to_run(
 
 
 def test_a_save_that_begins_too_late_does_not_bring_its_folder_back(
-    running: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    running: TransferQueueCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
         store = await open_store(tmp_path)
@@ -368,7 +374,7 @@ def test_a_save_that_begins_too_late_does_not_bring_its_folder_back(
 
 
 def test_what_is_not_alike_is_refused_and_nothing_is_touched(
-    running: Cluster, tmp_path: Path
+    running: TransferQueueCluster, tmp_path: Path
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
         await fill(plane)
@@ -396,7 +402,7 @@ def test_what_is_not_alike_is_refused_and_nothing_is_touched(
 
 @pytest.mark.parametrize("left", ["committed", "half_born"])
 def test_capture_rows_of_policy_servers_that_lived_on_make_way(
-    running: Cluster, tmp_path: Path, left: str
+    running: TransferQueueCluster, tmp_path: Path, left: str
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
         await fill(plane)
@@ -417,7 +423,7 @@ def test_capture_rows_of_policy_servers_that_lived_on_make_way(
 
 
 def test_rollback_empties_what_was_loaded_and_a_second_restore_is_the_same(
-    running: Cluster, tmp_path: Path
+    running: TransferQueueCluster, tmp_path: Path
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
         await fill(plane)
@@ -439,7 +445,7 @@ def test_rollback_empties_what_was_loaded_and_a_second_restore_is_the_same(
 
 
 def test_one_flipped_bit_in_any_file_is_refused_before_anything_is_unpickled(
-    running: Cluster, tmp_path: Path
+    running: TransferQueueCluster, tmp_path: Path
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
         await fill(plane)
@@ -472,7 +478,7 @@ class Evil:
 
 @pytest.mark.parametrize("file", ["controller_state", "TQ_STORAGE_UNIT"])
 def test_a_pickle_that_was_put_there_after_the_verification_is_never_loaded(
-    running: Cluster, tmp_path: Path, file: str
+    running: TransferQueueCluster, tmp_path: Path, file: str
 ) -> None:
     """A fence may wait for minutes between the verification and the load. Sizes stay the same."""
     sentinel = tmp_path / "loaded"
@@ -500,7 +506,7 @@ def test_a_pickle_that_was_put_there_after_the_verification_is_never_loaded(
 
 
 def test_after_a_load_that_failed_only_a_fresh_start_will_do(
-    running: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    running: TransferQueueCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
         await fill(plane)
@@ -541,7 +547,7 @@ asyncio.run(main())
 """
 
 
-def test_a_policy_server_in_another_process_writes_its_rows(running: Cluster) -> None:
+def test_a_policy_server_in_another_process_writes_its_rows(running: TransferQueueCluster) -> None:
     async def main(plane: TransferQueuePlane) -> None:
         address = ray.get_runtime_context().gcs_address
         done = await asyncio.to_thread(
@@ -579,7 +585,7 @@ stop(plane)
 
 
 def test_a_new_trainer_restores_into_the_queue_of_the_old_one_and_can_end_it(
-    running: Cluster, tmp_path: Path
+    running: TransferQueueCluster, tmp_path: Path
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
         await fill(plane)
@@ -607,7 +613,7 @@ def test_a_new_trainer_restores_into_the_queue_of_the_old_one_and_can_end_it(
         running.fresh()
 
 
-def test_a_storage_unit_that_died_is_named(running: Cluster) -> None:
+def test_a_storage_unit_that_died_is_named(running: TransferQueueCluster) -> None:
     async def main(plane: TransferQueuePlane) -> None:
         assert await plane.gone() == []
         units = ray.util.list_named_actors(all_namespaces=True)
@@ -625,7 +631,7 @@ def test_a_storage_unit_that_died_is_named(running: Cluster) -> None:
         running.fresh()
 
 
-def test_too_few_cpus_and_a_second_start_say_what_to_do(running: Cluster) -> None:
+def test_too_few_cpus_and_a_second_start_say_what_to_do(running: TransferQueueCluster) -> None:
     with pytest.raises(ValueError, match=r"connect\(\)"):
         cluster.start(2)
     running.close()

@@ -21,7 +21,7 @@ from quiesce.demo.trainer import Anchors
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import verify_snapshot
-from tests.http_faults.job import result_of
+from tests.harness.job import result_of
 from tests.kills.places import Places
 from tests.kills.processes import GROUP, SERVERS, TOKEN, JobFolder
 
@@ -35,7 +35,7 @@ PATIENT: dict[str, Any] = {
 }
 
 
-class Job:
+class SubprocessJob:
     """Its processes are started one by one; `stop` ends those that live."""
 
     MODULE = "tests.kills.processes"

@@ -37,7 +37,7 @@ from quiesce.participants.gym.servers.policy.sink import HttpSink, receiving
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.gym.servers.serve import serve
 from tests.gym_world import Counter, Upstream
-from tests.http_faults.job import play
+from tests.harness.job import play
 from tests.kills.places import Early, Late, Places
 
 TOKEN = "secret"
@@ -135,7 +135,7 @@ async def model(scope: Any, receive: Any, send: Any) -> None:
 # -- the trainer -----------------------------------------------------------------------------------
 
 
-class Trainer:
+class SubprocessTrainer:
     def __init__(
         self, job: JobFolder, places: Places, plane: DataPlane, part: Participant, actor: Any
     ) -> None:
@@ -178,7 +178,7 @@ async def live(
 ) -> None:
     """One life of the trainer. part: the plane's participant. actor: NemoGym's."""
     async with receiving(plane, TOKEN, job.ports["sink"]):
-        await Trainer(job, places, plane, part, actor).live()
+        await SubprocessTrainer(job, places, plane, part, actor).live()
 
 
 def begin(name: str, folder: str) -> tuple[JobFolder, Places]:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.demo.processes import MARK, ProcessGroup
-from tests.kills.job import Job
+from tests.kills.job import SubprocessJob
 from tests.kills.on_ray import ADDRESS, QUEUE
 
 # What is in each one's command line, and whom nobody can use any more without it.
@@ -21,7 +21,7 @@ VICTIMS: dict[str, tuple[str, tuple[str, ...]]] = {
 }
 
 
-class RayJob(Job):
+class RayJob(SubprocessJob):
     MODULE = "tests.kills.on_ray"
 
     def __init__(self, path: Path, **engine: Any) -> None:

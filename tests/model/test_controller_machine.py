@@ -18,7 +18,7 @@ from quiesce.participants.controller.ledger import NEEDS_ROW, UNFINISHED, Ledger
 from quiesce.participants.controller.training_rows import owner
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
-from tests.controller_support import Saved, World, restore, world
+from tests.controller_support import ControllerHarness, Saved, restore, world
 
 TASKS, GROUP = 6, 2
 picks = st.integers(0, 1_000)
@@ -28,7 +28,7 @@ class ControllerMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.loop = asyncio.new_event_loop()
-        self.world: World = world(TASKS, group_size=GROUP, max_start_overs=3)
+        self.world: ControllerHarness = world(TASKS, group_size=GROUP, max_start_overs=3)
         self.requests: dict[str, RunRequest] = {}  # runs that are out
         self.stale: list[tuple[RunRequest, RunReply]] = []  # answers that may come once more
         self.anchors: dict[int, tuple[str, ...]] = {}  # durable steps, outside of the process

@@ -35,7 +35,7 @@ CONFIG = EngineConfig(
 HOOKS = ("prepare", "drain", "commit")
 
 
-class World:
+class EngineHarness:
     """A controller that calls Gym, Gym that calls the data plane; a disk that outlives them."""
 
     def __init__(self, config: EngineConfig = CONFIG, disk: MemoryDisk | None = None) -> None:
@@ -72,7 +72,7 @@ def order(everyone: Iterable[MemoryParticipant], hook: str) -> list[str]:
 
 
 async def test_a_save_publishes_what_everyone_held_and_lets_everyone_go() -> None:
-    world = World()
+    world = EngineHarness()
     world.gym.work("turn 1")
     outcome = await world.engine.save()
     assert isinstance(outcome, Saved)
@@ -135,7 +135,7 @@ async def test_every_failure_before_publish_aborts(
     hook: str, who: str, fault: Fault, reason: AbortReason
 ) -> None:
     """S1, S6: whoever fails, however, in whichever step: aborted, nothing published, all run."""
-    world = World()
+    world = EngineHarness()
     getattr(world, who).fault(hook, fault)
     outcome = await world.engine.save()
     assert isinstance(outcome, Aborted)
@@ -151,7 +151,7 @@ async def test_every_failure_before_publish_aborts(
 @pytest.mark.parametrize("hook", HOOKS)
 async def test_a_bug_is_raised_after_everyone_was_released(hook: str) -> None:
     """S9."""
-    world = World()
+    world = EngineHarness()
     world.gym.fault(hook, Fault.bug())
     with pytest.raises(InvariantError, match="ZeroDivisionError"):
         await world.engine.save()
@@ -161,7 +161,7 @@ async def test_a_bug_is_raised_after_everyone_was_released(hook: str) -> None:
 
 async def test_a_lapsed_hold_aborts() -> None:
     """S4: the server restarted in between; its renewal says so."""
-    world = World()
+    world = EngineHarness()
     world.data_plane.fault("drain", Fault.late(12))
     save = asyncio.create_task(world.engine.save())
     await asyncio.sleep(1)
@@ -175,7 +175,7 @@ async def test_a_lapsed_hold_aborts() -> None:
 
 async def test_something_that_moves_after_its_commit_aborts() -> None:
     """S4: the check after the cut."""
-    world = World()
+    world = EngineHarness()
     world.data_plane.fault("commit", Fault.late(2))
     save = asyncio.create_task(world.engine.save())
     await asyncio.sleep(1)
@@ -188,7 +188,7 @@ async def test_something_that_moves_after_its_commit_aborts() -> None:
 
 async def test_a_hold_that_is_lost_after_the_cut_makes_no_pause_longer() -> None:
     """S4: it spoils nothing, and the time before it is counted once."""
-    world = World()
+    world = EngineHarness()
     publish = world.store.faults.next_publish(held=True)
     save = asyncio.create_task(world.engine.save())
     await publish.reached.wait()
@@ -202,7 +202,7 @@ async def test_a_hold_that_is_lost_after_the_cut_makes_no_pause_longer() -> None
 
 async def test_order_is_callers_first_to_stop_and_callees_first_to_open() -> None:
     """S5."""
-    world = World()
+    world = EngineHarness()
     for participant in world.everyone:
         participant.fault("prepare", Fault.late(1))
         participant.fault("resume", Fault.late(1))
@@ -216,7 +216,7 @@ async def test_silent_ranks_do_not_keep_dispatch_closed(
     release_at: Literal["publish", "cut"],
 ) -> None:
     """S6: a round is shared by the ranks. The controller is the last one, and has no lease."""
-    world = World(evolve(CONFIG, resume_attempts=1, release_at=release_at))
+    world = EngineHarness(evolve(CONFIG, resume_attempts=1, release_at=release_at))
     for participant in (world.gym, world.data_plane):
         participant.fault("resume", Fault.hang())
     outcome = await world.engine.save()
@@ -250,7 +250,7 @@ async def test_a_release_knows_how_long_it_may_take() -> None:
 
 async def test_publish_that_never_answers_releases_rollouts_and_later_resolves() -> None:
     """S2: the hold has a deadline, the rename has not."""
-    world = World()
+    world = EngineHarness()
     publish = world.store.faults.next_publish(held=True)
     outcome = await world.engine.save()
     assert isinstance(outcome, Unresolved)
@@ -263,7 +263,7 @@ async def test_publish_that_never_answers_releases_rollouts_and_later_resolves()
 
 
 async def test_a_release_that_reaches_nobody_is_pending_and_retried_first() -> None:
-    world = World()
+    world = EngineHarness()
     world.gym.fault("resume", *[Fault.refuse("away")] * (CONFIG.resume_attempts + 1))
     outcome = await world.engine.save()
     assert isinstance(outcome, Saved)
@@ -275,7 +275,7 @@ async def test_a_release_that_reaches_nobody_is_pending_and_retried_first() -> N
 
 async def test_skips_are_decided_before_anybody_is_told() -> None:
     """S7."""
-    world = World()
+    world = EngineHarness()
     with world.engine.hold_off("optimizer_commit"):
         assert await world.engine.save() == Skipped(SkipReason.OPTIMIZER_COMMIT, "optimizer_commit")
     with world.engine.hold_off("evaluation"):
@@ -289,7 +289,7 @@ async def test_skips_are_decided_before_anybody_is_told() -> None:
 
 async def test_a_snapshot_belongs_to_the_checkpoint_of_its_cut() -> None:
     """R6: a trainer that writes them faster than others drain gets its snapshots all the same."""
-    world, seen = World(), list[Anchor | None]()
+    world, seen = EngineHarness(), list[Anchor | None]()
 
     class Books(MemoryParticipant):
         async def cut(self, attempt: Attempt) -> None:
@@ -307,7 +307,7 @@ async def test_a_snapshot_belongs_to_the_checkpoint_of_its_cut() -> None:
 
 
 async def test_without_a_checkpoint_at_the_cut_the_attempt_aborts() -> None:
-    world = World()
+    world = EngineHarness()
     at: list[Anchor | None] = [Anchor(1, "one")]
     engine = SnapshotEngine(CONFIG, world.store, world.everyone, anchor=lambda: at[0])
     world.gym.fault("drain", Fault.late(5))
@@ -321,14 +321,14 @@ async def test_without_a_checkpoint_at_the_cut_the_attempt_aborts() -> None:
 
 
 async def test_no_anchor_no_snapshot() -> None:
-    world = World()
+    world = EngineHarness()
     engine = SnapshotEngine(CONFIG, world.store, world.everyone, anchor=lambda: None)
     assert await engine.save() == Skipped(SkipReason.NO_TRAINER_ANCHOR)
 
 
 async def test_a_cut_that_outlives_its_deadline_keeps_later_attempts_away() -> None:
     """S3: a thread cannot be stopped; the barrier is let go and attempts wait for its end."""
-    world = World(EngineConfig(cut_timeout_s=5))
+    world = EngineHarness(EngineConfig(cut_timeout_s=5))
     loop = asyncio.get_running_loop()
     ended = loop.create_future()  # a thread that goes on: nobody can cancel it
     loop.run_in_executor = lambda *_: ended  # type: ignore[method-assign]
@@ -351,7 +351,7 @@ async def test_a_cut_that_outlives_its_deadline_keeps_later_attempts_away() -> N
 
 async def test_release_at_cut_lets_go_before_sealing() -> None:
     """S10."""
-    world = World(EngineConfig(release_at="cut"))
+    world = EngineHarness(EngineConfig(release_at="cut"))
     publish = world.store.faults.next_publish(held=True)
     save = asyncio.create_task(world.engine.save())
     await publish.reached.wait()
@@ -371,8 +371,8 @@ async def test_release_at_cut_lets_go_before_sealing() -> None:
 # -- restore -----------------------------------------------------------------------------------
 
 
-async def saved_world(items: dict[str, list[str]]) -> World:
-    world = World()
+async def saved_world(items: dict[str, list[str]]) -> EngineHarness:
+    world = EngineHarness()
     for name, work in items.items():
         for item in work:
             getattr(world, name).work(item)
@@ -384,7 +384,7 @@ async def test_restore_gives_back_what_was_saved() -> None:
     old = await saved_world({"gym": ["turn 1", "turn 2"], "data_plane": ["row"]})
     old.gym.work("turn 3, after the snapshot")
     old.store.crash()
-    new = World(disk=old.store.disk)
+    new = EngineHarness(disk=old.store.disk)
     restored = await new.engine.restore()
     assert isinstance(restored, Restored)
     assert restored.snapshot == old.snapshots()[0]
@@ -402,7 +402,7 @@ async def test_a_restore_that_fails_activates_nothing(who: str, hook: str, fault
     """R1, R5: all or nothing, and the next restore gives the same state."""
     old = await saved_world({"gym": ["turn 1"], "data_plane": ["row"]})
     old.store.crash()
-    new = World(disk=old.store.disk)
+    new = EngineHarness(disk=old.store.disk)
     for participant in new.everyone:
         participant.work("what lived before")
     getattr(new, who).fault(hook, fault)

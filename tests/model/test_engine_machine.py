@@ -42,7 +42,7 @@ from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from quiesce.storage.format.names import order_of, snapshot_name
 from quiesce.storage.memory.store import MemoryStore, PublishFault
 from tests import sampling
-from tests.world import CONFIG, HOOKS, NAMES, RELEASES, Controller, World
+from tests.world import CONFIG, HOOKS, NAMES, RELEASES, Controller, FaultyEngineHarness
 
 TABLES = [SAVE, SAVE_RELEASE_AT_CUT, SAVE_STAY_PAUSED, RESTORE]
 WHO = st.sampled_from(NAMES)
@@ -68,7 +68,7 @@ SAVES, RESTORES = ("save", "stay_paused"), ("restore", "take_over")
 
 
 @define(eq=False)
-class Job:
+class PendingOperation:
     """A save or a restore under way, and where the records stood when it began.
 
     token: what a restore goes on from, in the process that takes it over (R8). activated_before:
@@ -109,8 +109,8 @@ class EngineMachine(RuleBasedStateMachine):
     )
     def begin(self, seed: int, release_at: str, latency_s: float) -> None:
         self.loop = VirtualTimeLoop(seed)
-        self.world = World(evolve(CONFIG, release_at=release_at), latency_s)
-        self.jobs: list[Job] = []
+        self.world = FaultyEngineHarness(evolve(CONFIG, release_at=release_at), latency_s)
+        self.jobs: list[PendingOperation] = []
         self.published: dict[str, dict[str, bytes]] = {}
         self.never: set[str] = set()  # snapshots of attempts that ended unpublished
         self.head: str | None = None  # what a restore has to find
@@ -239,7 +239,7 @@ class EngineMachine(RuleBasedStateMachine):
     ) -> None:
         cable = self.controller.cable
         began = (self.head, len(cable.fences), len(cable.called))
-        job = Job(kind, self.controller, self.loop.create_task(main), *began, token)
+        job = PendingOperation(kind, self.controller, self.loop.create_task(main), *began, token)
         if token is not None:
             job.activated_before = self.activated_by(token.fence)
         self.jobs.append(job)
@@ -427,7 +427,7 @@ class EngineMachine(RuleBasedStateMachine):
         if not self.jobs and self.loop.time() > self.quiet_after_s:
             assert set(self.world.held()) <= self.may_be_held
 
-    def judge(self, job: Job) -> None:
+    def judge(self, job: PendingOperation) -> None:
         trace = job.controller.engine.last_trace
         self.what_is_published_is_whole_and_stays()
         if trace is not None:
@@ -449,14 +449,14 @@ class EngineMachine(RuleBasedStateMachine):
         elif not isinstance(outcome, Skipped) and job.fence is not None:
             self.judge_release(job, outcome)
 
-    def holds_on(self, job: Job, outcome: Any) -> bool:
+    def holds_on(self, job: PendingOperation, outcome: Any) -> bool:
         """Others are still held, and that is right: their leases end it in any case."""
         stays = job.kind == "stay_paused" and isinstance(outcome, Saved)
         # A process that takes over holds nobody before its first call.
         not_yet = job.token is not None and not job.called
         return stays or not_yet or isinstance(outcome, RestoreToken)
 
-    def judge_error(self, job: Job, error: BaseException | None) -> None:
+    def judge_error(self, job: PendingOperation, error: BaseException | None) -> None:
         if isinstance(error, InvariantError):
             assert self.bugs, f"a bug of the engine: {error.__cause__!r}"
         if isinstance(error, asyncio.CancelledError):
@@ -468,7 +468,7 @@ class EngineMachine(RuleBasedStateMachine):
             # S6: a save first asks again whoever has not confirmed the last release.
             assert set(job.called) <= ({"resume"} if job.kind in SAVES else set())
 
-    def judge_save(self, job: Job, outcome: Any) -> None:
+    def judge_save(self, job: PendingOperation, outcome: Any) -> None:
         if isinstance(outcome, Skipped):
             assert set(job.called) <= {"resume"}, "S7: skipped, but somebody was told"
         elif isinstance(outcome, Saved):
@@ -480,10 +480,12 @@ class EngineMachine(RuleBasedStateMachine):
             if snapshot not in self.world.disk.snapshots and not self.is_unresolved(job):
                 self.never.add(snapshot)
 
-    def is_unresolved(self, job: Job) -> bool:
+    def is_unresolved(self, job: PendingOperation) -> bool:
         return PUBLISH in job.controller.engine._leftovers.running.values()
 
-    def judge_restore(self, job: Job, outcome: Any, error: BaseException | None) -> None:
+    def judge_restore(
+        self, job: PendingOperation, outcome: Any, error: BaseException | None
+    ) -> None:
         """R1: exactly what was saved, everywhere; or nothing, anywhere; or a loud failure."""
         activated = self.activated_by(job.fence)
         if isinstance(outcome, Restored):
@@ -497,7 +499,7 @@ class EngineMachine(RuleBasedStateMachine):
             assert nothing or isinstance(error, asyncio.CancelledError)
             assert nothing or activated == self.world.saved_items(self.head)
 
-    def judge_hand_over(self, job: Job, outcome: Any) -> None:
+    def judge_hand_over(self, job: PendingOperation, outcome: Any) -> None:
         """R8: nothing is activated by the process that only begins."""
         if isinstance(outcome, RestoreToken):
             self.token = outcome
@@ -505,7 +507,7 @@ class EngineMachine(RuleBasedStateMachine):
         fences = {fence for fence, _ in self.world.witness.activated}
         assert job.fence not in fences
 
-    def judge_release(self, job: Job, outcome: Any) -> None:
+    def judge_release(self, job: PendingOperation, outcome: Any) -> None:
         """S6: whoever is still held by this operation is named."""
         unreleased = getattr(outcome, "unreleased", None)
         named = self.faulty_releases if unreleased is None else set().union(*unreleased.values())

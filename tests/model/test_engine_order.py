@@ -17,7 +17,7 @@ from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.memory.store import MemoryStore
-from tests.model.test_engine import CONFIG, World, saved_world
+from tests.model.test_engine import CONFIG, EngineHarness, saved_world
 
 
 class StubbornStore(MemoryStore):
@@ -42,7 +42,7 @@ class StubbornStore(MemoryStore):
 async def test_a_late_answer_of_an_earlier_step_is_dropped() -> None:
     """S1: the seal's `ok` arrives while the attempt is undone; taken for the abort's own, it would
     end the abort before anybody was released."""
-    world = World()
+    world = EngineHarness()
     engine = SnapshotEngine(CONFIG, StubbornStore(), world.everyone)
     outcome = await engine.save()
     assert isinstance(outcome, Aborted)
@@ -55,12 +55,12 @@ async def test_a_late_answer_of_an_earlier_step_is_dropped() -> None:
 async def test_the_next_step_begins_when_the_last_one_has_ended() -> None:
     """S6: nothing is discarded beside a seal that still works in it."""
     store = StubbornStore()
-    assert isinstance(await SnapshotEngine(CONFIG, store, World().everyone).save(), Aborted)
+    assert isinstance(await SnapshotEngine(CONFIG, store, EngineHarness().everyone).save(), Aborted)
     assert store.steps == ["sealed", "discarded"]
 
 
 async def test_steps_with_one_deadline_share_its_time() -> None:
-    world = World(evolve(CONFIG, prepare_timeout_s=60))
+    world = EngineHarness(evolve(CONFIG, prepare_timeout_s=60))
     for hook in ("prepare", "drain"):
         world.controller.fault(hook, Fault.late(40))
     outcome = await world.engine.save()
@@ -70,7 +70,7 @@ async def test_steps_with_one_deadline_share_its_time() -> None:
 
 async def test_no_cut_while_the_trainer_holds_off() -> None:
     """S3: it began to hold off while the attempt drained, and still does."""
-    world = World()
+    world = EngineHarness()
     world.gym.fault("drain", Fault.late(5))
     save = asyncio.create_task(world.engine.save())
     await asyncio.sleep(1)
@@ -83,7 +83,7 @@ async def test_no_cut_while_the_trainer_holds_off() -> None:
 
 async def test_no_renewal_follows_a_release() -> None:
     """S6: it would re-arm a lease that was let go."""
-    world = World(evolve(CONFIG, resume_timeout_s=60))
+    world = EngineHarness(evolve(CONFIG, resume_timeout_s=60))
     world.gym.fault("resume", Fault.late(4 * CONFIG.renew_every_s))
     assert isinstance(await world.engine.save(), Saved)
     hooks = world.data_plane.hooks()
@@ -92,7 +92,7 @@ async def test_no_renewal_follows_a_release() -> None:
 
 async def test_a_silent_server_is_lost_with_its_lease() -> None:
     """S4: it may be slow, but not for longer than its lease could last."""
-    world = World()
+    world = EngineHarness()
     world.gym.fault("renew", *[Fault.hang()] * 20)
     world.data_plane.fault("drain", Fault.late(55))
     outcome = await world.engine.save()
@@ -103,7 +103,7 @@ async def test_a_silent_server_is_lost_with_its_lease() -> None:
 @pytest.mark.parametrize("durable", [True, False])
 async def test_pruning_waits_for_a_durable_snapshot(durable: bool) -> None:
     """F4.1."""
-    world = World()
+    world = EngineHarness()
     world.store.faults.next_publish(durable=durable)
     outcome = await world.engine.save()
     assert isinstance(outcome, Saved)
@@ -167,7 +167,7 @@ def test_what_is_activated_was_recorded_first() -> None:
 @pytest.mark.parametrize("saves_before", [0, 1])
 async def test_a_rollback_keeps_a_snapshot_whose_publish_has_not_answered(saves_before, renamed):
     """F6.7: what counts is whether its rename came before the restore."""
-    world, before = World(), None
+    world, before = EngineHarness(), None
     for _ in range(saves_before):
         before = (await world.engine.save()).snapshot
     publish = world.store.faults.next_publish(held=True, renamed_early=renamed)

@@ -24,7 +24,7 @@ from quiesce.fsm.ports.outcome import RestoreFailed, Saved, SnapshotRejected
 from quiesce.participants.testing.memory import Fault
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from quiesce.storage.format.lineage import abandoned_snapshots
-from tests.world import CONFIG, NAMES, World
+from tests.world import CONFIG, NAMES, FaultyEngineHarness
 
 HOOK = st.sampled_from(["fence", "restore", "reconcile", "resume", "rollback"])
 INSTANTS_S = (0.0, 0.3, 0.6, 0.9, 1.2, 1.5, 1.8, 2.1, 2.4, 2.7, 3.0, 4.5)  # of a restore
@@ -35,7 +35,7 @@ class GoingBack(RuleBasedStateMachine):
     @initialize(seed=st.integers(0, 7))
     def begin(self, seed: int) -> None:
         self.loop = VirtualTimeLoop(seed)
-        self.world = World(CONFIG, latency_s=0.25)
+        self.world = FaultyEngineHarness(CONFIG, latency_s=0.25)
         self.parents: dict[str, str | None] = {}
         self.head: str | None = None  # what the next plain restore has to find
         self.ids: set[str] = set()

@@ -16,7 +16,7 @@ from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
 from tests.model.test_engine import CONFIG
-from tests.world import World
+from tests.world import FaultyEngineHarness
 
 LONG_S = 5 * CONFIG.lease_s
 
@@ -183,8 +183,10 @@ CALL = r"call restore\(\) without the token, which is used up"
 BEFORE_ACTIVATION_S, DURING_ACTIVATION_S = [0.0, 1.5, 3.0, 4.5, 6.0, 7.0], [7.5, 8.5, 9.5, 10.5]
 
 
-async def second_dies(after_s: float, pause_s: float = 0.0) -> tuple[World, RestoreToken]:
-    servers = World(latency_s=1.0)
+async def second_dies(
+    after_s: float, pause_s: float = 0.0
+) -> tuple[FaultyEngineHarness, RestoreToken]:
+    servers = FaultyEngineHarness(latency_s=1.0)
     for name in servers.stations:
         servers.work(name, "saved")
     assert isinstance(await servers.engine.save(), Saved)
@@ -204,7 +206,7 @@ async def second_dies(after_s: float, pause_s: float = 0.0) -> tuple[World, Rest
     return servers, token
 
 
-def all_restored(servers: World) -> bool:
+def all_restored(servers: FaultyEngineHarness) -> bool:
     restored = all(station.items == ["saved"] for station in servers.stations.values())
     return restored and servers.held() == [] and servers.witness.broken == []
 

@@ -18,7 +18,7 @@ from quiesce.participants.testing.memory import Fault
 from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.memory.store import MemoryStore
 from tests.tables import way
-from tests.world import CONFIG, NAMES, World
+from tests.world import CONFIG, NAMES, FaultyEngineHarness
 
 LATENCY_S = 1.0  # of every answer, so that every state lasts a while
 Main = Callable[[], Coroutine[Any, Any, Any]]
@@ -66,7 +66,7 @@ async def by_task_group(main: Main, reached: Main) -> None:
 WAYS = [by_cancel, by_timeout, by_task_group]
 
 
-def until(world: World, state: str) -> Main:
+def until(world: FaultyEngineHarness, state: str) -> Main:
     async def reached() -> None:
         for _ in range(1_000):
             activity = world.engine.activity()
@@ -81,23 +81,23 @@ def until(world: World, state: str) -> Main:
 # -- how to come into a state that a healthy run does not enter ----------------------------------
 
 
-def nothing(_: World) -> None:
+def nothing(_: FaultyEngineHarness) -> None:
     pass
 
 
-def a_refused_commit(world: World) -> None:
+def a_refused_commit(world: FaultyEngineHarness) -> None:
     world.stations["gym"].fault("commit", Fault.refuse())
 
 
-def a_publish_that_takes_long(world: World) -> None:
+def a_publish_that_takes_long(world: FaultyEngineHarness) -> None:
     world.controller.memory.faults.next_publish(held=True)
 
 
-def a_disk_that_is_full(world: World) -> None:
+def a_disk_that_is_full(world: FaultyEngineHarness) -> None:
     world.controller.memory.faults.fail("seal", OSError(28, "No space left on device"))
 
 
-def a_refused_restore(world: World) -> None:
+def a_refused_restore(world: FaultyEngineHarness) -> None:
     world.stations["gym"].fault("restore", Fault.refuse())
 
 
@@ -129,7 +129,7 @@ def is_published(table: StateTable, state: str) -> bool:
 @pytest.mark.parametrize(("table", "state"), states(SAVE, SAVE_RELEASE_AT_CUT))
 async def test_a_save_stopped_in_any_state(table: StateTable, state: str, way: Any) -> None:
     release_at = "publish" if table is SAVE else "cut"
-    world = World(evolve(CONFIG, release_at=release_at), LATENCY_S)
+    world = FaultyEngineHarness(evolve(CONFIG, release_at=release_at), LATENCY_S)
     world.work("gym", "turn 1")
     DETOURS.get((table.name, state), nothing)(world)
     await way(world.engine.save, until(world, state))
@@ -149,7 +149,7 @@ async def test_a_save_stopped_in_any_state(table: StateTable, state: str, way: A
 @pytest.mark.parametrize(("table", "state"), states(RESTORE))
 async def test_a_restore_stopped_in_any_state(table: StateTable, state: str, way: Any) -> None:
     """R1: all of it or nothing of it; R5: the next one gives what was saved."""
-    world = World(latency_s=LATENCY_S)
+    world = FaultyEngineHarness(latency_s=LATENCY_S)
     for name in NAMES:
         world.work(name, f"{name} before")
     saved = await world.engine.save()
@@ -172,7 +172,7 @@ async def test_a_restore_stopped_in_any_state(table: StateTable, state: str, way
 @pytest.mark.parametrize("release_at", ["publish", "cut"])
 async def test_a_save_that_is_cancelled_again_and_again(release_at: Any) -> None:
     """An impatient caller does not stop the release either."""
-    world = World(evolve(CONFIG, release_at=release_at), LATENCY_S)
+    world = FaultyEngineHarness(evolve(CONFIG, release_at=release_at), LATENCY_S)
     save = asyncio.ensure_future(world.engine.save())
     await until(world, SAVE.state_of("commit").name)()
     while not save.done():
@@ -191,7 +191,7 @@ def test_a_save_cancelled_at_any_turn_of_the_loop(release_at: Any) -> None:
     """Not only in every state but at every point where the engine waits."""
 
     async def cancelled_at(turn: int) -> bool:
-        world = World(evolve(CONFIG, release_at=release_at))
+        world = FaultyEngineHarness(evolve(CONFIG, release_at=release_at))
         save = asyncio.ensure_future(world.engine.save())
         for _ in range(turn):
             await asyncio.sleep(0)
@@ -211,7 +211,7 @@ def test_a_save_cancelled_at_any_turn_of_the_loop(release_at: Any) -> None:
 
 def test_a_restore_cancelled_at_any_turn_of_the_loop() -> None:
     async def cancelled_at(turn: int) -> bool:
-        world = World()
+        world = FaultyEngineHarness()
         restore = asyncio.ensure_future(world.engine.restore(if_none="start"))
         for _ in range(turn):
             await asyncio.sleep(0)
@@ -229,7 +229,7 @@ def test_a_restore_cancelled_at_any_turn_of_the_loop() -> None:
 
 async def test_a_cancelled_opening_does_not_lock_the_engine_out() -> None:
     """F6: the root that it took meanwhile is its own."""
-    world = World(latency_s=LATENCY_S)
+    world = FaultyEngineHarness(latency_s=LATENCY_S)
     restore = asyncio.ensure_future(world.engine.restore(if_none="start"))
     await asyncio.sleep(0.5)
     assert world.disk.holder is not None
@@ -246,7 +246,7 @@ async def test_a_hook_that_raises_cancelled_error_has_failed(
     hook: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A task group takes such a child for ended: the part must not be taken for written."""
-    world = World()
+    world = FaultyEngineHarness()
 
     async def gives_up(_: object) -> None:
         raise asyncio.CancelledError
@@ -260,7 +260,7 @@ async def test_a_hook_that_raises_cancelled_error_has_failed(
 
 
 async def test_a_release_that_raises_cancelled_error_keeps_nobody_else_held() -> None:
-    world = World()
+    world = FaultyEngineHarness()
     engine = direct(world)
 
     async def gives_up(_: object) -> None:
@@ -272,7 +272,7 @@ async def test_a_release_that_raises_cancelled_error_keeps_nobody_else_held() ->
     assert world.held() == ["gym"]
 
 
-def direct(world: World) -> Any:
+def direct(world: FaultyEngineHarness) -> Any:
     """An engine that calls the stations without a wire."""
     engine = type(world.engine)
     return engine(world.config, MemoryStore(world.disk), world.stations.values())
@@ -280,7 +280,7 @@ def direct(world: World) -> Any:
 
 async def test_silent_servers_do_not_keep_dispatch_from_being_opened() -> None:
     """S6: the release of a rank has its own time, however long the ranks before it took."""
-    world = World(evolve(CONFIG, resume_attempts=1))
+    world = FaultyEngineHarness(evolve(CONFIG, resume_attempts=1))
     for name in ("gym", "data_plane"):
         world.stations[name].fault("resume", Fault.hang())
     outcome = await world.engine.save()
@@ -290,7 +290,7 @@ async def test_silent_servers_do_not_keep_dispatch_from_being_opened() -> None:
 
 async def test_a_publish_that_raises_is_unknown_and_releases_everyone() -> None:
     """S2: an error says nothing about the rename."""
-    world = World()
+    world = FaultyEngineHarness()
 
     async def raises(_: object) -> None:
         raise OSError(5, "Input/output error")
@@ -303,7 +303,7 @@ async def test_a_publish_that_raises_is_unknown_and_releases_everyone() -> None:
 
 async def test_a_restore_that_is_cancelled_and_not_rolled_back_says_which_servers() -> None:
     """The names matter more than the cancellation: these servers must be started afresh."""
-    world = World(latency_s=LATENCY_S)
+    world = FaultyEngineHarness(latency_s=LATENCY_S)
     assert isinstance(await world.engine.save(), Saved)
     world.stations["gym"].fault("restore", Fault.hang())
     world.stations["gym"].fault("rollback", *[Fault.hang()] * CONFIG.resume_attempts)
@@ -316,7 +316,7 @@ async def test_a_restore_that_is_cancelled_and_not_rolled_back_says_which_server
 
 async def test_a_preflight_that_hangs_is_left_out() -> None:
     """S7: nobody is paused yet, but the lock is held."""
-    world = World()
+    world = FaultyEngineHarness()
     world.controller.store.slow["begin"] = 10_000.0
     outcome = await world.engine.save()
     assert isinstance(outcome, Skipped)

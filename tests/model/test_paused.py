@@ -22,7 +22,7 @@ from quiesce import (
     SkipReason,
 )
 from quiesce.participants.testing.memory import Fault
-from tests.model.test_engine import CONFIG, World
+from tests.model.test_engine import CONFIG, EngineHarness
 from tests.model.test_stay_paused import LONG_S, held
 
 
@@ -40,13 +40,13 @@ class Labelling(MemoryParticipant):
         self.heard.append((pause.why, pause.policy_version))
 
 
-async def pausing(world: World, for_s: float) -> None:
+async def pausing(world: EngineHarness, for_s: float) -> None:
     async with world.engine.paused("weights"):
         await asyncio.sleep(for_s)
 
 
 async def test_everyone_is_held_for_the_block_and_nothing_is_written() -> None:
-    world = World()
+    world = EngineHarness()
     async with world.engine.paused("weights") as pause:
         await asyncio.sleep(LONG_S)
         assert not world.gym.work("a turn")
@@ -65,7 +65,7 @@ async def test_everyone_is_held_for_the_block_and_nothing_is_written() -> None:
 @pytest.mark.parametrize("fault", [Fault.refuse(), Fault.fail(), Fault.hang(), Fault.lost()])
 @pytest.mark.parametrize("hook", ["prepare", "drain"])
 async def test_the_block_does_not_run_unless_everyone_is_held(hook: str, fault: Fault) -> None:
-    world = World()
+    world = EngineHarness()
     world.gym.fault(hook, fault)
     with pytest.raises(PauseFailed, match=r"no pause for weights: .*gym") as failed:
         async with world.engine.paused("weights"):
@@ -76,7 +76,7 @@ async def test_the_block_does_not_run_unless_everyone_is_held(hook: str, fault: 
 
 
 async def test_a_pause_may_have_a_deadline_of_its_own() -> None:
-    world = World()
+    world = EngineHarness()
     world.gym.fault("drain", Fault.late(3))
     with pytest.raises(PauseFailed, match="missed its deadline"):
         async with world.engine.paused("weights", timeout_s="2s"):
@@ -84,7 +84,7 @@ async def test_a_pause_may_have_a_deadline_of_its_own() -> None:
 
 
 async def test_a_block_that_raises_releases_everyone() -> None:
-    world = World()
+    world = EngineHarness()
     with pytest.raises(LookupError):
         async with world.engine.paused("weights") as pause:
             raise LookupError
@@ -95,7 +95,7 @@ async def test_a_block_that_raises_releases_everyone() -> None:
 @pytest.mark.parametrize("again_s", [0.5, 2.5])
 @pytest.mark.parametrize("at_s", [0.5, 1.5, 2.5, 3.5, 4.5])
 async def test_a_cancellation_at_any_step_ends_after_the_release(at_s, again_s) -> None:
-    world = World()
+    world = EngineHarness()
     for hook in ("prepare", "drain", "renew", "resume"):
         world.gym.fault(hook, Fault.late(1))
     task = asyncio.create_task(pausing(world, 1))
@@ -109,7 +109,7 @@ async def test_a_cancellation_at_any_step_ends_after_the_release(at_s, again_s) 
 
 
 async def test_one_lost_hold_neither_interrupts_the_block_nor_releases_the_others() -> None:
-    world = World()
+    world = EngineHarness()
     async with world.engine.paused("weights") as pause:
         world.gym.crash()
         world.data_plane.fault("renew", *[Fault.late(1)] * 100)  # slower than the refusal
@@ -121,7 +121,7 @@ async def test_one_lost_hold_neither_interrupts_the_block_nor_releases_the_other
 
 
 async def test_a_hold_that_is_lost_after_the_last_renewal_is_reported() -> None:
-    world = World()
+    world = EngineHarness()
     async with world.engine.paused("weights") as pause:
         world.gym.crash()
     assert (pause.lost.step, pause.lost.reason) == ("confirm", AbortReason.HOLD_LOST)
@@ -129,7 +129,7 @@ async def test_a_hold_that_is_lost_after_the_last_renewal_is_reported() -> None:
 
 
 async def test_who_does_not_confirm_the_release_is_named_and_asked_again() -> None:
-    world = World()
+    world = EngineHarness()
     async with world.engine.paused("weights") as pause:
         world.gym.fault("resume", *[Fault.refuse()] * CONFIG.resume_attempts)
     assert (pause.outcome.unreleased, pause.lost) == ({"gym": {"gym"}}, None)
@@ -138,7 +138,7 @@ async def test_who_does_not_confirm_the_release_is_named_and_asked_again() -> No
 
 @pytest.mark.parametrize("hook", ["drain", "renew", "resume"])
 async def test_a_bug_is_raised_after_the_release(hook: str) -> None:
-    world = World()
+    world = EngineHarness()
     world.gym.fault(hook, Fault.bug())
     with pytest.raises(InvariantError, match="ZeroDivisionError"):
         await pausing(world, LONG_S)
@@ -149,7 +149,7 @@ async def test_a_bug_is_raised_after_the_release(hook: str) -> None:
 
 
 async def test_a_pause_waits_for_a_save_and_for_another_pause() -> None:
-    world = World()
+    world = EngineHarness()
     world.gym.fault("commit", Fault.late(3))
     save = asyncio.create_task(world.engine.save())
     await asyncio.sleep(1)
@@ -160,7 +160,7 @@ async def test_a_pause_waits_for_a_save_and_for_another_pause() -> None:
 
 
 async def test_a_save_during_a_pause_is_skipped() -> None:
-    world = World()
+    world = EngineHarness()
     async with world.engine.paused("weights"):
         skipped = await asyncio.wait_for(world.engine.save(), 1)
         assert skipped == Skipped(SkipReason.PAUSED, "weights")
@@ -168,7 +168,7 @@ async def test_a_save_during_a_pause_is_skipped() -> None:
 
 
 async def test_a_save_that_is_due_follows_the_pause_before_the_next_one() -> None:
-    world = World()
+    world = EngineHarness()
     engine = Engine(Config(snapshot_attempt_interval_s=10), world.store, world.everyone)
     async with engine.running():
         async with engine.paused("weights"):
@@ -178,7 +178,7 @@ async def test_a_save_that_is_due_follows_the_pause_before_the_next_one() -> Non
 
 
 async def test_a_step_a_weight_update_and_their_snapshot_fit_into_one_place() -> None:
-    world = World()
+    world = EngineHarness()
     async with world.engine.exclusive("step 7") as outcomes:
         with world.engine.hold_off("optimizer_commit"):
             async with world.engine.paused("weights"):
@@ -187,7 +187,7 @@ async def test_a_step_a_weight_update_and_their_snapshot_fit_into_one_place() ->
 
 
 async def test_the_snapshot_of_exclusive_waits_for_the_pause_of_another_task() -> None:
-    world = World()
+    world = EngineHarness()
     async with world.engine.exclusive("step 7") as outcomes:
         other = asyncio.create_task(pausing(world, 10))
         await asyncio.sleep(1)
@@ -197,7 +197,7 @@ async def test_the_snapshot_of_exclusive_waits_for_the_pause_of_another_task() -
 
 @pytest.mark.parametrize("what", ["exclusive", "paused", "restore", "close"])
 async def test_what_would_wait_for_the_block_is_refused_inside_it(what: str) -> None:
-    world = World()
+    world = EngineHarness()
     await world.engine.save()
 
     async def call() -> None:
@@ -215,7 +215,7 @@ async def test_what_would_wait_for_the_block_is_refused_inside_it(what: str) -> 
 
 
 async def test_a_pause_does_not_end_a_save_that_stays_paused() -> None:
-    world = World()
+    world = EngineHarness()
     await world.engine.save(then="stay_paused")
     with pytest.raises(ValueError, match=r"let_go\(\) first"):
         await pausing(world, 1)
@@ -223,10 +223,10 @@ async def test_a_pause_does_not_end_a_save_that_stays_paused() -> None:
 
 
 async def test_a_pause_does_not_start_a_job_that_is_still_to_be_restored() -> None:
-    old = World()
+    old = EngineHarness()
     await old.engine.save()
     await old.engine.close()
-    new = World(disk=old.store.disk)
+    new = EngineHarness(disk=old.store.disk)
     with pytest.raises(ValueError, match=r"call restore\(\) before paused\(\)"):
         await pausing(new, 1)
     await new.engine.restore()
@@ -250,7 +250,7 @@ async def test_the_new_version_reaches_everyone_who_is_there(away: bool) -> None
 
 @pytest.mark.parametrize("version", [-1, 1.0, True, "7", 1 << 63])
 async def test_a_version_is_a_whole_number(version) -> None:
-    async with World().engine.paused("weights") as pause:
+    async with EngineHarness().engine.paused("weights") as pause:
         with pytest.raises(ValueError, match="must be an int >= 0"):
             await pause.set_policy_version(version)
 
@@ -267,7 +267,7 @@ async def test_a_version_is_a_whole_number(version) -> None:
     ],
 )
 async def test_bad_arguments_are_refused_before_anybody_is_told(given, said: str) -> None:
-    world = World()
+    world = EngineHarness()
     with pytest.raises(ValueError, match=said):
         async with world.engine.paused(**given):
             pytest.fail("the block ran")

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from quiesce import PauseFailed, Saved
 from quiesce.participants.testing.memory import Fault
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
-from tests.model.test_engine import CONFIG, World
+from tests.model.test_engine import CONFIG, EngineHarness
 from tests.model.test_stay_paused import held
 
 FOR_EVER_S = 100_000
@@ -33,7 +33,7 @@ FAULTS = st.tuples(
 )
 
 
-class Trainer(World):
+class PausingTrainer(EngineHarness):
     def __init__(self) -> None:
         super().__init__()
         self.blocks = 0
@@ -86,7 +86,7 @@ async def later(after_s: float, work: Coroutine[Any, Any, None], limit_s: float 
 
 
 async def played(tasks, faults, crashes) -> None:
-    trainer = Trainer()
+    trainer = PausingTrainer()
     for who, hook, fault in faults:
         getattr(trainer, who).fault(hook, fault)
     async with asyncio.timeout(FOR_EVER_S):

@@ -29,7 +29,7 @@ from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.memory.store import MemoryStore
 from tests.model.test_engine_machine import EngineMachine
-from tests.world import CONFIG, World
+from tests.world import CONFIG, FaultyEngineHarness
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 
@@ -162,7 +162,7 @@ def late_prepare_accepted_after_its_abort(patch: pytest.MonkeyPatch) -> None:
 
 async def an_abort_waits_until_what_it_undoes_has_ended() -> None:
     """S6."""
-    world = World()
+    world = FaultyEngineHarness()
     world.stations["controller"].fault("commit", Fault.late(5))
     save = asyncio.ensure_future(world.engine.save())
     await asyncio.sleep(1)
@@ -173,7 +173,7 @@ async def an_abort_waits_until_what_it_undoes_has_ended() -> None:
 
 async def a_failing_cut_lets_the_barrier_go_before_it_releases() -> None:
     """S3: a server that answers its release slowly does not stop the data plane."""
-    world = World()
+    world = FaultyEngineHarness()
     world.stations["controller"].fault("cut", Fault.refuse())
     world.stations["gym"].fault("resume", Fault.late(5))
     outcome = await world.engine.save()
@@ -183,7 +183,7 @@ async def a_failing_cut_lets_the_barrier_go_before_it_releases() -> None:
 
 async def what_ended_aborted_is_never_published() -> None:
     """S2: the rename was only late."""
-    world = World()
+    world = FaultyEngineHarness()
     publish = world.controller.memory.faults.next_publish(held=True)
     world.stations["gym"].fault("resume", Fault.late(5))
     save = asyncio.ensure_future(world.engine.save())
@@ -205,7 +205,7 @@ async def whoever_may_have_heard_is_released() -> None:
 
 async def an_answer_that_comes_too_late_moves_nothing() -> None:
     """A seal that succeeds although it was cancelled is not the success of the abort."""
-    world = World()
+    world = FaultyEngineHarness()
     seal = world.controller.memory.seal
 
     async def seals_all_the_same(draft: Any, body: Any) -> None:
@@ -224,14 +224,14 @@ async def an_answer_that_comes_too_late_moves_nothing() -> None:
 
 async def callees_open_before_their_callers() -> None:
     """S5."""
-    world = World()
+    world = FaultyEngineHarness()
     assert isinstance(await world.engine.save(), Saved)
     assert world.witness.broken == []
 
 
 async def dispatch_waits_for_a_slow_gym() -> None:
     """S5, S6: work that is sent to a server which still refuses it is lost."""
-    world = World()
+    world = FaultyEngineHarness()
     world.stations["gym"].fault("resume", Fault.late(5))
     assert isinstance(await world.engine.save(), Saved)
     assert world.witness.broken == []
@@ -239,7 +239,7 @@ async def dispatch_waits_for_a_slow_gym() -> None:
 
 async def what_moves_between_two_commits_is_not_published() -> None:
     """S4: the parts would not describe one instant."""
-    world = World()
+    world = FaultyEngineHarness()
     world.stations["data_plane"].fault("commit", Fault.late(2))
     save = asyncio.ensure_future(world.engine.save())
     await asyncio.sleep(1)
@@ -252,7 +252,7 @@ async def what_moves_between_two_commits_is_not_published() -> None:
 
 async def a_failed_restore_leaves_everything_as_it_was() -> None:
     """R1."""
-    world = World()
+    world = FaultyEngineHarness()
     world.work("gym", "saved")
     assert isinstance(await world.engine.save(), Saved)
     world.work("gym", "since")
@@ -264,7 +264,7 @@ async def a_failed_restore_leaves_everything_as_it_was() -> None:
 
 async def a_prepare_that_its_abort_overtook_holds_nobody() -> None:
     """H1: the abort has fenced it."""
-    world = World()
+    world = FaultyEngineHarness()
     world.stations["gym"].fault("prepare", Fault.late(CONFIG.prepare_timeout_s + 5))
     outcome = await world.engine.save()
     assert isinstance(outcome, Aborted)

@@ -10,12 +10,12 @@ import pytest
 from quiesce import Engine
 from quiesce.fsm.ports.outcome import Aborted, InvariantError, Saved, Skipped, SkipReason
 from quiesce.participants.testing.memory import Fault
-from tests.model.test_engine import CONFIG, World
+from tests.model.test_engine import CONFIG, EngineHarness
 
 LONG_S = 100 * CONFIG.lease_s
 
 
-def held(world: World) -> list[bool]:
+def held(world: EngineHarness) -> list[bool]:
     return [participant.is_held for participant in world.everyone]
 
 
@@ -23,8 +23,8 @@ def broken(*_):
     raise LookupError("a bug of the trainer")
 
 
-async def staying() -> tuple[World, Saved]:
-    world = World()
+async def staying() -> tuple[EngineHarness, Saved]:
+    world = EngineHarness()
     world.gym.work("turn 1")
     outcome = await world.engine.save(then="stay_paused")
     assert isinstance(outcome, Saved)
@@ -46,7 +46,7 @@ async def test_leases_are_renewed_until_everyone_is_let_go() -> None:
 async def test_the_snapshot_can_be_restored_by_the_next_process() -> None:
     old, outcome = await staying()
     old.store.crash()
-    new = World(disk=old.store.disk)
+    new = EngineHarness(disk=old.store.disk)
     assert (await new.engine.restore()).snapshot == outcome.snapshot
     assert new.gym.items == ["turn 1"]
 
@@ -81,7 +81,7 @@ async def test_a_hold_that_is_lost_releases_the_others() -> None:
 
 async def test_a_hold_that_was_lost_while_sealing_is_noticed() -> None:
     """After the cut a lost hold spoils nothing, and the renewal has ended with it."""
-    world = World()
+    world = EngineHarness()
     publish = world.store.faults.next_publish(held=True)
     save = asyncio.create_task(world.engine.save(then="stay_paused"))
     await publish.reached.wait()
@@ -95,7 +95,7 @@ async def test_a_hold_that_was_lost_while_sealing_is_noticed() -> None:
 
 @pytest.mark.parametrize("hook", ["prepare", "commit"])
 async def test_a_failure_before_publish_releases_everyone(hook: str) -> None:
-    world = World()
+    world = EngineHarness()
     world.gym.fault(hook, Fault.refuse())
     assert isinstance(await world.engine.save(then="stay_paused"), Aborted)
     world.assert_all_run()
@@ -103,7 +103,7 @@ async def test_a_failure_before_publish_releases_everyone(hook: str) -> None:
 
 
 async def test_a_caller_that_is_cancelled_keeps_nobody_paused() -> None:
-    world = World()
+    world = EngineHarness()
     publish = world.store.faults.next_publish(held=True)
     save = asyncio.create_task(world.engine.save(then="stay_paused"))
     await publish.reached.wait()
@@ -116,7 +116,7 @@ async def test_a_caller_that_is_cancelled_keeps_nobody_paused() -> None:
 
 
 async def test_a_caller_that_is_cancelled_while_pruning_keeps_nobody_paused(monkeypatch):
-    world = World()
+    world = EngineHarness()
     monkeypatch.setattr(world.store, "prune", lambda *_: asyncio.sleep(LONG_S))
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(world.engine.save(then="stay_paused"), 1)
@@ -126,7 +126,7 @@ async def test_a_caller_that_is_cancelled_while_pruning_keeps_nobody_paused(monk
 
 @pytest.mark.parametrize("culprit", ["kept_anchors", "listener"])
 async def test_a_save_that_raises_after_publish_keeps_nobody_paused(culprit):
-    world = World()
+    world = EngineHarness()
     kept_anchors = broken if culprit == "kept_anchors" else None
     engine = Engine(CONFIG, world.store, world.everyone, kept_anchors=kept_anchors)
     if culprit == "listener":
@@ -184,4 +184,4 @@ async def test_a_bug_of_a_hold_that_ended_by_itself_is_raised_by_the_next_attemp
 
 async def test_another_word_is_refused() -> None:
     with pytest.raises(ValueError, match="'resume' or 'stay_paused'"):
-        await World().engine.save(then="stay")  # type: ignore[arg-type]
+        await EngineHarness().engine.save(then="stay")  # type: ignore[arg-type]

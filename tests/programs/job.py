@@ -19,7 +19,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.testing.in_process import read_body
 from quiesce.participants.testing.loop_check.model import CALL, ScriptedModel
 from tests.integration.http_support import serving
-from tests.kills.job import LOOK_EVERY_S, Job
+from tests.kills.job import LOOK_EVERY_S, SubprocessJob
 from tests.kills.processes import TOKEN
 from tests.programs import script
 from tests.programs.processes import SAVE, SETUP, Setup
@@ -76,7 +76,7 @@ class End:
         return f"model calls {self.calls}, effects {self.effects}"
 
 
-class ProgramJob(Job):
+class ProgramJob(SubprocessJob):
     MODULE = "tests.programs.processes"
 
     def __init__(self, path: Path, harness: str, outside: Outside, port: int) -> None:

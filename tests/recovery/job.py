@@ -19,13 +19,11 @@ from starlette.responses import JSONResponse
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
-from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from tests.gym_world import TOKEN, Counter
-from tests.http_faults import job as base
-from tests.http_faults.job import MODEL, MODEL_S, ask
-from tests.http_faults.network import url_of
-from tests.http_faults.processes import disk, run
+from tests.harness import job as base
+from tests.harness.job import MODEL, MODEL_S, agent_server, ask
+from tests.harness.processes import disk, run
 
 TURNS, PROMPTS, GROUP = 5, 3, 2
 ROLLOUTS = PROMPTS * GROUP
@@ -61,7 +59,7 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
     return {"reward": 1.0, "counts": counts}
 
 
-class Job(base.Job):
+class RecoveryJob(base.InProcessJob):
     """effects: tool calls that were applied, by any process. generations: what the model was
     asked."""
 
@@ -100,9 +98,7 @@ class Job(base.Job):
             counter.applied = self.effects
             options = {"codec": counter, "reads": ["/look"], **self._tools}
             return ResourceServer(name, counter.app, root=self.root, token=TOKEN, **options)
-        urls = {server: url_of(server) for server, its in neighbours.items() if its != "agent"}
-        options = {"run_token": TOKEN, "inner": self.network, **self._agent}
-        return AgentServer(name, self.loop, urls, self.root, TOKEN, **options)
+        return agent_server(name, self.loop, neighbours, self.root, self.network, **self._agent)
 
     async def begin(self, *, save_after: int | None = 2, then: float = 1) -> None:
         """Play so many turns, save, and play on into the middle of a generation."""
@@ -176,10 +172,10 @@ async def generate(http: httpx.AsyncClient, said: object) -> str:
     return reply["choices"][0]["message"]["content"]
 
 
-class Long(Job):
+class Long(RecoveryJob):
     """Its rollouts outlast an outage or two."""
 
-    tasks, turns = Job.tasks[:1], 20
+    tasks, turns = RecoveryJob.tasks[:1], 20
 
     async def loop(self, task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
         for turn in range(1, self.turns + 1):

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from quiesce import Aborted, Config, Saved, Unresponsive
-from tests.http_faults.job import MODEL_S
-from tests.http_faults.processes import this_loop
+from tests.harness.job import MODEL_S
+from tests.harness.processes import this_loop
 from tests.recovery.job import REPLICAS, Long, simulated
 
 ALLOWED_DELAY_S = 10.0

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 
 from quiesce import Saved
-from tests.recovery.job import REPLICAS, Job, simulated
+from tests.recovery.job import REPLICAS, RecoveryJob, simulated
 
 
 @simulated
 async def test_two_replicas_cannot_hand_over_to_each_other(root):
-    await (job := Job(root, REPLICAS)).begin()
+    await (job := RecoveryJob(root, REPLICAS)).begin()
     engine, start = job.trainer.engine, job.trainer.process.start
     both = [start(engine.hand_over(name)) for name in ("tools/0", "tools/1")]
     outcomes = await asyncio.gather(*both, return_exceptions=True)
@@ -22,7 +22,7 @@ async def test_two_replicas_cannot_hand_over_to_each_other(root):
 
 @simulated
 async def test_a_pause_waits_for_a_hand_over(root):
-    await (job := Job(root, REPLICAS)).begin()
+    await (job := RecoveryJob(root, REPLICAS)).begin()
     engine, pausing = job.trainer.engine, []
 
     async def update():

@@ -10,8 +10,8 @@ import pytest
 from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from tests.gym_world import Counter
-from tests.http_faults.job import MODEL_S, ask
-from tests.recovery.job import REPLICAS, ROLLOUTS, Job, Sampling, generate, simulated
+from tests.harness.job import MODEL_S, ask
+from tests.recovery.job import REPLICAS, ROLLOUTS, RecoveryJob, Sampling, generate, simulated
 
 
 @simulated
@@ -71,7 +71,7 @@ async def test_rebuilding_a_session_takes_none_of_the_time_that_the_loop_allows_
             await asyncio.sleep(5.0)
             return await super().add(request)
 
-    class Impatient(Job):
+    class Impatient(RecoveryJob):
         environment = Slow
 
         async def loop(self, task, http):
@@ -104,7 +104,7 @@ def test_a_displaced_rollout_does_not_change_the_path_of_calls_to_other_servers(
 )
 @simulated
 async def test_recovered_rollouts_are_counted_by_cause(root, server, cause):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     job.replace(server)
     await job.finish()

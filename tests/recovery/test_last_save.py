@@ -7,13 +7,13 @@ import asyncio
 import pytest
 
 from quiesce import Config, Saved, Skipped
-from tests.http_faults.processes import this_loop
-from tests.recovery.job import REPLICAS, Job, simulated
+from tests.harness.processes import this_loop
+from tests.recovery.job import REPLICAS, RecoveryJob, simulated
 
 NOTICE_S = 30.0
 
 
-class DefaultJob(Job):
+class DefaultTimeoutsRecoveryJob(RecoveryJob):
     config = Config()
 
 
@@ -34,7 +34,7 @@ async def notice(job, server, periodic):
 )
 @simulated
 async def test_a_silent_replica_is_left_out_once_its_rollouts_have_moved(root, server, periodic):
-    job = DefaultJob(root, REPLICAS)
+    job = DefaultTimeoutsRecoveryJob(root, REPLICAS)
     saved, took_s = await notice(job, server, periodic)
     assert isinstance(saved, Saved)
     assert (saved.silent, took_s < NOTICE_S) == ((server,), True)
@@ -44,7 +44,7 @@ async def test_a_silent_replica_is_left_out_once_its_rollouts_have_moved(root, s
 
 @simulated
 async def test_one_without_a_replica_fails_well_before_the_deadline(root):
-    outcome, took_s = await notice(DefaultJob(root), "tools", periodic=False)
+    outcome, took_s = await notice(DefaultTimeoutsRecoveryJob(root), "tools", periodic=False)
     assert isinstance(outcome, Skipped)
     assert "server 'tools'" in outcome.detail
     assert took_s < NOTICE_S / 3

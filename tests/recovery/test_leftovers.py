@@ -9,7 +9,7 @@ from attrs import evolve
 
 from quiesce.controller import CAPTURE
 from quiesce.participants.gym.protocol import wire
-from tests.recovery.job import PROMPTS, Job, simulated
+from tests.recovery.job import PROMPTS, RecoveryJob, simulated
 
 
 def state_of(job):
@@ -18,7 +18,7 @@ def state_of(job):
 
 @simulated
 async def test_a_server_that_missed_every_retire_is_told_again(root):
-    await (job := Job(root)).begin()
+    await (job := RecoveryJob(root)).begin()
 
     def lose(_, request):
         if request.url.path == wire.RETIRE and job.trainer.rl.ledger.sent():
@@ -35,7 +35,7 @@ async def test_a_server_that_missed_every_retire_is_told_again(root):
 
 @simulated
 async def test_rollouts_that_the_controller_has_not_issued_are_left_alone(root):
-    await (job := Job(root)).begin()
+    await (job := RecoveryJob(root)).begin()
     others = {"evaluation_7", f"p{PROMPTS}_g0"}
     rl = job.trainer.rl
     for run in [evolve(rl.sent("p0_g0"), rollout_id=name) for name in sorted(others)]:

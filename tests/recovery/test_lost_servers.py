@@ -16,8 +16,8 @@ from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.gym.servers.http import limits
 from tests.gym_world import Counter
-from tests.http_faults.job import MODEL_S, ask
-from tests.recovery.job import REPLICAS, ROLLOUTS, SINGLE, TURNS, Job, simulated
+from tests.harness.job import MODEL_S, ask
+from tests.recovery.job import REPLICAS, ROLLOUTS, SINGLE, TURNS, RecoveryJob, simulated
 
 NINE_MINUTES_S = 540.0
 NAMES = [f"p{prompt}_g{member}" for prompt in range(3) for member in range(2)]
@@ -37,7 +37,7 @@ def at(server):
 @simulated
 async def test_a_server_that_is_replaced_costs_at_most_what_only_it_had(root, server, redone, away):
     """The generation under way, or the one tool call since the snapshot."""
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     job.kill(server)
     await asyncio.sleep(away * (NINE_MINUTES_S if server == "agent" else 130.0))
@@ -52,7 +52,7 @@ async def test_a_server_that_is_replaced_costs_at_most_what_only_it_had(root, se
 )
 @simulated
 async def test_replicas_take_over_from_one_that_hangs_and_saves_go_on(root, server, redone):
-    job = Job(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS)
     await job.begin()
     job.network.hosts[server].process.stop()
     await asyncio.sleep(100.0)
@@ -65,7 +65,7 @@ async def test_replicas_take_over_from_one_that_hangs_and_saves_go_on(root, serv
 @simulated
 @pytest.mark.smoke
 async def test_a_snapshot_without_a_lost_replica_is_restored_onto_all(root):
-    job = Job(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=1, then=0)
     job.kill("agent/0")
     job.network.hosts["model"].process.stop()
@@ -79,7 +79,7 @@ async def test_a_snapshot_without_a_lost_replica_is_restored_onto_all(root):
 
 @simulated
 async def test_an_agent_goes_on_from_the_snapshot(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     job.replace("agent")
     await asyncio.sleep(2.0)
@@ -89,7 +89,7 @@ async def test_an_agent_goes_on_from_the_snapshot(root):
 
 @simulated
 async def test_a_restored_snapshot_serves_as_well_as_one_that_was_saved(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin(then=0)
     await job.crash()
     await asyncio.sleep(MODEL_S / 2)
@@ -102,7 +102,7 @@ async def test_a_restored_snapshot_serves_as_well_as_one_that_was_saved(root):
 @pytest.mark.parametrize(("server", "redone"), [("agent", (0, 0)), ("tools", (0, 3 * ROLLOUTS))])
 @simulated
 async def test_a_snapshot_that_cannot_be_read_costs_no_rollout(root, server, redone, caplog):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     for snapshot in root.glob("snapshot_*"):
         shutil.rmtree(snapshot / "gym")
@@ -114,7 +114,7 @@ async def test_a_snapshot_that_cannot_be_read_costs_no_rollout(root, server, red
 
 @simulated
 async def test_a_save_does_not_bury_what_a_new_server_has_not_got_back_yet(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     job.config = job.configured(drain="none")
     await job.begin(save_after=3, then=-0.25)
     job.replace("tools")
@@ -125,7 +125,7 @@ async def test_a_save_does_not_bury_what_a_new_server_has_not_got_back_yet(root)
 
 @simulated
 async def test_all_three_at_once(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     for server in SINGLE:
         job.replace(server)
@@ -136,7 +136,7 @@ async def test_all_three_at_once(root):
 @pytest.mark.parametrize("server", SINGLE)
 @simulated
 async def test_the_next_snapshot_has_every_recovered_rollout(root, server):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin(save_after=1)
     job.replace(server)
     await asyncio.sleep(1.2 * MODEL_S)
@@ -149,7 +149,7 @@ async def test_the_next_snapshot_has_every_recovered_rollout(root, server):
 @pytest.mark.parametrize("server", SINGLE)
 @simulated
 async def test_a_server_that_dies_in_a_save(root, server, phase):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin(save_after=1)
     saving = job.trainer.process.start(job.trainer.engine.save())
     gate = job.servers[server].gate
@@ -164,7 +164,7 @@ async def test_a_server_that_dies_in_a_save(root, server, phase):
 # -- what is asked or answered otherwise the second time -------------------------------------------
 
 
-class Asks(Job):
+class Asks(RecoveryJob):
     @staticmethod
     async def loop(task, http):
         """What it adds depends on the clock, which only its journal can give it again."""
@@ -205,7 +205,7 @@ async def test_a_journal_written_ahead_redoes_nothing(root):
 
 @simulated
 async def test_journals_of_before_a_restore_are_removed(root):
-    job = Job(root, agent={"write_ahead": True})
+    job = RecoveryJob(root, agent={"write_ahead": True})
     await job.begin()
     (before,) = root.glob("journals/*")
     await job.crash()
@@ -215,7 +215,7 @@ async def test_journals_of_before_a_restore_are_removed(root):
 
 @simulated
 async def test_a_journal_that_cannot_be_written_stops_nobody(root, caplog):
-    job = Job(root, agent={"write_ahead": True})
+    job = RecoveryJob(root, agent={"write_ahead": True})
     await job.start_trainer().restore()
     (root / "journals").write_text("in the way")
     await job.finish()
@@ -235,7 +235,7 @@ class Dice(Counter):
 
 @simulated
 async def test_a_tool_that_answers_otherwise_takes_its_rollout_back_to_that_call(root):
-    class Gambles(Job):
+    class Gambles(RecoveryJob):
         environment = Dice
 
     job = Gambles(root)
@@ -256,7 +256,7 @@ async def test_a_tool_that_answers_otherwise_takes_its_rollout_back_to_that_call
 @pytest.mark.parametrize("options", [{"codec": None}, {"isolation": "shared"}])
 @simulated
 async def test_a_session_that_cannot_be_rewound_starts_over(root, options):
-    job = Job(root, **options)
+    job = RecoveryJob(root, **options)
     await job.begin(save_after=None, then=1.5)
     job.replace("tools")
     await job.results()
@@ -265,7 +265,7 @@ async def test_a_session_that_cannot_be_rewound_starts_over(root, options):
 
 @simulated
 async def test_a_loop_that_cannot_be_replayed_starts_over(root):
-    job = Job(root, agent={"mode": "restart_only"})
+    job = RecoveryJob(root, agent={"mode": "restart_only"})
     await job.begin(save_after=None, then=1.5)
     job.replace("agent")
     await job.results()
@@ -275,7 +275,7 @@ async def test_a_loop_that_cannot_be_replayed_starts_over(root):
 @simulated
 async def test_replies_that_are_not_kept_are_made_again(root, monkeypatch):
     monkeypatch.setattr(limits, "KEPT_BYTES", 0)
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin(save_after=1, then=2)
     job.replace("agent")
     await job.finish()
@@ -288,7 +288,7 @@ async def test_replies_that_are_not_kept_are_made_again(root, monkeypatch):
 @pytest.mark.parametrize("server", ["agent/0", "tools/0", "policy/0"])
 @simulated
 async def test_a_server_that_comes_back_has_forgotten_what_went_on_elsewhere(root, server):
-    job = Job(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=1)
     model, lost = (job.network.hosts[name].process for name in ("model", server))
     model.stop()
@@ -310,7 +310,7 @@ async def test_a_server_that_comes_back_has_forgotten_what_went_on_elsewhere(roo
 
 @simulated
 async def test_new_rollouts_go_straight_to_the_replicas_that_are_left(root):
-    class OneAtATime(Job):
+    class OneAtATime(RecoveryJob):
         ahead = 1
 
     job = OneAtATime(root, REPLICAS)
@@ -328,7 +328,7 @@ async def test_new_rollouts_go_straight_to_the_replicas_that_are_left(root):
 )
 @simulated
 async def test_a_server_without_a_stand_in_is_waited_for(root, silent, options):
-    job = Job(root, REPLICAS, **options)
+    job = RecoveryJob(root, REPLICAS, **options)
     await job.begin()
     stopped = [job.network.hosts[name].process for name in silent]
     for process in stopped:
@@ -343,7 +343,7 @@ async def test_a_server_without_a_stand_in_is_waited_for(root, silent, options):
 
 @simulated
 async def test_waiting_for_an_agent_of_another_name_uses_up_no_start_over(root):
-    job = Job(root, ("agent", "other", "policy", "tools"))
+    job = RecoveryJob(root, ("agent", "other", "policy", "tools"))
     trainer = job.start_trainer()
     trainer.rl.max_start_overs = 0
     await trainer.restore()
@@ -363,8 +363,8 @@ async def test_a_rollout_that_kills_its_tool_server_is_given_up_in_the_end(root,
                 job.kill("tools")
             return await super().add(request)
 
-    class Poisoned(Job):
-        environment, tasks, group_size = Deadly, Job.tasks[:1], 1
+    class Poisoned(RecoveryJob):
+        environment, tasks, group_size = Deadly, RecoveryJob.tasks[:1], 1
 
     job = Poisoned(root)
     replace_soon = functools.partial(job.start_server, "tools")
@@ -377,7 +377,7 @@ async def test_a_rollout_that_kills_its_tool_server_is_given_up_in_the_end(root,
 
 @simulated
 async def test_a_trainer_of_before_a_restore_cannot_empty_a_server(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     actor = job.trainer.rl.gym
     old = recovery.Recall(incarnation=job.trainer.rl.incarnation - 1, forget=True)
@@ -409,7 +409,7 @@ async def test_a_server_that_has_handed_over_may_go_and_nothing_is_redone(root, 
 
 @simulated
 async def test_a_server_that_has_handed_over_takes_part_again_once_it_is_started_anew(root):
-    job = Job(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=1, then=0)
     await job.trainer.does(job.trainer.engine.hand_over("tools/0"))
     job.replace("tools/0")
@@ -428,7 +428,7 @@ async def test_a_server_that_has_handed_over_takes_part_again_once_it_is_started
 )
 @simulated
 async def test_a_hand_over_that_cannot_work_changes_nothing(root, servers, said):
-    job = Job(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=None)
     with pytest.raises(ValueError, match=said):
         await job.trainer.does(job.trainer.engine.hand_over(*servers))

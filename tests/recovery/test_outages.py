@@ -9,15 +9,15 @@ import httpx
 from quiesce.participants.controller import recovery_steps
 from quiesce.participants.gym.protocol import recovery, wire
 from tests.gym_world import Counter
-from tests.http_faults import job as base
-from tests.http_faults.processes import OWN, this_loop
-from tests.recovery.job import REPLICAS, Job, Long, generate, simulated
+from tests.harness import job as base
+from tests.harness.processes import OWN, this_loop
+from tests.recovery.job import REPLICAS, Long, RecoveryJob, generate, simulated
 
 LOST_AFTER_S = 60.0
 
 
-class Lone(Job):
-    tasks, group_size = Job.tasks[:1], 1
+class Lone(RecoveryJob):
+    tasks, group_size = RecoveryJob.tasks[:1], 1
 
 
 async def unreachable(job, server, error, for_s):
@@ -54,7 +54,7 @@ async def test_an_agent_that_is_out_of_reach_twice_in_one_run_keeps_it(root):
 
 @simulated
 async def test_a_loop_hears_of_no_connect_time_out_in_an_outage(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     await unreachable(job, "policy", httpx.ConnectTimeout(""), 130.0)
     await job.finish()
@@ -62,7 +62,7 @@ async def test_a_loop_hears_of_no_connect_time_out_in_an_outage(root):
 
 @simulated
 async def test_a_new_agent_waits_for_tools_that_it_has_never_reached(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     job.kill("tools")
     job.replace("agent")
@@ -77,7 +77,7 @@ async def test_a_tool_server_that_dies_in_the_very_first_call_to_it_is_waited_fo
         async def add(self, request):
             await asyncio.Event().wait()
 
-    class Early(Job):
+    class Early(RecoveryJob):
         environment = Stuck
 
     job = Early(root)
@@ -91,12 +91,12 @@ async def test_a_tool_server_that_dies_in_the_very_first_call_to_it_is_waited_fo
 
 @simulated
 async def test_a_gym_that_cannot_recover_starts_the_rollouts_of_a_lost_replica_on_another(root):
-    class Wrapping(base.Trainer):
+    class Wrapping(base.InProcessTrainer):
         def _controller(self, job, barrier, gym):
             return super()._controller(job, barrier, base.Actors([gym]))
 
     class Wrapped(Long):
-        tasks, turns, ahead = Job.tasks, 8, 1  # later groups are sent after it is given up
+        tasks, turns, ahead = RecoveryJob.tasks, 8, 1  # later groups are sent after it is given up
 
         def _trainer(self, process, root):
             return Wrapping(self, process, root)
@@ -115,7 +115,7 @@ async def test_a_gym_that_cannot_recover_starts_the_rollouts_of_a_lost_replica_o
 
 @simulated
 async def test_a_server_that_hangs_in_a_recall_is_given_up_like_any_other(root):
-    job = Job(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS)
     await job.begin()
 
     def freeze(name, request):

@@ -6,14 +6,14 @@ import asyncio
 
 import pytest
 
-from tests.http_faults.job import MODEL_S
-from tests.recovery.job import REPLICAS, Job, simulated
+from tests.harness.job import MODEL_S
+from tests.recovery.job import REPLICAS, RecoveryJob, simulated
 
 
 @pytest.mark.parametrize("server", ["agent/0", "policy/0"])
 @simulated
 async def test_a_pause_goes_on_without_a_server_that_is_given_up(root, server):
-    job = Job(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=None)
     model = job.network.hosts["model"].process
     model.stop()

@@ -11,10 +11,10 @@ from prometheus_client import CollectorRegistry
 from quiesce.metrics import Metrics
 from quiesce.participants.data_plane.plane import CAPTURE
 from tests.branches.job import PARENT
-from tests.branches.job import Job as Forking
+from tests.branches.job import ForkableJob as Forking
 from tests.crashes.whole import told
-from tests.http_faults.job import MODEL_S
-from tests.recovery.job import GROUP, ROLLOUTS, Job, Long, simulated
+from tests.harness.job import MODEL_S
+from tests.recovery.job import GROUP, ROLLOUTS, Long, RecoveryJob, simulated
 
 
 def recovered(job):
@@ -60,7 +60,7 @@ async def test_a_rollout_is_recovered_once_for_each_loss_that_it_continues_after
 
 @simulated
 async def test_a_rollout_that_is_resubmitted_and_then_starts_over_is_not_recovered(root):
-    job = Job(root, isolation="shared")
+    job = RecoveryJob(root, isolation="shared")
     await job.begin()
     job.replace("tools")
     await job.results()
@@ -69,7 +69,7 @@ async def test_a_rollout_that_is_resubmitted_and_then_starts_over_is_not_recover
 
 @simulated
 async def test_tasks_that_never_began_do_not_start_over(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     trainer = job.start_trainer()
     trainer.pump.concurrency = 1
     await trainer.restore()

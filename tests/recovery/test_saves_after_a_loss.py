@@ -8,8 +8,8 @@ import pytest
 
 from quiesce import Config, Saved
 from quiesce.participants.gym.protocol import recovery
-from tests.http_faults.job import MODEL_S
-from tests.recovery.job import REPLICAS, ROLLOUTS, SINGLE, Job, Long, simulated
+from tests.harness.job import MODEL_S
+from tests.recovery.job import REPLICAS, ROLLOUTS, SINGLE, Long, RecoveryJob, simulated
 
 
 async def goes_on_after_a_crash(job, saved):
@@ -38,7 +38,7 @@ async def replaced_in_a_save(job, server, operation):
 @pytest.mark.parametrize("server", SINGLE)
 @simulated
 async def test_a_save_just_after_a_server_was_replaced_keeps_every_rollout(root, server, later_s):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin(save_after=1)
     job.replace(server)
     await asyncio.sleep(later_s)
@@ -47,7 +47,7 @@ async def test_a_save_just_after_a_server_was_replaced_keeps_every_rollout(root,
 
 @simulated
 async def test_a_last_save_keeps_the_rollouts_of_tools_that_have_just_gone_silent(root):
-    job = Job(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS)
     job.config = Config()
     await job.begin()
     job.network.hosts["tools/0"].process.stop()
@@ -58,7 +58,7 @@ async def test_a_last_save_keeps_the_rollouts_of_tools_that_have_just_gone_silen
 
 @simulated
 async def test_a_run_that_has_ended_for_a_recovery_is_saved_with_its_journal(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin(save_after=1)
     job.replace("tools")
     job.trainer.working.cancel()  # so no next run is sent
@@ -68,7 +68,7 @@ async def test_a_run_that_has_ended_for_a_recovery_is_saved_with_its_journal(roo
 
 @simulated
 async def test_a_save_gives_way_to_an_agent_that_is_replaced_after_precopy(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     outcome = await replaced_in_a_save(job, "agent", "prepare")
     assert "agent has just restarted" in str(outcome)
@@ -77,7 +77,7 @@ async def test_a_save_gives_way_to_an_agent_that_is_replaced_after_precopy(root)
 
 @simulated
 async def test_a_save_waits_for_an_agent_that_is_replaced_in_precopy(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     await goes_on_after_a_crash(job, await replaced_in_a_save(job, "agent", "precopy"))
 
@@ -94,7 +94,7 @@ def delays_recovered_runs(job, delay_s):
 
 @simulated
 async def test_a_save_gives_way_to_recovered_runs_that_are_still_on_their_way(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     delays_recovered_runs(job, 5.0)
     job.replace("agent")
@@ -105,7 +105,7 @@ async def test_a_save_gives_way_to_recovered_runs_that_are_still_on_their_way(ro
 
 @simulated
 async def test_runs_that_never_arrive_cost_one_save(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     delays_recovered_runs(job, 3000.0)
     job.replace("agent")
@@ -119,7 +119,7 @@ async def test_runs_that_never_arrive_cost_one_save(root):
 async def test_tools_that_are_replaced_in_a_save_go_on_from_their_last_part(
     root, operation, redone
 ):
-    job = Job(root)
+    job = RecoveryJob(root)
     job.config = job.configured(drain="none")
     await job.begin(save_after=3, then=0.5)
     assert isinstance(await replaced_in_a_save(job, "tools", operation), Saved)
@@ -129,7 +129,7 @@ async def test_tools_that_are_replaced_in_a_save_go_on_from_their_last_part(
 
 @simulated
 async def test_an_agent_that_is_replaced_as_a_save_ends_goes_on_from_that_snapshot(root):
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin()
     await replaced_in_a_save(job, "agent", "resume")
     await asyncio.sleep(MODEL_S / 2)
@@ -139,7 +139,7 @@ async def test_an_agent_that_is_replaced_as_a_save_ends_goes_on_from_that_snapsh
 
 @simulated
 async def test_an_empty_session_in_a_newer_snapshot_does_not_hide_the_one_that_was_lost(root):
-    job = Job(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=3, then=0)
     job.kill("tools/0")
     assert isinstance(await job.trainer.does(job.trainer.engine.save_before(30.0)), Saved)
@@ -150,7 +150,7 @@ async def test_an_empty_session_in_a_newer_snapshot_does_not_hide_the_one_that_w
 @pytest.mark.parametrize("server", ["tools/0", "policy/0"])
 @simulated
 async def test_saves_go_on_without_a_replica_that_died_before_the_first_look(root, server):
-    job = Job(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=None, then=0.3)
     job.kill(server)
     await asyncio.sleep(90.0)

@@ -10,14 +10,13 @@ from attrs import evolve
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
-from quiesce import Anchor
 from quiesce.controller import trajectories
 from quiesce.gym import PolicyServer
 from tests.branches import job as branches
 from tests.gym_world import TOKEN
-from tests.http_faults.job import MODEL, ask
-from tests.http_faults.network import Host
-from tests.http_faults.processes import Process
+from tests.harness.job import MODEL, ask
+from tests.harness.network import Host
+from tests.harness.processes import Process
 
 CHAT = "http://policy/v1/chat/completions"
 TOKENS, TURN_S, TURNS = 10, 11, 4
@@ -94,27 +93,15 @@ def spans_of(versions):
     return spans
 
 
-class Trainer(branches.Trainer):
-    def __init__(self, job, *others):
-        self._job = job
-        super().__init__(job, *others)
-
-    def anchor(self):
-        return Anchor(self._job.step, "weights")
-
-
-class Job(branches.Job):
+class VersionedJob(branches.ForkableJob):
     """One rollout of TURNS turns. policy: options of the policy server."""
 
-    config = evolve(branches.Job.config, prepare_timeout_s=60, drain="none")
-    group_size, step, url = 1, 0, CHAT
+    config = evolve(branches.ForkableJob.config, prepare_timeout_s=60, drain="none")
+    group_size, url = 1, CHAT
 
     def __init__(self, root, *names, policy=None, **tools):
         self.model, self.policy = ModelServer(), policy or {}
         super().__init__(root, *names, **tools)
-
-    def _trainer(self, process, root):
-        return Trainer(self, process, root)
 
     def _app(self, name):
         return self.model.app if name == MODEL else super()._app(name)

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from quiesce.participants.gym.protocol.wire import RESUMPTIONS
-from tests.branches.job import PARENT, Job
-from tests.http_faults.job import MODEL_S
+from tests.branches.job import PARENT, ForkableJob
+from tests.harness.job import MODEL_S
 from tests.recovery.job import simulated
 
 TURN_S = MODEL_S + 1
@@ -17,7 +17,7 @@ def happened(row):
 
 
 async def started(root, turns):
-    job = Job(root)
+    job = ForkableJob(root)
     job.group_size, job.config = 1, job.configured(drain="none")
     await job.until_turn(turns)
     return job

@@ -13,7 +13,7 @@ from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.protocol.wire import RunRequest
 from tests.recovery.job import simulated
-from tests.samples.job import TOKENS, TURN_S, Job, ModelServer
+from tests.samples.job import TOKENS, TURN_S, ModelServer, VersionedJob
 
 FREEZES = {"pause_routes": "vllm"}
 MODES = pytest.mark.parametrize("generations", ["finish", "freeze"])
@@ -30,7 +30,7 @@ def warnings(caplog, text):
 @simulated
 @pytest.mark.smoke
 async def test_a_generation_that_an_update_aborts_is_generated_again(root, path):
-    job = Job(root, policy=FREEZES)
+    job = VersionedJob(root, policy=FREEZES)
     job.url = f"http://policy/v1/{path}"
     await job.until_turn(1)
     async with job.paused(generations="freeze") as held:
@@ -46,7 +46,7 @@ async def test_a_generation_that_an_update_aborts_is_generated_again(root, path)
 @pytest.mark.parametrize("path", ["chat/completions", "messages"])
 @simulated
 async def test_so_is_one_that_the_trainers_own_pause_aborts(root, path):
-    job = Job(root, policy=FREEZES)
+    job = VersionedJob(root, policy=FREEZES)
     job.url = f"http://policy/v1/{path}"
     await job.until_turn(1)
     job.model.running.clear()
@@ -64,7 +64,7 @@ async def test_so_is_one_that_the_trainers_own_pause_aborts(root, path):
 @pytest.mark.parametrize("sets_version", [False, True])
 @simulated
 async def test_an_update_resets_the_prefix_cache(root, policy, sets_version, caplog):
-    job = Job(root, policy=policy)
+    job = VersionedJob(root, policy=policy)
     await job.until_turn(1)
     async with job.paused() as held:
         job.model.weights = 1
@@ -85,7 +85,7 @@ async def test_an_update_resets_the_prefix_cache(root, policy, sets_version, cap
 )
 @simulated
 async def test_a_cache_that_cannot_be_reset_is_reported_once(root, missing, policy, warned, caplog):
-    job = Job(root, policy=policy)
+    job = VersionedJob(root, policy=policy)
     job.model.missing_routes.add(missing)
     await job.until_turn(0)
     for version in (1, 2):
@@ -97,7 +97,7 @@ async def test_a_cache_that_cannot_be_reset_is_reported_once(root, missing, poli
 # -- routers ---------------------------------------------------------------------------------------
 
 
-class Routed(Job):
+class Routed(VersionedJob):
     """Its upstream sends each request to the next of two workers."""
 
     lists_workers = False
@@ -160,7 +160,7 @@ async def test_each_listed_model_server_is_frozen_and_reset(root):
 
 @simulated
 async def test_a_new_policy_server_leaves_the_trainers_pause_alone(root):
-    job = Job(root, policy=FREEZES)
+    job = VersionedJob(root, policy=FREEZES)
     await job.until_turn(0)
     await job.update(1, generations="freeze")
     job.model.running.clear()
@@ -172,7 +172,7 @@ async def test_a_new_policy_server_leaves_the_trainers_pause_alone(root):
 @pytest.mark.parametrize("trainer_dies", [False, True])
 @simulated
 async def test_it_ends_its_predecessors_freeze_after_the_update(root, trainer_dies):
-    job = Job(root, policy=FREEZES)
+    job = VersionedJob(root, policy=FREEZES)
     await job.until_turn(1)
     async with job.paused(generations="freeze"):
         job.replace("policy")
@@ -190,7 +190,7 @@ async def test_it_ends_its_predecessors_freeze_after_the_update(root, trainer_di
 @MODES
 @simulated
 async def test_an_evaluation_plays_inside_a_pause_and_training_does_not(root, generations):
-    job = Job(root, policy=FREEZES)
+    job = VersionedJob(root, policy=FREEZES)
     await job.until_turn(1)
 
     async def evaluate():
@@ -210,7 +210,7 @@ async def test_an_evaluation_plays_inside_a_pause_and_training_does_not(root, ge
 
 @simulated
 async def test_an_evaluation_that_outlives_its_pause_is_held_by_the_next(root):
-    job = Job(root)
+    job = VersionedJob(root)
     await job.until_turn(0)
 
     async def start():
@@ -230,7 +230,7 @@ async def test_an_evaluation_that_outlives_its_pause_is_held_by_the_next(root):
 
 @simulated
 async def test_no_run_gets_past_a_save(root):
-    job = Job(root)
+    job = VersionedJob(root)
     await job.until_turn(0)
     await job.trainer.does(job.trainer.engine.save(then="stay_paused"))
     fence, sent = job.servers["agent"].gate.fence, len(job.model.requests)
@@ -259,7 +259,7 @@ def test_a_blocking_trainers_calls_are_inside_its_pause(tmp_path):
 # -- judges ----------------------------------------------------------------------------------------
 
 
-class Judged(Job):
+class Judged(VersionedJob):
     """The judge answers when all three siblings have called it. The last of them plays longer."""
 
     group_size, limits, judge_calls = 3, {}, 0
@@ -367,7 +367,7 @@ def refuses_tool_calls(app):
 @pytest.mark.parametrize(("server", "end"), [("model", "model_server"), ("tools", "tool_server")])
 @simulated
 async def test_a_timeout_that_a_failure_caused_is_an_outage(root, server, end):
-    class Impatient(Job):
+    class Impatient(VersionedJob):
         async def loop(self, task, http):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(TURN_S + 2):

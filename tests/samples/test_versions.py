@@ -13,7 +13,7 @@ from quiesce.participants.gym.servers.policy.capture import CallVersions, versio
 from quiesce.participants.gym.versions import FILE, VersionHistory
 from quiesce.participants.rollouts.model_apis.api import Output, VersionSpan
 from tests.recovery.job import simulated
-from tests.samples.job import TOKENS, TURN_S, Job
+from tests.samples.job import TOKENS, TURN_S, VersionedJob
 
 FREEZES = {"pause_routes": "vllm"}
 
@@ -21,7 +21,7 @@ FREEZES = {"pause_routes": "vllm"}
 @pytest.mark.parametrize("restarted", [["policy"], ["agent"], ["policy", "agent"]], ids=str)
 @simulated
 async def test_labels_survive_restarted_servers(root, restarted):
-    job = Job(root)
+    job = VersionedJob(root)
     await job.until_turn(0)
     await job.update(57)
     await asyncio.sleep(1.5 * TURN_S)
@@ -34,7 +34,7 @@ async def test_labels_survive_restarted_servers(root, restarted):
 
 @simulated
 async def test_a_job_that_never_sets_a_version_keeps_0(root):
-    job = Job(root, policy=FREEZES)
+    job = VersionedJob(root, policy=FREEZES)
     await job.until_turn(1)
     async with job.paused(generations="freeze"):
         await job.trainer.does(asyncio.sleep(5))
@@ -48,7 +48,7 @@ async def test_a_job_that_never_sets_a_version_keeps_0(root):
 
 @simulated
 async def test_a_frozen_call_has_no_version_and_a_lower_bound(root):
-    job = Job(root, policy=FREEZES)
+    job = VersionedJob(root, policy=FREEZES)
     await job.until_turn(0)
     await job.update(3)
     await asyncio.sleep(TOKENS / 2)
@@ -60,7 +60,7 @@ async def test_a_frozen_call_has_no_version_and_a_lower_bound(root):
 
 @simulated
 async def test_versions_that_the_model_server_reports_are_used(root):
-    job = Job(root, policy=FREEZES)
+    job = VersionedJob(root, policy=FREEZES)
     job.model.reports_versions = True
     await job.until_turn(1)
     await job.update(4, generations="freeze")
@@ -87,7 +87,7 @@ def test_a_reported_name_that_is_no_number_proves_nothing(spans, call, versions,
 
 @simulated
 async def test_calls_during_a_pause_that_lost_its_hold_have_no_version(root):
-    job = Job(root)
+    job = VersionedJob(root)
     await job.until_turn(0)
     async with job.paused() as held:
         job.network.part("trainer", "policy")
@@ -105,7 +105,7 @@ async def test_calls_during_a_pause_that_lost_its_hold_have_no_version(root):
 
 async def saved_at(root, version, step, **options):
     """Return a job whose snapshot has one turn of version 0 and one of `version`."""
-    job = Job(root, **options)
+    job = VersionedJob(root, **options)
     await job.until_turn(0)
     await job.update(version)
     job.step = step
@@ -165,7 +165,7 @@ async def test_a_model_server_may_have_newer_weights_than_the_snapshot(root, evi
 @pytest.mark.parametrize(("given", "label"), [(2, 2), (1, -1)])
 @simulated
 async def test_a_server_may_be_started_with_the_checkpoints_version(root, given, label):
-    job = Job(root)
+    job = VersionedJob(root)
     job.step = 2
     await job.until_turn(0)
     await job.update(2)
@@ -203,7 +203,7 @@ def test_a_header_that_is_no_state_is_ignored(text):
 @simulated
 async def test_a_held_request_goes_to_the_new_adapter(root):
     fields = {"model": "adapter-{version}", "cache_salt": "{version}"}
-    job = Job(root, policy={"versioned_fields": fields})
+    job = VersionedJob(root, policy={"versioned_fields": fields})
     await job.until_turn(0)
     await job.update(1)
     assert (await job.row())["policy_version"] == [0, 1, 1, 1]
@@ -213,7 +213,7 @@ async def test_a_held_request_goes_to_the_new_adapter(root):
 
 @simulated
 async def test_a_request_that_names_a_superseded_model_has_no_version(root):
-    job = Job(root)
+    job = VersionedJob(root)
     await job.until_turn(0)
     async with job.paused() as held:
         job.model.models.append("adapter-1")
@@ -223,7 +223,7 @@ async def test_a_request_that_names_a_superseded_model_has_no_version(root):
 
 @simulated
 async def test_a_call_whose_connection_breaks_in_an_update_is_sent_again_after_it(root):
-    job = Job(root, policy=FREEZES)
+    job = VersionedJob(root, policy=FREEZES)
     await job.until_turn(1)
     async with job.paused(generations="freeze") as held:
         job.replace("model")
@@ -237,4 +237,4 @@ async def test_a_call_whose_connection_breaks_in_an_update_is_sent_again_after_i
 
 def test_a_versioned_field_needs_its_placeholder(tmp_path):
     with pytest.raises(ValueError, match="versioned_fields"):
-        Job(tmp_path, policy={"versioned_fields": {"model": "adapter"}})
+        VersionedJob(tmp_path, policy={"versioned_fields": {"model": "adapter"}})

@@ -5,7 +5,7 @@
     ----
     which hooks ran in which order, where something went wrong, how it ended
 
-One `Stage` per file: a `World` on one virtual-time loop.
+One `Stage` per file: a `FaultyEngineHarness` on one virtual-time loop.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from quiesce.participants.testing.memory import Fault
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from quiesce.storage.format.lineage import abandoned_snapshots
 from quiesce.storage.memory.store import PublishFault
-from tests.world import CONFIG, NAMES, World
+from tests.world import CONFIG, NAMES, FaultyEngineHarness
 
 
 class Stage:
@@ -35,7 +35,7 @@ class Stage:
 
     def __init__(self) -> None:
         self.loop = VirtualTimeLoop()
-        self.world = World()
+        self.world = FaultyEngineHarness()
         self.task: asyncio.Task[Any] | None = None
         self.starter = self.world.engine  # whose save or restore `finish` waits for
         self.publishes: list[PublishFault] = []
@@ -69,7 +69,7 @@ class Stage:
         latency_s = float(given.pop("latency_s", "0"))
         known = {field.name: field.type for field in fields(type(CONFIG))}
         changes = {name: value_of(value, known[name]) for name, value in given.items()}
-        self.world = World(evolve(CONFIG, **changes), latency_s)
+        self.world = FaultyEngineHarness(evolve(CONFIG, **changes), latency_s)
         return " > ".join(NAMES)
 
     def do_work(self, who: str, item: str) -> str:

@@ -16,7 +16,7 @@ from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http.listening import configure_tokenless_access, listening
 from quiesce.participants.gym.servers.resource.server import ResourceServer
-from tests.gym_world import KINDS, TOKEN, Counter, World, code
+from tests.gym_world import KINDS, TOKEN, Counter, GymHarness, code
 from tests.integration.http_support import Servers
 
 HERE, AWAY = ("127.0.0.1", 1), ("10.0.0.7", 1)
@@ -52,7 +52,7 @@ def test_a_web_page_may_not_call(tmp_path, kind, header, tried):
     """Not even with the token."""
 
     async def main() -> None:
-        client = World(tmp_path).clients[kind]
+        client = GymHarness(tmp_path).clients[kind]
         assert code(await client.get(wire.CAPABILITIES, headers=header)) == (403, wire.FOREIGN)
         tried()
         if kind == "agent":

@@ -23,7 +23,7 @@ from quiesce.participants.gym.servers.policy.capture import POLICY_VERSION
 from quiesce.participants.gym.servers.policy.sink import PATH, _Captured, receiver
 from quiesce.participants.rollouts.json_values import json_of
 from quiesce.participants.testing import virtual_time
-from tests.gym_world import TIMED, TOKEN, World, code, fence, run_request
+from tests.gym_world import TIMED, TOKEN, GymHarness, code, fence, run_request
 
 ODD, OTHER = "p0_g0", "p1_g0"
 MODEL = "http://policy/v1/chat/completions"
@@ -42,7 +42,7 @@ def nested(depth: int, inside: str = "1") -> str:
 async def test_a_task_that_no_snapshot_could_hold_is_refused(
     tmp_path: Any, depth: int, tried: Any
 ) -> None:
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     request = json.dumps(strict.write(run_request(task={"say": "deep"})))
     refused = await world.clients["agent"].post(
         "/run", content=request.replace('"deep"', nested(depth))
@@ -58,7 +58,7 @@ async def test_a_task_that_no_snapshot_could_hold_is_refused(
 @pytest.mark.tries("a number that JSON reads and cannot say")
 @pytest.mark.parametrize("number", ["1e999", "-1.5e400"])
 async def test_a_number_without_end_is_refused(tmp_path: Any, number: str, tried: Any) -> None:
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     request = json.dumps(strict.write(run_request(task={"say": 1}))).replace(
         '"say": 1', '"say": %s'
     )
@@ -119,7 +119,7 @@ async def test_a_nested_call_or_reply_costs_nobody_a_snapshot(
         await send({"type": "http.response.start", "status": 200, "headers": headers})
         await send({"type": "http.response.body", "body": asked[-1]})
 
-    world = World(tmp_path, loop, upstream=type("Model", (), {"app": staticmethod(echo)}))
+    world = GymHarness(tmp_path, loop, upstream=type("Model", (), {"app": staticmethod(echo)}))
     world.counter.app.mount("/echo", echo)
     replies = await asyncio.gather(world.run(ODD, task={"say": "deep"}), world.run(OTHER))
     assert [(reply.result, reply.error) for reply in replies] == [(200, None)] * 2
@@ -155,7 +155,7 @@ async def test_any_header_of_an_answer_reaches_the_loop(
         ]
         return [(*reply.headers.raw[0],) == header for reply in replies]
 
-    world = World(tmp_path, loop, upstream=type("Model", (), {"app": staticmethod(app)}))
+    world = GymHarness(tmp_path, loop, upstream=type("Model", (), {"app": staticmethod(app)}))
     world.agent._router.transports["tools"] = httpx.ASGITransport(app)
     reply = await world.run(OTHER)
     assert (reply.result, reply.error) == ([True, True], None)
@@ -176,7 +176,7 @@ async def test_a_long_task_is_read_while_others_go_on(
         return real(*of)
 
     monkeypatch.setattr(asgi, "parse_message", message_of)
-    assert (await World(tmp_path).run(task={"turns": 0, "say": "x" * letters})).result == []
+    assert (await GymHarness(tmp_path).run(task={"turns": 0, "say": "x" * letters})).result == []
     assert threads == [aside]
 
 

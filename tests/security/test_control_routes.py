@@ -13,14 +13,14 @@ from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http.listening import listening
 from quiesce.participants.gym.servers.serve import PORT_IN_USE, serve
-from tests.gym_world import KINDS, World, code, fence, prepare, send
+from tests.gym_world import KINDS, GymHarness, code, fence, prepare, send
 
 ELSEWHERE = (f"{wire.PREFIX}/unknown", wire.PREFIX, f"{wire.PREFIX}/", f"{wire.CHECKPOINT}/run")
 METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS", "TRACE", "BREW")
 
 
 def run(root: Any, main: Any) -> None:
-    asyncio.run(main(World(root)))
+    asyncio.run(main(GymHarness(root)))
 
 
 def everything(server: Any) -> list[tuple[str, str]]:
@@ -176,7 +176,7 @@ def test_capabilities_say_what_the_server_is(tmp_path, kind):
         name = {"agent": "agent0", "policy": "policy0", "resource": "tools"}[kind]
         assert (said.kind, said.name, said.mode) == (kind, name, "export")
         assert (said.num_workers, said.phase, said.live_runs) == (1, "open", 0)
-        assert said.instance != World(tmp_path).servers[kind].capabilities().instance
+        assert said.instance != GymHarness(tmp_path).servers[kind].capabilities().instance
 
     run(tmp_path, main)
 

@@ -18,7 +18,7 @@ from quiesce.participants.rollouts.credentials import (
     with_credentials,
     without_credentials,
 )
-from tests.gym_world import World, code, fence
+from tests.gym_world import GymHarness, code, fence
 from tests.unit.participants.gym.servers.agent.test_server import (
     CONTINUE,
     _restored,
@@ -28,7 +28,7 @@ from tests.unit.participants.gym.servers.agent.test_server import (
 OLD, NEW = "the-key-of-last-week", "the-key-of-today"
 
 
-def world(root: Path, key: str, **last: Any) -> World:
+def world(root: Path, key: str, **last: Any) -> GymHarness:
     """Its tool lets in who has the key, in a header and in the query. last: of the loop's second
     call to it."""
 
@@ -44,7 +44,7 @@ def world(root: Path, key: str, **last: Any) -> World:
             count = tool.json()["count"]
         return count
 
-    made = World(root, loop, codec=None, mode="replay")
+    made = GymHarness(root, loop, codec=None, mode="replay")
     tools = made.resource.inner
 
     async def locked(scope: Any, receive: Any, send: Any) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.program import gateway
-from tests.program_world import TOKEN, DictSandbox, World, until
+from tests.program_world import TOKEN, DictSandbox, ProgramServerHarness, until
 
 ASKED = {"messages": [{"role": "user", "content": "beside"}]}
 CLOSED = (
@@ -32,7 +32,7 @@ CLOSED = (
 @pytest.fixture
 async def world(tmp_path):
     """With one program that waits at its first call."""
-    async with World(tmp_path / "root", DictSandbox()) as world:
+    async with ProgramServerHarness(tmp_path / "root", DictSandbox()) as world:
         await world.stop_at(1)
         yield world
 

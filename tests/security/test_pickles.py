@@ -22,7 +22,7 @@ from quiesce.storage.folder.store import FolderStore
 from tests.crashes.forging import rewrite
 from tests.crashes.whole import ThreeSpeeds, Whole, told, with_whole
 from tests.gym_world import Counter
-from tests.http_faults import job as jobs
+from tests.harness import job as jobs
 
 KEY = "0123456789abcdef"
 LEDGER = "controller/ledger.jsonl"

@@ -19,8 +19,8 @@ from quiesce.participants.testing import virtual_time
 from tests.gym_world import (
     KINDS,
     TOKEN,
+    GymHarness,
     Rows,
-    World,
     code,
     commit,
     fence,
@@ -42,7 +42,7 @@ PARSERS = ["h11", "httptools"]  # uvicorn takes the second one where it is insta
 @pytest.mark.parametrize("bad", NO_IDS)
 def test_rollout_ids_match_in_full_wherever_they_come_from(tmp_path, bad, tried):
     async def main() -> None:
-        world = World(tmp_path / "root")
+        world = GymHarness(tmp_path / "root")
         run = json.dumps(strict.write(run_request()) | {"rollout_id": bad})
         retire = json.dumps({"incarnation": 1, "rollouts": ["p1_g0", bad]})
         answers = [await world.clients["agent"].post("/run", content=run)]
@@ -69,7 +69,7 @@ def test_no_file_outside_of_a_snapshot_is_read(tmp_path, path, tried):
     (tmp_path / "secret").write_text(PROMPT)
 
     async def main() -> None:
-        world = World(tmp_path / "root")
+        world = GymHarness(tmp_path / "root")
         world.root.mkdir()
         snapshot, saved = await world.save(fence(1))
         await world.release(fence(1))
@@ -97,7 +97,7 @@ def test_other_content_types_are_refused(tmp_path, given, tried):
     """What a form of any web page can send."""
 
     async def main() -> None:
-        world = World(tmp_path)
+        world = GymHarness(tmp_path)
         body = json.dumps(strict.write(prepare(fence(1))))
         for kind in KINDS:
             for route in world.servers[kind].app.routes:
@@ -119,7 +119,7 @@ def test_a_slow_body_is_given_up(tmp_path, kind, tried):
             await asyncio.sleep(1.0)
 
     async def main() -> None:
-        client = World(tmp_path).clients[kind]
+        client = GymHarness(tmp_path).clients[kind]
         begun_s = asyncio.get_running_loop().time()
         answer = await client.post(f"{wire.CHECKPOINT}/prepare", content=slow())
         assert code(answer) == (400, wire.BAD_REQUEST)
@@ -172,7 +172,7 @@ def test_a_request_with_two_lengths_is_one_request(tmp_path, parser, tried):
     """Or a proxy and the server would disagree about where the next one begins."""
     token, kind = f"Authorization: Bearer {TOKEN}", "Content-Type: application/json"
     smuggled = f"GET {wire.CAPABILITIES} HTTP/1.1\r\nHost: x\r\n{token}\r\n\r\n".encode()
-    with serving({"agent": World(tmp_path).agent.app}, parser) as urls:
+    with serving({"agent": GymHarness(tmp_path).agent.app}, parser) as urls:
         line = f"POST {wire.CHECKPOINT}/status HTTP/1.1"
         two = ("Content-Length: 4", "Transfer-Encoding: chunked")
         for lengths in (two, ("Content-Length: 4", "Content-Length: 5")):
@@ -199,7 +199,7 @@ def test_half_open_connections_keep_nobody_out(tmp_path, tried):
         for writer in writers:
             writer.close()
 
-    with serving({"agent": World(tmp_path).agent.app}) as urls:
+    with serving({"agent": GymHarness(tmp_path).agent.app}) as urls:
         asyncio.run(main(urls["agent"]))
 
 
@@ -215,7 +215,7 @@ def test_errors_and_logs_tell_no_token_prompt_or_path(tmp_path, caplog, tried):
         raise RuntimeError(f"it cannot play {task['say']}")
 
     async def main() -> list[httpx.Response]:
-        world = World(tmp_path / "root", loop)
+        world = GymHarness(tmp_path / "root", loop)
         world.root.mkdir()
         agent = world.clients["agent"]
         request = strict.write(run_request(task={"say": PROMPT, "turns": 1}))

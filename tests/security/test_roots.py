@@ -25,7 +25,7 @@ from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.whole import Whole, told, with_whole
 from tests.folders import newest, root_with, times
-from tests.gym_world import KINDS, World, code, commit, fence, send
+from tests.gym_world import KINDS, GymHarness, code, commit, fence, send
 
 KEY = "0123456789abcdef"
 
@@ -288,7 +288,7 @@ def test_a_server_writes_into_the_folder_of_the_save_under_way_alone(
     """And whoever asks for more costs that save nothing."""
 
     async def main() -> None:
-        world, by = World(tmp_path), fence(3)
+        world, by = GymHarness(tmp_path), fence(3)
         for name in (*NOT_ITS_OWN.values(), SEALED):
             (tmp_path / name).mkdir()
             (tmp_path / name / MANIFEST).touch()

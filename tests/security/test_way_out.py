@@ -20,7 +20,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.testing.in_process import read_body
-from tests.gym_world import TOKEN, Rows, World, run_request
+from tests.gym_world import TOKEN, GymHarness, Rows, run_request
 from tests.integration.http_support import serving
 from tests.security.test_requests import PARSERS, raw
 
@@ -36,7 +36,7 @@ def test_no_token_leaves_an_agent_server(tmp_path: Any, header: str, tried: Any)
         return httpx.Response(200, json={"count": 1}, headers={header: "1"})
 
     async def main() -> None:
-        world = World(tmp_path)
+        world = GymHarness(tmp_path)
         world.agent._router.transports["tools"] = httpx.MockTransport(answer)
         reply = await world.run(task={"turns": 1, "say": "x"})
         acknowledged = wire.ResultRef("p7_g2", 0, reply.result_digest)

@@ -11,8 +11,8 @@ from quiesce.controller import MemoryDataPlane
 from quiesce.gym import AgentServer, PolicyServer, ProgramServer, ResourceServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.testing.in_process import InProcess
-from tests.http_faults.network import Host, Network, url_of
-from tests.http_faults.processes import Process
+from tests.harness.network import Host, Network, url_of
+from tests.harness.processes import Process
 from tests.simulation import agents
 from tests.simulation.cases import Setup
 from tests.simulation.model import Model
@@ -85,7 +85,7 @@ class Wire(Network):
         return {name for link in self._cut for name in link}
 
 
-class Cluster:
+class SimulatedCluster:
     """Starts the servers, and knows since when each has been healthy."""
 
     def __init__(self, root: Path, setup: Setup, story: Story, *, is_verbose: bool = False) -> None:

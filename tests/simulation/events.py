@@ -14,7 +14,7 @@ from tests.simulation.model import GIVEN
 from tests.simulation.story import now_s
 
 if TYPE_CHECKING:
-    from tests.simulation.job import Job
+    from tests.simulation.job import SimulatedJob
 
 FAULTS, OPERATIONS = {}, {}
 
@@ -28,12 +28,12 @@ def operation(function):
 
 
 @fault
-async def restart(job: Job, event: Event) -> None:
+async def restart(job: SimulatedJob, event: Event) -> None:
     job.cluster.start(job.server(event.server))
 
 
 @fault
-async def replace_host(job: Job, event: Event) -> None:
+async def replace_host(job: SimulatedJob, event: Event) -> None:
     """The host loses its power and closes no connection. TCP's keepalive ends those of agents
     within 5 s. The trainer's last a minute, as they may behind a proxy."""
     host = job.cluster.wire.hosts[name := job.server(event.server)]
@@ -45,7 +45,7 @@ async def replace_host(job: Job, event: Event) -> None:
 
 
 @fault
-async def kill(job: Job, event: Event) -> None:
+async def kill(job: SimulatedJob, event: Event) -> None:
     cluster, name = job.cluster, job.server(event.server)
     (process := cluster.process(name)).kill()
     cluster.note_trouble(name)
@@ -57,7 +57,7 @@ async def kill(job: Job, event: Event) -> None:
 
 
 @fault
-async def freeze(job: Job, event: Event) -> None:
+async def freeze(job: SimulatedJob, event: Event) -> None:
     (process := job.cluster.process(name := job.server(event.server))).stop()
     job.cluster.note_trouble(name)
     await asyncio.sleep(event.for_s)
@@ -67,21 +67,21 @@ async def freeze(job: Job, event: Event) -> None:
 
 
 @fault
-async def isolate(job: Job, event: Event) -> None:
+async def isolate(job: SimulatedJob, event: Event) -> None:
     name, others = job.server(event.server), [TRAINER, *job.cluster.setup.servers]
     links = [link for other in others for link in ((name, other), (other, name))]
     await _partition(job, [name], links, event.for_s)
 
 
 @fault
-async def partition(job: Job, event: Event) -> None:
+async def partition(job: SimulatedJob, event: Event) -> None:
     """Between two hosts, in one direction or in both."""
     one, other = job.server(event.server), job.server(event.other)
     links = [[(one, other)], [(other, one)], [(one, other), (other, one)]][event.pick % 3]
     await _partition(job, [one, other], links, event.for_s)
 
 
-async def _partition(job: Job, names, links, for_s: float) -> None:
+async def _partition(job: SimulatedJob, names, links, for_s: float) -> None:
     job.cluster.note_trouble(*names)
     await job.cluster.wire.partition(links, for_s)
     job.story.tell(f"the partition of {names} has healed")
@@ -89,17 +89,17 @@ async def _partition(job: Job, names, links, for_s: float) -> None:
 
 
 @fault
-async def slow_tool(job: Job, event: Event) -> None:
+async def slow_tool(job: SimulatedJob, event: Event) -> None:
     job.cluster.tool_delays_s.append(event.for_s)
 
 
 @fault
-async def crash(job: Job, event: Event) -> None:
+async def crash(job: SimulatedJob, event: Event) -> None:
     job.restart_trainer(event.for_s, **({} if event.pick % 4 else job.older_snapshot(event.pick)))
 
 
 @fault
-async def crash_all(job: Job, event: Event) -> None:
+async def crash_all(job: SimulatedJob, event: Event) -> None:
     """Everything is started again, sometimes with other numbers of replicas."""
     cluster = job.cluster
     job.restart_trainer(event.for_s)
@@ -112,31 +112,31 @@ async def crash_all(job: Job, event: Event) -> None:
 
 
 @fault
-async def go_back(job: Job, event: Event) -> None:
+async def go_back(job: SimulatedJob, event: Event) -> None:
     """Restore an older snapshot in the same process."""
     if job.trainer.is_ready and (choice := job.older_snapshot(event.pick)):
         job.restore_in_place(choice)
 
 
 @operation
-async def save(job: Job, _: Event) -> None:
+async def save(job: SimulatedJob, _: Event) -> None:
     await job.trainer.engine.save()
 
 
 @operation
-async def save_before(job: Job, event: Event) -> None:
+async def save_before(job: SimulatedJob, event: Event) -> None:
     began_s = now_s()
     outcome = await job.trainer.engine.save_before(event.for_s)
     job.watch.check_last_save(outcome, began_s, event.for_s)
 
 
 @operation
-async def update(job: Job, event: Event) -> None:
+async def update(job: SimulatedJob, event: Event) -> None:
     await job.trainer.update(event.for_s)
 
 
 @operation
-async def hand_over(job: Job, event: Event) -> None:
+async def hand_over(job: SimulatedJob, event: Event) -> None:
     process = job.cluster.process(name := job.server(event.server))
     job.cluster.note_trouble(name)
     try:
@@ -152,7 +152,7 @@ async def hand_over(job: Job, event: Event) -> None:
 
 
 @operation
-async def drop(job: Job, event: Event) -> None:
+async def drop(job: SimulatedJob, event: Event) -> None:
     rl, put_back = job.trainer.rl, bool(event.pick % 2)
     entries = [it for it in rl.ledger.entries() if it.state in ("reserved", "dispatched", "sealed")]
     if entries:
@@ -168,7 +168,7 @@ async def drop(job: Job, event: Event) -> None:
 
 
 @operation
-async def fork(job: Job, event: Event) -> None:
+async def fork(job: SimulatedJob, event: Event) -> None:
     rl, live = job.trainer.rl, sorted(job.trainer.rl.ledger.sent())
     if not live or job.cluster.setup.style == "program":
         return

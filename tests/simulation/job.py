@@ -7,30 +7,33 @@ from pathlib import Path
 
 from quiesce import InvariantError, QuiesceError, Saved, SnapshotRejected
 from quiesce.controller import CAPTURE, TRAIN
-from tests.http_faults.processes import OWN
+from tests.harness.processes import OWN
 from tests.simulation import events, oracle, snapshots
 from tests.simulation.cases import Case, Event
-from tests.simulation.cluster import TRAINER, Cluster
+from tests.simulation.cluster import TRAINER, SimulatedCluster
 from tests.simulation.story import Story, now_s
-from tests.simulation.trainer import Disk, Trainer, until_death
+from tests.simulation.trainer import Disk, SimulatedTrainer, until_death
 from tests.simulation.watch import Watch
 
 FINISH_S = 900.0  # after the last fault; an undisturbed job takes under a minute
 CLEAN_UP_S = 80.0
 
 
-class Job:
+class SimulatedJob:
     """A cluster, and a scheduler that restarts its trainer.
 
     Attributes:
         unwanted: The prompts that the trainer has dropped on purpose.
     """
 
-    trainer: Trainer
+    trainer: SimulatedTrainer
 
     def __init__(self, root: Path, case: Case, story: Story, *, is_verbose: bool) -> None:
         self.case, self.story = case, story
-        self.cluster, self.disk = Cluster(root, case.setup, story, is_verbose=is_verbose), Disk()
+        self.cluster, self.disk = (
+            SimulatedCluster(root, case.setup, story, is_verbose=is_verbose),
+            Disk(),
+        )
         self.watch, self.unwanted = Watch(self), set[int]()
         self._cuts: dict[str, snapshots.Cut] = {}
         self._inherited = set[str]()
@@ -139,7 +142,7 @@ class Job:
         await asyncio.sleep(after_s)
         while True:
             if not is_running:
-                self.trainer = Trainer(self.cluster, self.disk, self._witnesses)
+                self.trainer = SimulatedTrainer(self.cluster, self.disk, self._witnesses)
                 self.trainer.engine.listen(self._on_outcome)
             try:
                 await until_death(self.trainer.process, self._start(self.trainer, choice))
@@ -154,7 +157,7 @@ class Job:
             choice, is_running = {}, False
             await asyncio.sleep(10)
 
-    async def _start(self, trainer: Trainer, choice: dict) -> None:
+    async def _start(self, trainer: SimulatedTrainer, choice: dict) -> None:
         if (await trainer.restore(**choice)).snapshot is None:
             self._inherited |= {
                 *await trainer.plane.keys(CAPTURE),
@@ -162,7 +165,7 @@ class Job:
             }
         await trainer.begin()
 
-    def _witnesses(self, trainer: Trainer):
+    def _witnesses(self, trainer: SimulatedTrainer):
         return [snapshots.Witness(trainer, self._cuts)]
 
     def _on_outcome(self, outcome) -> None:

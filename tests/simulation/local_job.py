@@ -9,7 +9,7 @@ from pathlib import Path
 
 from quiesce import Config, PauseFailed
 from quiesce.local import LocalJob, checkpointed, play, recorded
-from tests.http_faults.processes import Process
+from tests.harness.processes import Process
 from tests.simulation.agents import TOOL_S
 from tests.simulation.cases import Case, Event
 from tests.simulation.model import Model

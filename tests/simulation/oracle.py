@@ -9,12 +9,12 @@ import json
 from collections import Counter
 
 from quiesce.controller import CAPTURE, TRAIN
-from tests.simulation.cluster import Cluster
+from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.model import GIVEN, Generation, logprob_of
-from tests.simulation.trainer import GROUP_SIZE, Disk, Trainer, Update, tasks_of
+from tests.simulation.trainer import GROUP_SIZE, Disk, SimulatedTrainer, Update, tasks_of
 
 
-def check_rows(cluster: Cluster, disk: Disk) -> None:
+def check_rows(cluster: SimulatedCluster, disk: Disk) -> None:
     """Check every row that any checkpoint was trained on, including checkpoints that were lost."""
     for line in disk.checkpoints.values():
         for group, rows in line[-1:]:
@@ -27,7 +27,7 @@ def check_rows(cluster: Cluster, disk: Disk) -> None:
                     _check_label(cluster, disk.updates, cluster.model.generations[token], label)
 
 
-def _check_row(cluster: Cluster, name: str, row: dict) -> None:
+def _check_row(cluster: SimulatedCluster, name: str, row: dict) -> None:
     result, task = json.loads(row["result"]), tasks_of(cluster.setup)[row["prompt"]]
     tokens, width = result["tokens"], 2 if task["style"] == "parallel" else 1
     sampled = [token for token in tokens if token < GIVEN]
@@ -50,7 +50,9 @@ def _check_row(cluster: Cluster, name: str, row: dict) -> None:
             cluster.story.fail(f"wrong row: {column}", f"{name}: {found[column]}, not {value}")
 
 
-def _check_label(cluster: Cluster, updates: list[Update], made: Generation, label: int) -> None:
+def _check_label(
+    cluster: SimulatedCluster, updates: list[Update], made: Generation, label: int
+) -> None:
     """A token has the version of its weights, or is labelled as unknown."""
     if label == -1 or set(made.versions) == {label}:
         return
@@ -64,7 +66,7 @@ def _check_label(cluster: Cluster, updates: list[Update], made: Generation, labe
         cluster.story.fail("wrong row: policy_version", detail)
 
 
-def check_training(trainer: Trainer, unwanted: set[int]) -> None:
+def check_training(trainer: SimulatedTrainer, unwanted: set[int]) -> None:
     """Check that the final checkpoint has each prompt and each token once."""
     story, setup = trainer.cluster.story, trainer.cluster.setup
     line = trainer.disk.checkpoints[trainer.anchor.fingerprint]
@@ -83,7 +85,7 @@ def check_training(trainer: Trainer, unwanted: set[int]) -> None:
         story.fail("never trained", f"{missing}, dropped {trainer.rl.ledger.totals.dropped}")
 
 
-async def check_leftovers(trainer: Trainer, inherited: set[str]) -> None:
+async def check_leftovers(trainer: SimulatedTrainer, inherited: set[str]) -> None:
     """Check that no server that still runs holds anything.
 
     Args:

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 from msgspec import structs
 
 from quiesce.participants.gym.servers.program import server as program_server
-from tests.http_faults.processes import OWN, Process, ProcessLoop, disk
+from tests.harness.processes import OWN, Process, ProcessLoop, disk
 from tests.simulation.agents import serving_in_memory
 from tests.simulation.cases import Case, Event, Setup
-from tests.simulation.job import Job
+from tests.simulation.job import SimulatedJob
 from tests.simulation.local_job import LocalTrainer
 from tests.simulation.story import Story
 
@@ -72,7 +72,7 @@ def _play_here(case: Case, story: Story, *, is_verbose: bool) -> None:
         if case.setup.style == "local":
             await LocalTrainer(root, case, story).play()
         else:
-            await Job(root, case, story, is_verbose=is_verbose).play()
+            await SimulatedJob(root, case, story, is_verbose=is_verbose).play()
         story.is_over = True
 
     logger = logging.getLogger("quiesce")

@@ -11,9 +11,9 @@ from attrs import define
 from msgspec import structs
 
 from quiesce import Participant, QuiesceError
-from tests.simulation.cluster import Cluster
+from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.story import Story
-from tests.simulation.trainer import Disk, Trainer, until_death
+from tests.simulation.trainer import Disk, SimulatedTrainer, until_death
 
 # Why the manual allows a snapshot to leave out a rollout that has turns.
 LIMITS = {"not_parked": "a call outlasted the save", "two_owners": "two replicas had a rollout"}
@@ -42,7 +42,7 @@ class Witness(Participant):
 
     name = "witness"
 
-    def __init__(self, trainer: Trainer, cuts: dict[str, Cut]) -> None:
+    def __init__(self, trainer: SimulatedTrainer, cuts: dict[str, Cut]) -> None:
         self._trainer, self._cuts = trainer, cuts
 
     async def cut(self, attempt):
@@ -72,7 +72,7 @@ def keep_copies(root: Path, cuts: dict[str, Cut]) -> None:
             shutil.copytree(path, cut.root / path.name, copy_function=os.link)
 
 
-async def check_snapshots(cluster: Cluster, cuts: dict[str, Cut]) -> None:
+async def check_snapshots(cluster: SimulatedCluster, cuts: dict[str, Cut]) -> None:
     story, published = cluster.story, {name: cut for name, cut in cuts.items() if cut.root}
     story.counts["snapshots"] += len(published)
     left_out = {name: _left_out(story, name, cut) for name, cut in published.items()}
@@ -80,7 +80,9 @@ async def check_snapshots(cluster: Cluster, cuts: dict[str, Cut]) -> None:
     telling.sort(key=lambda name: (not published[name].had_faults, story.duration_s(1, name)))
     for number, name in enumerate(telling[:MAX_RESTORED]):
         counts = zip(("agents", "policies", "tools"), OTHER_COUNTS[number % 2], strict=True)
-        other = Cluster(cuts[name].root, structs.replace(cluster.setup, **dict(counts)), story)
+        other = SimulatedCluster(
+            cuts[name].root, structs.replace(cluster.setup, **dict(counts)), story
+        )
         await _check_restore(other, name, cuts[name], left_out[name])
 
 
@@ -97,11 +99,13 @@ def _left_out(story: Story, snapshot: str, cut: Cut) -> set[str]:
     return set(reasons)
 
 
-async def _check_restore(cluster: Cluster, snapshot: str, cut: Cut, left_out: set[str]) -> None:
+async def _check_restore(
+    cluster: SimulatedCluster, snapshot: str, cut: Cut, left_out: set[str]
+) -> None:
     story = cluster.story
     for name in cluster.setup.servers:
         cluster.start(name)
-    trainer = Trainer(cluster, Disk(), lambda trainer: [Witness(trainer, {})])
+    trainer = SimulatedTrainer(cluster, Disk(), lambda trainer: [Witness(trainer, {})])
     story.counts["snapshots restored"] += 1
     try:
         await until_death(trainer.process, trainer.restore(snapshot=snapshot))

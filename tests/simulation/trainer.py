@@ -10,10 +10,10 @@ from attrs import define, field
 from quiesce import Anchor, AsyncBarrier, Config, Engine, FolderStore, PauseFailed, Refused
 from quiesce.controller import Controller, DataPlanePart, ListLoader, RlController, RolloutPump
 from quiesce.gym import Gym, GymCoordinator, GymServer
-from tests.http_faults.network import url_of
-from tests.http_faults.processes import Process
+from tests.harness.network import url_of
+from tests.harness.processes import Process
 from tests.simulation.cases import Setup
-from tests.simulation.cluster import TOKEN, TRAINER, Cluster
+from tests.simulation.cluster import TOKEN, TRAINER, SimulatedCluster
 from tests.simulation.story import now_s
 
 GROUP_SIZE, TRAIN_S = 2, 3.0
@@ -68,8 +68,8 @@ async def until_death(process: Process, work):
     return task.result() if task.done() else None
 
 
-class Trainer:
-    def __init__(self, cluster: Cluster, disk: Disk, witnesses=lambda _: ()) -> None:
+class SimulatedTrainer:
+    def __init__(self, cluster: SimulatedCluster, disk: Disk, witnesses=lambda _: ()) -> None:
         self.cluster, self.disk, setup = cluster, disk, cluster.setup
         self.process = cluster.trainer_process = Process(TRAINER)
         self.anchor, self.is_ready, self.working = FIRST, False, None

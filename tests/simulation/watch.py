@@ -12,7 +12,7 @@ from tests.simulation.model import MODEL_S
 from tests.simulation.story import now_s
 
 if TYPE_CHECKING:
-    from tests.simulation.job import Job
+    from tests.simulation.job import SimulatedJob
 
 UNDISTURBED_HOLD_S = MODEL_S + 2 * TOOL_S + 1
 ALLOWED_DELAY_S = 10.0
@@ -21,7 +21,7 @@ IN_THE_WAY = (SkipReason.PAUSED, SkipReason.ATTEMPT_IN_PROGRESS)
 
 
 class Watch:
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: SimulatedJob) -> None:
         self._job, self._cluster, self._story = job, job.cluster, job.story
         self._lineages: dict[tuple[str, int], int] = {}  # by rollout and incarnation
         self._slow_tool_at_s = 0.0

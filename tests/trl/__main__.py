@@ -26,7 +26,7 @@ from attrs import frozen
 
 from tests.docs.snippets import play
 from tests.trl.probe import EXAMPLE
-from tests.trl.run import Events, Run
+from tests.trl.run import Events, ExampleRun
 
 # Checkpoints are of steps 3, 6 and 9: both deaths lose a step or more.
 GENERATING_STEP, OPTIMIZING_STEP, FIRST_CHECKPOINT, SECOND_CHECKPOINT = 5, 8, 3, 6
@@ -69,7 +69,7 @@ def check_same(whole: Events, attempt: Events) -> int:
     return len(learned)
 
 
-def killed_and_restored(run: Run) -> list[Redone]:
+def killed_and_restored(run: ExampleRun) -> list[Redone]:
     run.attempt(kill="generating", kill_step=GENERATING_STEP)
     run.attempt(kill="optimizing", kill_step=OPTIMIZING_STEP)
     run.attempt()
@@ -78,7 +78,7 @@ def killed_and_restored(run: Run) -> list[Redone]:
     return [redone(run.attempts[:2]), redone(run.attempts)]
 
 
-def killed_without(run: Run, places: Sequence[dict[str, Any]]) -> list[Redone]:
+def killed_without(run: ExampleRun, places: Sequence[dict[str, Any]]) -> list[Redone]:
     """Repeat the same kills, but leave each attempt only trl's last checkpoint."""
     generating, optimizing = places
     turn = {"kill_step": generating["step"], "kill_turn": generating["turn"]}
@@ -101,7 +101,7 @@ def report(places: Sequence[dict[str, Any]], runs: dict[str, list[Redone]]) -> N
             print(f"| {where} | {name} | {cost.turns} | {cost.tokens} | {cost.seconds:.1f} |")
 
 
-def report_cost(run: Run) -> None:
+def report_cost(run: ExampleRun) -> None:
     """What snapshots cost a run that nobody kills; that it learns all the same."""
     rewards = [event["reward"] for event in of("logs", run.attempts[0])]
     print("\nreward by step:", *(f"{reward:.2f}" for reward in rewards))
@@ -133,7 +133,9 @@ def follow_the_page(folder: Path) -> None:
 def main(folder: Path, *, short: bool) -> None:
     model = folder / "model"
     subprocess.run([sys.executable, EXAMPLE / "model.py", model, "--small"], check=True)
-    whole, saved, alone = (Run(folder / name, model) for name in ("whole", "killed", "alone"))
+    whole, saved, alone = (
+        ExampleRun(folder / name, model) for name in ("whole", "killed", "alone")
+    )
 
     first = whole.attempt()
     ours = killed_and_restored(saved)

@@ -15,7 +15,7 @@ ATTEMPT_TIMEOUT_S = 1200.0
 Events = list[dict[str, Any]]
 
 
-class Run:
+class ExampleRun:
     """Its processes write to `<folder>/log.txt`. `attempts` has the events of each trainer."""
 
     def __init__(self, folder: Path, model: Path) -> None:

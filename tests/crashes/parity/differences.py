@@ -10,7 +10,7 @@ from quiesce.demo import audit
 from quiesce.participants.testing.differences import difference
 from tests.crashes.parity.done import Done, Restart
 from tests.crashes.parity.played import Call
-from tests.http_faults.processes import LATENCY_S
+from tests.harness.processes import LATENCY_S
 
 # A reply is there this long after it went out: from the model to the policy server, and on to the
 # agent.

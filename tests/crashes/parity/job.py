@@ -13,12 +13,10 @@ from quiesce import Config
 from quiesce.demo.trainer import Anchors
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
-from quiesce.participants.gym.servers.agent.server import AgentServer
 from tests.crashes.parity.played import Models, play, tools
 from tests.gym_world import TOKEN
-from tests.http_faults.job import CONFIG, MODEL, Job, Servers, Trainer
-from tests.http_faults.network import url_of
-from tests.http_faults.processes import Process
+from tests.harness.job import CONFIG, MODEL, InProcessJob, InProcessTrainer, Servers, agent_server
+from tests.harness.processes import Process
 from tests.provenance import without_provenance
 
 SERVICES: Servers = {
@@ -43,11 +41,11 @@ HERE = (gym(agent=2), gym(".b"))
 ELSEWHERE = (gym(agent=3, dice=2, policy=2), gym(".b", agent=2, notes=2, judge=2))
 
 
-class Learner(Trainer):
+class Learner(InProcessTrainer):
     """A trainer with checkpoints."""
 
     def __init__(self, job: LearningJob, process: Process, root: Path) -> None:
-        self.job, self.anchors = job, Anchors(job.checkpoints)
+        self.anchors = Anchors(job.checkpoints)
         super().__init__(job, process, root)
         self._rows, self.rl.rows = self.rl.rows, self._samples
 
@@ -70,7 +68,7 @@ class Plan:
         return self.ahead == self.groups_per_step
 
 
-class LearningJob(Job):
+class LearningJob(InProcessJob):
     """trained: rows by rollout, as a step saw them last."""
 
     trainer: Learner
@@ -95,16 +93,8 @@ class LearningJob(Job):
         if kind == "resource":
             return tools(name, self.root, TOKEN)
         at = at and f".{at}"
-        return AgentServer(
-            name,
-            partial(play, at=at),
-            {server: url_of(server) for server, its in neighbours.items() if its != "agent"},
-            self.root,
-            TOKEN,
-            run_token=TOKEN,
-            policy=f"policy{at}",
-            inner=self.network,
-        )
+        loop = partial(play, at=at)
+        return agent_server(name, loop, neighbours, self.root, self.network, policy=f"policy{at}")
 
     def rollouts(self, drawn: int) -> list[str]:
         """Of the first prompts that the loader gave out."""
@@ -122,5 +112,5 @@ class LearningJob(Job):
             self.actors = ELSEWHERE if self.actors == HERE else HERE
         self.start_servers()
 
-    def _trainer(self, process: Process, root: Path) -> Trainer:
+    def _trainer(self, process: Process, root: Path) -> InProcessTrainer:
         return self.plan.trainer(self, process, root)

@@ -14,8 +14,8 @@ from quiesce.participants.controller.steps import StepRollouts
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from tests.crashes.parity.job import Learner, LearningJob, Plan
-from tests.http_faults.job import Actors, Job
-from tests.http_faults.processes import Process
+from tests.harness.job import Actors, InProcessJob
+from tests.harness.processes import Process
 
 STEP_S = 1.0  # of the optimizer: its rows are claimed so long
 
@@ -63,7 +63,7 @@ class ByTurns(Learner):
     """It asks for the rollouts of a step and waits. Every second step has a checkpoint, and the
     last one: a crash costs the steps since, but not their rollouts."""
 
-    def _controller(self, job: Job, barrier: AsyncBarrier, gym: Actors) -> RlController:
+    def _controller(self, job: InProcessJob, barrier: AsyncBarrier, gym: Actors) -> RlController:
         self._steps = StepRollouts(self.plane, barrier, gym, group_size=job.group_size)
         return self._steps.rl
 

@@ -12,9 +12,9 @@ from quiesce import Config
 from quiesce.fsm.ports.outcome import Aborted, AbortReason, Saved, Skipped, SkipReason
 from tests.crashes.parity.done import Cut, Done, Restart, gather, misplaced
 from tests.crashes.parity.job import Learner, LearningJob, Plan
-from tests.http_faults import processes
-from tests.http_faults.job import CONFIG
-from tests.http_faults.processes import disk
+from tests.harness import processes
+from tests.harness.job import CONFIG
+from tests.harness.processes import disk
 
 RETRY_S = 0.01
 NOTHING_NEW = Skipped(SkipReason.NOTHING_CHANGED)

@@ -17,7 +17,7 @@ from tests.crashes.parity.done import Done
 from tests.crashes.parity.learners import PLANS
 from tests.crashes.parity.played import play, tools
 from tests.crashes.parity.runs import Crash, run
-from tests.http_faults.job import CONFIG
+from tests.harness.job import CONFIG
 
 pytestmark = pytest.mark.timeout(900)  # of all cases one test runs a hundred jobs
 ALL_TURNS = {"beside": 36, "ahead": 35, "by turns": 34}  # of the whole job

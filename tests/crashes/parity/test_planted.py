@@ -17,8 +17,8 @@ from tests.crashes.parity.learners import PLANS
 from tests.crashes.parity.played import Dice
 from tests.crashes.parity.runs import Crash, run
 from tests.crashes.parity.test_parity import check
-from tests.http_faults.job import MODEL
-from tests.http_faults.network import Network
+from tests.harness.job import MODEL
+from tests.harness.network import Network
 
 Patch = pytest.MonkeyPatch
 

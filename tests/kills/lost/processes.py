@@ -51,7 +51,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.rollouts.model_apis.api import Generation
 from tests.gym_world import Counter
-from tests.http_faults.job import ask
+from tests.harness.job import ask
 from tests.kills.places import Places
 from tests.kills.processes import TOKEN, JobFolder
 from tests.program_world import Box, DictSandbox

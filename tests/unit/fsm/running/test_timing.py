@@ -50,7 +50,7 @@ class SlowStore(MemoryStore):
         return await super().seal(*arguments)
 
 
-class Job:
+class IntervalHarness:
     def __init__(self, fleet: Fleet, **keys: Any) -> None:
         config = Config(snapshot_attempt_interval_s="auto", **{"release_at": "cut", **keys})
         self.store = SlowStore()
@@ -84,7 +84,7 @@ class Job:
 )
 def test_it_settles_where_the_lost_time_is_the_stated_share(pause_s, waiting, keys, gap_s):
     async def main():
-        job = Job(Fleet(pause_s, waiting), **keys)
+        job = IntervalHarness(Fleet(pause_s, waiting), **keys)
         async with job.engine.running():
             assert (await job.gaps_s(20 * gap_s))[-1] == pytest.approx(gap_s, rel=0.01)
 
@@ -93,7 +93,7 @@ def test_it_settles_where_the_lost_time_is_the_stated_share(pause_s, waiting, ke
 
 def test_a_precopy_counts_for_as_many_rollouts_as_the_pause():
     async def main():
-        job = Job(fleet := Fleet(0.1, 0.5))
+        job = IntervalHarness(fleet := Fleet(0.1, 0.5))
         fleet.precopy_s = 0.3
         async with job.engine.running():
             assert (await job.gaps_s(400))[-1] == pytest.approx(20, rel=0.01)
@@ -103,7 +103,7 @@ def test_a_precopy_counts_for_as_many_rollouts_as_the_pause():
 
 def test_one_slow_save_delays_the_next_ones_by_seconds():
     async def main():
-        job = Job(fleet := Fleet(0.001))
+        job = IntervalHarness(fleet := Fleet(0.001))
         async with job.engine.running():
             await job.gaps_s(5.5)
             fleet.pause_s = 60
@@ -116,7 +116,7 @@ def test_one_slow_save_delays_the_next_ones_by_seconds():
 
 def test_cheap_saves_pay_for_one_that_is_a_little_expensive():
     async def main():
-        job = Job(fleet := Fleet(0.1, 0.0))
+        job = IntervalHarness(fleet := Fleet(0.1, 0.0))
         async with job.engine.running():
             await job.gaps_s(30)
             fleet.waiting = 1.0
@@ -137,7 +137,7 @@ def test_saves_that_meet_a_slow_tool_now_and_then_keep_to_the_share():
             await super().drain(attempt)
 
     async def main():
-        job = Job(fleet := Unlucky(0))
+        job = IntervalHarness(fleet := Unlucky(0))
         async with job.engine.running():
             await job.gaps_s(HOUR_S)
         assert 0.004 < fleet.lost_s / HOUR_S < 0.01
@@ -152,7 +152,7 @@ def test_it_backs_off_on_a_slow_store_and_returns_when_that_recovers(
     release_at, slow_gap_s, back_s
 ):
     async def main():
-        job = Job(Fleet(0.001), release_at=release_at)
+        job = IntervalHarness(Fleet(0.001), release_at=release_at)
         async with job.engine.running():
             await job.gaps_s(10)
             job.store.upload_s = 20
@@ -165,7 +165,7 @@ def test_it_backs_off_on_a_slow_store_and_returns_when_that_recovers(
 
 def test_the_status_and_the_metrics_show_the_interval_while_the_timer_runs():
     async def main():
-        job, registry = Job(Fleet(0.1)), CollectorRegistry()
+        job, registry = IntervalHarness(Fleet(0.1)), CollectorRegistry()
         Metrics(job.engine, registry)
         async with job.engine.running():
             await job.gaps_s(100)

@@ -16,7 +16,7 @@ from tests.unit.participants.controller.test_steps import asked, begin, tasks
 from tests.waiting import until
 
 
-class Trainer:
+class SynchronousTrainer:
     """One process of a synchronous trainer. Each rollout takes two turns, and a step has four."""
 
     def __init__(self, disk, *others):
@@ -44,7 +44,7 @@ class Trainer:
     async def save_and_restart(self):
         await self.engine.save()
         await self.engine.close()
-        return await Trainer(self.disk).start()
+        return await SynchronousTrainer(self.disk).start()
 
     def redone(self):
         costs = self.engine.status()["costs"]
@@ -53,7 +53,7 @@ class Trainer:
 
 @pytest.fixture
 async def trainer():
-    return await Trainer(MemoryDisk()).start()
+    return await SynchronousTrainer(MemoryDisk()).start()
 
 
 def warnings(caplog):
@@ -149,7 +149,7 @@ async def test_a_new_anchor_is_a_change_that_is_saved(trainer):
 
 async def test_an_idle_controller_does_not_skip_the_save_of_an_independent_participant():
     other = MemoryParticipant("other")
-    trainer = await Trainer(MemoryDisk(), other).start()
+    trainer = await SynchronousTrainer(MemoryDisk(), other).start()
     await trainer.engine.save()
     other.work("a turn")
     assert isinstance(await trainer.engine.save(), Saved)

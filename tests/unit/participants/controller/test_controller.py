@@ -15,14 +15,14 @@ from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.restoring import CAPTURE_MISSING, GAVE_UP
 from quiesce.participants.controller.state import Found
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
-from tests.controller_support import World, play, restore, send_all, settle, world
+from tests.controller_support import ControllerHarness, play, restore, send_all, settle, world
 
 
 async def nothing() -> None:
     """An anchor that is durable at once."""
 
 
-async def buffered(job: World, groups: int = 1) -> None:
+async def buffered(job: ControllerHarness, groups: int = 1) -> None:
     """Draw, play and seal whole groups."""
     for _ in range(groups):
         await job.rl.draw()
@@ -582,7 +582,7 @@ async def test_what_was_asked_for_before_a_restore_has_no_effect_after_it(change
     assert job.rl.conservation()["drawn"] == 4
 
 
-async def ended(job: World, over: asyncio.Event) -> None:
+async def ended(job: ControllerHarness, over: asyncio.Event) -> None:
     """A change that takes until then."""
     async with job.rl.mutation("finish"):
         await over.wait()

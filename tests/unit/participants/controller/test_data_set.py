@@ -18,7 +18,7 @@ from quiesce.participants.controller.loader import (
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.storage.memory.store import MemoryDisk
 from tests.controller_support import play, send_all
-from tests.unit.participants.controller.test_participant import Trainer, started
+from tests.unit.participants.controller.test_participant import ControllerProcess, started
 from tests.unit.participants.controller.test_pumps import rollout_pump
 
 ROWS = [{"id": n, "question": f"first {n}"} for n in range(10)]
@@ -136,8 +136,8 @@ async def disk() -> MemoryDisk:
     return disk
 
 
-def with_other_data(disk: MemoryDisk, **options: str) -> Trainer:
-    job = Trainer(disk)
+def with_other_data(disk: MemoryDisk, **options: str) -> ControllerProcess:
+    job = ControllerProcess(disk)
     job.rl.loader = ListLoader(ROWS[:4], **options)
     return job
 

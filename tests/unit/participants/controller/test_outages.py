@@ -14,11 +14,13 @@ from quiesce.gym import Outage, RunReply, RunRequest
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.testing.virtual_time import run
-from tests.controller_support import World, restored_into, send_all, world
+from tests.controller_support import ControllerHarness, restored_into, send_all, world
 from tests.unit.participants.controller.test_steps import asked, begin, opened, tasks
 
 
-def break_runs(job: World, when: Callable[[RunRequest], bool], cause: Any = "model_server") -> None:
+def break_runs(
+    job: ControllerHarness, when: Callable[[RunRequest], bool], cause: Any = "model_server"
+) -> None:
     """These runs swallow an outage, and return a reward of 0."""
     reply = job.gym.reply
     failed = {"result": {"reward": 0.0}, "error": str(Outage(cause))}

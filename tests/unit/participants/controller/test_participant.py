@@ -31,7 +31,15 @@ from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
-from tests.controller_support import FakeGym, Run, World, play, send_all, settle, world
+from tests.controller_support import (
+    ControllerHarness,
+    FakeGym,
+    FakeRun,
+    play,
+    send_all,
+    settle,
+    world,
+)
 
 
 class GymPart(Participant):
@@ -59,7 +67,7 @@ class GymPart(Participant):
         for entry in saved.files():
             stem = entry.path.rsplit("/", 1)[-1].removesuffix(".json")
             name, *fields = saved.document(stem)
-            self.gym.runs[name] = Run(*fields)
+            self.gym.runs[name] = FakeRun(*fields)
         return self.gym.facts()
 
     async def reconcile(self, restore: Restore) -> None:
@@ -74,11 +82,11 @@ class GymPart(Participant):
             raise NotReleased(self.silent)
 
 
-class Trainer:
+class ControllerProcess:
     """One process of the trainer: controller, participants, engine."""
 
     def __init__(self, disk: MemoryDisk, **options: Any) -> None:
-        self.world: World = world(tasks=4, opened=False, **options)
+        self.world: ControllerHarness = world(tasks=4, opened=False, **options)
         self.rl, self.gym = self.world.rl, self.world.gym
         self.gym_part = GymPart(self.gym)
         self.controller = Controller(self.rl)
@@ -95,8 +103,8 @@ class Trainer:
         )
 
 
-async def started(disk: MemoryDisk, **options: Any) -> Trainer:
-    job = Trainer(disk, **options)
+async def started(disk: MemoryDisk, **options: Any) -> ControllerProcess:
+    job = ControllerProcess(disk, **options)
     await job.engine.restore(if_none="start")
     return job
 
@@ -123,7 +131,7 @@ async def test_what_is_saved_comes_back_and_says_so(disk: MemoryDisk) -> None:
     assert not job.rl.gate.closed
     job.store.crash()
 
-    again = Trainer(disk)
+    again = ControllerProcess(disk)
     restored = await again.engine.restore()
     said = restored.facts["controller"]
     assert said["decisions"] == [
@@ -154,7 +162,7 @@ async def test_a_result_that_gym_still_keeps_does_not_stop_the_cut(disk: MemoryD
     assert await job.world.plane.keys(CAPTURE) == {}
     assert isinstance(await job.engine.save(), Saved)
     job.store.crash()
-    again = Trainer(disk)
+    again = ControllerProcess(disk)
     restored = await again.engine.restore()
     assert restored.facts["controller"]["kept"] == ["p0_g0"]
     assert "p0_g0" not in again.gym.runs
@@ -203,7 +211,7 @@ async def test_a_failed_restore_puts_the_bookkeeping_back_and_stays_closed(
     await job.rl.draw()
     await job.engine.save()
     job.store.crash()
-    again = Trainer(disk)
+    again = ControllerProcess(disk)
     again.gym_part.refusal = "busy"
     with pytest.raises(RestoreFailed, match="busy"):
         await again.engine.restore()
@@ -217,7 +225,7 @@ async def test_a_failed_restore_puts_the_bookkeeping_back_and_stays_closed(
 
 
 async def test_a_result_that_comes_in_before_a_restore_fails_stays(disk: MemoryDisk) -> None:
-    job = Trainer(disk)
+    job = ControllerProcess(disk)
     parts = [job.gym_part, Controller(job.rl, calls=["gym"])]  # rows are kept elsewhere
     job.engine = SnapshotEngine(EngineConfig(), job.store, parts)
     await job.engine.restore(if_none="start")
@@ -246,7 +254,7 @@ async def test_records_that_are_not_whole_are_rejected(disk: MemoryDisk, name: s
                 part.records(name)({"rollout_id": "p0_g0"})
             return {}
 
-    job = Trainer(disk)
+    job = ControllerProcess(disk)
     job.engine = SnapshotEngine(EngineConfig(), job.store, [Half(job.rl, calls=())])
     await job.engine.restore(if_none="start")
     assert isinstance(await job.engine.save(), Saved)
@@ -277,7 +285,7 @@ async def test_pumps_run_on_under_snapshots_and_after_a_crash(
     """Saves at any moment, a crash after one of them: every rollout is trained once."""
 
     async def life(disk: MemoryDisk, saves: int | None) -> None:
-        job = Trainer(disk)
+        job = ControllerProcess(disk)
         job.gym.auto, job.gym.pace = True, 100
         train = TrainPump(job.rl, Anchors(tmp_path), groups_per_step=1)
         job.engine = job.new_engine(lambda: train.anchor)

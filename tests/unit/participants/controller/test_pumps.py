@@ -22,19 +22,19 @@ from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.state import Found
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
-from tests.controller_support import World, answer_oddly, restore, settle, until, world
+from tests.controller_support import ControllerHarness, answer_oddly, restore, settle, until, world
 
 
 async def at_once(seconds: float) -> None:
     await asyncio.sleep(0)
 
 
-def rollout_pump(job: World, **options: int) -> RolloutPump:
+def rollout_pump(job: ControllerHarness, **options: int) -> RolloutPump:
     limits = {"concurrency": 4, "max_open_groups": 2} | options
     return RolloutPump(job.rl, **limits, sleep=at_once)
 
 
-async def run_all(job: World, anchors: Anchors, **options: int) -> TrainPump:
+async def run_all(job: ControllerHarness, anchors: Anchors, **options: int) -> TrainPump:
     """Until everything is drawn, played and trained."""
     trainer = TrainPump(job.rl, anchors, groups_per_step=2)
     trainer.load(None)
@@ -52,7 +52,7 @@ def names(groups: range, size: int = 2) -> list[str]:
     return [f"p{group}_g{number}" for group in groups for number in range(size)]
 
 
-async def assert_clean(job: World) -> None:
+async def assert_clean(job: ControllerHarness) -> None:
     assert await job.plane.keys(TRAIN) == {}
     assert await job.plane.keys(CAPTURE) == {}
     assert job.rl.ledger.entries() == ()

@@ -10,13 +10,13 @@ import pytest
 from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.pumps import BAD_TASK
-from tests.controller_support import World, world
+from tests.controller_support import ControllerHarness, world
 from tests.unit.participants.controller.test_pumps import rollout_pump
 
 CARDS, MAIL = {"agent": "cards"}, {"agent": "mail"}
 
 
-def routing(*tasks: dict[str, str]) -> World:
+def routing(*tasks: dict[str, str]) -> ControllerHarness:
     job = world(servers=["cards", "mail/0", "mail/1"], group_size=3, route=itemgetter("agent"))
     job.gym.auto = True
     job.rl.loader = ListLoader(tasks)

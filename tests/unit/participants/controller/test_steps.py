@@ -16,9 +16,9 @@ from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import TRAIN
 from tests.controller_support import (
+    ControllerHarness,
     FakeGym,
     Saved,
-    World,
     answer_oddly,
     restored_into,
     settle,
@@ -30,22 +30,24 @@ def tasks(step: int) -> list[dict[str, Any]]:
     return [{"prompt": f"{step}.{number}"} for number in range(2)]
 
 
-def begin(plane: MemoryDataPlane | None = None, **options: Any) -> tuple[World, StepRollouts]:
+def begin(
+    plane: MemoryDataPlane | None = None, **options: Any
+) -> tuple[ControllerHarness, StepRollouts]:
     """Two prompts a step, two siblings each; dispatch is closed."""
     plane, barrier = plane or MemoryDataPlane(), AsyncBarrier()
     gym = FakeGym(plane)
     gym.auto = True
     steps = StepRollouts(plane, barrier, gym, group_size=2, **options)
-    return World(steps.rl, gym, plane, barrier), steps
+    return ControllerHarness(steps.rl, gym, plane, barrier), steps
 
 
-def opened(**options: Any) -> tuple[World, StepRollouts]:
+def opened(**options: Any) -> tuple[ControllerHarness, StepRollouts]:
     job, steps = begin(**options)
     job.rl.open_dispatch(frozenset())
     return job, steps
 
 
-async def again(saved: Saved) -> tuple[World, StepRollouts]:
+async def again(saved: Saved) -> tuple[ControllerHarness, StepRollouts]:
     """Another trainer process, after the restore of this snapshot."""
     new, steps = begin(MemoryDataPlane())
     await restored_into(new, saved)
@@ -56,7 +58,7 @@ def names(rows: list[dict[str, Any]]) -> list[str]:
     return [row["rollout"] for row in rows]
 
 
-def asked(job: World) -> list[str]:
+def asked(job: ControllerHarness) -> list[str]:
     return [request.rollout_id for request in job.gym.asked]
 
 

@@ -16,7 +16,7 @@ from quiesce.participants.controller.pumps import BAD_TASK, MAX_BAD_TASKS
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.participants.gym.protocol import wire
-from tests.controller_support import World, settle, until, world
+from tests.controller_support import ControllerHarness, settle, until, world
 from tests.unit.participants.controller.test_answers import Server, http, job, play, result
 from tests.unit.participants.controller.test_pumps import rollout_pump
 from tests.unit.participants.controller.test_steps import asked, opened, tasks
@@ -32,7 +32,7 @@ HOPELESS = {  # by what the log says
 }
 
 
-def with_values(*values: object, epochs: int | None = 1, **options: object) -> World:
+def with_values(*values: object, epochs: int | None = 1, **options: object) -> ControllerHarness:
     trainer = world(**options)
     trainer.gym.auto = True
     trainer.rl.loader = ListLoader([{"value": value} for value in values], epochs)

@@ -54,7 +54,7 @@ class Pausing(Participant):
         self.plane.paused = False
 
 
-class Job:
+class DataPlaneHarness:
     def __init__(self, root, plane):
         self.root, self.plane, self.pausing = root, plane, Pausing(plane)
         parts = [Histories(), DataPlanePart(plane), Keeps(), self.pausing]
@@ -72,7 +72,7 @@ class Job:
 
 @contextlib.asynccontextmanager
 async def restored(root, plane=None):
-    job = Job(root, plane or Counting())
+    job = DataPlaneHarness(root, plane or Counting())
     try:
         await job.engine.restore(if_none="start")
         yield job

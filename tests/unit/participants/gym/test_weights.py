@@ -20,7 +20,7 @@ from quiesce.participants.gym.servers.policy.model_servers import PauseRoutes
 from quiesce.participants.testing.in_process import ByHost, InProcess
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.gym_protocol import reply_of, status
-from tests.gym_world import TIMED, TOKEN, World, code, fence, play, send
+from tests.gym_world import TIMED, TOKEN, GymHarness, code, fence, play, send
 
 CONFIG = Config(prepare_timeout_s=100, lease_s=30, renew_every_s=5, resume_timeout_s=30)
 TOKENS, LONG_S = 10, 100
@@ -77,7 +77,7 @@ class Model:
         return JSONResponse({"choices": [choice]})
 
 
-class Job(World):
+class WeightUpdateHarness(GymHarness):
     """The three servers, and an engine that holds them."""
 
     def __init__(self, root: Path, loop: Any = play, routes: Any = "vllm") -> None:
@@ -118,7 +118,7 @@ class Job(World):
 async def test_a_call_has_the_version_that_generated_it_or_none(
     tmp_path, generations, routes, labels
 ):
-    job = Job(tmp_path, routes=routes)
+    job = WeightUpdateHarness(tmp_path, routes=routes)
     run = await job.in_a_generation()
     async with job.engine.paused("weights", generations=generations) as pause:
         assert not (job.model.generating and job.model.running.is_set())
@@ -138,7 +138,7 @@ async def test_a_call_has_the_version_that_generated_it_or_none(
 
 @MODES
 async def test_a_tool_that_hangs_does_not_keep_the_weights_old(tmp_path, generations) -> None:
-    job = Job(tmp_path)
+    job = WeightUpdateHarness(tmp_path)
     job.counter.open.clear()
     run = await job.in_a_generation()
     await asyncio.sleep(TOKENS)
@@ -151,7 +151,7 @@ async def test_a_tool_that_hangs_does_not_keep_the_weights_old(tmp_path, generat
 
 
 async def test_a_generation_that_does_not_finish_in_time_gets_no_new_weights(tmp_path) -> None:
-    job = Job(tmp_path)
+    job = WeightUpdateHarness(tmp_path)
     run = await job.in_a_generation()
     with pytest.raises(PauseFailed, match="the model server http://model has not answered p7_g2"):
         async with job.engine.paused("weights", timeout_s=3):
@@ -171,7 +171,7 @@ async def impatient(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
 
 @pytest.mark.parametrize("limit", ["own_s", "http_s"])
 async def test_no_loop_times_out_while_the_model_is_frozen(tmp_path, limit: str) -> None:
-    job = Job(tmp_path, impatient)
+    job = WeightUpdateHarness(tmp_path, impatient)
     run = job.start(task={limit: TOKENS + 2})
     for held_s in (LONG_S, 5, LONG_S):
         await asyncio.sleep(2.5)
@@ -183,7 +183,7 @@ async def test_no_loop_times_out_while_the_model_is_frozen(tmp_path, limit: str)
 
 @pytest.mark.parametrize("limit", ["own_s", "http_s"])
 async def test_a_model_that_hangs_times_out_however_often_it_is_frozen(tmp_path, limit) -> None:
-    job = Job(tmp_path, impatient)
+    job = WeightUpdateHarness(tmp_path, impatient)
     job.model._generate = asyncio.Event().wait
     run = job.start(task={limit: 10})
     for _ in range(12):
@@ -195,7 +195,7 @@ async def test_a_model_that_hangs_times_out_however_often_it_is_frozen(tmp_path,
 
 
 async def test_an_agent_server_need_not_be_able_to_stop_clocks(tmp_path) -> None:
-    job = Job(tmp_path)
+    job = WeightUpdateHarness(tmp_path)
     del job.agent.app.routes[weights.STOP_CLOCKS]
     async with job.engine.paused("weights", generations="freeze"):
         assert not job.model.running.is_set()
@@ -205,7 +205,7 @@ async def test_an_agent_server_need_not_be_able_to_stop_clocks(tmp_path) -> None
 
 
 async def test_the_model_server_goes_on_when_the_trainer_falls_silent(tmp_path) -> None:
-    job = Job(tmp_path)
+    job = WeightUpdateHarness(tmp_path)
     run = await job.in_a_generation()
     async with job.engine.paused("weights", generations="freeze") as pause:
         job.cut_off(*job.servers)
@@ -218,7 +218,7 @@ async def test_the_model_server_goes_on_when_the_trainer_falls_silent(tmp_path) 
 
 
 async def test_a_newer_hold_continues_the_model_server_before_it_freezes_it(tmp_path) -> None:
-    job = Job(tmp_path)
+    job = WeightUpdateHarness(tmp_path)
     for number in (1, 2):
         await job.close(fence(number), drain="none")
         for _ in range(2):
@@ -229,7 +229,7 @@ async def test_a_newer_hold_continues_the_model_server_before_it_freezes_it(tmp_
 
 
 async def test_a_model_server_that_does_not_go_on_is_named_and_asked_until_it_does(tmp_path):
-    job = Job(tmp_path)
+    job = WeightUpdateHarness(tmp_path)
     run = await job.in_a_generation()
     async with job.engine.paused("weights", generations="freeze") as pause:
         job.model.statuses["/resume"] = [503] * 200
@@ -248,7 +248,7 @@ async def test_a_model_server_that_does_not_go_on_is_named_and_asked_until_it_do
 async def test_a_model_server_that_cannot_freeze_gets_no_new_weights(
     tmp_path, routes, answer, said
 ):
-    job = Job(tmp_path, routes=routes)
+    job = WeightUpdateHarness(tmp_path, routes=routes)
     run = await job.in_a_generation()
     job.model.statuses = {"/pause": [answer], "/resume": [404] * 100 * (answer == 404)}
     with pytest.raises(PauseFailed, match=f"policy0.*{said}") as failed:
@@ -259,7 +259,7 @@ async def test_a_model_server_that_cannot_freeze_gets_no_new_weights(
 
 
 async def test_routes_of_ones_own_stand_beside_v1_and_carry_their_headers(tmp_path) -> None:
-    job, key = Job(tmp_path), {"authorization": "Bearer admin"}
+    job, key = WeightUpdateHarness(tmp_path), {"authorization": "Bearer admin"}
     routes = PauseRoutes("/pause_generation", "/continue_generation", {"mode": "in_place"}, key)
     policy = PolicyServer(
         "policy0", "http://model/a/v1", job.sink, tmp_path, TOKEN,
@@ -277,7 +277,7 @@ async def test_routes_of_ones_own_stand_beside_v1_and_carry_their_headers(tmp_pa
 
 def test_wrong_routes_are_refused_at_the_start(tmp_path) -> None:
     with pytest.raises(ValueError, match="pause_routes must be 'vllm' or 'sglang'"):
-        Job(tmp_path, routes="tgi")
+        WeightUpdateHarness(tmp_path, routes="tgi")
     with pytest.raises(ValueError, match="paths such as '/pause', not 'pause'"):
         PauseRoutes("pause", "/resume")
 
@@ -286,10 +286,10 @@ def test_wrong_routes_are_refused_at_the_start(tmp_path) -> None:
 
 
 async def test_the_model_stays_frozen_when_another_server_is_lost(tmp_path) -> None:
-    job = Job(tmp_path)
+    job = WeightUpdateHarness(tmp_path)
     await job.in_a_generation()
     async with job.engine.paused("weights", generations="freeze") as pause:
-        job.network.apps["resource"] = InProcess(World(tmp_path).resource.app)  # started anew
+        job.network.apps["resource"] = InProcess(GymHarness(tmp_path).resource.app)  # started anew
 
         async def far_away(*call: Any) -> None:
             await asyncio.sleep(1)
@@ -303,7 +303,7 @@ async def test_the_model_stays_frozen_when_another_server_is_lost(tmp_path) -> N
 
 
 async def test_a_group_may_be_dropped_inside_of_the_block(tmp_path) -> None:
-    job = Job(tmp_path)
+    job = WeightUpdateHarness(tmp_path)
     await job.in_a_generation()
     async with job.engine.paused("weights") as pause:
         await job.actor.retire(["p7_g2"], 10, incarnation=1)
@@ -311,19 +311,19 @@ async def test_a_group_may_be_dropped_inside_of_the_block(tmp_path) -> None:
 
 
 async def test_a_policy_server_that_was_started_anew_gets_the_version(tmp_path) -> None:
-    job = Job(tmp_path)
+    job = WeightUpdateHarness(tmp_path)
     async with job.engine.paused("weights") as pause:
         job.cut_off("policy")
         with pytest.raises(Refused, match=r"policy0.*did not answer"):
             await pause.set_policy_version(4)
-        job.network.apps["policy"] = InProcess((anew := World(tmp_path).policy).app)
+        job.network.apps["policy"] = InProcess((anew := GymHarness(tmp_path).policy).app)
         await pause.set_policy_version(4)
     assert anew.policy_version == 4
 
 
 @pytest.mark.parametrize("late", [fence(1), fence(3, root="other")])
 async def test_the_version_of_an_older_pause_or_another_job_is_refused(tmp_path, late) -> None:
-    job = Job(tmp_path)
+    job = WeightUpdateHarness(tmp_path)
     await job.close(fence(2))
     message = weights.NewWeights(fence=late, policy_version=9, **TIMED)
     refused = await send(job.clients["policy"], weights.POLICY_VERSION, message)

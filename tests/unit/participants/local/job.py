@@ -28,7 +28,7 @@ class Dice:
         return sum(self.throws)
 
 
-class Life:
+class LocalRolloutsHarness:
     """asked: the model calls that went out. The model never gives the same reply twice."""
 
     replies = count()
@@ -66,7 +66,7 @@ class Life:
 @asynccontextmanager
 async def life(store, if_diverged="start_over", **options):
     """Restored; what still runs at the end dies without another save."""
-    living, before = Life(store, **options), asyncio.all_tasks()
+    living, before = LocalRolloutsHarness(store, **options), asyncio.all_tasks()
     Dice.moves = 0
     await living.engine.restore(if_none="start", if_diverged=if_diverged)
     try:

@@ -14,7 +14,7 @@ from tests.unit.participants.local.job import life
 BATCH, WORKERS, STEPS = 2, 3, 5
 
 
-class Trainer:
+class AsynchronousTrainer:
     """batches: by step, each rollout's group and the weights that its turns were sampled from."""
 
     def __init__(self, living, turns_s, trained=()):
@@ -62,7 +62,7 @@ def test_repeated_steps_get_the_same_batches_and_weights_never_go_back(
         store, known, checkpoint = MemoryStore(), {}, {}
         for kill_s in [*kills_s, 1000]:
             async with life(store) as living:
-                trainer = Trainer(living, turns_s, checkpoint)
+                trainer = AsynchronousTrainer(living, turns_s, checkpoint)
                 training = asyncio.create_task(trainer.train(checkpoint_at))
                 await asyncio.wait([training], timeout=kill_s + 0.5)
                 await living.save()

@@ -20,7 +20,7 @@ from quiesce.local import LocalRollouts, play, recorded
 from quiesce.rollouts import conversation, read
 from quiesce.testing import IN_PROCESS, Conformance
 from tests.unit.participants.local.environments import PARTIAL, Tally, own
-from tests.unit.participants.local.job import TURNS, Life, life
+from tests.unit.participants.local.job import TURNS, LocalRolloutsHarness, life
 from tests.unit.participants.local.test_growth import converse
 
 
@@ -79,7 +79,10 @@ async def test_a_restore_that_is_handed_over_keeps_the_histories(tmp_path):
     async with life(FolderStore(tmp_path)) as first:
         before = await first.play()
         await first.save()
-    driver, trainer = Life(FolderStore(tmp_path)), Life(FolderStore(tmp_path))
+    driver, trainer = (
+        LocalRolloutsHarness(FolderStore(tmp_path)),
+        LocalRolloutsHarness(FolderStore(tmp_path)),
+    )
     await trainer.engine.restore(await driver.engine.restore(until="gym_restored"))
     assert await trainer.play() == before
     await driver.engine.close()

@@ -21,8 +21,8 @@ from quiesce.participants.local.write_ahead import LogFile
 from quiesce.participants.testing import virtual_time
 from quiesce.storage.disk import durable
 from tests.crashes.whole import told
-from tests.unit.participants.local.job import TURNS, Dice, Life, life
-from tests.unit.participants.local.test_catch_up import BATCH, STEPS, Trainer, begun
+from tests.unit.participants.local.job import TURNS, Dice, LocalRolloutsHarness, life
+from tests.unit.participants.local.test_catch_up import BATCH, STEPS, AsynchronousTrainer, begun
 from tests.unit.participants.local.test_versions import Handle, labels, talk, update
 
 KEY = b"a key for these tests only, 0123456789"
@@ -156,7 +156,7 @@ async def test_a_job_without_the_option_uses_the_log_and_trims_it(tmp_path):
 
 async def test_going_back_abandons_the_log_for_good(tmp_path):
     saved = await crash_after_two_calls(tmp_path)
-    going_back = Life(FolderStore(tmp_path))
+    going_back = LocalRolloutsHarness(FolderStore(tmp_path))
     await going_back.engine.restore(snapshot=saved.snapshot)
     await going_back.engine.close()
     assert [await calls_to_finish(tmp_path) for _ in range(2)] == [[1, 2, 3], []]
@@ -170,7 +170,7 @@ async def test_the_log_of_a_damaged_snapshot_is_not_applied_to_an_older_one(tmp_
             saved = await first.engine.save()
         await asyncio.sleep(1)
     (tmp_path / saved.snapshot / "local_rollouts" / "schedule.json").write_text("")
-    second = Life(FolderStore(tmp_path), write_ahead=True)
+    second = LocalRolloutsHarness(FolderStore(tmp_path), write_ahead=True)
     await second.engine.restore(if_bad="older")
     await second.play(lambda: talk(second))
     await second.engine.close()
@@ -179,7 +179,9 @@ async def test_the_log_of_a_damaged_snapshot_is_not_applied_to_an_older_one(tmp_
 
 async def test_a_restore_that_is_handed_over_uses_the_log(tmp_path):
     await crash_after_two_calls(tmp_path)
-    driver, trainer = (Life(FolderStore(tmp_path), write_ahead=True) for _ in range(2))
+    driver, trainer = (
+        LocalRolloutsHarness(FolderStore(tmp_path), write_ahead=True) for _ in range(2)
+    )
     await trainer.engine.restore(await driver.engine.restore(until="gym_restored"))
     await trainer.play(lambda: talk(trainer))
     await driver.engine.close()
@@ -371,7 +373,10 @@ async def test_a_checkpoint_without_its_snapshot_loses_nothing_to_either_choice(
 ):
     def draw(job, group):
         return play(
-            job, group, 0, lambda: recorded(0, lambda: asyncio.sleep(0, next(Life.replies)))
+            job,
+            group,
+            0,
+            lambda: recorded(0, lambda: asyncio.sleep(0, next(LocalRolloutsHarness.replies))),
         )
 
     async with crashing_job(tmp_path, [], None) as (job, _):
@@ -409,7 +414,7 @@ def test_the_log_restores_the_state_at_the_crash_and_steps_get_the_same_batches(
             async with logged(root) as living:
                 living.rollouts.saved(len(checkpoint))
                 assert at_crash in (None, state(living))
-                trainer = Trainer(living, turns_s, checkpoint)
+                trainer = AsynchronousTrainer(living, turns_s, checkpoint)
                 training = asyncio.create_task(trainer.train(checkpoint_at))
                 if save_s is not None:
                     await asyncio.sleep(save_s)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from quiesce.gym import step
-from tests.gym_world import World, fence
+from tests.gym_world import GymHarness, fence
 from tests.unit.participants.replay.test_event_loop import run
 
 ASK = {"messages": [{"role": "user", "content": "hello"}]}
@@ -43,7 +43,7 @@ def check(age: dict[str, float]) -> None:
 
 def test_a_loop_has_not_aged_by_a_pause_nor_by_the_time_until_its_restore(tmp_path: Any) -> None:
     async def main() -> None:
-        world = World(tmp_path, ages)
+        world = GymHarness(tmp_path, ages)
         running = world.start()
         await asyncio.sleep(1)  # it has asked, and sleeps
         snapshot, saved = await world.save(fence(1))
@@ -52,7 +52,7 @@ def test_a_loop_has_not_aged_by_a_pause_nor_by_the_time_until_its_restore(tmp_pa
         check((await running).json()["result"])
 
         await asyncio.sleep(PAUSE_S)
-        again = World(tmp_path, ages)
+        again = GymHarness(tmp_path, ages)
         await again.stage(fence(1, 2), snapshot, saved)
         await again.release(fence(1, 2))
         reply = await again.run(
@@ -73,7 +73,7 @@ def test_a_step_sees_the_real_time(tmp_path: Any) -> None:
 
     async def main() -> None:
         began = time.time()
-        of_the_run, real = (await World(tmp_path, asks_the_time).run()).result
+        of_the_run, real = (await GymHarness(tmp_path, asks_the_time).run()).result
         assert began <= real <= time.time()
         assert of_the_run - real > PAUSE_S / 2  # its time jumps in this test
 

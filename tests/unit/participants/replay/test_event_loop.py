@@ -14,7 +14,7 @@ from quiesce.participants.replay.event_loop import RunAwareLoop, RunAwareMixin, 
 from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.rollouts.journal import Beginning, Journal, Record
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
-from tests.gym_world import World, fence
+from tests.gym_world import GymHarness, fence
 
 
 class Loop(RunAwareMixin, VirtualTimeLoop):
@@ -63,7 +63,7 @@ async def impatient(task: dict[str, Any], http: httpx.AsyncClient) -> list[str]:
 
 def test_a_pause_longer_than_the_time_out_of_a_model_call_kills_no_rollout(tmp_path: Path) -> None:
     async def main() -> None:
-        world = World(tmp_path, impatient)
+        world = GymHarness(tmp_path, impatient)
         for sequence in (1, 2, 3):  # one pause per call, each longer than its time-out
             await world.close(fence(sequence))
             if sequence == 1:

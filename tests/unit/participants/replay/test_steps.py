@@ -17,7 +17,7 @@ from quiesce.participants.replay.patches import clocks
 from quiesce.participants.replay.steps import StepFailed, step
 from quiesce.participants.rollouts.journal import Beginning, Reads
 from quiesce.participants.rollouts.records import OLDER_FORM
-from tests.gym_world import World, fence, until
+from tests.gym_world import GymHarness, fence, until
 
 ASK = {"messages": [{"role": "user", "content": "hello"}]}
 
@@ -34,7 +34,7 @@ async def saved_at_the_model(world, by=None):
 
 
 async def restored(tmp_path, loop, snapshot, saved):
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     await world.stage(fence(1, 2), snapshot, saved)
     await world.release(fence(1, 2))
     call = saved["agent"].continuations[0].last_committed_model_call_id
@@ -62,7 +62,7 @@ async def test_a_step_is_done_once_and_gives_the_same_again(tmp_path):
         await http.post("http://policy/v1/chat/completions", json=ASK)
         return drawn
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     running, snapshot, saved = await saved_at_the_model(world)
     await world.release(fence(1))
     whole = (await running).json()["result"]
@@ -84,7 +84,7 @@ async def test_outside_a_run_and_without_sources_all_is_real(tmp_path):
     async def loop(task, http):
         return [time.time(), random.random(), str(uuid.uuid4())]
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     world.agent._sources = False
     before = time.time()
     at = (await world.run()).result[0]
@@ -112,7 +112,7 @@ async def test_what_the_collector_finalizes_is_not_the_run(tmp_path):
         gc.collect()
         return clocks.current_sources() is not None
 
-    assert (await World(tmp_path, loop).run()).result is True
+    assert (await GymHarness(tmp_path, loop).run()).result is True
     assert asked == [None]
 
 
@@ -130,7 +130,7 @@ async def test_who_watches_the_collector_is_not_the_run(tmp_path, place):
 
     gc.callbacks.insert(place, watch)
     try:
-        assert (await World(tmp_path, loop).run()).result is True
+        assert (await GymHarness(tmp_path, loop).run()).result is True
     finally:
         gc.callbacks.remove(watch)
     assert set(asked) == {None}
@@ -154,9 +154,9 @@ async def test_a_journal_of_another_form_is_refused_by_name(tmp_path):
     async def loop(task, http):
         await http.post("http://policy/v1/chat/completions", json=ASK)
 
-    _, snapshot, _ = await saved_at_the_model(World(tmp_path, loop))
+    _, snapshot, _ = await saved_at_the_model(GymHarness(tmp_path, loop))
     journal = next((tmp_path / snapshot).rglob("journals.jsonl"))
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     lines = [json.loads(line) for line in journal.read_text().splitlines()]
     for line in lines:
         line["entries"] = line.pop("journal")["entries"]

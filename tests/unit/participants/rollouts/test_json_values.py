@@ -18,7 +18,7 @@ from quiesce.fsm.ports.outcome import BadValue
 from quiesce.participants.gym.protocol.wire import UNSENDABLE
 from quiesce.participants.replay.steps import StepFailed, step
 from quiesce.participants.rollouts.json_values import as_json
-from tests.gym_world import World, fence, run_request
+from tests.gym_world import GymHarness, fence, run_request
 
 TAKEN = {
     "int64": (np.int64(3), 3),
@@ -91,10 +91,10 @@ async def test_tasks_steps_and_results_take_the_same_and_a_snapshot_keeps_it(tmp
     async def loop(task, http):
         return [task, step(lambda: given)(), given]
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     assert (await world.agent.run(run_request(task=given))).result == [read] * 3
     snapshot, saved = await world.save(fence(1))
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     await world.stage(fence(1, 2), snapshot, saved)
     await world.release(fence(1, 2))
     again = await world.run(attempt_index=1, incarnation=2, expect="finished", lineage=0)
@@ -107,5 +107,5 @@ async def test_a_step_may_give_nan_and_a_loop_may_not(tmp_path):
             step(lambda: {"image": b""})()
         return {"turns": np.int64(1), "reward": step(lambda: np.float32("nan"))()}
 
-    reply = await World(tmp_path, loop).run()
+    reply = await GymHarness(tmp_path, loop).run()
     assert reply.error.startswith(f"{UNSENDABLE}: result.reward: nan")

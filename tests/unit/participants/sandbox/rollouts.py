@@ -5,7 +5,7 @@ import shutil
 from typing import NamedTuple
 
 from quiesce import Refused
-from tests.program_world import World
+from tests.program_world import ProgramServerHarness
 from tests.sandboxes import HELPERS
 
 
@@ -34,7 +34,7 @@ async def restored(lab, steps, check="true", *, first="py:", entry="", crashes=1
         return {"checked": (await finished.run(check)).output}
 
     def world():
-        return World(
+        return ProgramServerHarness(
             lab.image.parent / "root", lab.sandbox, turns=len(steps), command=command,
             env={"PY": f"{lab.python} -IS"}, reward=reward, **options,
         )  # fmt: skip

@@ -6,7 +6,7 @@ from attrs import evolve
 from quiesce import Refused
 from quiesce.participants.sandbox import processes
 from quiesce.sandbox import SandboxError
-from tests.program_world import DictSandbox, World, saved_at
+from tests.program_world import DictSandbox, ProgramServerHarness, saved_at
 from tests.sandboxes import needs_bubblewrap, on_both, opened
 from tests.unit.participants.sandbox.rollouts import StartedOver, restored
 
@@ -121,7 +121,7 @@ async def test_a_command_of_the_setup_is_not_taken_for_a_later_one(tmp_path):
     sandbox = DictSandbox(program)
     await saved_at(root, sandbox, 2)
     await saved_at(root, sandbox, 3)
-    async with World(root, sandbox, turns=2) as world:
+    async with ProgramServerHarness(root, sandbox, turns=2) as world:
         await world.run()
     assert [said for start, said in printed if start == 2] == ["#2", "#4"]
     assert len(sandbox.ran) == 5  # three setups and two turns
@@ -135,6 +135,6 @@ async def test_an_older_snapshot_that_recorded_a_process_left_running_starts_ove
 
     sandbox = DictSandbox(lambda box: box.talk(tool=lambda _: box.sh("serve &", leaves)))
     await saved_at(root, sandbox, 2)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         with pytest.raises(Refused, match=r"left running \(sleep, node\)"):
             await world.run()

@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 from quiesce.sandbox import OverlaySandbox
-from tests.program_world import World, saved_at
+from tests.program_world import ProgramServerHarness, saved_at
 from tests.sandboxes import needs_bubblewrap
 
 PYTHON = Path(sys.executable).resolve()
@@ -31,7 +31,7 @@ async def test_a_replayed_program_reads_what_it_read_then_and_keeps_its_home(tmp
     sandbox = OverlaySandbox(image, scratch=tmp_path)
     options = {"command": [PYTHON, "-IS", "-c", AGENT], "resume": "replay"}
     await saved_at(tmp_path / "root", sandbox, 4, **options)
-    async with World(tmp_path / "root", sandbox, **options) as world:
+    async with ProgramServerHarness(tmp_path / "root", sandbox, **options) as world:
         reply = await world.run()
     assert reply.replayed == 3
     assert reply.result["output"] == "[('1', False), ('2', True), ('2', True)] [] kept\n"

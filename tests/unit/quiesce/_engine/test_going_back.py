@@ -40,7 +40,7 @@ from tests import controller_support, folders, saving
 CONFIG = Config(keep_latest=5)
 
 
-class Trainer:
+class RollbackHarness:
     """One engine on a root, with a participant whose items say which snapshot it lives from."""
 
     def __init__(self, root: Path, config: Config = CONFIG) -> None:
@@ -63,12 +63,14 @@ class Trainer:
 
 
 def trained(
-    tmp_path: Path, main: Callable[[Trainer, list[str]], Awaitable[None]], config: Config = CONFIG
+    tmp_path: Path,
+    main: Callable[[RollbackHarness, list[str]], Awaitable[None]],
+    config: Config = CONFIG,
 ) -> None:
     """Three snapshots, of steps 0, 1 and 2."""
 
     async def whole() -> None:
-        trainer = Trainer(tmp_path / "root", config)
+        trainer = RollbackHarness(tmp_path / "root", config)
         await trainer.engine.restore(if_none="start")
         await main(trainer, await trainer.saves(0, 1, 2))
         await trainer.engine.close()
@@ -76,16 +78,16 @@ def trained(
     asyncio.run(asyncio.wait_for(whole(), 30))
 
 
-async def next_process(trainer: Trainer) -> Trainer:
+async def next_process(trainer: RollbackHarness) -> RollbackHarness:
     await trainer.engine.close()
-    return Trainer(trainer.store.root)
+    return RollbackHarness(trainer.store.root)
 
 
 # -- which one -------------------------------------------------------------------------------------
 
 
 def test_by_id_by_path_by_anchor_and_by_a_predicate(tmp_path: Path) -> None:
-    async def main(trainer: Trainer, ids: list[str]) -> None:
+    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         for choice, expected in (
             ({"snapshot": ids[0]}, 0),
             ({"snapshot": trainer.store.root / ids[1]}, 1),
@@ -106,7 +108,7 @@ def test_by_id_by_path_by_anchor_and_by_a_predicate(tmp_path: Path) -> None:
 
 
 def test_what_is_not_there_is_refused_with_what_is(tmp_path: Path) -> None:
-    async def main(trainer: Trainer, ids: list[str]) -> None:
+    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         with pytest.raises(SnapshotRejected, match=f"holds no such snapshot; there are: {ids[2]}"):
             await trainer.engine.restore(snapshot="snapshot_000009-000009", if_none="start")
         with pytest.raises(SnapshotRejected, match="'latest' is not a snapshot id"):
@@ -130,7 +132,7 @@ def test_what_is_not_there_is_refused_with_what_is(tmp_path: Path) -> None:
     ],
 )
 def test_what_is_no_choice_says_so(tmp_path: Path, words: dict[str, Any], says: str) -> None:
-    async def main(trainer: Trainer, _: list[str]) -> None:
+    async def main(trainer: RollbackHarness, _: list[str]) -> None:
         with pytest.raises(ValueError, match=says):
             await trainer.engine.restore(**words)
         assert isinstance(await trainer.engine.save(), Saved), "nobody was told anything"
@@ -158,7 +160,7 @@ def test_the_blocking_engine_takes_the_same_words(tmp_path: Path) -> None:
 
 
 def test_a_choice_holds_before_the_first_save_that_follows(tmp_path: Path) -> None:
-    async def main(trainer: Trainer, ids: list[str]) -> None:
+    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         await trainer.engine.restore(snapshot=ids[0])
         trainer = await next_process(trainer)
         assert (await trainer.engine.restore()).snapshot == ids[0]
@@ -171,7 +173,7 @@ def test_a_choice_holds_before_the_first_save_that_follows(tmp_path: Path) -> No
 
 
 def test_left_snapshots_can_be_gone_back_to_by_name(tmp_path: Path) -> None:
-    async def main(trainer: Trainer, ids: list[str]) -> None:
+    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         await trainer.engine.restore(snapshot=ids[0])
         await trainer.saves(9)
         assert (await trainer.engine.restore(snapshot=ids[2])).snapshot == ids[2]
@@ -186,7 +188,7 @@ def test_left_snapshots_can_be_gone_back_to_by_name(tmp_path: Path) -> None:
 
 
 def test_going_back_that_is_rolled_back_is_withdrawn(tmp_path: Path) -> None:
-    async def main(trainer: Trainer, ids: list[str]) -> None:
+    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         trainer.box.fault("restore", Fault.refuse())
         with pytest.raises(RestoreFailed, match="rolled back"):
             await trainer.engine.restore(snapshot=ids[0])
@@ -205,7 +207,7 @@ def test_going_back_that_is_rolled_back_is_withdrawn(tmp_path: Path) -> None:
 def test_a_withdrawn_choice_of_a_new_process_leaves_saves_to_the_next_restore(
     tmp_path: Path,
 ) -> None:
-    async def main(trainer: Trainer, ids: list[str]) -> None:
+    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         trainer = await next_process(trainer)
         trainer.box.fault("restore", Fault.refuse())
         with pytest.raises(RestoreFailed):
@@ -281,7 +283,7 @@ def test_what_is_left_is_pruned_by_a_rule_of_its_own(tmp_path: Path) -> None:
     """F4.4: the newest `keep_latest` of them stay; nothing goes before the line that is in force
     has a durable snapshot of its own."""
 
-    async def main(trainer: Trainer, ids: list[str]) -> None:
+    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         root = trainer.store.root
         trainer.engine.config = Config(keep_latest=1)
         await trainer.engine.restore(snapshot=ids[0])
@@ -294,7 +296,7 @@ def test_what_is_left_is_pruned_by_a_rule_of_its_own(tmp_path: Path) -> None:
 
 
 def test_a_record_says_when(tmp_path: Path) -> None:
-    async def main(trainer: Trainer, ids: list[str]) -> None:
+    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         begun_s = time.time()
         await trainer.engine.restore(snapshot=ids[0])
         left = abandoned_snapshots(trainer.store._root.snapshots(), trainer.store._root.records())

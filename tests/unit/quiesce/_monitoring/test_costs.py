@@ -17,13 +17,20 @@ from quiesce.cli import main as command
 from quiesce.metrics import Metrics
 from quiesce.participants.controller.state import Found
 from quiesce.participants.testing import virtual_time
-from tests.controller_support import World, play, restore, restored_into, send_all, world
-from tests.http_faults.job import GROUP, MODEL, MODEL_S, TURNS, Job, Trainer
-from tests.http_faults.job import play as whole_loop
-from tests.http_faults.processes import run
+from tests.controller_support import (
+    ControllerHarness,
+    play,
+    restore,
+    restored_into,
+    send_all,
+    world,
+)
+from tests.harness.job import GROUP, MODEL, MODEL_S, TURNS, InProcessJob, InProcessTrainer
+from tests.harness.job import play as whole_loop
+from tests.harness.processes import run
 
 
-class Counted(Job):
+class Counted(InProcessJob):
     """Its loop swallows every failure. generated: turns in all lives, of one token each."""
 
     generated = 0
@@ -38,11 +45,11 @@ class Counted(Job):
         await super().put(key, row)
         self.generated += 1
 
-    async def begin(self) -> Trainer:
+    async def begin(self) -> InProcessTrainer:
         await self.start_trainer().restore()
         return self.trainer
 
-    async def crash(self) -> Trainer:
+    async def crash(self) -> InProcessTrainer:
         self.trainer.process.kill()
         for host in self.network.hosts.values():
             host.process.kill()
@@ -54,7 +61,7 @@ class Counted(Job):
         return self.trainer.engine.status()["costs"]
 
 
-async def save(trainer: Trainer) -> Any:
+async def save(trainer: InProcessTrainer) -> Any:
     return await trainer.does(trainer.engine.save())
 
 
@@ -110,7 +117,7 @@ def test_costs_outlive_a_crash(tmp_path: Path, status: str | None) -> None:
     run(main(), seed=1)
 
 
-async def under_way(**options: Any) -> tuple[World, Any]:
+async def under_way(**options: Any) -> tuple[ControllerHarness, Any]:
     """One group, whose first rollout has made two turns."""
     job = world(**options)
     await job.rl.draw()
@@ -120,7 +127,7 @@ async def under_way(**options: Any) -> tuple[World, Any]:
     return job, requests
 
 
-def causes(job: World) -> dict[str, float]:
+def causes(job: ControllerHarness) -> dict[str, float]:
     return {key: count for key, count in job.rl.costs.totals().items() if "/" in key}
 
 

@@ -24,8 +24,8 @@ from quiesce.storage.bucket.store import BucketStore
 from tests.branches import job as branches
 from tests.crashes.whole import told
 from tests.fresh import REPOSITORY
-from tests.http_faults.job import MODEL_S
-from tests.recovery.job import TURNS, Job, simulated
+from tests.harness.job import MODEL_S
+from tests.recovery.job import TURNS, RecoveryJob, simulated
 from tests.released import kept, named, unpack
 from tests.unit.participants.histories.test_archive import ended
 from tests.unit.participants.local.job import life
@@ -60,7 +60,7 @@ def keep(root: Path, *runs: tuple[str, int, int]) -> None:
 
 @simulated
 async def test_unfinished_rollouts_are_read_beside_their_job(root: Path) -> None:
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin(save_after=2)
     found = by_id(root)["p1_g0"]
     history = found.history
@@ -76,7 +76,7 @@ async def test_unfinished_rollouts_are_read_beside_their_job(root: Path) -> None
 @simulated
 async def test_a_session_in_parts_is_one_line(root: Path, monkeypatch) -> None:
     monkeypatch.setattr(chunked_records, "LONG_BYTES", 1)
-    job = Job(root, codec=None, mode="replay")
+    job = RecoveryJob(root, codec=None, mode="replay")
     await job.begin(save_after=1)
     await asyncio.sleep(MODEL_S)
     saved = await job.save()
@@ -90,7 +90,7 @@ async def test_a_session_in_parts_is_one_line(root: Path, monkeypatch) -> None:
 
 @simulated
 async def test_what_only_the_ledger_knows_has_the_figures_of_its_row(root: Path) -> None:
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin(save_after=None)
     await job.finish()
     await job.save()
@@ -100,7 +100,7 @@ async def test_what_only_the_ledger_knows_has_the_figures_of_its_row(root: Path)
 
 @simulated
 async def test_a_result_that_nobody_has_fetched_is_found(root: Path) -> None:
-    job = Job(root)
+    job = RecoveryJob(root)
     await job.begin(save_after=None)
     job.trainer.rl._seal = lambda *_, **__: asyncio.Event().wait()
     await asyncio.sleep(TURNS * MODEL_S)
@@ -111,14 +111,14 @@ async def test_a_result_that_nobody_has_fetched_is_found(root: Path) -> None:
 
 @simulated
 async def test_it_says_why_a_rollout_starts_over(root: Path) -> None:
-    await Job(root, agent={"mode": "restart_only"}).begin()
+    await RecoveryJob(root, agent={"mode": "restart_only"}).begin()
     found = by_id(root)["p0_g0"]
     assert (found.state, found.reason.endswith("(restart_only)")) == ("starts_over", True)
 
 
 @simulated
 async def test_a_controller_keeps_what_it_would_forget(root: Path) -> None:
-    job = branches.Job(root)
+    job = branches.ForkableJob(root)
     job.keeps, job.turns = True, 2
     await job.until_turn(1)
     fork = f"{await job.fork(branches.PARENT, n=1)}_g0"

@@ -19,8 +19,8 @@ from quiesce.cli.replay import side_by_side
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.testing.replay_check.verdict import Act
 from tests.branches import job as branches
-from tests.http_faults.processes import disk, run
-from tests.recovery.job import ROLLOUTS, Job
+from tests.harness.processes import disk, run
+from tests.recovery.job import ROLLOUTS, RecoveryJob
 from tests.unit.participants.testing.replay_check import loops
 
 SAME = "tests.recovery.job:play"
@@ -53,7 +53,7 @@ async def hanging(task, http):
 """
 
 
-class Keeping(branches.Job):
+class Keeping(branches.ForkableJob):
     keeps = True
 
 
@@ -65,7 +65,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Rollouts of two agents, saved in their second turn."""
 
     async def save(root: Path) -> None:
-        await Job(root, ("coder", "writer", "policy", "tools")).begin(then=0)
+        await RecoveryJob(root, ("coder", "writer", "policy", "tools")).begin(then=0)
 
     copy = tmp_path_factory.mktemp("job") / "root"
     with disk() as folder:

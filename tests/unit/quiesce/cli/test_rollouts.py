@@ -16,7 +16,7 @@ from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.participants.rollouts.journal import Fork
 from tests.crashes.whole import told
-from tests.recovery.job import Job, simulated
+from tests.recovery.job import RecoveryJob, simulated
 from tests.unit.participants.histories.told import history_of, model_call, says
 
 
@@ -144,7 +144,7 @@ def test_what_others_wrote_stays_text(tmp_path: Path) -> None:
 
 @simulated
 async def test_those_that_start_over_are_explained_below_the_table(root: Path) -> None:
-    await Job(root, agent={"mode": "restart_only"}).begin()
+    await RecoveryJob(root, agent={"mode": "restart_only"}).begin()
     *_, why, summary = told(["rollouts", str(root)])[1].splitlines()
     assert why.startswith("p0_g0, p0_g1, p1_g0, p1_g1, p2_g0 and 1 more (starts_over): its agent")
     assert summary.endswith(": 6 starts_over")

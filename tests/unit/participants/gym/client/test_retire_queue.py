@@ -15,7 +15,7 @@ from quiesce.participants.gym.client.client import GymClient, GymServer
 from quiesce.participants.gym.client.health import Liveness
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
-from tests.cluster import Cluster, replicas
+from tests.cluster import JobAttempt, replicas
 from tests.gym_support import actor_of, five_servers, until
 from tests.gym_world import run_request
 from tests.scripted_gym import Fault, ScriptedGym
@@ -40,7 +40,7 @@ def retired(gym: ScriptedGym, name: str) -> list[str]:
 
 async def test_a_long_job_leaves_nothing_behind(tmp_path: Any) -> None:
     """Finished and dropped rollouts: of both nothing stays on any server."""
-    cluster = Cluster(tmp_path, replicas(2, 2, policies=2))
+    cluster = JobAttempt(tmp_path, replicas(2, 2, policies=2))
     others = [server for name, server in cluster.servers.items() if cluster.kinds[name] != "agent"]
     for number in range(20):
         name, agent = f"p{number}_g0", f"agent/{number % 2}"
@@ -130,7 +130,7 @@ async def test_of_what_waits_for_a_silent_server_the_newest_is_kept(monkeypatch:
 @pytest.mark.parametrize("kind", ["agent", "policy", "resource"])
 async def test_a_message_of_older_books_ends_no_newer_run(tmp_path: Any, kind: wire.Kind) -> None:
     """Also on a server that was started anew, and knows of no restore."""
-    cluster = Cluster(tmp_path, replicas(1, 1))
+    cluster = JobAttempt(tmp_path, replicas(1, 1))
     await cluster.actor.run_rollout("agent/0", run_request(incarnation=2, task=TASK))
     servers = [server for name, server in cluster.servers.items() if cluster.kinds[name] == kind]
     for incarnation, left in ((1, 1), (2, 0)):

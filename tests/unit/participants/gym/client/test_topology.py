@@ -12,16 +12,16 @@ import pytest
 
 from quiesce.fsm.ports.outcome import Restored, RestoreFailed, Saved, SnapshotRejected
 from quiesce.participants.data_plane.plane import TRAIN
-from tests.cluster import ROLLOUTS, TURNS, Cluster, Names, replicas
+from tests.cluster import ROLLOUTS, TURNS, JobAttempt, Names, replicas
 from tests.gym_world import until
 
 HALF = len(ROLLOUTS) * TURNS // 2  # replies: every rollout is under way then
 ONE_OF_EACH: Names = {"agent": "agent", "policy": "policy", "tools": "resource"}
 
 
-async def saved(root: Path, kinds: Names, **changes: Any) -> Cluster:
+async def saved(root: Path, kinds: Names, **changes: Any) -> JobAttempt:
     """Every rollout is saved while it waits for a reply. Only the trainer dies."""
-    cluster = Cluster(root, kinds, answers=HALF, **changes)
+    cluster = JobAttempt(root, kinds, answers=HALF, **changes)
     await cluster.engine.restore(if_none="start")
     await cluster.play()
     outcome = await cluster.engine.save()
@@ -35,7 +35,7 @@ def first_life(root: Path, kinds: Names, **changes: Any) -> list[str]:
     return asyncio.run(saved(root, kinds, **changes)).applied()
 
 
-async def restored(cluster: Cluster, **choice: Any) -> Restored:
+async def restored(cluster: JobAttempt, **choice: Any) -> Restored:
     try:
         found: Restored = await cluster.engine.restore(**choice)
         return found
@@ -48,7 +48,7 @@ def must_have_continued(found: Restored) -> None:
     assert (sorted(facts["continued"]), facts["started_over"]) == (ROLLOUTS, {})
 
 
-async def counts(cluster: Cluster) -> set[tuple[int, ...]]:
+async def counts(cluster: JobAttempt) -> set[tuple[int, ...]]:
     """What the tool answered each rollout; the same to all if each session is of its instant."""
     rows = await cluster.plane.get_rows(TRAIN, ROLLOUTS)
     histories = [json.loads(row["result"])["history"] for row in rows.values()]
@@ -70,7 +70,7 @@ def test_every_rollout_goes_on_where_it_stood(tmp_path: Path, before: Names, aft
     applied = first_life(tmp_path, before)
 
     async def second_life() -> None:
-        cluster = Cluster(tmp_path, after)
+        cluster = JobAttempt(tmp_path, after)
         must_have_continued(await cluster.engine.restore())
         assert all(
             server.live_runs() or server.kind == "agent" for server in cluster.servers.values()
@@ -86,7 +86,7 @@ def test_a_service_that_saved_nothing_may_come_back_as_one_that_is_saved(tmp_pat
     first_life(tmp_path, ONE_OF_EACH, tools={"codec": None, "mode": "restart_only"})
 
     async def second_life() -> None:
-        cluster = Cluster(tmp_path, ONE_OF_EACH)
+        cluster = JobAttempt(tmp_path, ONE_OF_EACH)
         assert (await cluster.engine.restore()).facts["controller"]["started_over"]
         await cluster.play()
         assert Counter(cluster.applied()) == dict.fromkeys(ROLLOUTS, TURNS)
@@ -101,7 +101,7 @@ def test_a_server_that_lives_on_gets_its_share(tmp_path: Path) -> None:
     async def main() -> None:
         old = await saved(tmp_path, replicas(2, 1))
         tools = {"tools/0": old.servers["tools/0"]}
-        cluster = Cluster(tmp_path, replicas(1, 3), lives_on=tools)
+        cluster = JobAttempt(tmp_path, replicas(1, 3), lives_on=tools)
         must_have_continued(await cluster.engine.restore())
         assert 0 < tools["tools/0"].live_runs() < len(ROLLOUTS)
         old.model.go_on()
@@ -120,14 +120,14 @@ def test_there_and_back_on_purpose(tmp_path: Path) -> None:
     (first,) = (path.name for path in tmp_path.glob("snapshot_*"))
 
     async def second_life() -> None:
-        cluster = Cluster(tmp_path, replicas(1, 2), answers=len(ROLLOUTS) // 2)
+        cluster = JobAttempt(tmp_path, replicas(1, 2), answers=len(ROLLOUTS) // 2)
         await cluster.engine.restore()
         await cluster.play()
         assert isinstance(await cluster.engine.save(), Saved)
         await cluster.engine.close()
 
     async def third_life() -> None:
-        cluster = Cluster(tmp_path, replicas(3, 1))
+        cluster = JobAttempt(tmp_path, replicas(3, 1))
         must_have_continued(await cluster.engine.restore(snapshot=first))
         await cluster.play()
         assert await counts(cluster) == {(1, 3, 6)}
@@ -143,7 +143,7 @@ def test_sessions_that_are_made_again_are_made_where_they_go(tmp_path: Path) -> 
     first_life(tmp_path, replicas(1, 3), tools=replayed)
 
     async def second_life() -> None:
-        cluster = Cluster(tmp_path, replicas(2, 2), tools=replayed)
+        cluster = JobAttempt(tmp_path, replicas(2, 2), tools=replayed)
         must_have_continued(await cluster.engine.restore())
         await cluster.play()
         assert await counts(cluster) == {(1, 3, 6)}
@@ -156,7 +156,7 @@ def test_a_rollout_that_two_agents_claimed_starts_over_on_one(tmp_path: Path) ->
     """Its parts would meet in one server."""
 
     async def main() -> None:
-        old = Cluster(tmp_path, replicas(2, 1), answers=0)
+        old = JobAttempt(tmp_path, replicas(2, 1), answers=0)
         await old.engine.restore(if_none="start")
         await old.play()
         rollout = old.rl.ledger.get(ROLLOUTS[0])
@@ -169,7 +169,7 @@ def test_a_rollout_that_two_agents_claimed_starts_over_on_one(tmp_path: Path) ->
         await old.engine.close()
         stray.cancel()
 
-        facts = (await restored(Cluster(tmp_path, replicas(1, 1)))).facts["controller"]
+        facts = (await restored(JobAttempt(tmp_path, replicas(1, 1)))).facts["controller"]
         assert facts["started_over"] == {ROLLOUTS[0]: "two_owners"}
         assert sorted(facts["continued"]) == ROLLOUTS[1:]
 
@@ -180,11 +180,11 @@ def test_whoever_takes_a_restore_over_lists_the_same_servers(tmp_path: Path) -> 
     first_life(tmp_path, replicas(1, 2))
 
     async def main() -> None:
-        driver = Cluster(tmp_path, replicas(2, 2))
+        driver = JobAttempt(tmp_path, replicas(2, 2))
         token = await driver.engine.restore(until="gym_restored")
         some = {name: server for name, server in driver.servers.items() if name != "agent/1"}
         kinds = {name: server.kind for name, server in some.items()}
-        controller = Cluster(tmp_path, kinds, lives_on=some)
+        controller = JobAttempt(tmp_path, kinds, lives_on=some)
         with pytest.raises(RestoreFailed, match=r"differ in agent/1"):
             await restored(controller, token=token)
         await driver.engine.let_go()
@@ -218,10 +218,10 @@ def test_another_kind_is_refused_before_anybody_is_told(tmp_path: Path, what: st
     kinds, changes, why = REFUSED[what]
 
     async def main() -> None:
-        cluster = Cluster(tmp_path, kinds, **changes)
+        cluster = JobAttempt(tmp_path, kinds, **changes)
         with pytest.raises(SnapshotRejected, match=why):
             await restored(cluster)
         assert {server.gate.fence for server in cluster.servers.values()} == {None}
-        must_have_continued(await restored(Cluster(tmp_path, replicas(2, 3), tools=shared)))
+        must_have_continued(await restored(JobAttempt(tmp_path, replicas(2, 3), tools=shared)))
 
     asyncio.run(main())

@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 
 from quiesce.participants.gym.protocol import wire
-from tests.gym_world import World, code, fence, until
+from tests.gym_world import GymHarness, code, fence, until
 
 GOING_BACK = fence(2, incarnation=2)  # a restore has an incarnation of its own
 
 
-async def went_on(tmp_path: Path) -> tuple[World, wire.RunReply]:
+async def went_on(tmp_path: Path) -> tuple[GymHarness, wire.RunReply]:
     """p7_g2 is saved with its first model call under way; then it starts over again and again, as
     runs 1 to 5 of incarnation 1, and finishes. The servers go back to the snapshot."""
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     world.upstream.open.clear()
     first = world.start()
     await until(lambda: world.upstream.asked)

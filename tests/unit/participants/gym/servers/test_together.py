@@ -9,11 +9,11 @@ import pytest
 from attrs import evolve
 
 from quiesce.participants.gym.protocol import wire
-from tests.gym_world import KINDS, World, code, fence, lines, release, send, until
+from tests.gym_world import KINDS, GymHarness, code, fence, lines, release, send, until
 
 
 async def test_a_run_without_snapshots(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     reply = await world.run()
     assert [count for _, count in reply.result] == [1, 3, 6]
     assert reply.rows == ("p7_g2/call-1", "p7_g2/call-2", "p7_g2/call-3")
@@ -24,9 +24,9 @@ async def test_a_run_without_snapshots(tmp_path):
 
 
 async def test_a_restored_run_continues_as_if_nothing_had_happened(tmp_path):
-    whole = await World(tmp_path).run()
+    whole = await GymHarness(tmp_path).run()
 
-    old = World(tmp_path)
+    old = GymHarness(tmp_path)
     old.upstream.open.clear()
     old.start()
     await until(lambda: old.upstream.asked)
@@ -42,7 +42,7 @@ async def test_a_restored_run_continues_as_if_nothing_had_happened(tmp_path):
     }  # fmt: skip
 
     for incarnation in (2, 3):  # the same snapshot twice gives run 1 twice (R3)
-        new = World(tmp_path)
+        new = GymHarness(tmp_path)
         await new.stage(fence(1, incarnation), snapshot, saved)
         await new.release(fence(1, incarnation))
         reply = await new.run(
@@ -66,10 +66,10 @@ async def test_crashes_at_any_turn_change_no_history(tmp_path, seed, drain):
     random = Random(seed)
     names = [f"p{n}_g0" for n in range(5)]
     tasks = {name: {"turns": random.randint(1, 5), "say": name} for name in names}
-    calm = World(tmp_path)
+    calm = GymHarness(tmp_path)
     expected = {name: (await calm.run(name, task=tasks[name])).result for name in names}
 
-    world, starts = World(tmp_path), {name: {"task": tasks[name]} for name in names}
+    world, starts = GymHarness(tmp_path), {name: {"task": tasks[name]} for name in names}
     for incarnation in (1, 2, 3):
         enough = len(world.upstream.asked) + random.randint(1, 6)
         running = [world.start(name, **starts[name]) for name in names]
@@ -83,7 +83,7 @@ async def test_crashes_at_any_turn_change_no_history(tmp_path, seed, drain):
         for _ in range(random.randint(0, 200)):
             await asyncio.sleep(0)  # work that the crash loses
         rows = world.sink.rows
-        world = World(tmp_path)
+        world = GymHarness(tmp_path)
         kept = {row for named in saved["agent"].rows.values() for row in named}
         world.sink.rows = {key: row for key, row in rows.items() if key in kept}
         assert set(world.sink.rows) == kept
@@ -121,7 +121,7 @@ def _next_starts(saved: wire.Report, incarnation: int, starts: dict) -> dict:
 async def test_a_server_started_after_the_restore_began_refuses_to_activate(tmp_path):
     """R1: it has nothing staged; answering 200 would make the restore look whole."""
 
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     resume = evolve(release(fence(2)), activate=True)
     for kind in KINDS:
         answer = await send(world.clients[kind], "resume", resume)
@@ -130,7 +130,7 @@ async def test_a_server_started_after_the_restore_began_refuses_to_activate(tmp_
 
 async def test_a_slow_call_to_a_stateless_server_costs_its_own_rollout_only(tmp_path):
     """H8: there is no session that could be left out, and nothing that would have to be."""
-    world, by = World(tmp_path, codec=None, mode="stateless"), fence(1)
+    world, by = GymHarness(tmp_path, codec=None, mode="stateless"), fence(1)
     world.counter.open.clear()
     slow = world.start()
     await until(lambda: world.upstream.asked and not world.agent.gate.part._is_idle("p7_g2"))

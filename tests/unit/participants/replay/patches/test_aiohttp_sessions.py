@@ -10,14 +10,14 @@ import httpx
 import pytest
 
 from quiesce.testing import check_loop
-from tests.gym_world import World
+from tests.gym_world import GymHarness
 
 MODEL, ADD = "http://policy/v1/chat/completions", "http://tools/add"
 
 
 def result_of(tmp_path: Any, loop: Any) -> Any:
     async def main() -> Any:
-        world = World(tmp_path, loop)
+        world = GymHarness(tmp_path, loop)
         reply = await world.run()
         assert reply.error is None, reply.error
         return world, reply
@@ -69,7 +69,7 @@ def test_a_request_without_a_body(tmp_path: Any) -> None:
 
 
 async def test_outside_of_runs_aiohttp_is_the_real_one(tmp_path: Any) -> None:
-    World(tmp_path)
+    GymHarness(tmp_path)
     async with aiohttp.ClientSession() as session:
         with pytest.raises(aiohttp.ClientConnectorError, match=r"127\.0\.0\.1:9"):
             await session.get("http://127.0.0.1:9/")

@@ -10,7 +10,7 @@ from starlette.responses import JSONResponse, RedirectResponse
 
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.rollouts.journal import Address, Beginning, Record
-from tests.gym_world import World, fence, until
+from tests.gym_world import GymHarness, fence, until
 
 ASK = {"messages": [{"content": "go"}]}
 A, B, C, D = (f"http://127.0.0.1:{port}" for port in range(9001, 9005))
@@ -24,7 +24,7 @@ LIVES = {  # the addresses of the policy server and of the tools, in each
 
 def life(root, loop, policy, tools, **options):
     """The tools name their own address, which they know from their configuration."""
-    world = World(root, loop, **options)
+    world = GymHarness(root, loop, **options)
     world.agent._router = ServiceRouter({"policy": policy, "tools": tools}, world.inner, "policy")
     page = str(httpx.URL(f"{tools}/page", userinfo=b""))
     answers = {

@@ -10,7 +10,7 @@ import pytest
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.runs.calls import CallSender
-from tests.gym_world import TIMED, World, code, drain, fence, settle, until
+from tests.gym_world import TIMED, GymHarness, code, drain, fence, settle, until
 from tests.unit.participants.gym.servers.agent.test_server import (
     ASK,
     _flaky,
@@ -44,7 +44,7 @@ async def test_a_tool_that_lost_its_session_is_noticed(tmp_path, monkeypatch, ch
         await go.wait()
         await http.post(ADD, json={"n": 1})
 
-    world, anew = World(tmp_path, loop), World(tmp_path)
+    world, anew = GymHarness(tmp_path, loop), GymHarness(tmp_path)
     task = world.start()
     await until(lambda: world.counter.applied and not _places(world))
     world.agent._router.transports["tools"] = anew.inner["tools"]
@@ -61,7 +61,7 @@ async def test_after_a_time_out_the_next_call_expects_the_settled_revision(tmp_p
             await http.post(ADD, json={"n": 1})
         return (await http.post(ADD, json={"n": 1})).json()["count"]
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     _flaky(world, "tools", "/add", 1).error = httpx.ReadTimeout("too slow")
     assert (await world.run()).result == 2
 
@@ -73,14 +73,14 @@ async def test_tool_calls_at_the_same_time(tmp_path):
         replies = await asyncio.gather(*(http.post(ADD, json={"n": 1}) for _ in range(3)))
         return sorted(reply.json()["count"] for reply in replies)
 
-    assert (await World(tmp_path, loop).run()).result == [1, 2, 3]
+    assert (await GymHarness(tmp_path, loop).run()).result == [1, 2, 3]
 
 
 def test_a_call_that_ends_with_a_bug_ends_its_run(tmp_path, caplog):
     """Or its loop waits for ever, and no save comes past it."""
 
     async def main():
-        world = World(tmp_path)
+        world = GymHarness(tmp_path)
         _flaky(world, "tools", "/add", 1).error = IndexError("deque index out of range")
         assert code(await asyncio.wait_for(world.start(), 20)) == (409, wire.UNCERTAIN)
 
@@ -99,7 +99,7 @@ async def test_a_tools_reply_waits_for_the_release(tmp_path):
         await http.post(ADD, json={"n": 1})
         told.set()
 
-    world, by = World(tmp_path, loop), fence(1)
+    world, by = GymHarness(tmp_path, loop), fence(1)
     world.counter.open.clear()
     task = world.start()
     await until(lambda: "resource" in _places(world))
@@ -128,7 +128,7 @@ async def test_a_models_reply_waits_for_the_release(tmp_path):
     async def loop(task, http):
         return (await http.post(MODEL, json=ASK)).status_code
 
-    world, by = World(tmp_path, loop), fence(1)
+    world, by = GymHarness(tmp_path, loop), fence(1)
     policy = world.inner["policy"]
 
     world.agent._router.transports["policy"] = UnderWay()
@@ -159,7 +159,7 @@ async def test_a_call_that_the_loop_cuts_off_is_settled_before_the_save(tmp_path
         await http.post(MODEL, json=ASK)
         return (await http.post(ADD, json={"n": 1})).json()["count"]
 
-    world, by = World(tmp_path, loop), fence(1)
+    world, by = GymHarness(tmp_path, loop), fence(1)
     world.counter.open.clear()
     world.upstream.open.clear()
     task = world.start()
@@ -191,7 +191,7 @@ async def test_a_run_that_is_over_reaches_nobody(tmp_path):
                 await http.post(ADD, json={"n": 1})
             ended.set()
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     world.upstream.open.clear()
     task = world.start()
     await until(lambda: world.upstream.asked)
@@ -216,7 +216,7 @@ async def test_a_newer_run_begins_when_the_older_loop_has_ended(tmp_path):
             await go.wait()
         steps.append("end")
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     world.upstream.open.clear()
     older = world.start()
     await until(lambda: world.upstream.asked)
@@ -242,7 +242,7 @@ async def test_runs_of_older_incarnations_are_stale_whatever_their_name(tmp_path
     async def loop(task, http):
         return "done"
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     await start_from_nothing(world, incarnation=2)
     assert code(await world.start("p9_g9", incarnation=1)) == (409, wire.STALE_ATTEMPT)
     assert (await world.run("p9_g9", incarnation=2)).result == "done"
@@ -256,7 +256,7 @@ async def test_a_loop_that_returned_before_a_restore_leaves_no_result(tmp_path):
         await go.wait()
         return "of the history that was left"
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     task = world.start()
     await until(lambda: world.agent.live_runs())
     restoring = asyncio.create_task(start_from_nothing(world, incarnation=2))
@@ -278,7 +278,7 @@ async def sent_to(root, server, answer):
     async def loop(task, http):
         await http.post(f"http://{server}/x", headers={"accept-encoding": "zstd, br"})
 
-    world = World(root, loop)
+    world = GymHarness(root, loop)
     world.agent._router.transports[server] = httpx.MockTransport(neighbour)
     return sent, await world.run()
 

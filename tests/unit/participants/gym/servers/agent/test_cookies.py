@@ -12,7 +12,7 @@ from starlette.responses import JSONResponse
 
 from quiesce.participants.replay import clock_and_random
 from quiesce.participants.testing.in_process import InProcess
-from tests.gym_world import World
+from tests.gym_world import GymHarness
 
 URL = "http://tools/game/step"
 
@@ -39,7 +39,7 @@ async def test_a_cookie_for_the_servers_own_address_is_sent_back(tmp_path, loop,
         response.set_cookie("steps", str(steps), **attributes)
         await response(scope, receive, send)
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     world.agent._router.urls["tools"] = httpx.URL("https://env.example/v2/")
     world.agent._router.transports["tools"] = InProcess(game)
     assert (await world.run()).result == [1, 2, 3]
@@ -57,4 +57,4 @@ async def test_a_response_without_cookies_moves_the_clock_as_the_cookie_jar_woul
         return moved_ns
 
     with patch.object(clock_and_random, "TICK_US", math.inf):
-        assert (await World(tmp_path, loop).run()).result == [2000, 2000]
+        assert (await GymHarness(tmp_path, loop).run()).result == [2000, 2000]

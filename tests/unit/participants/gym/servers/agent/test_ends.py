@@ -13,7 +13,7 @@ from starlette.routing import Route
 
 from quiesce.gym import Outage, StepFailed, step
 from quiesce.participants.testing.virtual_time import run
-from tests.gym_world import World, fence
+from tests.gym_world import GymHarness, fence
 from tests.unit.participants.gym.servers.agent.test_server import ASK, _flaky
 
 MODEL, TOOLS = "http://policy/v1/chat/completions", "http://tools"
@@ -40,7 +40,7 @@ def world_of(root, loop):
         headers = {} if cause is None else {"x-quiesce-outage": cause}
         return Response(status_code=request.path_params["status"], headers=headers)
 
-    world = World(root, loop)
+    world = GymHarness(root, loop)
     world.counter.app.router.routes.append(Route("/{status:int}", answer, methods=["POST"]))
     return world
 
@@ -77,7 +77,7 @@ def test_a_tool_that_timed_out_has_failed_unless_it_answered_later(tmp_path, tim
         return NOTHING
 
     async def main():
-        world = World(tmp_path, loop)
+        world = GymHarness(tmp_path, loop)
         _flaky(world, "tools", "/add", time_outs).error = httpx.ReadTimeout("too slow")
         return await world.run()
 
@@ -91,7 +91,7 @@ def test_a_call_that_the_loop_cancels_is_no_outage(tmp_path):
         return NOTHING
 
     async def main():
-        world = World(tmp_path, loop)
+        world = GymHarness(tmp_path, loop)
         world.counter.open.clear()
         return await world.run()
 
@@ -122,7 +122,7 @@ async def in_a_step(*_):
 
 @pytest.mark.parametrize("loop", [dies, in_a_task_group, wrapped, in_a_step])
 async def test_a_loop_says_that_its_sandbox_died(tmp_path, loop):
-    reply = await World(tmp_path, loop).run()
+    reply = await GymHarness(tmp_path, loop).run()
     assert (reply.end, reply.error) == ("sandbox", "the sandbox failed: container 7 is gone")
 
 
@@ -135,7 +135,7 @@ async def test_what_the_agent_writes_makes_no_outage(tmp_path):
             step(fails)()
         fails()
 
-    assert (await World(tmp_path, loop).run()).end == "agent_error"
+    assert (await GymHarness(tmp_path, loop).run()).end == "agent_error"
 
 
 def test_an_outage_has_a_known_cause_and_crosses_processes():

@@ -11,7 +11,7 @@ import httpx
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import (
     TIMED,
-    World,
+    GymHarness,
     code,
     drain,
     fence,
@@ -25,7 +25,7 @@ from tests.gym_world import (
 async def test_a_run_that_a_drain_has_overlooked_is_in_no_snapshot(tmp_path, monkeypatch):
     """Before anything is saved, every run is asked again."""
 
-    world, by = World(tmp_path), fence(1)
+    world, by = GymHarness(tmp_path), fence(1)
     world.counter.open.clear()
     task = world.start()
     await until(lambda: world.servers["resource"].live_runs())  # it waits for a tool
@@ -45,7 +45,7 @@ async def test_a_run_that_a_drain_has_overlooked_is_in_no_snapshot(tmp_path, mon
 async def test_who_stood_at_a_model_call_is_waited_for_by_the_next_hold(tmp_path):
     """drain="none" takes it for parked there, drain="calls" does not."""
 
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     world.upstream.open.clear()
     task = world.start()
     await until(lambda: world.upstream.asked)
@@ -79,7 +79,7 @@ async def test_a_thread_that_starts_another_after_the_drain_is_saved(tmp_path, m
     async def loop(task, http):
         return await asyncio.to_thread(fan_out)
 
-    old = World(tmp_path, loop)
+    old = GymHarness(tmp_path, loop)
     export = old.agent.export
 
     def late_export(commit):
@@ -100,7 +100,7 @@ async def test_a_thread_that_starts_another_after_the_drain_is_saved(tmp_path, m
         old.upstream.open.set()
         assert (await task).json()["result"] == [200, 200]
 
-    new = World(tmp_path, loop)
+    new = GymHarness(tmp_path, loop)
     await new.stage(fence(1, 2), snapshot, saved)
     await new.release(fence(1, 2))
     reply = await new.run(attempt_index=1, incarnation=2, expect="continuation")

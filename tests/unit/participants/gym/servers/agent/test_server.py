@@ -13,7 +13,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.testing import virtual_time
 from tests.gym_world import (
     TIMED,
-    World,
+    GymHarness,
     code,
     drain,
     fence,
@@ -27,16 +27,16 @@ from tests.gym_world import (
 )
 
 
-def agent_close(world: World, by: Any, **options: Any) -> Any:
+def agent_close(world: GymHarness, by: Any, **options: Any) -> Any:
     return world.ask("agent", "prepare", prepare(by, **options))
 
 
-async def parked(world: World, by: Any, **options: Any) -> wire.Report:
+async def parked(world: GymHarness, by: Any, **options: Any) -> wire.Report:
     await agent_close(world, by, **options)
     return await world.ask("agent", "drain", drain(by))
 
 
-async def commit_agent(world: World, by: Any) -> wire.Report:
+async def commit_agent(world: GymHarness, by: Any) -> wire.Report:
     (world.root / folder_of(by)).mkdir()
     message = wire.Commit(fence=by, folder=folder_of(by), **TIMED)
     return await world.ask("agent", "commit", message)
@@ -46,7 +46,7 @@ async def commit_agent(world: World, by: Any) -> wire.Report:
 
 
 async def test_a_run_survives_its_caller_and_a_repeat_joins_it(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     world.upstream.open.clear()
     first = world.start()
     await until(lambda: world.upstream.asked)
@@ -59,7 +59,7 @@ async def test_a_run_survives_its_caller_and_a_repeat_joins_it(tmp_path):
 
 
 async def test_a_newer_run_closes_the_older_one(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     world.upstream.open.clear()
     old = world.start()
     await until(lambda: world.upstream.asked)
@@ -72,7 +72,7 @@ async def test_a_newer_run_closes_the_older_one(tmp_path):
 
 @pytest.mark.parametrize("expect", ["continuation", "finished"])
 async def test_never_a_silent_fresh_start(tmp_path, expect):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     answer = await world.start(attempt_index=1, expect=expect, expect_call="call-1")
     assert code(answer) == (409, wire.NO_CONTINUATION)
     assert world.upstream.asked == []
@@ -85,7 +85,7 @@ async def test_a_loop_that_fails_is_an_answer(tmp_path, outcome):
             raise LookupError("no such thing")
         return object()
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     reply = await world.run()
     assert reply.result is None
     assert reply.error.startswith("LookupError: no" if outcome == "raises" else "the loop's")
@@ -93,7 +93,7 @@ async def test_a_loop_that_fails_is_an_answer(tmp_path, outcome):
 
 
 async def test_results_are_kept_until_acknowledged(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     reply = await world.run()
     unknown = wire.ResultRef("p9_g9", 0, "d")
     other = wire.ResultRef("p7_g2", 0, "another digest")
@@ -109,7 +109,7 @@ async def test_results_are_kept_until_acknowledged(tmp_path):
 
 
 async def test_a_newer_run_of_an_acknowledged_rollout_is_not_said_to_be_over(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     own = wire.ResultRef("p7_g2", 0, (await world.run()).result_digest)
     acknowledge = wire.Acknowledge(incarnation=1, results=(own,))
     await world.ask("agent", wire.ACKNOWLEDGE, acknowledge)
@@ -122,7 +122,7 @@ async def test_a_newer_run_of_an_acknowledged_rollout_is_not_said_to_be_over(tmp
 
 
 async def test_retire_cancels_and_closes(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     world.upstream.open.clear()
     task = world.start()
     await until(lambda: world.upstream.asked)
@@ -133,7 +133,7 @@ async def test_retire_cancels_and_closes(tmp_path):
 
 
 async def test_bad_requests_are_named_and_start_nothing(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     good = strict.write(run_request())
     bad = [
         good | {"rollout_id": "../x"},
@@ -153,7 +153,7 @@ async def test_bad_requests_are_named_and_start_nothing(tmp_path):
 
 
 async def test_a_closed_agent_starts_nothing_and_records_no_finish(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     world.upstream.open.clear()
     last_turn = world.start("p1_g0", task={"turns": 1, "say": "x"})
     await until(lambda: world.upstream.asked)
@@ -174,7 +174,7 @@ async def test_a_closed_agent_starts_nothing_and_records_no_finish(tmp_path):
 async def test_between_two_tries_it_is_not_parked(tmp_path):
     """H5: the policy server closed first and refuses; the agent is still open."""
 
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     by = fence(1)
     await world.ask("policy", "prepare", prepare(by))
     task = world.start()
@@ -188,7 +188,7 @@ async def test_between_two_tries_it_is_not_parked(tmp_path):
 
 
 async def test_tool_calls_of_the_turn_under_way_go_through(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     world.counter.open.clear()
     task = world.start()
     await until(lambda: world.agent.live_runs() and "resource" in _places(world))
@@ -205,12 +205,12 @@ async def test_tool_calls_of_the_turn_under_way_go_through(tmp_path):
     assert (await task).status_code == 200
 
 
-def _places(world: World) -> set[str]:
+def _places(world: GymHarness) -> set[str]:
     return {place for run in world.agent._runs() for place in run.in_flight.values()}
 
 
 async def test_drain_none_does_not_wait_for_the_model(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     world.upstream.open.clear()
     task = world.start()
     await until(lambda: world.upstream.asked)
@@ -234,7 +234,7 @@ def test_the_loops_own_time_out_does_not_see_parked_time(tmp_path):
         return reply.status_code
 
     async def main():
-        world = World(tmp_path, loop)
+        world = GymHarness(tmp_path, loop)
         await agent_close(world, fence(1))
         task = world.start()
         await asyncio.sleep(40)
@@ -260,7 +260,7 @@ async def test_a_straggler_is_left_out_or_stands_at_its_last_turn(tmp_path, stuc
         await http.post("http://tools/add", json={"n": 1})
         return (await http.post("http://tools/look", json={})).json()["count"]
 
-    world = World(tmp_path, loop, reads={"/look"})
+    world = GymHarness(tmp_path, loop, reads={"/look"})
     if stuck == "model":
         world.upstream.open.clear()
     if stuck == "tool":
@@ -314,7 +314,7 @@ async def test_nobody_waits_for_one_call_in_two_saves(tmp_path):
         await http.post("http://tools/add", json={"n": 1})
         await http.post("http://tools/add", json={"n": 1})
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     world.counter.open.clear()
     task = world.start()
     await until(lambda: "resource" in _places(world))
@@ -331,7 +331,7 @@ async def test_who_waits_for_the_model_is_saved_once_its_tool_has_answered(tmp_p
         model = http.post("http://policy/v1/chat/completions", json=ASK)
         await asyncio.gather(model, http.post("http://tools/add", json={"n": 1}))
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     world.upstream.open.clear()
     world.counter.open.clear()
     task = world.start()
@@ -363,7 +363,7 @@ class Flaky(httpx.AsyncBaseTransport):
         return response
 
 
-def _flaky(world: World, server: str, path: str, times: int) -> Flaky:
+def _flaky(world: GymHarness, server: str, path: str, times: int) -> Flaky:
     flaky = Flaky(world.inner[server], path, times)
     world.agent._router.transports[server] = flaky
     return flaky
@@ -373,7 +373,7 @@ def _flaky(world: World, server: str, path: str, times: int) -> Flaky:
     ("server", "path"), [("tools", "/add"), ("policy", "/v1/chat/completions")]
 )
 async def test_a_broken_connection_is_repeated_and_applied_once(tmp_path, server, path, no_pauses):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     _flaky(world, server, path, 2)
     reply = await world.run()
     assert [count for _, count in reply.result] == [1, 3, 6]
@@ -389,7 +389,7 @@ def no_pauses(monkeypatch):
 
 async def test_a_tool_call_that_stays_unknown_starts_the_rollout_over(tmp_path, no_pauses):
     """Where nothing shows that the server was ever reached; otherwise it is recovered (L1)."""
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     _flaky(world, "tools", "/add", 99).error = httpx.WriteError("broken pipe")
     assert code(await world.start()) == (409, wire.UNCERTAIN)
     assert len(world.counter.applied) == 1
@@ -410,13 +410,13 @@ async def test_a_tool_call_that_timed_out_is_told_and_settled(tmp_path, no_pause
             await http.post("http://policy/v1/chat/completions", json=ASK)
             return (await http.post("http://tools/add", json={"n": 2})).json()["count"]
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     _flaky(world, "tools", "/add", 1).error = httpx.ReadTimeout("too slow")
     _, snapshot, saved = await _saved_at_call_2(world, fence(1))
     assert saved["agent"].restarts == ()
     assert saved["agent"].continuations[0].resource_state_revisions == {"tools": 2}
     assert len(world.counter.applied) == 2
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     await _restored(world, snapshot, saved)
     assert (await world.run(**CONTINUE)).result == 3
     assert world.counter.applied == []
@@ -436,7 +436,7 @@ async def test_what_became_of_a_call_is_asked_for_without_its_time_out(tmp_path,
             await http.post("http://tools/add", json={"n": 1}, timeout=5.0)
         return (await http.post("http://tools/add", json={"n": 2})).json()["count"]
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     tools = world.inner["tools"]
 
     world.agent._router.transports["tools"] = TakesLonger()
@@ -454,7 +454,7 @@ async def test_a_server_that_is_down_for_good_is_told_to_the_loop(tmp_path, no_p
         async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
             raise httpx.ConnectError("refused")
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     world.agent._router.transports["tools"] = Down()
     assert (await world.run()).result == "down"
 
@@ -462,7 +462,7 @@ async def test_a_server_that_is_down_for_good_is_told_to_the_loop(tmp_path, no_p
 # -- restore ----------------------------------------------------------------------------------
 
 
-async def _saved_at_call_2(world: World, by: Any, **start: Any) -> Any:
+async def _saved_at_call_2(world: GymHarness, by: Any, **start: Any) -> Any:
     """Saves with one finished turn, the second call asked for again after the restore."""
     world.upstream.open.clear()
     task = world.start(**start)
@@ -476,7 +476,7 @@ async def _saved_at_call_2(world: World, by: Any, **start: Any) -> Any:
 CONTINUE = {"attempt_index": 1, "incarnation": 2, "expect": "continuation", "expect_call": "call-1"}
 
 
-async def _restored(world: World, snapshot: str, saved: Any, incarnation: int = 2) -> None:
+async def _restored(world: GymHarness, snapshot: str, saved: Any, incarnation: int = 2) -> None:
     by = fence(1, incarnation)
     await world.stage(by, snapshot, saved)
     await world.release(by)
@@ -493,9 +493,9 @@ async def test_another_way_through_the_loop_is_a_mismatch(tmp_path):
     async def in_other_words(task, http):
         return await play(task | {"say": "good day"}, http)
 
-    _, snapshot, saved = await _saved_at_call_2(World(tmp_path), fence(1))
+    _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
     for loop in (other, short, in_other_words):
-        world = World(tmp_path, loop)
+        world = GymHarness(tmp_path, loop)
         await _restored(world, snapshot, saved)
         assert code(await world.start(**CONTINUE)) == (409, wire.REPLAY_MISMATCH)
         assert world.upstream.asked == []
@@ -516,8 +516,8 @@ async def test_another_way_through_the_loop_is_a_mismatch(tmp_path):
     ],
 )
 async def test_a_continuation_is_claimed_by_who_knows_it(tmp_path, wrong, why):
-    _, snapshot, saved = await _saved_at_call_2(World(tmp_path), fence(1))
-    world = World(tmp_path)
+    _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
+    world = GymHarness(tmp_path)
     await _restored(world, snapshot, saved)
     assert code(await world.start(**(CONTINUE | wrong))) == (409, why)
     assert (await world.run(**CONTINUE)).replayed == 1
@@ -526,7 +526,7 @@ async def test_a_continuation_is_claimed_by_who_knows_it(tmp_path, wrong, why):
 async def test_restore_into_servers_that_lived_on(tmp_path):
     """R4: only the trainer died. What lives is closed, sessions and answers are replaced."""
 
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     task, snapshot, saved = await _saved_at_call_2(world, fence(1))
     await world.release(fence(1))
     assert (await task).status_code == 200
@@ -547,7 +547,7 @@ async def test_restore_into_servers_that_lived_on(tmp_path):
 
 
 async def test_rollback_leaves_what_lived(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     task, snapshot, saved = await _saved_at_call_2(world, fence(1))
     await world.stage(fence(1, 2), snapshot, saved)
     await world.release(fence(1, 2), "rollback")
@@ -555,26 +555,26 @@ async def test_rollback_leaves_what_lived(tmp_path):
 
 
 async def test_what_nobody_claimed_yet_is_in_the_next_snapshot(tmp_path):
-    _, snapshot, saved = await _saved_at_call_2(World(tmp_path), fence(1))
-    world = World(tmp_path)
+    _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
+    world = GymHarness(tmp_path)
     await _restored(world, snapshot, saved)
     again, saved = await world.save(fence(2, 2))
     (line,) = saved["agent"].continuations
     assert (line.attempt_index, line.capture_key) == (1, "p7_g2")
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     await _restored(world, again, saved, incarnation=3)
     reply = await world.run(**(CONTINUE | {"attempt_index": 2, "incarnation": 3}))
     assert reply.rows == ("p7_g2/call-1", "p7_g2-a2/call-2", "p7_g2-a2/call-3")
 
 
 async def test_three_snapshots_and_crashes_in_a_row(tmp_path):
-    whole = await World(tmp_path).run()
-    world, start = World(tmp_path), {}
+    whole = await GymHarness(tmp_path).run()
+    world, start = GymHarness(tmp_path), {}
     for number in (1, 2, 3):
         _, snapshot, saved = await _saved_at_call_2(world, fence(9, number), **start)
         line = saved["agent"].continuations[0]
         assert line.last_committed_model_call_id == f"call-{number}"
-        world = World(tmp_path)
+        world = GymHarness(tmp_path)
         await _restored(world, snapshot, saved, incarnation=number + 1)
         start = {
             "attempt_index": number, "incarnation": number + 1, "expect": "continuation",
@@ -591,22 +591,22 @@ async def test_a_result_is_saved_as_its_caller_gets_it(tmp_path):
     async def loop(task, http):
         return {"scores": (1, 2), "turns": {3: "x"}}
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     reply = await world.run()
     assert reply.result == {"scores": [1, 2], "turns": {"3": "x"}}
     snapshot, saved = await world.save(fence(1))
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     await _restored(world, snapshot, saved)
     again = await world.run(attempt_index=1, incarnation=2, expect="finished", lineage=0)
     assert (again.result, again.result_digest) == (reply.result, reply.result_digest)
 
 
 async def test_finished_results_are_part_of_the_snapshot(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     reply = await world.run()
     snapshot, saved = await world.save(fence(1))
     assert saved["agent"].finished == (wire.ResultRef("p7_g2", 0, reply.result_digest),)
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     await _restored(world, snapshot, saved)
     again = await world.run(attempt_index=1, incarnation=2, expect="finished", lineage=0)
     assert (again.result, again.rows, again.attempt_index) == (reply.result, reply.rows, 1)
@@ -617,8 +617,8 @@ async def test_finished_results_are_part_of_the_snapshot(tmp_path):
 
 
 async def test_discard_takes_out_of_what_is_staged(tmp_path):
-    _, snapshot, saved = await _saved_at_call_2(World(tmp_path), fence(1))
-    world, by = World(tmp_path), fence(1, 2)
+    _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
+    world, by = GymHarness(tmp_path), fence(1, 2)
     await world.stage(by, snapshot, saved)
     for kind in world.servers:
         await world.ask(kind, "discard", wire.Discard(fence=by, rollouts=("p7_g2",), **TIMED))
@@ -630,13 +630,13 @@ async def test_discard_takes_out_of_what_is_staged(tmp_path):
 
 @pytest.mark.parametrize("kind", ["agent", "policy", "resource"])
 async def test_a_damaged_part_is_refused_whole(tmp_path, kind):
-    _, snapshot, saved = await _saved_at_call_2(World(tmp_path), fence(1))
+    _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
     entry = next(file for file in saved[kind].files if file.size_bytes)
     path = tmp_path / snapshot / entry.path
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     path.write_bytes(data)
-    world, by = World(tmp_path), fence(1, 2)
+    world, by = GymHarness(tmp_path), fence(1, 2)
     await world.ask(kind, "fence", wire.FenceOff(fence=by, lease_s=60, **TIMED))
     await world.ask(kind, "drain", drain(by))
     message = wire.Stage(fence=by, snapshot=snapshot, files=saved[kind].files, **TIMED)
@@ -648,7 +648,7 @@ async def test_a_damaged_part_is_refused_whole(tmp_path, kind):
 
 
 async def test_a_start_from_nothing_closes_what_lived(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     world.upstream.open.clear()
     task = world.start()
     await until(lambda: world.upstream.asked)
@@ -676,7 +676,7 @@ async def test_model_calls_at_the_same_time(tmp_path):
         last = await http.post("http://policy/v1/chat/completions", json=ASK)
         return sorted(reply.status_code for reply in (*replies, last))
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     world.upstream.fail = [503]
     reply = await world.run()
     assert reply.result == [200, 200, 200, 503]
@@ -684,7 +684,7 @@ async def test_model_calls_at_the_same_time(tmp_path):
 
 
 async def test_release_after_an_abort_lets_everybody_go_on(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     tasks = [world.start(f"p1_g{n}") for n in range(8)]
     await until(lambda: len(world.upstream.asked) >= 4)
     await world.close(fence(1))
@@ -704,7 +704,7 @@ async def test_unknown_server_names_are_told_to_the_loop(tmp_path):
     async def loop(task, http):
         await http.get("http://judge/score")
 
-    reply = await World(tmp_path, loop).run()
+    reply = await GymHarness(tmp_path, loop).run()
     assert reply.error == "ConnectError: no server 'judge' here (known: policy, tools)"
 
 
@@ -712,11 +712,11 @@ async def test_texts_that_utf8_cannot_hold_come_through(tmp_path):
     async def loop(task, http):
         return {"said": "\ud800"}
 
-    assert (await World(tmp_path, loop).run()).result == {"said": "\ud800"}
+    assert (await GymHarness(tmp_path, loop).run()).result == {"said": "\ud800"}
 
 
 async def test_lifespan_closes_the_connections(tmp_path):
-    world, sent = World(tmp_path), []
+    world, sent = GymHarness(tmp_path), []
     for server in (world.agent, world.policy):
         events = iter([{"type": "lifespan.startup"}, {"type": "lifespan.shutdown"}])
 
@@ -745,8 +745,8 @@ async def test_a_tool_that_hangs_holds_up_the_loop_no_longer_than_its_own_time_o
         worlds[0].counter.open.set()
         return (await http.post("http://tools/add", json={"n": 3})).json()["count"]
 
-    worlds: list[World] = []
+    worlds: list[GymHarness] = []
 
-    worlds.append(World(tmp_path, loop))
+    worlds.append(GymHarness(tmp_path, loop))
     worlds[0].counter.open.clear()
     assert (await worlds[0].run()).result == 4

@@ -13,7 +13,7 @@ import pytest
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.calls import response_of
 from quiesce.participants.rollouts.reply import Reply
-from tests.gym_world import World, code, drain, fence, lines, prepare, release, until
+from tests.gym_world import GymHarness, code, drain, fence, lines, prepare, release, until
 from tests.streaming import (
     DONE,
     chunk,
@@ -90,7 +90,7 @@ def test_restored_a_stream_is_replayed_and_the_one_under_way_asked_again(tmp_pat
         [journal] = lines(world.root / snapshot / "gym/agent/agent0/journals.jsonl")
         assert json.dumps(journal).count("[DONE]") == 1  # whole, and nothing of the other
         killed.cancel()
-        again, later = World(tmp_path, listen, upstream=model), fence(2, incarnation=2)
+        again, later = GymHarness(tmp_path, listen, upstream=model), fence(2, incarnation=2)
         await again.stage(later, snapshot, saved)
         await again.release(later)
         model.will_say("d", "e")
@@ -217,7 +217,7 @@ async def test_a_plain_answer_to_a_request_for_a_stream_is_handed_on(tmp_path):
         answer = await http.post("http://policy/v1/chat/completions", json=body)
         return answer.status_code, answer.json()["choices"][0]["message"]["content"]
 
-    world = World(tmp_path, ask)
+    world = GymHarness(tmp_path, ask)
     assert (await world.run()).result == [200, "reply to hi"]
     world.upstream.fail = [503]
     answer = await world.start("p8")

@@ -7,7 +7,7 @@ from typing import Any
 
 import httpx
 
-from tests.gym_world import World, drain, fence, folder_of, prepare
+from tests.gym_world import GymHarness, drain, fence, folder_of, prepare
 from tests.gym_world import commit as commit_message
 
 MORE_THAN_A_DEFAULT_POOL_HAS = 40
@@ -25,7 +25,7 @@ async def test_a_snapshot_is_written_while_many_threads_wait(tmp_path):
         every = range(MORE_THAN_A_DEFAULT_POOL_HAS)
         return await asyncio.gather(*[asyncio.to_thread(ask, number) for number in every])
 
-    world = World(tmp_path, loop=ask_from_threads)
+    world = GymHarness(tmp_path, loop=ask_from_threads)
     world.upstream.open.clear()
     running = world.start()
     async with asyncio.timeout(60):
@@ -51,7 +51,7 @@ async def test_a_blocking_client_in_an_executor_asks_through_the_run(tmp_path):
 
         return await asyncio.get_running_loop().run_in_executor(None, add)
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     reply = await world.run()
     assert (reply.error, reply.result) == (None, 2)
     assert world.counter.applied == ["p7_g2"]

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from quiesce.participants.gym.protocol import wire
-from tests.gym_world import World, settle, until
+from tests.gym_world import GymHarness, settle, until
 from tests.unit.participants.gym.servers.policy.test_server import Policy
 
 
 async def test_what_an_agent_and_its_tools_did_since_the_last_look_is_seen(tmp_path):
-    world = World(tmp_path)
+    world = GymHarness(tmp_path)
     agent, tools = world.agent._part, world.resource._part
     world.counter.open.clear()
     task = world.start()

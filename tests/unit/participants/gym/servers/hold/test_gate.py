@@ -31,7 +31,7 @@ from tests.gym_world import (
 from tests.scripted_gym import ScriptedPart
 
 
-class Rig:
+class GateHarness:
     def __init__(self, root: Any) -> None:
         self.root, self.part = root, ScriptedPart()
         self.part.records = {"rows": [{"a": 1}]}
@@ -74,7 +74,7 @@ async def refused(work: Any) -> str:
 
 async def test_a_server_that_sees_another_root_says_so(tmp_path):
     """Not that the snapshot is bad: the trainer has seen that it is whole."""
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     with pytest.raises(FileNotFoundError, match="snapshot root"):
         await rig.gate.commit(commit(by))
@@ -85,7 +85,7 @@ async def test_a_server_that_sees_another_root_says_so(tmp_path):
 
 async def test_a_server_that_was_started_during_a_save_says_so(tmp_path):
     with pytest.raises(Refused, match="phase is open"):
-        await Rig(tmp_path).gate.drain(drain(fence(1)))
+        await GateHarness(tmp_path).gate.drain(drain(fence(1)))
 
 
 STATES = list(HOLD.states)
@@ -122,7 +122,7 @@ OPERATIONS = {
 async def test_full_product_of_the_operations(tmp_path, state, event):
     """Every operation in every state: the table's row, or refused with nothing changed; an
     operation that was done already gives its recorded answer (H2)."""
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(state)
     (tmp_path / folder_of(by)).mkdir(exist_ok=True)
     expected, did = HOLD.next(state, event), list(rig.part.did)
@@ -149,7 +149,7 @@ async def test_full_product_of_the_operations(tmp_path, state, event):
 
 @pytest.mark.parametrize("state", CLOSED)
 async def test_a_newer_fence_ends_the_older_hold_from_any_state(tmp_path, state):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     old = await rig.to(state)
     assert (await rig.gate.prepare(prepare(fence(2)))).phase == hold.CLOSING
     assert ("drop" in rig.part.did) == (state not in SAVE)
@@ -163,7 +163,7 @@ async def test_a_newer_fence_ends_the_older_hold_from_any_state(tmp_path, state)
 
 
 async def test_an_abort_that_overtakes_its_prepare_fences_it(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     assert (await rig.gate.resume(release(fence(1)))).phase == hold.OPEN
     assert await refused(rig.gate.prepare(prepare(fence(1)))) == wire.STALE_FENCE
     assert rig.gate.phase == hold.OPEN
@@ -171,7 +171,7 @@ async def test_an_abort_that_overtakes_its_prepare_fences_it(tmp_path):
 
 
 async def test_late_repeats_change_nothing(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.COMMITTED)
     await rig.gate.resume(release(by))
     assert (await rig.gate.resume(release(by))).phase == hold.OPEN  # the recorded answer
@@ -183,13 +183,13 @@ async def test_late_repeats_change_nothing(tmp_path):
 
 
 async def test_an_older_incarnation_is_stale_whatever_its_sequence(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     await rig.to(hold.HELD, fence(1, incarnation=2))
     assert await refused(rig.gate.prepare(prepare(fence(99, incarnation=1)))) == (wire.STALE_FENCE)
 
 
 async def test_another_root_needs_an_empty_server_or_take_over(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     rig.part.live = 1
     await rig.to(hold.HELD)
     other = fence(1, root="other")
@@ -199,7 +199,7 @@ async def test_another_root_needs_an_empty_server_or_take_over(tmp_path):
     taken = await rig.gate.fence_off(fence_off(other, take_over=True))
     assert (taken.phase, taken.fence) == (hold.FENCING, other)
 
-    empty = Rig(tmp_path)
+    empty = GateHarness(tmp_path)
     await empty.to(hold.CLOSING)
     assert (await empty.gate.prepare(prepare(other))).fence == other
 
@@ -208,7 +208,7 @@ async def test_another_root_needs_an_empty_server_or_take_over(tmp_path):
 
 
 async def test_same_arguments_give_the_running_answer_others_conflict(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     (tmp_path / folder_of(by)).mkdir()
     first = asyncio.create_task(rig.gate.commit(commit(by)))
@@ -221,7 +221,7 @@ async def test_same_arguments_give_the_running_answer_others_conflict(tmp_path):
 
 
 async def test_an_answer_survives_the_caller_that_went_away(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     (tmp_path / folder_of(by)).mkdir()
     caller = asyncio.create_task(rig.gate.commit(commit(by)))
@@ -232,7 +232,7 @@ async def test_an_answer_survives_the_caller_that_went_away(tmp_path):
 
 
 async def test_a_failed_commit_is_not_an_answer(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     with pytest.raises(OSError, match="No such file"):  # a discarded folder never comes back
         await rig.gate.commit(commit(by))
@@ -242,7 +242,7 @@ async def test_a_failed_commit_is_not_an_answer(tmp_path):
 
 
 async def test_a_commit_names_the_folder_of_its_attempt(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     bad = evolve(commit(await rig.to(hold.HELD)), folder="../elsewhere")
     assert await refused(rig.gate.commit(bad)) == wire.BAD_REQUEST
 
@@ -252,7 +252,7 @@ async def test_a_commit_names_the_folder_of_its_attempt(tmp_path):
 
 @pytest.mark.parametrize("state", CLOSED)
 async def test_a_hold_that_nobody_renews_ends_by_itself(tmp_path, state):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(state)
     rig.pass_time(40.0)
     await rig.gate.renew(wire.Renew(fence=by, lease_s=60, **TIMED))
@@ -273,7 +273,7 @@ async def test_a_hold_that_nobody_renews_ends_by_itself(tmp_path, state):
 
 
 async def test_after_a_stall_a_late_commit_comes_before_the_timer(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     rig.pass_time(60.0)
     assert await refused(rig.gate.commit(commit(by))) == wire.LEASE_EXPIRED
@@ -284,7 +284,7 @@ async def test_after_a_stall_a_late_commit_comes_before_the_timer(tmp_path):
 
 
 async def test_commit_answers_with_the_files_that_it_wrote(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     (tmp_path / folder_of(by)).mkdir()
     report = await rig.gate.commit(commit(by))
@@ -295,7 +295,7 @@ async def test_commit_answers_with_the_files_that_it_wrote(tmp_path):
 
 
 async def test_a_release_stops_and_awaits_a_writer(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     (tmp_path / folder_of(by)).mkdir()
     started, go = threading.Event(), threading.Event()
@@ -323,7 +323,7 @@ async def test_a_release_stops_and_awaits_a_writer(tmp_path):
 
 @pytest.mark.parametrize("state", [hold.HELD, hold.COMMITTED])
 async def test_what_moves_under_a_quiet_hold_is_reported(tmp_path, state):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(state)
     rig.gate.touch(included=False)
     renew = wire.Renew(fence=by, lease_s=60, **TIMED)
@@ -333,7 +333,7 @@ async def test_what_moves_under_a_quiet_hold_is_reported(tmp_path, state):
 
 
 async def test_what_moves_while_closing_is_fine(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.CLOSING)
     rig.gate.touch()
     assert not (await rig.gate.drain(drain(by))).moved
@@ -344,7 +344,7 @@ async def test_what_moves_while_closing_is_fine(tmp_path):
 
 async def test_a_renewal_says_who_is_waited_for(tmp_path):
     """`quiesce status` has it from there, and a drain may take minutes."""
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     rig.part.moving = ["p7_g2"]
     by = await rig.to(hold.CLOSING)
     renewed = await rig.gate.renew(wire.Renew(fence=by, lease_s=60, **TIMED))
@@ -352,7 +352,7 @@ async def test_a_renewal_says_who_is_waited_for(tmp_path):
 
 
 async def test_drain_waits_for_blockers_and_names_at_most_a_hundred(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.CLOSING)
     rig.part.moving = [f"p{n}" for n in range(250)]
     report = await rig.gate.drain(drain(by, timeout_s=0.0))
@@ -369,7 +369,7 @@ async def test_drain_waits_for_blockers_and_names_at_most_a_hundred(tmp_path):
 
 
 async def test_a_drain_ends_when_its_hold_ends(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.CLOSING)
     rig.part.moving = ["p1"]
     waiting = asyncio.create_task(rig.gate.drain(drain(by)))
@@ -380,7 +380,7 @@ async def test_a_drain_ends_when_its_hold_ends(tmp_path):
 
 @pytest.mark.parametrize("straggler", ["abort", "start_over"])
 async def test_stragglers_are_given_up_only_if_that_was_asked_for(tmp_path, straggler):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = fence(1)
     await rig.gate.prepare(prepare(by, timeout_s=10.0, straggler=straggler))
     rig.part.moving = ["p1"]
@@ -392,7 +392,7 @@ async def test_stragglers_are_given_up_only_if_that_was_asked_for(tmp_path, stra
 
 async def test_a_restore_gives_up_what_does_not_end_soon(tmp_path):
     """H8: nobody may be left who could end it."""
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     await rig.gate.fence_off(fence_off(fence(1), timeout_s=300.0))
     rig.part.moving = ["p1"]
     assert not (await rig.gate.drain(drain(fence(1), timeout_s=0.0))).quiet
@@ -403,7 +403,7 @@ async def test_a_restore_gives_up_what_does_not_end_soon(tmp_path):
 
 
 async def test_a_restore_is_activated_by_resume_only(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.STAGED, fence(1, incarnation=4))
     await rig.gate.discard(wire.Discard(fence=by, rollouts=("p1",), **TIMED))
     await rig.gate.resume(release(by))

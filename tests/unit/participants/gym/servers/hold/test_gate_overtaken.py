@@ -11,12 +11,12 @@ from attrs import evolve
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import commit, drain, fence, folder_of, prepare, release, stage
-from tests.unit.participants.gym.servers.hold.test_gate import Rig, refused
+from tests.unit.participants.gym.servers.hold.test_gate import GateHarness, refused
 
 
 async def test_an_operation_that_a_newer_fence_overtakes_is_not_begun(tmp_path):
     """It was admitted, and waits for its turn of the loop, when the newer one is admitted."""
-    gate = Rig(tmp_path).gate
+    gate = GateHarness(tmp_path).gate
     late = asyncio.create_task(gate.prepare(prepare(fence(1))))
     newer = asyncio.create_task(gate.prepare(prepare(fence(2), drain="none")))
     assert await refused(late) == wire.STALE_FENCE
@@ -26,7 +26,7 @@ async def test_an_operation_that_a_newer_fence_overtakes_is_not_begun(tmp_path):
 
 async def test_a_commit_written_for_an_ended_hold_commits_no_other(tmp_path):
     """Its last record was written when the hold ended, so the writer did not notice."""
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     (tmp_path / folder_of(by)).mkdir()
     written, go = threading.Event(), threading.Event()
@@ -48,7 +48,7 @@ async def test_a_commit_written_for_an_ended_hold_commits_no_other(tmp_path):
 
 
 async def test_a_part_read_for_an_ended_hold_is_not_staged_in_another(tmp_path):
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     by = await rig.to(hold.FENCED)
     reading, go = threading.Event(), threading.Event()
 
@@ -71,7 +71,7 @@ async def test_a_part_read_for_an_ended_hold_is_not_staged_in_another(tmp_path):
 
 async def test_nothing_staged_is_not_activated(tmp_path):
     """R1: a server that was started anew since it staged must not confirm."""
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     activate = evolve(release(fence(1)), activate=True)
     assert await refused(rig.gate.resume(activate)) == wire.INVALID_PHASE
     assert rig.part.did == []
@@ -79,7 +79,7 @@ async def test_nothing_staged_is_not_activated(tmp_path):
 
 async def test_giving_up_is_a_choice_of_one_attempt(tmp_path):
     """H8."""
-    rig = Rig(tmp_path)
+    rig = GateHarness(tmp_path)
     await rig.gate.prepare(prepare(fence(1), timeout_s=10.0, straggler="start_over"))
     await rig.gate.resume(release(fence(1)))
     rig.pass_time(20.0)

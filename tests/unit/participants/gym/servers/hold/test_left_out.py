@@ -10,7 +10,7 @@ import pytest
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.hold import writing
 from quiesce.participants.gym.servers.runs import saved
-from tests.gym_world import TIMED, World, code, commit, fence, folder_of, send, until
+from tests.gym_world import TIMED, GymHarness, code, commit, fence, folder_of, send, until
 
 ODD, OTHERS = "p0_g0", ["p1_g0", "p2_g0"]
 LEFT_OUT = {ODD: wire.BAD_STATE}
@@ -35,7 +35,7 @@ async def one_turn(task: dict[str, Any], http: Any) -> Any:
     return task["say"]
 
 
-async def parked(world: World) -> None:
+async def parked(world: GymHarness) -> None:
     """Three rollouts stand before their model call."""
     world.upstream.open.clear()
     for name in (ODD, *OTHERS):
@@ -49,7 +49,7 @@ def restarts(reports: dict[str, wire.Report]) -> dict[str, str]:
 
 async def continues(root: Any, snapshot: str, reports: dict[str, wire.Report]) -> set[str]:
     """Who ends in new servers, after a restore without those that start over."""
-    world, by = World(root, one_turn), fence(1, incarnation=2)
+    world, by = GymHarness(root, one_turn), fence(1, incarnation=2)
     for name in world.servers:
         await world.ask(name, "fence", wire.FenceOff(fence=by, lease_s=60, **TIMED))
     await world.drain(by)
@@ -77,7 +77,7 @@ async def continues(root: Any, snapshot: str, reports: dict[str, wire.Report]) -
 async def test_a_session_that_cannot_be_exported_costs_its_own_rollout(
     tmp_path, caplog, export, why
 ):
-    world = World(tmp_path, one_turn)
+    world = GymHarness(tmp_path, one_turn)
     well = world.counter.export_session
     world.counter.export_session = lambda name: {"board": export()} if name == ODD else well(name)
     await parked(world)
@@ -94,7 +94,7 @@ async def test_a_session_that_cannot_be_exported_costs_its_own_rollout(
 
 
 async def test_it_is_saved_again_when_its_codec_is_well_again(tmp_path):
-    world = World(tmp_path, one_turn)
+    world = GymHarness(tmp_path, one_turn)
     well = world.counter.export_session
     world.counter.export_session = lambda name: raises() if name == ODD else well(name)
     await parked(world)
@@ -113,7 +113,7 @@ async def test_a_journal_that_cannot_be_written_costs_its_own_rollout(
     tmp_path, monkeypatch, small_bytes
 ):
     """It was written before, and the older record of it is gone too."""
-    world = World(tmp_path, one_turn)
+    world = GymHarness(tmp_path, one_turn)
     world.agent.gate._writer._small_bytes = small_bytes
     await parked(world)
     _, reports = await world.save(fence(1), drain="none")
@@ -137,7 +137,7 @@ async def test_a_journal_that_cannot_be_written_costs_its_own_rollout(
 
 async def test_a_record_above_the_limit_costs_its_own_rollout(tmp_path, monkeypatch):
     monkeypatch.setattr(writing, "MAX_LINE_BYTES", 10_000)
-    world = World(tmp_path, one_turn)
+    world = GymHarness(tmp_path, one_turn)
     well = world.counter.export_session
     world.counter.export_session = lambda name: "long" * 2500 if name == ODD else well(name)
     await parked(world)
@@ -147,7 +147,7 @@ async def test_a_record_above_the_limit_costs_its_own_rollout(tmp_path, monkeypa
 
 
 async def test_shared_state_is_saved_whole_or_not_at_all(tmp_path):
-    world = World(tmp_path, one_turn, isolation="shared")
+    world = GymHarness(tmp_path, one_turn, isolation="shared")
     well = world.counter.export_session
     world.counter.export_session = lambda name: raises() if name == ODD else well(name)
     await parked(world)
@@ -160,7 +160,7 @@ async def test_shared_state_is_saved_whole_or_not_at_all(tmp_path):
 
 async def test_what_is_left_out_ahead_while_a_commit_begins_is_named_in_it(tmp_path):
     """The copy ahead still runs when the commit has looked at everything."""
-    world = World(tmp_path, one_turn)
+    world = GymHarness(tmp_path, one_turn)
     well = world.counter.export_session
     world.counter.export_session = lambda name: raises() if name == ODD else well(name)
     await parked(world)
@@ -179,7 +179,7 @@ async def test_a_nested_result_is_kept_or_an_error_of_its_own_run(tmp_path, dept
     async def loop(task: dict[str, Any], http: Any) -> Any:
         return nested(depth) if task["say"] == "deep" else "plain"
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     reply, other = await asyncio.gather(
         world.run(ODD, task={"say": "deep"}), world.run(OTHERS[0], task={"say": "-"})
     )
@@ -188,7 +188,7 @@ async def test_a_nested_result_is_kept_or_an_error_of_its_own_run(tmp_path, dept
     snapshot, reports = await world.save(fence(1))
     assert restarts(reports) == {}
     assert {one.rollout_id for one in reports["agent"].finished} == {ODD, OTHERS[0]}
-    new, by = World(tmp_path, loop), fence(1, incarnation=2)
+    new, by = GymHarness(tmp_path, loop), fence(1, incarnation=2)
     await new.stage(by, snapshot, reports)
     await new.release(by)
     again = await new.run(ODD, attempt_index=1, incarnation=2, expect="finished")

@@ -14,7 +14,7 @@ from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.part import trusted_json_line
 from quiesce.participants.gym.servers.policy import ledger as ledgers
 from quiesce.participants.gym.servers.policy.ledger import CallLedger, LedgerCall
-from tests.gym_world import TIMED, World, code, drain, fence, lines, send, stage
+from tests.gym_world import TIMED, GymHarness, code, drain, fence, lines, send, stage
 from tests.unit.participants.gym.servers.agent.test_server import _saved_at_call_2
 
 
@@ -71,13 +71,13 @@ def test_a_record_that_is_there_twice_is_refused(tmp_path, kind, name):
 
 def _refused(tmp_path, kind, name, change):
     async def main():
-        _, snapshot, saved = await _saved_at_call_2(World(tmp_path), fence(1))
+        _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
         files = tuple(
             _rewritten(tmp_path / snapshot, entry, change) if entry.path.endswith(name) else entry
             for entry in saved[kind].files
         )
         assert files != saved[kind].files
-        world, by = World(tmp_path), fence(1, 2)
+        world, by = GymHarness(tmp_path), fence(1, 2)
         await world.ask(kind, "fence", wire.FenceOff(fence=by, lease_s=60, **TIMED))
         await world.ask(kind, "drain", drain(by))
         answer = await send(world.clients[kind], "restore", stage(by, snapshot, files))

@@ -21,16 +21,26 @@ from quiesce.participants.gym.servers.hold.part import KeyedRecords, PartExport
 from quiesce.participants.gym.servers.hold.writing import Writer
 from quiesce.participants.testing.in_process import ByHost
 from quiesce.storage.parts.log import SegmentWriter
-from tests.gym_world import TIMED, TOKEN, World, commit, fence, folder_of, prepare, release, until
+from tests.gym_world import (
+    TIMED,
+    TOKEN,
+    GymHarness,
+    commit,
+    fence,
+    folder_of,
+    prepare,
+    release,
+    until,
+)
 
 ROLLOUTS = [f"p{number}_g0" for number in range(6)]
 
 
-class Job:
+class PrecopyHarness:
     """A world that carries even the smallest part, driven by an actor as the engine does."""
 
     def __init__(self, root: Path) -> None:
-        self.world = World(root)
+        self.world = GymHarness(root)
         hosts = {}
         for kind, server in self.world.servers.items():
             server.gate._writer._small_bytes = 0
@@ -62,7 +72,7 @@ class Job:
 
 async def _finished(root: Path, snapshot: str, saved: dict[str, wire.Report]) -> dict[str, Any]:
     """Every rollout's result, played to its end from a snapshot by new servers."""
-    world, by = World(root), fence(1, incarnation=2)
+    world, by = GymHarness(root), fence(1, incarnation=2)
     await world.stage(by, snapshot, saved)
     await world.release(by)
     found = {}
@@ -83,7 +93,7 @@ async def test_each_of_several_snapshots_continues_where_it_was_taken(
         monkeypatch.setattr(offload, "LONG_BYTES", 0)
         monkeypatch.setattr(offload, "LONG_LISTS", 0)
         monkeypatch.setattr(writing, "BATCH_BYTES", 1)
-    job = Job(tmp_path)
+    job = PrecopyHarness(tmp_path)
     job.world.upstream.open.clear()
     runs = [job.world.start(name) for name in ROLLOUTS]
     snapshots = []
@@ -101,7 +111,7 @@ async def test_each_of_several_snapshots_continues_where_it_was_taken(
 
 
 async def test_after_the_copy_the_pause_writes_only_what_has_moved(tmp_path, monkeypatch):
-    job = Job(tmp_path)
+    job = PrecopyHarness(tmp_path)
     job.world.upstream.open.clear()
     for name in ROLLOUTS:
         job.world.start(name)
@@ -122,7 +132,7 @@ async def test_after_the_copy_the_pause_writes_only_what_has_moved(tmp_path, mon
 
 
 async def test_a_server_that_cannot_write_ahead_saves_all_the_same(tmp_path, monkeypatch):
-    job = Job(tmp_path / "missing")
+    job = PrecopyHarness(tmp_path / "missing")
     job.world.upstream.open.clear()
     job.world.start(ROLLOUTS[0])
     await until(lambda: job.world.upstream.asked)
@@ -136,7 +146,7 @@ async def test_a_server_that_cannot_write_ahead_saves_all_the_same(tmp_path, mon
 async def test_of_lines_that_could_not_be_written_ahead_none_counts(tmp_path, monkeypatch):
     """The disk fails while the next ones are made."""
     monkeypatch.setattr(writing, "BATCH_BYTES", 1)
-    job = Job(tmp_path)
+    job = PrecopyHarness(tmp_path)
     job.world.upstream.open.clear()
     for name in ROLLOUTS:
         job.world.start(name)

@@ -9,13 +9,13 @@ import pytest
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.rollouts.model_apis.sse import event_of
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
-from tests.gym_world import World, code
+from tests.gym_world import GymHarness, code
 from tests.streaming import DONE, PATH, chunk
 from tests.unit.participants.gym.servers.policy.test_transparent import (
     PLAIN,
     STREAMED,
     URL,
-    Job,
+    TransparencyHarness,
     after,
     stream,
 )
@@ -69,7 +69,7 @@ def once(failure):
 
 @pytest.mark.parametrize(("path", "failure"), DISGUISED.values(), ids=DISGUISED)
 async def test_a_generation_that_was_cut_short_is_repeated_unseen(tmp_path, path, failure):
-    job = Job(tmp_path, once(failure))
+    job = TransparencyHarness(tmp_path, once(failure))
     [heard] = await job.hears(PLAIN, url=f"http://policy{path}")
     assert (heard.json(), len(job.requests), len(job.column())) == (GOOD, 2, 1)
     counts = job.world.policy._capture.counts
@@ -78,7 +78,7 @@ async def test_a_generation_that_was_cut_short_is_repeated_unseen(tmp_path, path
 
 @pytest.mark.parametrize(("path", "failure"), ABORTS.values(), ids=ABORTS)
 async def test_a_judge_gets_no_aborted_generation_either(tmp_path, path, failure):
-    job = Job(tmp_path, once(failure))
+    job = TransparencyHarness(tmp_path, once(failure))
     heard = await job.world.clients["policy"].post(path, json=PLAIN)
     if "event-stream" in heard.headers["content-type"]:
         assert wire.GENERATION_ABORTED in heard.text.splitlines()[-2]
@@ -94,7 +94,7 @@ async def test_a_server_that_never_finishes_is_an_outage(tmp_path, reason, error
     async def loop(http):
         return code(await http.post(URL, json=PLAIN))
 
-    job = Job(tmp_path, lambda _: httpx.Response(200, json=choices(reason)))
+    job = TransparencyHarness(tmp_path, lambda _: httpx.Response(200, json=choices(reason)))
     job._loop = loop
     reply = await job.world.run()
     assert (reply.end, tuple(reply.result), len(job.requests)) == ("model_server", error, tries)
@@ -127,7 +127,9 @@ async def end_of(root, failure, *prompts):
             await http.post(URL, json={"messages": [prompt]})
         return {"reward": 0.0}
 
-    job = Job(root, after(httpx.Response(200, json=GOOD), failure()), tokens="given")
+    job = TransparencyHarness(
+        root, after(httpx.Response(200, json=GOOD), failure()), tokens="given"
+    )
     job._loop = loop
     return (await job.world.run()).end
 
@@ -145,7 +147,7 @@ async def test_an_error_that_the_request_caused_is_the_agents_business(tmp_path,
 
 
 async def test_an_equal_request_beside_a_failed_one_is_no_retry(tmp_path):
-    job = Job(tmp_path, after(error(503)()))
+    job = TransparencyHarness(tmp_path, after(error(503)()))
 
     async def loop(http):
         return len(await asyncio.gather(*(http.post(URL, json=STREAMED) for _ in range(2))))
@@ -160,7 +162,7 @@ async def test_an_agent_may_probe_for_an_api(tmp_path, falls_back, end):
         await http.post(f"http://policy{RESPONSES}", json=PLAIN)
         return falls_back and (await http.post(URL, json=PLAIN)).status_code
 
-    job = Job(tmp_path, after(error(404)()), tokens="given")
+    job = TransparencyHarness(tmp_path, after(error(404)()), tokens="given")
     job._loop = loop
     assert (await job.world.run()).end == end
 
@@ -174,6 +176,6 @@ async def test_a_generation_that_the_agent_gives_up_is_cancelled(tmp_path, limit
         await asyncio.sleep(1)
         return world.policy.blockers()
 
-    world = World(tmp_path, loop)
+    world = GymHarness(tmp_path, loop)
     world.upstream.open.clear()
     assert (await world.run(task={limit: 5})).result == []

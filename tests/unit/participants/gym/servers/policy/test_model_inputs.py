@@ -10,7 +10,12 @@ from quiesce.participants.gym.servers.policy.loop_request import images_in
 from quiesce.participants.rollouts.model_apis.sse import event_of
 from tests.streaming import DONE, chunk
 from tests.unit.participants.controller.test_trajectory import assembled
-from tests.unit.participants.gym.servers.policy.test_transparent import STREAMED, Job, after, stream
+from tests.unit.participants.gym.servers.policy.test_transparent import (
+    STREAMED,
+    TransparencyHarness,
+    after,
+    stream,
+)
 
 CAT = {"type": "image_url", "image_url": {"url": "data:image/png;base64,Y2F0", "detail": "low"}}
 OWL = {"type": "image", "source": {"type": "base64", "data": "b3ds"}}
@@ -27,7 +32,7 @@ async def test_experts_images_and_finish_reasons_arrive_exactly(tmp_path):
         meta["finish_reason"] = {"type": "stop" if turn < 3 else "length"}
         return httpx.Response(200, json={"text": "ok", "output_ids": [7], "meta_info": meta})
 
-    job, shown = Job(tmp_path, sglang), ["Y2F0", "b3ds", "Y2F0"]
+    job, shown = TransparencyHarness(tmp_path, sglang), ["Y2F0", "b3ds", "Y2F0"]
     requests = [{"input_ids": [1, 7] * n + [1], "image_data": shown[: n + 1]} for n in range(3)]
     await job.hears(*requests, url="http://policy/generate")
     row = training_row(job)
@@ -41,7 +46,7 @@ async def test_experts_images_and_finish_reasons_arrive_exactly(tmp_path):
 
 
 async def test_the_image_of_a_call_that_failed_is_stored_with_the_next(tmp_path):
-    job = Job(tmp_path, after(httpx.Response(503)))
+    job = TransparencyHarness(tmp_path, after(httpx.Response(503)))
     await job.hears(*[{"messages": [{"content": [CAT]}]}] * 2)
     assert json.loads(training_row(job)["images"]) == [CAT]
 
@@ -68,14 +73,14 @@ async def test_the_experts_of_a_chat_are_found(tmp_path, place):
         "SGLang": httpx.Response(200, json={"choices": [choice], "sglext": experts}),
         "SGLang, streamed": stream(chunk("a", 7), event_of({"sglext": experts}), DONE),
     }
-    job = Job(tmp_path, after(answers[place]))
+    job = TransparencyHarness(tmp_path, after(answers[place]))
     await job.hears(STREAMED)
     assert job.column("routed_experts") == ['["AQ=="]']
 
 
 async def test_fields_that_the_user_names_are_kept(tmp_path):
     paths = ["request.top_p", "reply.choices.0.text", "reply.choices.0.delta.content"]
-    job = Job(tmp_path, after(), keep_fields=paths)
+    job = TransparencyHarness(tmp_path, after(), keep_fields=paths)
     await job.hears({"top_p": 0.9}, STREAMED)
     kept = [list(fields.values()) for fields in json.loads(training_row(job)["fields"])]
     assert kept == [[0.9, "hi", None], [None, [], ["hi"]]]
@@ -84,4 +89,4 @@ async def test_fields_that_the_user_names_are_kept(tmp_path):
 @pytest.mark.parametrize("path", ["usage", "reply", "reply..usage", 7])
 def test_a_field_needs_its_source(tmp_path, path):
     with pytest.raises(ValueError, match="keep_fields"):
-        Job(tmp_path, after(), keep_fields=[path])
+        TransparencyHarness(tmp_path, after(), keep_fields=[path])

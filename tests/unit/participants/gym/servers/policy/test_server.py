@@ -12,7 +12,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.rollouts.model_apis.chat import API
 from tests.gym_world import (
     TIMED,
-    World,
+    GymHarness,
     code,
     commit,
     drain,
@@ -46,7 +46,7 @@ def mark(call: int, *, run: str = "1.0", lineage: int = 0, after: int | None = N
 
 class Policy:
     def __init__(self, root: Any) -> None:
-        self.world = World(root)
+        self.world = GymHarness(root)
         self.server, self.upstream = self.world.policy, self.world.upstream
         self.rows, self.client = self.world.sink.rows, self.world.clients["policy"]
 

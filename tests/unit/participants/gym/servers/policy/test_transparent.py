@@ -20,7 +20,7 @@ from quiesce.participants.rollouts.model_apis import APIS
 from quiesce.participants.rollouts.model_apis.sse import event_of
 from quiesce.participants.testing.virtual_time import run
 from quiesce.testing import check_loop
-from tests.gym_world import World, code
+from tests.gym_world import GymHarness, code
 from tests.streaming import DONE, MARKS, PATH, chunk, stripped
 
 URL = f"http://policy{PATH}"
@@ -59,12 +59,12 @@ def after(*first):
     return lambda asked: left.pop(0) if left else generation(asked)
 
 
-class Job:
+class TransparencyHarness:
     """model: makes a response, or an error to raise, of a request's JSON."""
 
     def __init__(self, root, model, **options):
         self.requests, self._model = [], model
-        self.world = World(root, lambda task, http: self._loop(http), policy=options)
+        self.world = GymHarness(root, lambda task, http: self._loop(http), policy=options)
         self.world.policy._upstream._transport = httpx.MockTransport(self._answer)
 
     def _answer(self, request):
@@ -109,7 +109,7 @@ class Job:
     ],
 )
 async def test_an_error_in_a_stream_is_heard_once_and_is_no_turn(tmp_path, tokens, before, end):
-    job = Job(tmp_path, after(stream(before, *end)), tokens=tokens)
+    job = TransparencyHarness(tmp_path, after(stream(before, *end)), tokens=tokens)
     failed, _ = await job.hears(STREAMED, STREAMED)
     assert failed.content == before + b"".join(piece for piece in end if piece is not LOST)
     assert (failed.status_code, len(job.requests), job.column()) == (200, 2, [[7]])
@@ -117,13 +117,13 @@ async def test_an_error_in_a_stream_is_heard_once_and_is_no_turn(tmp_path, token
 
 async def test_a_failed_response_that_repeats_our_fields_is_not_asked_again(tmp_path):
     failed = event_of({"type": "response.failed", "response": TOO_LONG | {"top_logprobs": 0}})
-    job = Job(tmp_path, after(stream(failed)))
+    job = TransparencyHarness(tmp_path, after(stream(failed)))
     [heard] = await job.hears(STREAMED, url="http://policy/v1/responses")
     assert (heard.content, len(job.requests)) == (failed, 1)
 
 
 async def test_a_caller_that_takes_no_correction_hears_the_error_as_it_is(tmp_path):
-    job = Job(tmp_path, after(stream(chunk("hi", 7), event_of(NO_LOGPROBS))))
+    job = TransparencyHarness(tmp_path, after(stream(chunk("hi", 7), event_of(NO_LOGPROBS))))
     heard = await job.world.clients["policy"].post(PATH, json=STREAMED, headers=MARKS)
     assert (heard.content, job.column()) == (stripped("hi") + event_of(NO_LOGPROBS), [])
 
@@ -134,7 +134,9 @@ async def test_an_error_of_the_loops_own_is_heard_with_its_headers(tmp_path, sta
         async with aiohttp.ClientSession() as session, session.post(URL, json=PLAIN) as reply:
             return reply.status, reply.headers["retry-after"], await reply.json()
 
-    job = Job(tmp_path, after(httpx.Response(status, json=TOO_LONG, headers={"retry-after": "3"})))
+    job = TransparencyHarness(
+        tmp_path, after(httpx.Response(status, json=TOO_LONG, headers={"retry-after": "3"}))
+    )
     assert await job.play(loop) == [status, "3", TOO_LONG]
     assert (len(job.requests), job.column()) == (1, [])
 
@@ -143,7 +145,7 @@ async def test_a_sink_that_raises_fails_a_stream_once(tmp_path, caplog):
     async def put(key, row):
         raise KeyError(key)
 
-    job = Job(tmp_path, generation)
+    job = TransparencyHarness(tmp_path, generation)
     job.world.sink.put = put
     [heard] = await job.hears(STREAMED)
     assert (code(heard), len(job.requests)) == ((500, wire.IO_ERROR), 1)
@@ -151,7 +153,7 @@ async def test_a_sink_that_raises_fails_a_stream_once(tmp_path, caplog):
 
 
 async def test_a_stream_without_required_tokens_is_refused_once(tmp_path):
-    job = Job(tmp_path, after(stream(stripped("hi"), DONE)), tokens="required")
+    job = TransparencyHarness(tmp_path, after(stream(stripped("hi"), DONE)), tokens="required")
     [heard] = await job.hears(STREAMED)
     assert (code(heard), len(job.requests)) == ((422, wire.TOKENS_MISSING), 1)
 
@@ -177,7 +179,7 @@ SPELLINGS = {
 @pytest.mark.parametrize("spelled", SPELLINGS.values(), ids=SPELLINGS)
 async def test_a_stream_arrives_byte_for_byte_however_it_is_spelled(tmp_path, spelled, kind):
     body = spelled(chunk("a\u2028", 1) + chunk("b", 2) + DONE)
-    job = Job(tmp_path, after(stream(*(bytes([byte]) for byte in body), kind=kind)))
+    job = TransparencyHarness(tmp_path, after(stream(*(bytes([byte]) for byte in body), kind=kind)))
     [heard] = await job.hears(STREAMED)
     assert heard.content == spelled(stripped("a\u2028") + stripped("b") + DONE)
     assert (job.column(), job.column("missing")) == ([[1, 2]], ["prompt_token_ids"])
@@ -186,7 +188,7 @@ async def test_a_stream_arrives_byte_for_byte_however_it_is_spelled(tmp_path, sp
 @pytest.mark.parametrize("then", [LOST, asyncio.Event()], ids=["cut", "left open"])
 async def test_a_reply_is_whole_with_its_last_event(tmp_path, monkeypatch, then):
     monkeypatch.setattr(response_parser, "LINGER_S", 0.0)
-    job = Job(tmp_path, after(stream(chunk("a", 1), DONE, then)))
+    job = TransparencyHarness(tmp_path, after(stream(chunk("a", 1), DONE, then)))
     [heard] = await job.hears(STREAMED)
     assert (heard.content, job.column()) == (stripped("a") + DONE, [[1]])
 
@@ -202,7 +204,7 @@ ODD = st.recursive(
 @given(st.sampled_from(APIS), st.lists(ODD, max_size=3))
 def test_no_reply_is_too_odd_to_be_handed_on(tmp_path_factory, known, said):
     body = b"".join(f"data: {json.dumps(data)}\n\n".encode() for data in said) + DONE
-    job = Job(tmp_path_factory.getbasetemp(), after(stream(body)), tokens="given")
+    job = TransparencyHarness(tmp_path_factory.getbasetemp(), after(stream(body)), tokens="given")
     [heard] = run(job.hears(STREAMED, url=f"http://policy{known.path}"))
     repeated = len(job.requests) > 1  # it had no generation, or no end (W53)
     assert heard.content == body or repeated
@@ -219,7 +221,7 @@ LOSSES = {
 
 @pytest.mark.parametrize("loss", LOSSES.values(), ids=LOSSES)
 async def test_a_lost_call_is_sent_again_on_a_new_connection(tmp_path, caplog, loss):
-    job = Job(tmp_path, after(loss(), loss()))
+    job = TransparencyHarness(tmp_path, after(loss(), loss()))
     [heard] = await job.hears(STREAMED)
     assert (heard.content, job.column()) == (stripped("hi") + DONE, [[7]])
     assert [sent.extensions[NEW_CONNECTION] for sent in job.requests] == [False, True, True]
@@ -227,7 +229,7 @@ async def test_a_lost_call_is_sent_again_on_a_new_connection(tmp_path, caplog, l
 
 
 async def test_after_the_last_try_the_loop_hears_the_cause(tmp_path):
-    job = Job(tmp_path, lambda _: LOSSES["half-way"]())
+    job = TransparencyHarness(tmp_path, lambda _: LOSSES["half-way"]())
     [heard] = await job.hears(STREAMED)
     assert code(heard) == (502, wire.UNREACHABLE)
     assert "the cable was pulled" in heard.text
@@ -236,7 +238,7 @@ async def test_after_the_last_try_the_loop_hears_the_cause(tmp_path):
 
 @pytest.mark.parametrize(("path", "new"), [(PATH, [False, True]), ("/update_weights", [True])])
 async def test_of_calls_without_a_rollout_only_harmless_ones_are_sent_again(tmp_path, path, new):
-    job = Job(tmp_path, after(LOST))
+    job = TransparencyHarness(tmp_path, after(LOST))
     await job.world.clients["policy"].post(path, json=PLAIN)
     assert [sent.extensions[NEW_CONNECTION] for sent in job.requests] == new
 
@@ -254,7 +256,9 @@ REFUSALS = {
 
 @pytest.mark.parametrize("refusal", REFUSALS.values(), ids=REFUSALS)
 async def test_no_loop_hears_a_refusal_of_our_fields(tmp_path, refusal):
-    job = Job(tmp_path, lambda asked: generation(asked) if asked == STREAMED else refusal())
+    job = TransparencyHarness(
+        tmp_path, lambda asked: generation(asked) if asked == STREAMED else refusal()
+    )
     heard = await job.hears(*[STREAMED] * (upstream.IN_A_ROW + 1))
     assert {reply.content for reply in heard} == {stripped("hi") + DONE}
     assert [json.loads(sent.content) for sent in job.requests[-2:]] == [STREAMED] * 2, "learned"
@@ -266,20 +270,22 @@ async def test_what_one_kind_of_request_cannot_have_the_others_still_get(tmp_pat
         refused = asked.get("logprobs") and odd.items() <= asked.items()
         return REFUSALS["400"]() if refused else generation(asked)
 
-    job, usual = Job(tmp_path, model), PLAIN | {"model": "a"}
+    job, usual = TransparencyHarness(tmp_path, model), PLAIN | {"model": "a"}
     await job.hears(usual | odd, usual)
     assert job.column() == [[], [7]]
 
 
 @pytest.mark.parametrize("status", [404, 500])
 async def test_passing_trouble_costs_no_tokens(tmp_path, status):
-    job = Job(tmp_path, after(httpx.Response(status)))
+    job = TransparencyHarness(tmp_path, after(httpx.Response(status)))
     await job.hears(PLAIN, PLAIN)
     assert [sent.content for sent in job.requests] == [job.requests[0].content] * 3
 
 
 async def test_an_everyday_word_does_not_make_an_error_a_refusal(tmp_path):
-    job = Job(tmp_path, after(httpx.Response(503, text="Please include the request ID")))
+    job = TransparencyHarness(
+        tmp_path, after(httpx.Response(503, text="Please include the request ID"))
+    )
     [heard] = await job.hears(PLAIN, url="http://policy/v1/responses")
     assert (heard.status_code, len(job.requests)) == (503, 1)
 
@@ -289,7 +295,7 @@ async def test_one_refusal_among_good_answers_is_not_learned(tmp_path):
         refused = asked.get("logprobs") and asked["messages"] == ["NaN"]
         return REFUSALS["400"]() if refused else generation(asked)
 
-    job = Job(tmp_path, model)
+    job = TransparencyHarness(tmp_path, model)
     await job.hears(PLAIN, {"messages": ["NaN"]}, PLAIN)
     assert job.column() == [[7], [], [7]]
 
@@ -299,7 +305,7 @@ async def test_a_server_that_has_learned_our_fields_is_asked_for_them_again(tmp_
         return REFUSALS["400"]() if asked != PLAIN and not job.column() else generation(asked)
 
     monkeypatch.setattr(upstream, "RECHECK_CALLS", 3)
-    job = Job(tmp_path, model)
+    job = TransparencyHarness(tmp_path, model)
     await job.hears(*[PLAIN] * 4)
     assert job.column() == [[], [], [7], [7]]
 
@@ -326,13 +332,13 @@ async def test_a_call_that_generates_nothing_is_no_turn(tmp_path, call):
     def model(asked):
         return generation(asked) if asked else httpx.Response(200, json=[1])
 
-    job = Job(tmp_path, model, tokens="required")
+    job = TransparencyHarness(tmp_path, model, tokens="required")
     await job.play(loop)
     assert (job.requests[0].url.raw_path.decode(), job.column()) == (route, [[7], [7]])
 
 
 async def test_a_generation_is_a_turn_whatever_its_path_is_called(tmp_path):
-    job = Job(tmp_path, generation)
+    job = TransparencyHarness(tmp_path, generation)
     await job.hears({"logprobs": True}, url="http://policy/chat_session")
     assert job.column() == [[7]]
 
@@ -349,7 +355,9 @@ def test_a_loop_is_restored_after_calls_that_are_no_turns():
 
 
 async def test_a_redirect_of_the_model_server_leads_through_the_policy_server(tmp_path):
-    job = Job(tmp_path, after(httpx.Response(307, headers={"location": f"http://model{PATH}"})))
+    job = TransparencyHarness(
+        tmp_path, after(httpx.Response(307, headers={"location": f"http://model{PATH}"}))
+    )
     [heard] = await job.hears(PLAIN, url=f"{URL}/", follow_redirects=True)
     assert (heard.status_code, job.column()) == (200, [[7]])
 
@@ -361,7 +369,7 @@ async def test_a_redirect_of_the_model_server_leads_through_the_policy_server(tm
 async def test_a_coding_is_undone_or_named_and_never_asked_for(tmp_path, coding, said):
     packed = gzip.compress(b"{}")
     answer = httpx.Response(200, headers={"content-encoding": coding}, content=packed)
-    job = Job(tmp_path, after(answer))
+    job = TransparencyHarness(tmp_path, after(answer))
     [heard] = await job.hears(PLAIN, headers={"accept-encoding": "zstd, br"})
     await job.world.clients["policy"].get("/v1/models", headers={"accept-encoding": "br"})
     assert {sent.headers["accept-encoding"] for sent in job.requests} == {"identity"}

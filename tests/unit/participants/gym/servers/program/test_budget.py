@@ -10,7 +10,7 @@ import pytest
 from quiesce.participants.gym.servers.program import budget, runs, server
 from quiesce.participants.gym.servers.program.command_line import CommandLine
 from quiesce.participants.gym.servers.runs.rollout_states import MODEL, RETRY
-from tests.program_world import DictSandbox, World, saved_at, starts_over, until
+from tests.program_world import DictSandbox, ProgramServerHarness, saved_at, starts_over, until
 from tests.waiting import settle
 
 
@@ -60,7 +60,7 @@ async def test_a_limit_ends_a_rollout_after_the_same_tools(root, clock, limit, w
     if way is not None:
         await saved_at(root, sandbox, 3, **options)
         clock[0] += 1000
-    async with World(root, sandbox, resume=way or (), **options) as world:
+    async with ProgramServerHarness(root, sandbox, resume=way or (), **options) as world:
         reply = await world.run()
     [name] = limit
     assert (reply.turns, reply.result) == (4, {"log": "1;2;3;4;", "code": 1, "limit": name})
@@ -68,12 +68,14 @@ async def test_a_limit_ends_a_rollout_after_the_same_tools(root, clock, limit, w
 
 
 async def test_a_rollout_that_ends_in_its_last_turn_has_reached_no_limit(root):
-    async with World(root, DictSandbox(harness()), max_turns=5, reward=lambda _: 1) as world:
+    async with ProgramServerHarness(
+        root, DictSandbox(harness()), max_turns=5, reward=lambda _: 1
+    ) as world:
         assert (await world.run()).result == {"reward": 1, "code": 0}
 
 
 async def test_time_stops_during_a_pause_and_while_the_policy_server_is_unreachable(root, clock):
-    async with World(root, DictSandbox(harness())) as world:
+    async with ProgramServerHarness(root, DictSandbox(harness())) as world:
         await world.stop_at(2)
         run = world.live()
         await world.engine.save(then="stay_paused")
@@ -92,7 +94,7 @@ async def test_parallel_conversations_share_the_turns(root):
     async def program(box):
         await asyncio.gather(*(box.talk(name) for name in "abc"), return_exceptions=True)
 
-    async with World(root, DictSandbox(program), max_turns=2) as world:
+    async with ProgramServerHarness(root, DictSandbox(program), max_turns=2) as world:
         reply = await world.run()
     assert (reply.turns, len(world.model.asked), reply.result["limit"]) == (2, 2, "max_turns")
 
@@ -104,7 +106,7 @@ async def test_a_program_that_hangs_gets_its_reward_when_its_time_is_over(root, 
             await box.sh("hang", asyncio.Event().wait)
 
     sandbox = DictSandbox(harness(hang))
-    async with World(root, sandbox, **limited(sandbox, max_active_s=60)) as world:
+    async with ProgramServerHarness(root, sandbox, **limited(sandbox, max_active_s=60)) as world:
         world.model.hold(3)
         running = world.run()
         await until(lambda: "hang" in sandbox.ran or len(world.model.asked) == 3)
@@ -133,7 +135,7 @@ async def test_the_last_command_may_take_any_time_and_a_program_that_stays_is_le
             await asyncio.sleep(0.002)
 
     sandbox = DictSandbox(program)
-    async with World(root, sandbox, **limited(sandbox, max_turns=1)) as world:
+    async with ProgramServerHarness(root, sandbox, **limited(sandbox, max_turns=1)) as world:
         assert (await world.run()).result == {"log": "finished", "code": 124, "limit": "max_turns"}
 
 
@@ -142,7 +144,7 @@ async def test_tokens_are_estimated_where_replies_have_no_usage(root, caplog):
         while (await box.http.post("/v1/chat/completions", json={"messages": []})).is_success:
             pass
 
-    async with World(root, DictSandbox(program), max_tokens=25) as world:
+    async with ProgramServerHarness(root, DictSandbox(program), max_tokens=25) as world:
         world.model.instead = {1: {"choices": [{"message": {"content": "four" * 10}}]}}
         assert (await world.run()).turns == 3
     assert "max_tokens counts an estimate" in caplog.text
@@ -177,7 +179,7 @@ async def test_a_handed_off_program_that_exceeds_its_own_turns_starts_over(root)
 async def test_a_handed_off_program_keeps_its_turns_if_the_server_has_its_limit_too(root):
     await saved_at(root, sandbox := DictSandbox(harness()), 3)
     options = {"command": "agent --max-turns 4", "resume": "handoff", "max_turns": 4}
-    async with World(root, sandbox, **options) as world:
+    async with ProgramServerHarness(root, sandbox, **options) as world:
         reply = await world.run()
     assert (reply.turns, reply.replayed, reply.result["limit"]) == (4, 2, "max_turns")
 
@@ -192,6 +194,6 @@ async def test_a_restored_program_that_exceeds_its_own_timeout_starts_over(root,
 
 async def test_a_handoff_without_limits_gives_a_warning(root, caplog):
     await saved_at(root, sandbox := DictSandbox(), 3)
-    async with World(root, sandbox, resume="handoff") as world:
+    async with ProgramServerHarness(root, sandbox, resume="handoff") as world:
         await world.run()
     assert "a handoff resets any limit" in caplog.text

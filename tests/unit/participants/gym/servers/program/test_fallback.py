@@ -5,7 +5,13 @@ import json
 import pytest
 
 from quiesce.participants.gym.servers.program import saved
-from tests.program_world import DictSandbox, SplittingSandbox, World, saved_at, starts_over
+from tests.program_world import (
+    DictSandbox,
+    ProgramServerHarness,
+    SplittingSandbox,
+    saved_at,
+    starts_over,
+)
 
 WHOLE_LOG = "fix it 1;child 1;child 2;child 3;fix it 3;"
 
@@ -30,7 +36,7 @@ def delegating(random=""):
 
 
 async def saved_in_the_sub_agent(root, sandbox, turn=3, **options):
-    async with World(root, sandbox, turns=3, **options) as world:
+    async with ProgramServerHarness(root, sandbox, turns=3, **options) as world:
         await world.stop_at(turn, "child")
         await world.save()
     return world
@@ -42,7 +48,7 @@ async def test_a_program_that_cannot_be_replayed_keeps_the_turns_before_its_sub_
     root, kind, random, resume, caplog
 ):
     await saved_in_the_sub_agent(root, sandbox := kind(delegating(random)), resume=resume)
-    async with World(root, sandbox, turns=3, resume=resume) as world:
+    async with ProgramServerHarness(root, sandbox, turns=3, resume=resume) as world:
         reply = await world.run()
     assert (reply.replayed, reply.turns, sandbox.boxes[-1].files["log"]) == (2, 8, WHOLE_LOG)
     later = (f"p0_g0-a1/call-{number}" for number in range(3, 9))
@@ -54,14 +60,14 @@ async def test_a_program_that_cannot_be_replayed_keeps_the_turns_before_its_sub_
 
 async def test_a_replay_uses_the_newest_save_point(root):
     await saved_in_the_sub_agent(root, sandbox := DictSandbox(delegating()))
-    async with World(root, sandbox, turns=3) as world:
+    async with ProgramServerHarness(root, sandbox, turns=3) as world:
         assert ((await world.run()).replayed, world.server.counts["fell_back"]) == (4, 0)
 
 
 async def test_a_run_that_fell_back_is_saved_and_restored_again(root):
     await saved_in_the_sub_agent(root, sandbox := DictSandbox(delegating()))
     await saved_in_the_sub_agent(root, sandbox, 1, resume="handoff")
-    async with World(root, sandbox, turns=3) as world:
+    async with ProgramServerHarness(root, sandbox, turns=3) as world:
         reply = await world.run()
     assert (reply.replayed, reply.turns, sandbox.boxes[-1].files["log"]) == (2, 8, WHOLE_LOG)
 
@@ -70,19 +76,19 @@ async def test_a_run_that_fell_back_is_saved_and_restored_again(root):
 async def test_a_result_lists_each_restore_and_handoff_of_its_rollout(root, way, more):
     await saved_at(root, sandbox := DictSandbox(), 2, resume=way)
     await saved_at(root, sandbox, 4, resume=way)
-    async with World(root, sandbox, resume=way) as world:
+    async with ProgramServerHarness(root, sandbox, resume=way) as world:
         assert (await world.run()).resumptions == {"restored": (1, 3), **more}
 
 
 async def test_the_fallback_goes_when_the_parent_continues(root):
-    async with World(root, DictSandbox(delegating()), turns=3) as world:
+    async with ProgramServerHarness(root, DictSandbox(delegating()), turns=3) as world:
         await world.stop_at(3)
         assert world.live().saved.point.fallback is None
 
 
 async def test_each_state_comes_back_with_its_own_contents(root):
     point = (await saved_in_the_sub_agent(root, DictSandbox(delegating()))).live().saved.point
-    async with World(root, DictSandbox()) as world:
+    async with ProgramServerHarness(root, DictSandbox()) as world:
         restored = world.live().point
     assert [one.state for one in restored.with_fallbacks()] == [point.state, point.fallback.state]
 
@@ -105,7 +111,7 @@ async def test_a_shell_that_opens_later_leaves_the_replay_its_save_point(root):
         await box.talk(tool=tool)
 
     await saved_at(root, sandbox := DictSandbox(program), 4, resume="replay")
-    async with World(root, sandbox, resume="replay") as world:
+    async with ProgramServerHarness(root, sandbox, resume="replay") as world:
         assert (await world.run()).replayed == 2
     assert sandbox.boxes[-1].files["log"] == "1;2;3;4;"
 
@@ -130,7 +136,7 @@ async def test_a_handoff_does_not_skip_what_the_program_did_at_its_next_turn(roo
             if len(sandbox.ran) == 3:
                 return
 
-    async with World(root, sandbox := DictSandbox(program)) as world:
+    async with ProgramServerHarness(root, sandbox := DictSandbox(program)) as world:
         await world.run()
     sandbox.ran.clear()
     again = await starts_over(root, sandbox, "has grown to 5 messages", resume="handoff")
@@ -145,6 +151,6 @@ async def test_a_second_phase_is_not_handed_to_the_first(root):
             messages.append({"role": "user", "content": phase})
 
     await saved_at(root, sandbox := DictSandbox(program), 3, turns=0)
-    async with World(root, sandbox, turns=0, resume="handoff") as world:
+    async with ProgramServerHarness(root, sandbox, turns=0, resume="handoff") as world:
         reply = await world.run()
     assert (reply.replayed, reply.turns) == (1, 3)

@@ -4,7 +4,13 @@ import pytest
 
 from quiesce.participants.gym.servers.program import saved
 from quiesce.sandbox import SandboxError
-from tests.program_world import DictSandbox, SplittingSandbox, World, saved_at, starts_over
+from tests.program_world import (
+    DictSandbox,
+    ProgramServerHarness,
+    SplittingSandbox,
+    saved_at,
+    starts_over,
+)
 
 DIFFERENT = "remembers the turns before the restore differently"
 
@@ -68,7 +74,7 @@ REWRITES = [summarizes, prunes, slides, changes_its_system_message, briefs_a_sub
 
 
 async def undisturbed(root, program):
-    async with World(root.with_name("undisturbed"), DictSandbox(program)) as world:
+    async with ProgramServerHarness(root.with_name("undisturbed"), DictSandbox(program)) as world:
         await world.run()
     return world.model.asked
 
@@ -79,7 +85,7 @@ async def test_a_replay_on_each_turns_files_keeps_the_turns_and_sends_the_same(r
     expected = await undisturbed(root, agent(rewrite))
     await saved_at(root, sandbox := SplittingSandbox(agent(rewrite)), 2)
     await saved_at(root, sandbox, 3)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         assert (await world.run()).replayed == 2
     assert world.model.asked == expected[2:]
 
@@ -101,7 +107,7 @@ async def test_an_instruction_that_follows_every_turn_does_not_prevent_a_handoff
             messages += [{"role": "tool", "tool_call_id": call, "content": "ok"}, user("Go on.")]
 
     await saved_at(root, sandbox := DictSandbox(program), 3)
-    async with World(root, sandbox, resume="handoff") as world:
+    async with ProgramServerHarness(root, sandbox, resume="handoff") as world:
         assert (await world.run()).replayed == 2
 
 
@@ -123,7 +129,7 @@ async def test_a_program_sees_the_files_of_its_last_command_before_its_next_requ
         return f"read <{box.files.get('log')}>"
 
     await saved_at(root, sandbox := SplittingSandbox(agent(prunes, looks_afterwards)), 3)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         assert (await world.run()).replayed == 2
 
 
@@ -143,7 +149,7 @@ async def test_a_program_without_commands_is_shown_each_turns_files(root):
     sandbox = SplittingSandbox(program)
     sandbox.hook = meanwhile
     await saved_at(root, sandbox, 3)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         assert (await world.run()).replayed == 2
 
 
@@ -154,7 +160,7 @@ async def asks_a_sub_agent(box, messages):
 
 async def test_ids_that_differ_do_no_harm_unless_a_request_quotes_them(root):
     await saved_at(root, sandbox := SplittingSandbox(agent(asks_a_sub_agent, names_its_start)), 3)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         assert (await world.run()).replayed == 2
     sandbox.program = agent(summarizes, names_its_start)
     await starts_over(root, sandbox, DIFFERENT)
@@ -183,7 +189,7 @@ async def test_digits_count_as_a_difference_if_a_turns_files_cannot_be_put_back(
 
 async def test_earlier_files_are_dropped_when_they_grow_too_large(root, monkeypatch, caplog):
     monkeypatch.setattr(saved, "MAX_BYTES", 50)
-    async with World(root, SplittingSandbox(agent(summarizes, at=0))) as world:
+    async with ProgramServerHarness(root, SplittingSandbox(agent(summarizes, at=0))) as world:
         await world.stop_at(4)
         point = world.live().saved.point
     assert (point.steps, point.needed()) == (None, point.state.contents)
@@ -192,7 +198,7 @@ async def test_earlier_files_are_dropped_when_they_grow_too_large(root, monkeypa
 
 async def saved_after_a_summary(root, sandbox):
     """At the first call of the new history, which replaces one of six messages."""
-    async with World(root, sandbox, turns=3) as world:
+    async with ProgramServerHarness(root, sandbox, turns=3) as world:
         first = world.model.hold(3)
         world.run()
         await world.model.until(3)
@@ -206,7 +212,7 @@ async def saved_after_a_summary(root, sandbox):
 
 async def test_a_handoff_enters_the_conversation_that_follows_a_summary(root):
     await saved_after_a_summary(root, sandbox := DictSandbox(agent(summarizes)))
-    async with World(root, sandbox, turns=2, resume="handoff") as world:
+    async with ProgramServerHarness(root, sandbox, turns=2, resume="handoff") as world:
         assert (await world.run()).replayed == 4
     assert world.model.asked[-1]["messages"][1] == user("So far: done")
 

@@ -10,7 +10,14 @@ from quiesce.participants.gym.servers.program import attempt
 from quiesce.participants.gym.servers.program.saver import Saver
 from quiesce.participants.rollouts.model_apis import api_of
 from quiesce.sandbox import SandboxError
-from tests.program_world import TOOLS, DictSandbox, World, saved_at, starts_over, until
+from tests.program_world import (
+    TOOLS,
+    DictSandbox,
+    ProgramServerHarness,
+    saved_at,
+    starts_over,
+    until,
+)
 
 WHOLE = ["fix it 1", "fix it 2", "fix it 3", "fix it 4"]
 
@@ -20,7 +27,7 @@ WHOLE = ["fix it 1", "fix it 2", "fix it 3", "fix it 4"]
 async def test_no_command_runs_twice_and_the_model_sees_the_same(root, turn, way):
     sandbox = DictSandbox()
     before = await saved_at(root, sandbox, turn)
-    async with World(root, sandbox, resume=way) as world:
+    async with ProgramServerHarness(root, sandbox, resume=way) as world:
         reply = await world.run()
     assert (sandbox.ran, sandbox.boxes[-1].files["log"]) == (WHOLE, f"{';'.join(WHOLE)};")
     assert world.model.asked[0] == before[-1]
@@ -40,7 +47,7 @@ async def test_a_restored_program_is_saved_and_restored_again(root, ways):
     sandbox = DictSandbox()
     await saved_at(root, sandbox, 2)
     await saved_at(root, sandbox, 4, resume=ways[0])
-    async with World(root, sandbox, resume=ways[1]) as world:
+    async with ProgramServerHarness(root, sandbox, resume=ways[1]) as world:
         reply = await world.run()
     assert (sandbox.ran, reply.turns, reply.replayed, reply.attempt_index) == (WHOLE, 5, 3, 2)
     assert len(world.model.asked[-1]["messages"]) == 9
@@ -49,9 +56,9 @@ async def test_a_restored_program_is_saved_and_restored_again(root, ways):
 async def test_what_nobody_has_continued_yet_is_in_the_next_snapshot(root):
     sandbox = DictSandbox()
     await saved_at(root, sandbox, 3)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         await world.save()
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         assert (await world.run()).replayed == 2
     assert sandbox.ran == WHOLE
 
@@ -69,7 +76,7 @@ async def editing(box):
 async def test_what_its_own_tools_did_again_is_taken_back_and_never_seen(root):
     sandbox = DictSandbox(editing)
     await saved_at(root, sandbox, 3)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         await world.run()
     assert sandbox.boxes[-1].files == {"log": "1234"}
     printed = [message["content"][-1] for message in world.model.asked[-1]["messages"][2::2]]
@@ -102,7 +109,7 @@ async def ends_early(box):
 async def test_a_replay_that_goes_another_way_is_handed_off(root, program, said, caplog):
     sandbox = DictSandbox(program)
     await saved_at(root, sandbox, 3)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         assert (await world.run()).turns == 5
     assert "p0_g0: replay_mismatch in its replay" in caplog.text
     assert said in caplog.text
@@ -170,7 +177,7 @@ async def test_a_call_beside_the_conversation_does_not_get_the_handoff(root):
 
     sandbox = DictSandbox(program)
     await saved_at(root, sandbox, 3)
-    async with World(root, sandbox, resume="handoff") as world:
+    async with ProgramServerHarness(root, sandbox, resume="handoff") as world:
         assert (await world.run()).turns == 6
     assert [len(request["messages"]) for request in world.model.asked] == [5, 7, 9]
 
@@ -186,7 +193,7 @@ async def test_random_names_and_helper_commands_do_not_prevent_a_replay(root):
 
     options = {"random_names": r"out-\d+$", "helper_commands": "^prepare", "resume": "replay"}
     await saved_at(root, sandbox := DictSandbox(program), 3, **options)
-    async with World(root, sandbox, **options) as world:
+    async with ProgramServerHarness(root, sandbox, **options) as world:
         assert (await world.run()).replayed == 2
     assert sandbox.ran == [f"fix it {turn} > /tmp/out-{turn // 3}" for turn in (1, 2, 3, 4)]
 
@@ -200,7 +207,7 @@ async def test_a_program_with_an_open_shell_is_never_replayed(root, caplog):
     sandbox = DictSandbox(program)
     await saved_at(root, sandbox, 2)
     await saved_at(root, sandbox, 3)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         await world.run()
     assert "keeps a shell open" in caplog.text
     assert (world.server.counts["by_handoff"], world.server.counts["replay_mismatch"]) == (1, 0)
@@ -238,10 +245,10 @@ async def test_a_program_that_hangs_up_at_its_save_point_still_gets_the_saved_re
 
     sandbox, saved = DictSandbox(program), asyncio.Event()
     sandbox.hook = slow
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         world.run()
         await saved.wait()
-    async with World(root, sandbox) as again:
+    async with ProgramServerHarness(root, sandbox) as again:
         assert (await again.run()).turns == 5
 
 
@@ -251,13 +258,13 @@ async def test_equal_requests_at_once_each_get_their_own_saved_reply(root):
         await box.sh("test", None if box.start else asyncio.Event().wait)
 
     sandbox = DictSandbox(program)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         await world.stop_at(1)
         await until(lambda: len(world.model.asked) == 2)
         world.model.hold(1).set()
         await until(lambda: sandbox.ran)
         await world.save()
-    async with World(root, sandbox) as again:
+    async with ProgramServerHarness(root, sandbox) as again:
         assert ((await again.run()).turns, again.model.asked) == (2, [])
 
 
@@ -306,7 +313,7 @@ async def test_the_history_is_kept_in_every_api(root, path, way):
 
     sandbox = DictSandbox(program)
     await saved_at(root, sandbox, 3)
-    async with World(root, sandbox, resume=way) as world:
+    async with ProgramServerHarness(root, sandbox, resume=way) as world:
         reply = await world.run()
     last = world.model.asked[-1]
     assert (reply.turns, len(reply.rows), len(last[field])) == (5, 5, 9)
@@ -328,7 +335,7 @@ async def test_a_stream_is_replayed_byte_for_byte(root, path):
 
     sandbox = DictSandbox(program)
     await saved_at(root, sandbox, 1)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         assert (await world.run()).rows == ("p0_g0/call-1", "p0_g0-a1/call-2")
     assert heard[0] == heard[1]
     assert (heard[0][0], len(world.model.asked)) == ("text/event-stream", 1)

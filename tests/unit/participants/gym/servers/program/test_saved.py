@@ -13,7 +13,7 @@ from quiesce.cli import main
 from quiesce.object_store import BucketStore
 from quiesce.participants.gym.servers.program import saved
 from quiesce.participants.sandbox import contents
-from tests.program_world import DictSandbox, World, saved_at
+from tests.program_world import DictSandbox, ProgramServerHarness, saved_at
 
 BIG = 1 << 18
 
@@ -34,7 +34,9 @@ def stored_bytes(root):
 async def test_snapshots_share_what_did_not_change_and_pruning_frees_the_rest(root, monkeypatch):
     monkeypatch.setattr(contents, "SLACK_BYTES", 0)
     store = FolderStore(root, keep_latest=2)
-    async with World(root, DictSandbox(writes_big_files), turns=8, store=store) as world:
+    async with ProgramServerHarness(
+        root, DictSandbox(writes_big_files), turns=8, store=store
+    ) as world:
         sizes = [stored_bytes(root) * 3 // 4 // BIG async for _ in world.save_at_each(range(2, 9))]
         spooled = world.live().saved.point.contents._size_bytes // BIG
     assert sizes == [1, 2, 3, 3, 3, 3, 3]
@@ -52,7 +54,7 @@ async def test_a_restore_on_a_machine_with_an_empty_disk(tmp_path):
     await saved_at(root, first, 3, **store)
     shutil.rmtree(tmp_path / "first")
     root, store = options("second")
-    async with World(root, second, turns=2, **store) as world:
+    async with ProgramServerHarness(root, second, turns=2, **store) as world:
         assert (await world.run()).replayed == 2
     assert second.boxes[-1].files == first.boxes[0].files
 
@@ -60,11 +62,11 @@ async def test_a_restore_on_a_machine_with_an_empty_disk(tmp_path):
 async def test_programs_move_to_another_number_of_servers(root):
     rollouts = [f"p{number}_g0" for number in range(6)]
     sandbox = DictSandbox(lambda box: box.talk(box.launch.name[:5]))
-    async with World(root, sandbox, agents=("agent/0",), turns=2) as world:
+    async with ProgramServerHarness(root, sandbox, agents=("agent/0",), turns=2) as world:
         for rollout in rollouts:
             await world.stop_at(2, rollout, rollout)
         await world.save()
-    async with World(root, sandbox, agents=("agent/0", "agent/1"), turns=2) as world:
+    async with ProgramServerHarness(root, sandbox, agents=("agent/0", "agent/1"), turns=2) as world:
         assert [(await world.run(rollout)).replayed for rollout in rollouts] == [1] * 6
     assert all(server.counts["by_replay"] for server in world.servers.values())
     assert sorted(box.files["log"] for box in sandbox.boxes[6:]) == [
@@ -132,26 +134,28 @@ async def swept(world):
 async def test_a_state_is_forgotten_when_its_last_snapshot_is_pruned(root):
     """State n is that of call n + 1."""
     store = FolderStore(root, keep_latest=2)
-    async with World(root, DictSandbox(external=True), turns=5, store=store) as world:
+    async with ProgramServerHarness(
+        root, DictSandbox(external=True), turns=5, store=store
+    ) as world:
         forgotten = [await swept(world) async for _ in world.save_at_each((2, 3, 5, 6))]
     assert forgotten == [[0], [0], [0, 1, 3], [0, 1, 2, 3]]
 
 
 async def test_the_next_server_forgets_what_a_dead_one_made_after_its_snapshot(root):
     sandbox = DictSandbox(external=True)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         world.model.hold(4)
         async for _ in world.save_at_each([2]):
             await swept(world)
         await world.model.until(4)
         await world.live().until_copied()
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         assert await swept(world) == [0, 2, 3]
         assert (await world.run()).replayed == 1
 
 
 async def test_a_state_that_no_snapshot_has_yet_is_kept(root):
-    async with World(root, DictSandbox(external=True)) as world:
+    async with ProgramServerHarness(root, DictSandbox(external=True)) as world:
         await world.stop_at(2)
         assert await swept(world) == [0]
 
@@ -161,7 +165,7 @@ async def test_a_snapshot_whose_files_are_elsewhere_keeps_older_states(root):
     await saved_at(root, sandbox, 2)
     await saved_at(root, sandbox, 3)
     shutil.rmtree(min(root.glob("snapshot_*")) / "gym")  # as in the copy of a bucket
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         assert 1 not in await swept(world)
 
 
@@ -172,7 +176,7 @@ async def test_a_service_that_fails_to_forget_is_asked_again(root, caplog):
                 raise OSError("away")
             await super().forget(states)
 
-    async with World(root, Failing(external=True)) as world:
+    async with ProgramServerHarness(root, Failing(external=True)) as world:
         await world.stop_at(2)
         await world.save()
         assert await swept(world) == [0]

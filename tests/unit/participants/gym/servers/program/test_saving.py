@@ -9,7 +9,7 @@ import pytest
 from quiesce import Config
 from quiesce.participants.gym.servers.program import attempt, commands, saver
 from quiesce.sandbox import IncompleteState, SandboxError
-from tests.program_world import TOOLS, DictSandbox, World, until
+from tests.program_world import TOOLS, DictSandbox, ProgramServerHarness, until
 from tests.waiting import settle
 
 WHOLE_LOG = "fix it 1;fix it 2;fix it 3;fix it 4;"
@@ -34,11 +34,11 @@ def hanging_in(turn, running):
 async def test_no_save_waits_for_a_command_and_no_model_call_is_made_again(root, drain):
     running, config = asyncio.Event(), Config(drain=drain)
     sandbox = DictSandbox(hanging_in(3, running))
-    async with World(root, sandbox, config=config) as world:
+    async with ProgramServerHarness(root, sandbox, config=config) as world:
         world.run()
         await running.wait()
         await world.save()
-    async with World(root, sandbox, config=config) as again:
+    async with ProgramServerHarness(root, sandbox, config=config) as again:
         reply = await again.run()
     assert (len(again.model.asked), reply.turns, reply.replayed) == (2, 5, 3)
     assert reply.rows == (*(f"p0_g0/call-{n}" for n in "123"), "p0_g0-a1/call-4", "p0_g0-a1/call-5")
@@ -46,7 +46,7 @@ async def test_no_save_waits_for_a_command_and_no_model_call_is_made_again(root,
 
 
 async def test_a_save_waits_for_the_model_and_keeps_its_reply(root):
-    async with World(root, DictSandbox(), config=Config(drain="calls")) as world:
+    async with ProgramServerHarness(root, DictSandbox(), config=Config(drain="calls")) as world:
         await world.stop_at(2)
         saving = asyncio.create_task(world.save())
         await until(lambda: world.server.gate.closed)
@@ -54,7 +54,7 @@ async def test_a_save_waits_for_the_model_and_keeps_its_reply(root):
         world.model.hold(2).set()
         world.model.hold(3)
         await saving
-    async with World(root, world.sandbox) as again:
+    async with ProgramServerHarness(root, world.sandbox) as again:
         assert (await again.run()).replayed == 2
 
 
@@ -67,7 +67,7 @@ async def test_nothing_of_a_snapshot_moves_while_the_server_is_held(root):
         await go_on.wait()
 
     sandbox = DictSandbox(lambda box: box.talk(tool=lambda at: box.sh(f"fix it {at}", work)))
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         finished = world.run()
         await running.wait()
         await world.engine.save(then="stay_paused")
@@ -90,7 +90,7 @@ async def test_a_reply_waits_for_the_copy_and_a_save_does_not(root):
 
     sandbox = DictSandbox()
     sandbox.hook = slow
-    async with World(root, sandbox, config=Config(drain="calls")) as world:
+    async with ProgramServerHarness(root, sandbox, config=Config(drain="calls")) as world:
         finished = world.run()
         await copying.wait()
         await world.model.until(3)
@@ -107,7 +107,7 @@ async def test_a_copy_during_which_a_command_ran_is_made_again(root):
 
     sandbox = DictSandbox()
     sandbox.hook = meanwhile
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         await world.stop_at(1)
         point = world.live().saved.point
         assert sandbox._files(point.state, point.contents) == {"log": "beside;"}
@@ -127,13 +127,13 @@ async def test_files_that_cannot_be_saved_cost_only_their_save_points(
     monkeypatch.setattr(saver, "UNSAVED_TURNS", 2)
     sandbox = DictSandbox()
     sandbox.hook = refuse
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         await world.stop_at(5)
         await world.save()
     assert caplog.text.count("a device cannot be saved") == 2
     assert "a restore would repeat its last 2 turns" in caplog.text
     assert (world.server.counts[count], world.server.counts["most_unsaved_turns"]) == (3, 2)
-    async with World(root, sandbox) as again:
+    async with ProgramServerHarness(root, sandbox) as again:
         assert (await again.run()).replayed == 2
     assert sandbox.boxes[-1].files["log"] == WHOLE_LOG
 
@@ -144,11 +144,11 @@ async def test_a_program_without_a_save_point_starts_from_its_image(root):
         await box.talk()
 
     sandbox = DictSandbox(program)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         world.run()
         await until(lambda: sandbox.ran)
         await world.save()
-    async with World(root, sandbox) as again:
+    async with ProgramServerHarness(root, sandbox) as again:
         assert (await again.run()).turns == 5
     assert sandbox.boxes[-1].files["log"] == f"set up;{WHOLE_LOG}"
 
@@ -164,13 +164,13 @@ async def test_an_error_of_the_model_is_not_saved_as_the_reply(root):
         await asyncio.Event().wait()
 
     sandbox = DictSandbox(program)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         world.model.turns = 1
         world.model.instead = {2: httpx.Response(503)}
         world.run()
         await failed.wait()
         await world.save()
-    async with World(root, sandbox) as again:
+    async with ProgramServerHarness(root, sandbox) as again:
         assert (await again.run()).turns == 5
 
 
@@ -185,7 +185,7 @@ async def test_a_call_that_its_program_gave_up_is_no_turn(root):
         world.model.hold(1, "too slow").set()
         await until(lambda: not world.live().in_flight)
 
-    async with World(root, DictSandbox(program), turns=1) as world:
+    async with ProgramServerHarness(root, DictSandbox(program), turns=1) as world:
         world.model.hold(1, "too slow")
         assert (await world.run()).rows == ("p0_g0/call-2", "p0_g0/call-3")
 
@@ -199,10 +199,10 @@ async def test_a_helper_from_before_the_first_call_does_not_hold_up_save_points(
             helper.cancel()
 
     sandbox = DictSandbox(program)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         await world.stop_at(3)
         await world.save()
-    async with World(root, sandbox) as again:
+    async with ProgramServerHarness(root, sandbox) as again:
         assert (await again.run()).replayed == 2
     assert sandbox.ran.count("serve") == 2
 
@@ -212,7 +212,7 @@ async def test_there_is_no_save_point_while_a_command_runs(root):
         await box.talk("first", tools=[])
         await box.sh("test", lambda: box.talk(tools=[]))
 
-    async with World(root, DictSandbox(program)) as world:
+    async with ProgramServerHarness(root, DictSandbox(program)) as world:
         await world.stop_at(1)
         assert world.live().saved.point.open_calls == (1,)
 
@@ -235,7 +235,7 @@ async def test_replies_from_elsewhere_are_named(root, caplog):
         messages += [{"role": "user", "content": "?"}, {"role": "assistant", "content": "other"}]
         await box.ask([*messages, {"role": "user", "content": "?"}], [])
 
-    async with World(root, DictSandbox(program)) as world:
+    async with ProgramServerHarness(root, DictSandbox(program)) as world:
         await world.run()
     assert "p0_g0: the program seems to ask another model" in caplog.text
     assert world.server.counts["bypassed"] == 1
@@ -249,7 +249,7 @@ async def test_a_program_that_shortens_its_history_is_saved_and_not_suspected(ro
                 message["content"] = "(left out)"
             messages.append({"role": "tool", "tool_call_id": call, "content": await box.sh(call)})
 
-    async with World(root, DictSandbox(program)) as world:
+    async with ProgramServerHarness(root, DictSandbox(program)) as world:
         await world.run()
     assert (world.server.counts["save_points"], caplog.text) == (5, "")
 
@@ -260,7 +260,7 @@ async def test_output_beyond_the_limit_is_not_kept(root, monkeypatch, caplog):
 
     monkeypatch.setattr(commands, "RUN_BYTES", 8000)
     sandbox = DictSandbox(lambda box: box.talk(tool=lambda _: box.sh("cat", talkative)))
-    async with World(root, sandbox, turns=2) as world:
+    async with ProgramServerHarness(root, sandbox, turns=2) as world:
         await world.stop_at(3)
         entries = world.live().saved.record().entries
         assert sum(len(e.outcome.body) for e in entries if e.call is None) < 8000
@@ -304,7 +304,7 @@ async def test_sub_agents_are_saved_when_all_of_them_wait(root, in_shell):
         return "edited"
 
     sandbox = DictSandbox(with_sub_agents(tool))
-    async with World(root, sandbox, turns=2) as world:
+    async with ProgramServerHarness(root, sandbox, turns=2) as world:
         world.model.hold(2, "b")
         for name in "ab":
             world.model.hold(1, name)
@@ -321,7 +321,7 @@ async def test_sub_agents_are_saved_when_all_of_them_wait(root, in_shell):
         await world.live().until_copied()
         assert (world.live().unsaved_turns, world.live().saved.point.ways) == (0, ("replay",))
         await world.save()
-    async with World(root, sandbox, turns=2) as again:
+    async with ProgramServerHarness(root, sandbox, turns=2) as again:
         reply = await again.run()
     assert (reply.replayed, reply.turns) == (4, 9)
     assert sorted(sandbox.boxes[-1].files["log"].split(";")) == ["", "a1", "a2", "b1", "b2"]
@@ -336,10 +336,10 @@ async def test_a_command_that_asked_the_model_is_replayed_without_its_calls(root
 
     monkeypatch.setattr(attempt, "NESTED_PATIENCE_S", 0.0)
     sandbox = DictSandbox(program)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         await world.stop_at(3)
         await world.save()
-    async with World(root, sandbox) as again:
+    async with ProgramServerHarness(root, sandbox) as again:
         assert (await again.run()).turns == 6
     assert (world.server.counts["save_points"], again.server.counts["by_replay"]) == (3, 1)
     assert all(request["tools"] == TOOLS for request in again.model.asked)

@@ -12,7 +12,7 @@ from quiesce.gym import Outage, ProgramServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.program.command_line import CommandLine
 from quiesce.sandbox import SandboxError
-from tests.program_world import DictSandbox, World, saved_at, until
+from tests.program_world import DictSandbox, ProgramServerHarness, saved_at, until
 
 URL = "http://127.0.0.1:1/key"
 
@@ -85,20 +85,20 @@ def test_an_argument_that_does_not_do_what_it_says_gives_a_warning(root, given, 
 
 async def test_going_back_where_a_replay_diverges_gives_a_warning(root, caplog):
     await saved_at(root, sandbox := DictSandbox(), 2)
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         assert (await world.run(go_back=True)).turns == 5
     assert caplog.text.count('if_diverged="go_back" is not supported for programs') == 1
 
 
 async def test_a_sandbox_that_cannot_be_replayed_gives_a_warning_at_once(root, caplog, monkeypatch):
     monkeypatch.setattr("tests.program_world.Box.records_commands", False)
-    async with World(root, DictSandbox(), turns=0, resume="replay") as world:
+    async with ProgramServerHarness(root, DictSandbox(), turns=0, resume="replay") as world:
         await world.run()
     assert "every restored rollout starts over" in caplog.text
 
 
 async def test_a_field_that_the_task_lacks_is_named(root):
-    async with World(root, DictSandbox(), command=["a", "{promt}"]) as world:
+    async with ProgramServerHarness(root, DictSandbox(), command=["a", "{promt}"]) as world:
         reply = await world.run(task={"prompt": "fix it"})
     assert "the task has no 'promt' (did you mean 'prompt'?)" in reply.error
 
@@ -118,7 +118,7 @@ async def runs_the_tests(finished):
     ],
 )
 async def test_the_reward_makes_the_result(root, reward, result):
-    async with World(root, DictSandbox(), turns=0, reward=reward) as world:
+    async with ProgramServerHarness(root, DictSandbox(), turns=0, reward=reward) as world:
         assert (await world.run(task={"worth": 0.5})).result == result
         assert world.sandbox.running == {}
 
@@ -143,7 +143,7 @@ async def gives_up(box):
     ],
 )
 async def test_an_end_that_is_not_the_agents_doing_gets_no_reward(root, program, status, said):
-    async with World(root, DictSandbox(program), reward=lambda _: 0.0) as world:
+    async with ProgramServerHarness(root, DictSandbox(program), reward=lambda _: 0.0) as world:
         world.model.instead = {2: httpx.Response(status)}
         reply = await world.run()
     assert reply.result == (None if said else {"reward": 0.0, "code": 0})
@@ -169,7 +169,7 @@ def without_a_grader(_):
     ],
 )
 async def test_the_reply_says_what_broke(root, program, status, end):
-    async with World(root, DictSandbox(program), reward=without_a_grader) as world:
+    async with ProgramServerHarness(root, DictSandbox(program), reward=without_a_grader) as world:
         world.model.instead = {2: httpx.Response(status)}
         assert (await world.run()).end == end
 
@@ -180,7 +180,7 @@ async def test_a_sandbox_that_cannot_be_removed_costs_no_result(root, caplog):
             await super().stop(name)
             raise OSError("busy")
 
-    async with World(root, Sticky(), turns=0) as world:
+    async with ProgramServerHarness(root, Sticky(), turns=0) as world:
         assert (await world.run()).error is None
     assert "may be left behind: OSError('busy')" in caplog.text
 
@@ -201,7 +201,7 @@ async def test_a_run_that_is_retired_leaves_no_sandbox(root, when):
 
     sandbox = Hanging()
     sandbox.hook = hang
-    async with World(root, sandbox) as world:
+    async with ProgramServerHarness(root, sandbox) as world:
         running = world.run()
         await reached.wait()
         await world.actor.retire(["p0_g0"], incarnation=world.store.incarnation, timeout_s=60.0)
@@ -212,7 +212,7 @@ async def test_a_run_that_is_retired_leaves_no_sandbox(root, when):
 
 
 async def test_going_back_ends_the_living_program(root):
-    async with World(root, DictSandbox()) as world:
+    async with ProgramServerHarness(root, DictSandbox()) as world:
         await world.stop_at(2)
         await world.save()
         world.model.hold(4)
@@ -226,7 +226,7 @@ async def test_going_back_ends_the_living_program(root):
 
 
 async def test_status_has_the_counts(root):
-    async with World(root, DictSandbox()) as world:
+    async with ProgramServerHarness(root, DictSandbox()) as world:
         await world.stop_at(3)
         status = world.server.app.routes[f"{wire.CHECKPOINT}/status"]
         counts = (await status.work(None)).counts

@@ -11,7 +11,7 @@ from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.servers.program import gateway, saver
 from quiesce.participants.rollouts.model_apis import api_of, sse
-from tests.program_world import TOOLS, DictSandbox, World, until
+from tests.program_world import TOOLS, DictSandbox, ProgramServerHarness, until
 
 CHAT = "/v1/chat/completions"
 PROMPT = [{"role": "user", "content": "fix it"}]
@@ -53,7 +53,7 @@ async def test_a_slow_reply_follows_keep_alives(root, path, stream, headers, fil
         received.extend(await read_slowly(box, path, body, release, headers))
         received.append(world.live().journal.entry(1).outcome)
 
-    async with World(root, DictSandbox(program)) as world:
+    async with ProgramServerHarness(root, DictSandbox(program)) as world:
         world.model.hold(1)
         assert (await world.run()).turns == 1
     response, body, recorded = received
@@ -68,7 +68,7 @@ async def test_a_call_that_waits_for_a_pause_gets_keep_alives(root, quick):
         _, body = await read_slowly(box, CHAT, {"messages": PROMPT}, world.engine.let_go)
         assert json.loads(body)["choices"]
 
-    async with World(root, DictSandbox(program)) as world:
+    async with ProgramServerHarness(root, DictSandbox(program)) as world:
         assert (await world.run()).error is None
 
 
@@ -106,7 +106,7 @@ async def test_a_late_error_breaks_the_response_and_answers_its_retry(
         world.model.instead = {}
         await box.talk("shorter", tools=[])
 
-    async with World(root, DictSandbox(program)) as world:
+    async with ProgramServerHarness(root, DictSandbox(program)) as world:
         world.model.hold(1)
         world.model.instead = {1: httpx.Response(400, json=overflow)}
         reply = await world.run()
@@ -131,7 +131,9 @@ async def played(root, then, *, held=False):
         world.model.hold(1).set()
         await then(box)
 
-    async with World(root, DictSandbox(program), turns=0, reward=lambda _: 0.0) as world:
+    async with ProgramServerHarness(
+        root, DictSandbox(program), turns=0, reward=lambda _: 0.0
+    ) as world:
         world.model.hold(1)
         return await world.run(), world
 
@@ -188,7 +190,7 @@ async def test_a_program_that_ends_before_its_hang_up_is_noticed_gets_no_reward(
         calls.append(asyncio.create_task(box.http.post(CHAT, json=body)))
         await world.model.until(1)
 
-    async with World(root, DictSandbox(program)) as world:
+    async with ProgramServerHarness(root, DictSandbox(program)) as world:
         world.model.hold(1)
         assert (await world.run()).end == "model_server"
     await asyncio.gather(*calls, return_exceptions=True)
@@ -202,7 +204,7 @@ async def test_a_failed_call_of_a_sub_agent_is_no_result_of_its_parent(root):
         world.model.instead = {}
         await box.talk()
 
-    async with World(root, DictSandbox(program), turns=0) as world:
+    async with ProgramServerHarness(root, DictSandbox(program), turns=0) as world:
         assert (await world.run()).end == "model_server"
 
 
@@ -214,12 +216,12 @@ async def test_a_missing_route_is_an_outage_only_if_it_works_at_other_times(root
         world.model.instead = {}
         await box.talk("other")
 
-    async with World(root, DictSandbox(program), turns=0) as world:
+    async with ProgramServerHarness(root, DictSandbox(program), turns=0) as world:
         assert (await world.run()).end == end
 
 
 async def test_a_program_is_evaluated_inside_a_pause_that_holds_the_others(root):
-    async with World(root, DictSandbox(), turns=2) as world:
+    async with ProgramServerHarness(root, DictSandbox(), turns=2) as world:
         await world.stop_at(1)
         world.model.hold(1).set()
         async with world.engine.paused("evaluation"):

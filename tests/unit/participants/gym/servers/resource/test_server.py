@@ -17,7 +17,7 @@ from quiesce.storage.parts.log import SMALL_BYTES
 from tests.gym_world import (
     TIMED,
     TOKEN,
-    World,
+    GymHarness,
     code,
     commit,
     control,
@@ -36,7 +36,7 @@ from tests.gym_world import (
 
 class Tools:
     def __init__(self, root: Any, **options: Any) -> None:
-        self.root, self.world = root, World(root, **options)
+        self.root, self.world = root, GymHarness(root, **options)
         self.server, self.counter = self.world.resource, self.world.counter
         self.client = self.world.clients["resource"]
 
@@ -298,7 +298,7 @@ def test_a_stateless_server_has_no_revisions(tmp_path):
 @pytest.mark.parametrize("wrong", [{"mode": "stateless"}, {"codec": None, "mode": "export"}])
 def test_mode_and_codec_go_together(tmp_path, wrong):
     with pytest.raises(ValueError, match=r"'export' .* codec"):
-        World(tmp_path, **wrong)
+        GymHarness(tmp_path, **wrong)
 
 
 def test_a_closed_server_lets_calls_pass_until_it_freezes(tmp_path):

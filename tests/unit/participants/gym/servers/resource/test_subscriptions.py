@@ -17,7 +17,7 @@ from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.rollouts.model_apis.sse import split_events, text_of
 from tests.gym_world import (
     TOKEN,
-    World,
+    GymHarness,
     control,
     drain,
     fence,
@@ -43,14 +43,14 @@ async def listens_and_works(task: dict[str, Any], http: httpx.AsyncClient) -> An
 
 
 async def test_a_loop_that_listens_goes_on_and_is_replayed(tmp_path: Path) -> None:
-    old = World(tmp_path, listens_and_works)
+    old = GymHarness(tmp_path, listens_and_works)
     old.upstream.open.clear()
     running = old.start()
     await until(lambda: old.upstream.asked)
     old.upstream.open.set()
     await until(lambda: old.counter.applied)
     snapshot, saved = await old.save(fence(1))
-    new = World(tmp_path, listens_and_works)
+    new = GymHarness(tmp_path, listens_and_works)
     await new.stage(fence(1, 2), snapshot, saved)
     await new.release(fence(1, 2))
     [continuation] = saved["agent"].continuations

@@ -1,4 +1,7 @@
-"""A whole training job in simulated processes: real Gym servers, engine, controller, folder."""
+"""A whole training job in one process: real Gym servers, engine, controller and folder.
+
+Its processes and network are simulated, so it runs on virtual time (`processes.run`).
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from typing import Any
 import httpx
 
 from quiesce import Anchor, Config, Engine, FolderStore, Restored
+from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.tables import hold
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import ListLoader
@@ -28,8 +32,8 @@ from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from tests.gym_world import TOKEN, Counter, Upstream
-from tests.http_faults.network import Host, Network, url_of
-from tests.http_faults.processes import Process
+from tests.harness.network import Host, Network, url_of
+from tests.harness.processes import Process
 
 TURNS, PROMPTS, GROUP = 3, 1, 2
 MODEL_S = 10.0  # how long the model thinks: the rollouts outlast two attempts
@@ -86,17 +90,26 @@ async def ask(http: httpx.AsyncClient, url: str, body: Any) -> Any:
     return reply.json()
 
 
-class Job:
-    """Everything that outlives a process: the network and the disk. `trainer` is the one in
-    charge. ahead: groups that are drawn before an earlier one is trained."""
+class InProcessJob:
+    """Everything that outlives a process: the network and the disk. A subclass changes the
+    attributes, or overrides `loop`, `_app`, `_server` or `_trainer`.
+
+    Attributes:
+        trainer: The trainer that was started last.
+        ahead: How many groups are drawn before an earlier one is trained.
+        concurrency: How many rollouts run at once. None means all of the open groups.
+        keeps: Whether the controller retains finished rollouts, in `root / "rollouts"`.
+        step: The step of the trainer's anchor.
+    """
 
     config, group_size, ahead, loop = CONFIG, GROUP, PROMPTS, staticmethod(play)
+    concurrency, keeps, step = None, False, 0
     tasks: Sequence[dict[str, Any]] = [{"say": f"prompt {number}"} for number in range(PROMPTS)]
 
     def __init__(self, root: Path, actors: Sequence[Servers] = ONE_ACTOR) -> None:
         self.root, self.actors, self.network = root, actors, Network()
         self.servers: dict[str, Any] = {}
-        self.trainer: Trainer
+        self.trainer: InProcessTrainer
         self.start_servers()
 
     def start_servers(self) -> None:
@@ -126,10 +139,8 @@ class Job:
         called = {its: server for server, its in neighbours.items() if its != "agent"}
         policy, tools = called["policy"], called["resource"]
         loop = partial(self.loop, policy=policy, tools=tools)
-        urls = {server: f"http://{server}" for server in (policy, tools)}
-        return AgentServer(
-            name, loop, urls, root, TOKEN, run_token=TOKEN, policy=policy, inner=network
-        )
+        targets = {server: neighbours[server] for server in (policy, tools)}
+        return agent_server(name, loop, targets, root, network, policy=policy)
 
     async def put(self, key: str, row: Any) -> None:
         """The capture sink: rows go to the trainer of the moment."""
@@ -139,14 +150,14 @@ class Job:
             raise OSError("the data plane is away")
         await self.trainer.plane.put(key, row)
 
-    def start_trainer(self, root: Path | None = None) -> Trainer:
+    def start_trainer(self, root: Path | None = None) -> InProcessTrainer:
         """root: another one than that of the servers."""
         process = Process(TRAINER)
         self.trainer = process.context().run(self._trainer, process, root or self.root)
         return self.trainer
 
-    def _trainer(self, process: Process, root: Path) -> Trainer:
-        return Trainer(self, process, root)
+    def _trainer(self, process: Process, root: Path) -> InProcessTrainer:
+        return InProcessTrainer(self, process, root)
 
     def phase(self, name: str) -> str:
         """Of a Gym server's hold; "" for everybody else."""
@@ -161,33 +172,34 @@ class Job:
         ]
 
 
-class Trainer:
-    """One life of the trainer."""
+class InProcessTrainer:
+    """One process of the trainer, with its data plane, coordinators, controller and engine."""
 
-    def __init__(self, job: Job, process: Process, root: Path) -> None:
-        self.process, self.plane = process, MemoryDataPlane()
+    def __init__(self, job: InProcessJob, process: Process, root: Path) -> None:
+        self.job, self.process, self.plane = job, process, MemoryDataPlane()
         barrier = AsyncBarrier()
-        actors = [_actor(servers, job.network) for servers in job.actors]
+        actors = [coordinator(servers, job.network) for servers in job.actors]
         self.rl = self._controller(job, barrier, Actors(actors) if actors[1:] else actors[0])
         self.store = FolderStore(root)
         process.at_death.append(self.store._root.release)  # as the kernel does
-        participants = [Gym(actors), DataPlanePart(self.plane), Controller(self.rl)]
+        participants = all_participants(actors, self.plane, self.rl)
         self.engine = Engine(
             job.config, self.store, participants, barrier=barrier, anchor=self.anchor
         )
         self.working: asyncio.Task[None] | None = None
 
-    def _controller(self, job: Job, barrier: AsyncBarrier, gym: Any) -> RlController:
+    def _controller(self, job: InProcessJob, barrier: AsyncBarrier, gym: Any) -> RlController:
         """And what sends its rollouts."""
         rl = RlController(
-            self.plane, barrier, gym, ListLoader(job.tasks), group_size=job.group_size
-        )
-        at_once = job.ahead * job.group_size
+            self.plane, barrier, gym, ListLoader(job.tasks), group_size=job.group_size,
+            keep_rollouts=job.root / "rollouts" if job.keeps else None,
+        )  # fmt: skip
+        at_once = job.concurrency or job.ahead * job.group_size
         self.pump = RolloutPump(rl, concurrency=at_once, max_open_groups=job.ahead)
         return rl
 
     def anchor(self) -> Anchor | None:
-        return Anchor(0, "weights")
+        return Anchor(self.job.step, "weights")
 
     async def does(self, work: Any) -> Any:
         """Its outcome; None if the trainer died of it."""
@@ -237,9 +249,29 @@ class Actors:
             await actor.retire(*told, **named)
 
 
-def _actor(servers: Servers, network: Network) -> GymCoordinator:
+def agent_server(
+    name: str,
+    loop: Any,
+    neighbours: Servers,
+    root: Path,
+    network: httpx.AsyncBaseTransport,
+    **options: Any,
+) -> AgentServer:
+    """Build an agent server whose loop can call the policy and resource servers in `neighbours`."""
+    urls = {server: url_of(server) for server, kind in neighbours.items() if kind != "agent"}
+    options = {"run_token": TOKEN, "inner": network} | options
+    return AgentServer(name, loop, urls, root, TOKEN, **options)
+
+
+def coordinator(servers: Servers, network: httpx.AsyncBaseTransport) -> GymCoordinator:
     listed = [GymServer(kind, name, url_of(name)) for name, kind in servers.items()]
     return GymCoordinator(listed, TOKEN, run_token=TOKEN, transport=network)
+
+
+def all_participants(
+    actors: Sequence[GymCoordinator], plane: MemoryDataPlane, rl: RlController
+) -> list[Participant]:
+    return [Gym(actors), DataPlanePart(plane), Controller(rl)]
 
 
 def _slow(app: Any) -> Any:

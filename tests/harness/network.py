@@ -11,7 +11,7 @@ from attrs import define, field, frozen
 
 from quiesce.participants.gym.servers.http.asgi import call_buffered
 from quiesce.participants.testing.in_process import build_scope
-from tests.http_faults.processes import OWN, Process, this_loop
+from tests.harness.processes import OWN, Process, this_loop
 
 
 @frozen
