@@ -275,6 +275,3 @@ async def starts_over(root, sandbox, why, **options):
     assert (refused.value.code, world.server.counts["started_over"]) == ("replay_mismatch", 1)
     assert sandbox.running == {}
     return world
-
-
-World = ProgramServerHarness  # the name that tests/released imports

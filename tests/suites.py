@@ -22,6 +22,7 @@ INTEGRATION = (
     "tests/docs/test_preemption.py",
     "tests/docs/test_weights.py",
     "tests/examples/",
+    "tests/features/",
     "tests/growth/test_journals.py",
     "tests/growth/test_reference_job.py",
     "tests/http_faults/",

@@ -54,7 +54,7 @@ class ProgramJournal(Journal):
     def __init__(self, record: Record, elapsed_s: Callable[[], float] = lambda: 0.0) -> None:
         # A call without a reply is repeated as a new entry, with the same call id if that is free.
         entries = [evolve(e, abandoned=True) if e.outcome is None else e for e in record.entries]
-        super().__init__(evolve(record, entries=tuple(entries)))
+        super().__init__(evolve(record, entries=tuple(entries), kind="program"))
         self.unreplayed, self._elapsed_s = 0, elapsed_s
         answered = [call_number(e.call) for e in entries if e.call and e.outcome is not None]
         self._calls = max(answered, default=0)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.sandbox import OverlaySandbox
-from tests.program_world import World
+from tests.program_world import ProgramServerHarness
 from tests.released import HERE, pack, unpack
 from tests.sandboxes import needs_bubblewrap
 
@@ -29,12 +29,14 @@ print([message["content"] for message in messages[2:6:2]], open("log").read().sp
 """
 
 
-def world_in(folder: Path, scratch: Path) -> World:
+def world_in(folder: Path, scratch: Path) -> ProgramServerHarness:
     (image := scratch / "image").mkdir()
     (image / "old").write_text("old")
     command = [Path(sys.executable).resolve(), "-IS", "-c", AGENT]
     sandbox = OverlaySandbox(image, scratch=scratch)
-    return World(folder / "root", sandbox, command=command, resume="replay", scratch=scratch)
+    return ProgramServerHarness(
+        folder / "root", sandbox, command=command, resume="replay", scratch=scratch
+    )
 
 
 @needs_bubblewrap

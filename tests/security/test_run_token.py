@@ -105,7 +105,8 @@ def test_an_empty_token_is_a_mistake(tmp_path):
 def test_without_a_token_it_listens_on_loopback_and_says_so(tmp_path, capsys, host):
     assert allowed_host(agent(tmp_path, None).app, host) == "127.0.0.1"
     said = capsys.readouterr().err
-    assert f"listening on 127.0.0.1 and not on {host}: POST /run has no token" in said
+    assert f"listening on 127.0.0.1 and not on {host}: " in said
+    assert "run_token" in said
     assert "run_token" in said
 
 

@@ -258,7 +258,7 @@ def test_a_program_has_its_requests_and_what_its_commands_printed() -> None:
         messages = [*messages, says("assistant", "ls"), says("user", "a b")]
     first, second = conversation(History(rollout_id="p", journal=talk.record()))["turns"]
     assert heard(first) == [("system", "Hi."), ("user", "How much?")]
-    assert (heard(second), second["at_s"]) == ([("user", "a b")], None)
+    assert (heard(second), second["at_s"]) == ([("user", "a b")], 0)
     (command,) = first["calls"]
     assert (command["kind"], command["status"], command["result"]) == ("command", 3, "a\nb\n")
 

@@ -403,7 +403,12 @@ def test_the_log_restores_the_state_at_the_crash_and_steps_get_the_same_batches(
 ):
     def state(living):
         histories = {
-            name: evolve(one, labels={call: one.labels[call] for call in one.calls})
+            name: evolve(
+                one,
+                labels={call: one.labels[call] for call in one.calls},
+                # The simulated crash cancels calls, which a real one would not journal.
+                journal=evolve(one.journal, entries=tuple(one.calls.values())),
+            )
             for name, one in living.rollouts._histories.items()
         }
         return histories, evolve(living.rollouts._schedule(), unfinished=())

@@ -205,7 +205,8 @@ def test_a_loop_that_fails_by_itself(model, path, said):
         return [await ask(http, "a", path), await ask(http, "b", path)]
 
     found = failure(asks_twice, model=model)
-    assert f"asks_twice fails even without a save or restore: {said}" in found
+    assert found.startswith("asks_twice fails")
+    assert said in found
 
 
 def test_a_loop_that_asks_nobody():

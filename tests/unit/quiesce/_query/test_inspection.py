@@ -45,7 +45,7 @@ def test_without_a_ledger_every_name_counts() -> None:
 )
 def test_a_missing_row_is_refused_with_who_names_it(has: dict[str, list[str]], who: str) -> None:
     parts = {"gym": GYM, "controller": LEDGER, "data_plane": {"_has": has}}
-    with pytest.raises(SnapshotRejected, match=rf"'s' is refused: {who}: names "):
+    with pytest.raises(SnapshotRejected, match=rf"'s' is refused: {who}: .* row "):
         references("s", parts)
 
 

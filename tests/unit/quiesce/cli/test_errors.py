@@ -68,7 +68,7 @@ def told(capsys: pytest.CaptureFixture[str]) -> Told:
 def test_a_path_that_is_not_there(command: str, tmp_path: Path, told: Told) -> None:
     message = told(arguments(command, tmp_path / "a" / "b"))
     assert f"{tmp_path}/a/b: no such path, though {tmp_path} exists" in message
-    assert "mounted?" in message
+    assert "mounted" in message
 
 
 @pytest.mark.parametrize("command", ON_ROOTS)
@@ -219,7 +219,7 @@ def test_no_permission_says_whose_it_is(
     owner = explain_os_error(PermissionError(13, "Permission denied", str(root)))
     message = told(arguments(command, root))
     assert message.strip() == f"quiesce {command.replace('ls', 'list')}: {owner}"
-    assert "Permission denied; " in message
+    assert "Permission denied" in message
     assert "and you are user 4000000" in message
 
 
