@@ -337,7 +337,7 @@ class LiveSession:
         return None
 
     def drop_saved_calls(self) -> None:
-        """Begin the session afresh. None of its saved calls may have been replayed."""
+        """Delete the session's saved calls. Use this only before the first of them is replayed."""
         self._follow((), SessionStates())
         self._run.changes.append(Truncated(self.name, 0))
 

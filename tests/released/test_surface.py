@@ -10,6 +10,8 @@ import pytest
 from attrs import asdict
 
 from quiesce import Config
+from quiesce._moved import MOVED
+from quiesce.participants.controller.dispatch import ChangeNotifier
 from quiesce.participants.gym.servers.nemo.pickling import Unpickler
 from tests.released import HERE, RELEASES, surface
 from tests.released.surface import lacking
@@ -71,3 +73,17 @@ def test_pickles_find_every_public_class(release: str) -> None:
 )
 def test_a_call_that_was_right_stays_right(before: str, now: str | None, missing: bool) -> None:
     assert bool(list(lacking({"f": now}, {"f": before}, "m"))) == missing
+
+
+def test_a_moved_module_is_the_same_module_under_both_names() -> None:
+    for old, new in MOVED.items():
+        if "transfer_queue" not in new:
+            modules = [importlib.import_module(f"quiesce.{name}") for name in (old, new)]
+            assert modules[0] is modules[1], old
+
+
+def test_a_trainer_can_still_wait_on_the_controllers_bell() -> None:
+    bell = ChangeNotifier()
+    event = bell.heard()
+    bell.ring()
+    assert event.is_set()
