@@ -172,7 +172,7 @@ async def test_bad_arguments(root, arguments, error, why):
 
 @pytest.mark.parametrize(
     ("agent", "why"),
-    [({"record_requests": False}, "no task"), ({"mode": "restart_only"}, "replay")],
+    [({"record_requests": False}, "task was not recorded"), ({"mode": "restart_only"}, "replay")],
 )
 @simulated
 async def test_an_agent_that_cannot_fork_says_so(root, agent, why):

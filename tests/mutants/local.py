@@ -31,7 +31,7 @@ ROWS = (
     Safeguard(RUN, "if len(self._replies) == len(self._begun):", "if True:",
               "E3: no state is taken during a call",
               f"{OF_SESSIONS}::test_a_shared_tool_saves_the_state_that_it_is_given_between_calls"),
-    Safeguard(RUN, "self._unreplayed[0].digest.partition(\" \")\n        if signature == call.signature and ", "",
+    Safeguard(RUN, "signature == call.signature and ", "",
               "E4: a session answers only its saved calls, in their order",
               f"{OF_SESSIONS}::test_calls_in_another_order_do_not_get_the_saved_replies"),
     Safeguard(RUN, "if shared := mine.keys() &", "if shared := set() &",

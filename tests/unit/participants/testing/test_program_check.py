@@ -52,7 +52,7 @@ def test_commands_that_differ_each_time_need_a_handoff(check):
 
 def test_a_start_over_fails_unless_it_is_accepted(check):
     model = MODEL[1:]
-    with pytest.raises(AssertionError, match=r"turn 2: started over: .* it runs `echo 2"):
+    with pytest.raises(AssertionError, match=r"turn 2: started over: .* runs `echo 2"):
         check(RANDOM_COMMAND, model, resume="replay")
     said = check(RANDOM_COMMAND, model, resume="replay", may_start_over=True)
     assert "cannot always be saved: 2 cuts, 1 replayed, 0 handed off, 1 started over" in said

@@ -102,7 +102,7 @@ async def ends_early(box):
     ("program", "said"),
     [
         (other_command, "`rm -r .`"),
-        (one_more_message, "with 2 messages and the tools ['bash']; call-1 asked"),
+        (one_more_message, "with 2 messages and the tools ['bash']"),
         (ends_early, "code 3 before it reached its save point"),
     ],
 )
@@ -134,7 +134,7 @@ async def test_a_history_is_not_handed_to_a_program_with_other_tools(root):
 async def test_the_history_of_a_sub_agent_is_not_handed_to_its_parent(root):
     sandbox = DictSandbox(lambda box: box.talk("parent", lambda _: box.talk()))
     await saved_at(root, sandbox, 2, resume="replay")  # which keeps no fallback for a handoff
-    await starts_over(root, sandbox, r"allows \['replay'\]", resume="handoff")
+    await starts_over(root, sandbox, r"methods \['replay'\]", resume="handoff")
 
 
 async def test_a_save_point_that_claims_a_handoff_to_a_sub_agent_is_refused(root, monkeypatch):
@@ -217,7 +217,7 @@ async def test_a_sandbox_that_records_no_commands_is_never_replayed(root, monkey
     monkeypatch.setattr("tests.program_world.Box.records_commands", False)
     sandbox = DictSandbox()
     await saved_at(root, sandbox, 3)
-    await starts_over(root, sandbox, r"allows \['handoff'\]", resume="replay")
+    await starts_over(root, sandbox, r"methods \['handoff'\]", resume="replay")
 
 
 async def test_a_program_that_hangs_up_at_its_save_point_still_gets_the_saved_reply(root):
