@@ -73,13 +73,17 @@ async def test_what_can_never_be_sent_is_not_generated_again(said, caplog):
 
 async def test_no_sibling_begins_anew_while_its_group_is_dropped():
     trainer = world(tasks=1)
+    keys = trainer.plane.keys
 
-    async def retire(*_):
-        trainer.gym.auto = True
-        trainer.gym.runs["p0_g1"].waiting.pop().set_exception(Refused(wire.STALE_ATTEMPT))
-        await settle(100)  # other servers take longer
+    async def slow_keys(partition):
+        """The sibling starts over while the drop waits for the data plane."""
+        if trainer.rl.dropping and not trainer.gym.auto:
+            trainer.gym.auto = True
+            trainer.gym.runs["p0_g1"].waiting.pop().set_exception(Refused(wire.NO_CONTINUATION))
+            await settle(100)
+        return await keys(partition)
 
-    trainer.gym.retire = retire
+    trainer.plane.keys = slow_keys
     pump = asyncio.create_task(rollout_pump(trainer).run())
     await until(lambda: len(trainer.gym.runs) == 2)
     trainer.gym.end("p0_g0", reward=[])
