@@ -102,7 +102,7 @@ def test_a_job_with_snapshots_at_a_mistyped_path_keeps_them(
     for path in list(root.iterdir()):
         path.rename(Path(given, path.name))
     assert asyncio.run(found_by(FolderStore(given))) == SECOND
-    assert "because" in caplog.text
+    assert any(record.levelname == "WARNING" for record in caplog.records)
 
 
 @pytest.mark.parametrize("given", ["~", "~/run7", "~/run7/snapshots/1-2"])

@@ -119,7 +119,7 @@ def test_lines_that_are_changed_again_and_again_do_not_pile_up(saved):
 @pytest.mark.parametrize("numbers", [(0, 0), (1,), (0, 2)])
 def test_a_part_that_is_missing_or_there_twice_is_refused(numbers):
     lines = [("a", number, "a", GrowingList((1,))) for number in numbers]
-    with pytest.raises(ValueError, match=r"line of a (appears twice|is missing)"):
+    with pytest.raises(ValueError, match=r"rollout a (appears twice|is missing)"):
         list(join_increments(lines))
 
 
