@@ -556,8 +556,7 @@ class Gym(Participant):
         """
         return _summarize_part(saved)
 
-    # -- the coordinators
-    # ----------------------------------------------------------------------------
+    # -- the coordinators -----------------------------------------------------------------------
 
     async def _call_and_merge(
         self,
