@@ -29,7 +29,7 @@ from quiesce.participants.gym.servers.nemo.inventory import DICTIONARIES, REPLAY
 from quiesce.participants.rollouts.model_apis import responses
 from quiesce.participants.rollouts.model_apis.api import Generation
 from quiesce.participants.testing.session_check import _Check
-from quiesce.participants.testing.session_check.life import ForkServer, SessionCheckFailed
+from quiesce.participants.testing.session_check.processes import ForkServer, SessionCheckFailed
 from quiesce.participants.testing.session_check.rollout import ComparingTransport
 from tests.nemo_gym.stock import CASE, KEPT, RAISED, folder_of, make
 from tests.nemo_gym.survey_page import GIVEN_UP, NOT_HERE, PAGES, Found, page

@@ -31,7 +31,7 @@ from quiesce.participants.gym.servers.http.listening import allowed_host, config
 from quiesce.participants.testing.conformance.rules import ConformanceFailure
 from quiesce.participants.testing.loop_check.report import WRONG, LoopReport, RestoreResult
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
-from quiesce.participants.testing.session_check.life import SessionCheckFailed
+from quiesce.participants.testing.session_check.processes import SessionCheckFailed
 from quiesce.storage.folder.reader import read_manifest
 from quiesce.storage.format.manifest import encode, file_counts
 from tests.folders import root_with

@@ -11,7 +11,7 @@ from typing import Any
 import httpx
 
 from quiesce.participants.testing.differences import difference
-from quiesce.participants.testing.session_check.life import (
+from quiesce.participants.testing.session_check.processes import (
     ForkServer,
     Make,
     ServerProcess,

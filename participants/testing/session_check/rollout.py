@@ -20,7 +20,7 @@ from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.sse import is_stream, subscribes
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.testing.differences import difference
-from quiesce.participants.testing.session_check.life import ServerProcess, SessionCheckFailed
+from quiesce.participants.testing.session_check.processes import ServerProcess, SessionCheckFailed
 
 Play = Callable[[httpx.AsyncClient], Awaitable[Any]]
 ROLLOUT = "p0_g0"

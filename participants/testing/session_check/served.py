@@ -27,7 +27,7 @@ from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.patches import clocks
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.testing.in_process import build_scope, started
-from quiesce.participants.testing.session_check.life import Make, SessionCheckFailed
+from quiesce.participants.testing.session_check.processes import Make, SessionCheckFailed
 from quiesce.participants.testing.steady_requests import deterministic
 
 TOKEN = "of-a-check"

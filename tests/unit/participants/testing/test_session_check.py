@@ -12,7 +12,7 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce.participants.testing.session_check.life import ForkServer
+from quiesce.participants.testing.session_check.processes import ForkServer
 from quiesce.testing import check_loop, check_sessions
 from tests.unit.participants.testing import shop
 
