@@ -24,7 +24,7 @@ ROWS = (
               "A2: a server is released even if its prepare got no answer",
               f"{OF_ACTOR}::test_a_server_whose_prepare_got_no_answer_is_released_too"),
     Safeguard(ACTOR, "left_s() / kinds_left", "left_s()",
-              "A3: a silent server leaves time to release the others",
+              "A3: an unresponsive server leaves time to release the others",
               f"{OF_ACTOR}::test_a_silent_kind_leaves_time_for_the_others"),
     Safeguard(ACTOR, "frozenset[str]() if message.activate else ALREADY_RELEASED", "ALREADY_RELEASED",
               "A4: an expired hold does not count as activated",

@@ -19,7 +19,7 @@ ROWS = (
               "P21: a helper that was used is not reset",
               f"{OF_PROCESSES}::test_a_helper_that_answers_on_a_pipe_is_reset_only_if_it_was_never_used"),
     Safeguard(f"{SANDBOX}/processes.py", "any(connected or not", "any(not",
-              "P21: a server that was asked is not reset",
+              "P21: a server that has handled a request is not reset",
               f"{OF_PROCESSES}::test_a_server_of_the_setup_that_was_used_is_not_reset[overlay-tcp]"),
     Safeguard(f"{SANDBOX}/processes.py", "and setup.is_service(proc):", "and False:",
               "P21: a server that was killed is not revived",

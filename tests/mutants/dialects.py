@@ -10,12 +10,12 @@ TESTS = "tests/unit/participants/gym/servers/policy/test_dialects.py"
 # fmt: off
 ROWS = (
     Safeguard("participants/rollouts/model_apis/chat.py", "reply.clear()", "pass",
-              "W12: an event that only we asked for reaches no loop",
+              "W12: an event requested only for token capture never reaches the loop",
               f"{TESTS}::test_a_reply_has_the_nulls_and_events_of_a_direct_one"),
     Safeguard("participants/rollouts/model_apis/api.py", "if name not in barred", "if True",
-              "W12: what we add changes no answer",
+              "W12: parameters added for token capture do not change the response",
               f"{TESTS}::test_nothing_is_added_that_changes_what_a_request_means"),
     Safeguard(f"{POLICY}/capture.py", "if has_gaps:", "if False:",
-              "W10: some of the tokens are not taken for all",
+              "W10: a partial token capture is not treated as complete",
               f"{TESTS}::test_a_row_of_litellms_stream_has_no_gaps"),
 )

@@ -14,10 +14,10 @@ OF_OUTAGES = f"tests/unit/{CONTROLLER}/test_outages.py"
 ROWS = (
     Safeguard(f"{SERVERS}/agent/server.py",
               "outages.rollout_error(run.journal.record(), error)", "error",
-              "W50: an outage that a loop swallowed is no result",
+              "W50: an outage that a loop swallowed yields no result",
               f"{OF_ENDS}::test_a_failure_that_the_loop_swallowed_is_found"),
     Safeguard(f"{SERVERS}/runs/outages.py", "outcome.kind == Outage.__name__ and ", "",
-              "W50: an agent cannot write itself an outage",
+              "W50: an agent cannot fake an outage",
               f"{OF_ENDS}::test_what_the_agent_writes_makes_no_outage"),
     Safeguard("participants/controller/recovery_steps.py", "counted = outages >= rl.max_outages", "counted = True",
               "W51: an outage uses up no start-overs",
@@ -32,7 +32,7 @@ ROWS = (
               "W52: turns that no snapshot has are counted after a crash",
               f"{OF_COSTS}::test_each_crash_costs_the_turns_since_the_snapshot"),
     Safeguard(f"{CONTROLLER}/costs.py", "max(count, self._counts.get(key, 0))", "count",
-              "W52: a restore takes no cost back",
+              "W52: a restore does not reset the recorded costs",
               f"{OF_COSTS}::test_costs_outlive_a_crash"),
 )
 # fmt: on

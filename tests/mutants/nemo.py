@@ -16,10 +16,10 @@ ROWS = (
               "W40: a session is seen behind middleware that copies the scope",
               f"{OF_SESSIONS}::test_a_set_of_session_ids_is_saved"),
     Safeguard("participants/gym/servers/nemo/inventory.py", "and reads_sessions(stock)", "and False",
-              "W40: a name does not prove that a server keeps nothing",
+              "W40: a server's name does not prove that it is stateless",
               f"{OF_SESSIONS}::test_a_stateless_server_that_was_given_sessions_saves_them"),
     Safeguard(f"{NEMO}/inventory.py", "if not self._stale:", "if self._at_start is not None:",
-              "W40: a server is looked at again after a call",
+              "W40: a server's state is re-examined after a call",
               f"{OF_SESSIONS}::test_a_dictionary_that_is_replaced_is_saved_as_it_is_now"),
 )
 # fmt: on

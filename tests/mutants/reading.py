@@ -16,13 +16,13 @@ OF_PICKLES = "tests/security/test_pickles.py"
 # fmt: off
 ROWS = (
     Safeguard(ROOT, "if names.order_of(snapshot) > newest", "if False",
-              "F6.3: a line in force that lost its record is refused, not shortened",
+              "F6.3: a current line with a missing record is refused, not shortened",
               "tests/unit/storage/folder/test_root_and_retention.py::test_a_lost_lineage_never_gives_an_incarnation_twice"),
     Safeguard(KEY, "if mode & 0o077:", "if False:",
-              "F3.2: a key that others may read is none",
+              "F3.2: a key file that other users can read is refused",
               f"{OF_PICKLES}::test_a_key_is_a_file_of_its_owner_or_in_the_environment"),
     Safeguard("quiesce/_query/inspection.py", "if not (verified or inspect is transfer_queue_part):", "if False:",
-              "F3.2: nobody's inspect loads what was not verified",
+              "F3.2: an inspect plugin loads only verified files",
               f"{OF_PICKLES}::test_a_plugin_looks_only_at_what_was_verified"),
 
     Safeguard(MERGE, "    if problems:\n        raise ValueError(_format_problems(problems))", "",
@@ -32,7 +32,7 @@ ROWS = (
               "F3.7: a snapshot has the rows that it names",
               "tests/unit/participants/controller/test_controller.py::test_a_snapshot_that_lacks_rows_which_it_names_is_refused"),
     Safeguard(DATA_PLANE, "if key not in listing.train]", "if False]",
-              "S3: no snapshot is published that no restore would take",
+              "S3: a snapshot that cannot be restored is not published",
               "tests/unit/participants/data_plane/test_participant.py::test_a_training_row_that_the_ledger_names_must_be_there"),
 
     Safeguard(MERGE, "out |= dict.fromkeys(rollouts, code)", "pass",
@@ -42,7 +42,7 @@ ROWS = (
               "S13: a rollout without all of its rows is left out",
               "tests/unit/participants/data_plane/test_participant.py::test_a_parked_rollout_without_one_of_its_rows_is_left_out"),
     Safeguard(ACTOR, "if refusal.code != wire.UNKNOWN_DELTA:", "if True:",
-              "W20: a server that was started anew is told everything at once",
+              "W20: a restarted server is sent the full state at once",
               "tests/http_faults/test_jobs.py::test_a_server_that_dies_before_it_is_held_costs_nobody_else_the_snapshot"),
     Safeguard("quiesce/_engine/failures.py", "in TRAINER_REASONS and not refused", "in TRAINER_REASONS",
               "S9: a server's disk never ends the trainer",

@@ -10,7 +10,7 @@ EXPLORED = "tests/model/test_recovery.py::test_a_rollout_gets_to_its_end_and_eve
 # fmt: off
 ROWS = (
     Safeguard(TABLE, "away=STAY", 'away="starting_over"',
-              "L1: a broken run waits for an agent server that is away", EXPLORED),
+              "L1: a broken run waits for an unreachable agent server", EXPLORED),
     Safeguard(TABLE, 'lost="broken",    silent="unheard")', 'lost="moving",    silent="unheard")',
               "L3: servers read the snapshot before a run is recovered", EXPLORED),
 )

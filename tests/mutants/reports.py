@@ -22,7 +22,7 @@ ROWS = (
               "queue.claims", "R12: a step that the checkpoint contains is not trained twice",
               f"{ANCHORS}a_checkpoint_that_was_not_committed_yet_contains_its_step"),
     Safeguard("participants/controller/training_queue.py", "if step < committed:", "if False:",
-              "R12: a snapshot that no restore takes is warned about",
+              "R12: a snapshot that cannot be restored causes a warning",
               f"{ANCHORS}every_snapshot_that_cannot_be_restored_is_warned_about"),
     Safeguard(f"{CONTROLLER}/steps.py", "self.rl.losses.step_requested(step)", "pass",
               "R13: a discarded step is counted before it is played again",
@@ -40,7 +40,7 @@ ROWS = (
               "S17: local rollouts are not reported as held by a save",
               f"{LOCAL}a_save_counts_as_held_only_the_rollouts_that_it_holds[False-0]"),
     Safeguard("quiesce/_monitoring/costs.py", "self._staying = staying, 0.0", "pass",
-              "S17: a save that stays paused holds until it lets go",
+              "S17: a save that stays paused counts as holding until its release",
               f"{COSTS}a_save_that_stays_paused_is_counted_until_it_lets_go"),
     Safeguard("fsm/running/timing.py", "lost_s(outcome) / self._share", "0",
               "S18: expensive saves are spaced out",
@@ -56,7 +56,7 @@ ROWS = (
     Safeguard("participants/gym/servers/hold/writing.py", "stop, threading.Event())", "stop, stop)",
               "H23: a release does not stop the writing of a captured part", SLOW_DISK),
     Safeguard(f"{CONTROLLER}/participant.py", "unchanged and not attempt.independent", "unchanged",
-              "S7: an idle controller does not speak for participants that it does not call",
+              "S7: an idle controller does not skip the save of independent participants",
               f"{ANCHORS}an_idle_controller_does_not_skip_the_save_of_an_independent_participant"),
 )
 # fmt: on

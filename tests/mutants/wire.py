@@ -47,7 +47,7 @@ ROWS = (
               "W19: a journal of another version is refused",
               f"{OF_VERSIONS}::test_a_journal_of_another_version_is_refused"),
     Safeguard(MCP, "refusal)\n        return False", "refusal)\n        return True",
-              "W24: an MCP tool's question to its client never reaches the loop",
+              "W24: an MCP tool's request to its client never reaches the loop",
               f"{OF_MCP}::test_a_tool_that_asks_is_told_that_nobody_answers"),
     Safeguard(UPSTREAM, "await send(tries > 1)", "await send(False)",
               "W36: a lost call is retried on a new connection",
