@@ -137,7 +137,7 @@ class _Search(Generic[W]):
             if self.model.ended(world):
                 self.ends.append(number)
             elif not moved:
-                return "nothing can happen any more, and this is no end: somebody is held", number
+                return "deadlock: no event is possible, and the state is not final", number
         return self._find_dead_end()
 
     def _follow(self, world: W, number: int) -> bool:
@@ -172,7 +172,7 @@ class _Search(Generic[W]):
                     seen[before] = 1
                     todo.append(before)
         lost = seen.find(0)
-        return ("", -1) if lost < 0 else ("no end can be reached from here", lost)
+        return ("", -1) if lost < 0 else ("no final state can be reached from here", lost)
 
     def path(self, number: int) -> tuple[str, ...]:
         """Return the descriptions of the moves that lead to this world.

@@ -67,17 +67,17 @@ def test_a_counterexample_is_a_shortest_story() -> None:
 
 def test_a_world_in_which_nothing_can_happen_is_no_end() -> None:
     result = explore(Graph({0: [1, 2]}, {2}))
-    assert "this is no end" in result.problem
+    assert "deadlock" in result.problem
     assert result.path == ("0 to 1",)
 
 
 def test_a_world_that_only_stays_itself_is_stuck() -> None:
-    assert "this is no end" in explore(Graph({0: [1, 2], 1: [1]}, {2})).problem
+    assert "deadlock" in explore(Graph({0: [1, 2], 1: [1]}, {2})).problem
 
 
 def test_a_circle_without_a_way_out_is_found() -> None:
     result = explore(Graph({0: [1, 3], 1: [2], 2: [1]}, {3}))
-    assert result.problem == "no end can be reached from here"
+    assert result.problem == "no final state can be reached from here"
     assert result.path == ("0 to 1",)
 
 
@@ -128,10 +128,10 @@ FAULTS_WANTED = {
     "crash of a participant": r"policy-1 crashes",
     "crash of the controller": r"the controller crashes",
     "second controller": r"a newer controller takes over",
-    "cancellation": r"somebody cancels",
+    "cancellation": r"the caller cancels",
     "lost lease": r"the lease of agent-1 ends",
-    "moved under the hold": r"something moves on agent-1",
-    "slow rename": r"the rename that was left behind ends",
+    "moved under the hold": r"state changes on agent-1",
+    "slow rename": r"the abandoned rename ends",
     "failed rename": r"the rename fails and the folder is claimed",
     "full disk": r"'seal' fails",
 }

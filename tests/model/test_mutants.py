@@ -47,7 +47,7 @@ EQUIVALENT = {
     ("stay", "check everyone <> wait"): _FOUND_LATER,
     ("prepare", "start renewal <> tell callers"): _NOBODY_YET,
     ("prepare", "prepare callers <> tell callees"): _TOLD_EARLY,
-    ("fence", "begin anew <> start renewal"): _NOBODY_YET,
+    ("fence", "persist choice <> start renewal"): _NOBODY_YET,
     ("fence", "start renewal <> tell callers"): _NOBODY_YET,
     ("fence", "fence callers <> tell callees"): _TOLD_EARLY,
     ("fence", "fence callees <> drain callers"): (

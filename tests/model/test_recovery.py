@@ -21,10 +21,10 @@ def test_a_rollout_gets_to_its_end_and_every_row_fires() -> None:
 
 WITHOUT = {  # the faults that it takes, and what breaks
     RecoveryGuard.KEPT_REPLIES: (1, "L4: work is done twice"),
-    RecoveryGuard.CHAIN: (2, "L5: a sealed answer is of another history"),
+    RecoveryGuard.CHAIN: (2, "L5: a sealed response comes from another history"),
     RecoveryGuard.STALE_REFUSAL: (1, "L6: the run number goes back"),
     RecoveryGuard.PRESENT_RUN: (1, "L6: training rows of runs (0,), and the ledger has 1"),
-    RecoveryGuard.ONE_WRITER: (1, "L6: a sealed capture row is not what the loop heard"),
+    RecoveryGuard.ONE_WRITER: (1, "L6: a sealed capture row is not what the loop received"),
     RecoveryGuard.FORGETTING: (2, "L7: a snapshot has the rollout on two agent servers"),
 }
 
@@ -42,9 +42,9 @@ def test_each_guard_is_needed(guard: RecoveryGuard) -> None:
         ("unheard", "away", "starting_over", 1, "L1: a start-over counts"),
         ("asking", "silent", "starting_over", 2, "L1: a start-over counts"),
         ("unheard", "lost", "starting_over", 1, "L1: a start-over counts"),
-        ("playing", "lost", "moving", 1, "L9: it needs more runs"),
-        ("playing", "lost", "over", 1, "this is no end"),
-        ("broken", "ok", "playing", 1, "no end can be reached"),
+        ("playing", "lost", "moving", 1, "L9: the rollout needs more runs"),
+        ("playing", "lost", "over", 1, "deadlock"),
+        ("broken", "ok", "playing", 1, "no final state can be reached"),
     ],
 )
 def test_a_changed_row_is_found(

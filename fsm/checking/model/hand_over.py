@@ -28,7 +28,7 @@ from quiesce.fsm.tables.table import Row, StateTable
 
 TABLES = (RESTORE_HANDING_OVER, RESTORE_TAKING_OVER)
 # The token's states: in transit and in use, first for the second process and then for a third.
-ISSUED, TAKEN, REISSUED, TAKEN_AGAIN = "given", "taken", "given again", "taken again"
+ISSUED, TAKEN, REISSUED, TAKEN_AGAIN = "issued", "taken", "reissued", "taken again"
 
 
 class SplitRestoreModel(ProtocolModel):

@@ -131,7 +131,7 @@ class ProtocolModel(RowCoverage):
         world = rules.record_event(world, self.steps[world.state], event)
         if row.target == row.source:
             if event in (OK, FAILED, LATE):
-                world = world._replace(broken="a step ends or is late, and nothing follows")
+                world = world._replace(broken="a step ends or times out without a state change")
             return f"{why} ({self.table.name}: {row})", world
         return f"{why}\n    {self.table.name}: {row}", self._follow(self._leave(world, row))
 
@@ -308,7 +308,7 @@ class ProtocolModel(RowCoverage):
             if number == 0 or world.servers[number - 1] != server:
                 yield from self._server_moves(world, number)
         if world.renaming:
-            yield "the rename that was left behind ends", self.rename(world, left_behind=True)
+            yield "the abandoned rename ends", self.rename(world, left_behind=True)
         if not world.newer and (world.state == OVER or world.faults):
             yield "a newer controller takes over", self._take_over(world)
 
@@ -321,7 +321,7 @@ class ProtocolModel(RowCoverage):
             yield from self._message_moves(world, number, message)
         if server.phase == DOWN:
             again = server._replace(phase=hold.OPEN)
-            yield f"{name} is started again", with_server(world, number, again)
+            yield f"{name} restarts", with_server(world, number, again)
             return
         maintained = self._is_lease_maintained(world, server)
         if server.closed and not maintained:
@@ -333,7 +333,7 @@ class ProtocolModel(RowCoverage):
             yield f"the lease of {name} ends", self._lapse(faulty, number)
         if server.quiet and (server.part or WRITING in server.inbox):
             moved = server._replace(quiet=False)
-            yield f"something moves on {name}", with_server(faulty, number, moved)
+            yield f"state changes on {name}", with_server(faulty, number, moved)
         yield f"{name} crashes", with_server(faulty, number, _crashed(server))
 
     def _lapse(self, world: ProtocolWorld, number: int) -> ProtocolWorld:
@@ -414,10 +414,10 @@ class ProtocolModel(RowCoverage):
             received = world._replace(
                 servers=servers, incomplete=world.incomplete or replies != {YES}
             )
-            yield f"everyone has answered {verb}", self.finish(received)
+            yield f"all servers have answered {verb}", self.finish(received)
         elif NO in replies and not releasing:
             event = HOLD_LOST if verb == "check" else FAILED
-            yield self.event(world, event, f"the controller hears a no to {verb}")
+            yield self.event(world, event, f"the controller receives a refusal of {verb}")
 
     def _work(self, world: ProtocolWorld, action: str) -> Iterator[Move]:
         """Yield the success and the failures of an action that the controller does itself."""
@@ -475,7 +475,7 @@ class ProtocolModel(RowCoverage):
             yield "the renewal notices a lost hold", world._replace(renewal=NOTICED)
         if world.renewal == NOTICED:
             after = world._replace(renewal=OFF)
-            yield self.event(after, HOLD_LOST, "the controller hears of a lost hold")
+            yield self.event(after, HOLD_LOST, "the controller learns of a lost hold")
         if world.stale:
             after = world._replace(stale="")
             yield self.event(after, world.stale, "the late answer of an earlier step arrives")
@@ -485,7 +485,7 @@ class ProtocolModel(RowCoverage):
                 if world.cancelled
                 else use_fault(world, server_faulted=False)._replace(cancelled=True)
             )
-            yield self.event(after, CANCELLED, "somebody cancels")
+            yield self.event(after, CANCELLED, "the caller cancels")
         if world.faults:
             yield "the controller crashes", self._crash(world)
 

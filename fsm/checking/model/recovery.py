@@ -37,12 +37,12 @@ STRANDED = "stranded"
 class RecoveryGuard(Enum):
     """The rules of specs/recover.md that a test can disable."""
 
-    KEPT_REPLIES = "L4: a call that is made again gets the kept reply"
+    KEPT_REPLIES = "L4: a repeated call gets the cached reply"
     CHAIN = "L5: a session is compared by its chain, not only by its revision"
-    STALE_REFUSAL = "L6: neighbours refuse run n once they have heard of run n+1"
-    PRESENT_RUN = "L6: only the ledger's present run is sealed"
-    ONE_WRITER = "L6: a call that a given-up policy server may have is repeated by the next run"
-    FORGETTING = "L7: a server that comes back forgets everything"
+    STALE_REFUSAL = "L6: neighbours refuse run n once they have seen run n+1"
+    PRESENT_RUN = "L6: only the ledger's current run is sealed"
+    ONE_WRITER = "L6: only the next run repeats a call that a lost policy server may have"
+    FORGETTING = "L7: a returning server drops all of its state"
 
 
 ALL_GUARDS = frozenset(RecoveryGuard)
@@ -233,7 +233,7 @@ class CallModel:
         yield from call(world, run, callee_state, 0)
         if run.recovering and world.divergences:
             for label, after, next_run in call(world.use_divergence(), run, callee_state, 1):
-                yield f"asks something else, and {label}", after, next_run
+                yield f"sends a different request, and {label}", after, next_run
 
     def _may_use_cache(self, run: AgentRun) -> bool:
         """Return whether a repeated call of this run can get the server's cached response."""
@@ -243,7 +243,7 @@ class CallModel:
         self, world: RecoveryWorld, run: AgentRun, policy: CalleeState, request: int
     ) -> Iterator[Outcome]:
         """Yield the cached or a newly generated response to the request `request`."""
-        label, call = "gets the kept reply of the model", policy.cached
+        label, call = "gets the cached reply of the model", policy.cached
         if call is None or call.request != request or not self._may_use_cache(run):
             world = world.with_token_row(run.number).with_work(POLICY)
             # The model samples, so each generation has different tokens.
@@ -267,7 +267,7 @@ class CallModel:
                 yield label, after, _with_call(run, RecordedCall(request, response, on=before))
         elif fits and later[0][0] == request and self._may_use_cache(run):
             yield (
-                "gets the kept reply of a tool",
+                "gets the cached reply of a tool",
                 world,
                 _with_call(run, RecordedCall(*later[0], on=before)),
             )
@@ -275,7 +275,7 @@ class CallModel:
             saved = tools.recalled.session if tools.recalled.lineage == run.lineage else ()
             yield from self._rebuilding(world, run, saved)
         else:
-            yield "finds another session", world, run._replace(ended=SERVER_LOST)
+            yield "finds a different session", world, run._replace(ended=SERVER_LOST)
 
     def _passed_through(self, session: SessionHistory, run: AgentRun) -> bool:
         """Return whether the tool calls in `session` are a prefix of those that the run recorded.
@@ -303,10 +303,10 @@ class CallModel:
         then = run.journal[index]
         for label, after, response in _tool_results(world, then.request, then.response):
             if response == then.response:
-                yield f"asks again, and {label}", after, run
+                yield f"resends the call, and {label}", after, run
             else:
                 back = run._replace(journal=run.journal[:index], ended=SERVER_LOST)
-                yield f"asks again, {label}, and goes back", after, back
+                yield f"resends the call, {label}, and is rewound", after, back
 
 
 def _tool_results(
@@ -321,10 +321,10 @@ def _tool_results(
         session = (*world.tools.session, (request, response))
         return world._replace(tools=world.tools._replace(session=session)).with_work(TOOLS)
 
-    yield "has a tool applied", answering(world, usual), usual
+    yield "runs a tool", answering(world, usual), usual
     if world.divergences and world.number:  # before any recovery, the two responses are equivalent
         yield (
-            "gets another answer of a tool",
+            "gets a different response from a tool",
             answering(world.use_divergence(), 1 - usual),
             1 - usual,
         )
@@ -391,7 +391,7 @@ class RecoveryModel(RowCoverage):
         if world.work and any(world.work.count(at) > LOOP.count(at) for at in LOOP):
             return "L4: work is done twice, and only the agent server was lost"
         if world.number > RUNS_PER_FAULT * self.faults:
-            return "L9: it needs more runs than its faults explain"
+            return "L9: the rollout needs more runs than its faults explain"
         return ""
 
     def moves(self, world: RecoveryWorld) -> Iterator[Move]:
@@ -469,7 +469,7 @@ class RecoveryModel(RowCoverage):
                         hit._replace(unreachable=hit.unreachable | {server}),
                     )
                 else:
-                    yield f"{server} is started anew", _after_restart(hit, server)
+                    yield f"{server} restarts", _after_restart(hit, server)
 
     def _ends_of_outage(self, world: RecoveryWorld, server: str) -> Iterator[Move]:
         """Yield the ends of a server's outage: it responds, restarts or is declared lost."""
@@ -479,20 +479,20 @@ class RecoveryModel(RowCoverage):
         if server == AGENT and world.why == NO_ANSWER:
             back = back._replace(why=BUSY)  # a health check can no longer tell the two apart
         yield f"{server} answers again", back
-        yield f"{server} is started anew", _after_restart(back, server)
+        yield f"{server} restarts", _after_restart(back, server)
         if server == AGENT:
-            yield f"{server} is given up", _after_failover(world)._replace(declared_lost=True)
+            yield f"{server} is declared lost", _after_failover(world)._replace(declared_lost=True)
         elif server == POLICY and (run := world.run) and run.callee == POLICY:
             if RecoveryGuard.ONE_WRITER in self._guards:
                 run = run._replace(ended=SERVER_LOST)
             declared_lost = _after_restart(back, server)._replace(run=run, late_row=run.number)
-            yield f"{server} is given up while it generates", declared_lost
+            yield f"{server} is declared lost while it generates", declared_lost
 
     def _zombie_moves(self, world: RecoveryWorld) -> Iterator[Move]:
         """Yield the moves of servers that were declared lost but are still running."""
         if world.late_row is not None:
             written = world.with_token_row(world.late_row)._replace(late_row=None)
-            yield "the given-up policy server writes its capture row", written
+            yield "the lost policy server writes its capture row", written
         if world.zombie is None:
             return
         # Save the whim for the current run, since the two runs differ whichever of them uses it.
@@ -538,7 +538,7 @@ def _run_starts(world: RecoveryWorld) -> Iterator[Move]:
     yield f"run {run.number} begins after call {len(run.journal)}", begun
     if run.journal and not run.finished and world.divergences:
         diverged = begun.use_divergence()._replace(run=run._replace(ended=REFUSED))
-        yield f"run {run.number} asks something else in its replay", diverged
+        yield f"run {run.number} sends a different request in its replay", diverged
 
 
 def _sealed(world: RecoveryWorld, run: AgentRun) -> RecoveryWorld:
@@ -546,9 +546,11 @@ def _sealed(world: RecoveryWorld, run: AgentRun) -> RecoveryWorld:
     sealed = world._replace(trained=(*world.trained, run.number))
     for index, (callee, call) in enumerate(zip(LOOP, run.journal, strict=True)):
         if callee == TOOLS and call.on != required_session(run.journal[:index]):
-            return sealed._replace(broken="L5: a sealed answer is of another history's session")
+            return sealed._replace(
+                broken="L5: a sealed response comes from another history's session"
+            )
         if callee == POLICY and world.rows.count(call.row) != call.response:
-            return sealed._replace(broken="L6: a sealed capture row is not what the loop heard")
+            return sealed._replace(broken="L6: a sealed capture row is not what the loop received")
     return sealed
 
 
@@ -564,7 +566,7 @@ def _saves(world: RecoveryWorld) -> Iterator[Move]:
     if world.zombie_is_back:
         saved = saved._replace(broken="L7: a snapshot has the rollout on two agent servers")
     yield (
-        "it is saved",
+        "the rollout is saved",
         saved._replace(snapshot=RecoverySnapshot(run.lineage, run.journal, session)),
     )
 
@@ -575,9 +577,9 @@ def _saves(world: RecoveryWorld) -> Iterator[Move]:
 def _recall(world: RecoveryWorld) -> Iterator[Step]:
     """Yield the outcomes of having the servers read the latest snapshot."""
     if AGENT in world.unreachable:
-        yield "the agent server is silent", AWAY, world
+        yield "the agent server is unreachable", AWAY, world
         stranded = _after_failover(world)._replace(why=STRANDED)
-        yield "the agent server is silent, and another agent may run the task", FAILED, stranded
+        yield "the agent server is unreachable, and another may run the task", FAILED, stranded
         return
     event = LOST if world.declared_lost else OK
     yield "servers read the snapshot", event, _after_recall(world, world.snapshot)
@@ -602,7 +604,7 @@ def _next_run(world: RecoveryWorld) -> RecoveryWorld:
 
 def _move(world: RecoveryWorld) -> Iterator[Step]:
     """Yield the step that continues the rollout in a new run, keeping its history."""
-    yield "the ledger enters the next run", OK, _next_run(world)
+    yield "the ledger records the next run", OK, _next_run(world)
 
 
 def _start_over(world: RecoveryWorld) -> Iterator[Step]:
@@ -610,7 +612,7 @@ def _start_over(world: RecoveryWorld) -> Iterator[Step]:
     if world.why in (BUSY, STRANDED):
         world = world._replace(work=None)
     if world.why in (NO_ANSWER, SERVER_AWAY):
-        world = world._replace(broken="L1: a start-over counts, and a server was only away")
+        world = world._replace(broken="L1: a start-over counts, but a server was only unreachable")
     start_overs = world.start_overs + (world.why != STRANDED)
     if start_overs > MAX_START_OVERS:
         yield "its group is dropped", OK, world._replace(dropped=True)
@@ -619,4 +621,4 @@ def _start_over(world: RecoveryWorld) -> Iterator[Step]:
         restarted = restarted._replace(
             snapshot=NO_SNAPSHOT
         )  # no later run shares the snapshot's lineage
-        yield "it starts over", OK, restarted
+        yield "the rollout starts over", OK, restarted

@@ -24,27 +24,27 @@ ALL_DOWN, TRAINER_DOWN, UP = "all down", "trainer down", "up"
 class RolloutGuard(enum.Enum):
     """The safeguards that keep the data intact. A test disables each of them in turn."""
 
-    PARKED = "a rollout whose tool call is under way is not saved (H5)"
-    FITS = "a rollout whose session is not the one that it knows is left out (S13)"
+    PARKED = "a rollout whose tool call is in flight is not saved (H5)"
+    FITS = "a rollout whose session differs from the expected one is left out (S13)"
     REQUEST_ID = "a repeated tool call gets the recorded answer"
     NAMED_CALL = "a repeated model call gets the recorded answer"
     ROW_FIRST = "the token row is written before the reply goes out"
-    ONE_MUTATION = "training row, seal and owed acknowledgement are one mutation"
+    ONE_MUTATION = "training row, seal and pending acknowledgement are one mutation"
     ACK_AFTER_SEAL = "a result is acknowledged only once it is sealed"
     REPLACED = "activation replaces a session with its recorded answers (R4)"
     STALE_RUN = "a call of a closed run is refused (R3)"
-    OUTLIVED = "what a call of a closed run has begun does not reach the restored session (H8)"
+    OUTLIVED = "a closed run's unfinished call does not affect the restored session (H8)"
     ANCHOR = "a row used by a step that the anchor lacks comes back as buffered (R6)"
-    OF_THE_CUT = "a snapshot belongs to the checkpoint that there is at its cut (R6)"
-    CHOICE = "what is gone back to is what the next restore finds (R9)"
-    ASIDE = "a training row of the line that is left does not reach the new one (R9)"
-    LATE_ACK = "an acknowledgement of a line that is left drops no result (R9)"
+    OF_THE_CUT = "a snapshot belongs to the checkpoint that is current at its cut (R6)"
+    CHOICE = "after going back, the next restore finds the chosen snapshot (R9)"
+    ASIDE = "a training row of the abandoned line does not reach the new one (R9)"
+    LATE_ACK = "an acknowledgement from an abandoned line drops no result (R9)"
 
 
 class Data(NamedTuple):
     """Everything that a snapshot holds.
 
-    Tokens are modelled as (call, sample) pairs, and each call to the model server samples anew.
+    Tokens are modelled as (call, sample) pairs, and each call to the model server resamples.
 
     Attributes:
         journal: The responses that the agent recorded.
@@ -133,13 +133,13 @@ class RolloutModel:
         if len(data.replies) > len({call for call, _ in data.replies}):
             return "a model call was sampled twice"
         if world.chosen is not None and world.chosen != world.saved:
-            return "the next restore finds another snapshot than the one that was gone back to"
+            return "the next restore does not find the snapshot that the trainer went back to"
         if world.saved is not None and _is_torn(world.saved):
-            return "a snapshot is published that no restore takes"
+            return "a published snapshot cannot be restored"
         if (TOOL, 0) in data.journal and not data.effects and not data.session_lost:
             return "the tool's effect is lost"
         if data.effects and (TOOL, 0) not in data.journal and not _effect_is_accounted_for(world):
-            return "a tool's effect that nobody knows of"
+            return "the tool's effect is not recorded"
         return "" if world.up != UP else _trainer_problem(data)
 
     def moves(self, world: RolloutWorld) -> Iterator[Move]:
@@ -157,13 +157,13 @@ class RolloutModel:
             yield "a tool call of the closed run arrives", self._late(world, RolloutGuard.STALE_RUN)
             yield "a tool call of the closed run ends", self._late(world, RolloutGuard.OUTLIVED)
         if world.late_ack:
-            yield "an acknowledgement of the line that was left arrives", self._late_ack(world)
+            yield "an acknowledgement from the abandoned line arrives", self._late_ack(world)
         if world.up == UP and world.older is not None and world.faults:
             yield "the trainer goes back on purpose", self._go_back(world, world.older)
         if world.faults and world.up != ALL_DOWN:
             yield "everything crashes", _crash(world, ALL_DOWN)
         if world.faults and world.up == UP:
-            yield "the trainer crashes, servers live on", _crash(world, TRAINER_DOWN)
+            yield "the trainer crashes, and the servers keep running", _crash(world, TRAINER_DOWN)
 
     # -- Gym -----------------------------------------------------------------------------------
 
@@ -180,7 +180,7 @@ class RolloutModel:
             )
             if world.faults:
                 yield (
-                    f"the reply of {world.request} is lost, the client asks again",
+                    f"the reply of {world.request} is lost, and the client retries",
                     world._replace(response=None, faults=world.faults - 1),
                 )
         elif world.request == TOOL:
@@ -188,7 +188,7 @@ class RolloutModel:
         elif world.request:
             yield f"the policy server answers {world.request}", self._model(world)
         elif done < len(CALLS):
-            yield f"the agent asks {CALLS[done]}", world._replace(request=CALLS[done])
+            yield f"the agent sends {CALLS[done]}", world._replace(request=CALLS[done])
 
     def _tool(self, world: RolloutWorld) -> RolloutWorld:
         """Return the world after a tool call, which has no effect if it is a known repeat."""
@@ -246,7 +246,7 @@ class RolloutModel:
         if world.faults and data.effects and _is_unfinished(data):
             restarted = data._replace(effects=0, tool_answered=False, session_lost=True)
             after = world._replace(data=restarted, faults=world.faults - 1)
-            yield "the tool server is started anew", after
+            yield "the tool server restarts", after
 
     # -- save, crash, restore ------------------------------------------------------------------
 

@@ -36,10 +36,10 @@ from quiesce.fsm.tables.table import OPTIONAL, Row
 # The members of `ProtocolWorld.facts` that are not actions.
 ONE_INSTANT, WENT_WRONG, UNKNOWN = "one instant", "went wrong", "outcome unknown"
 STOPPED = "stopped while everyone stayed paused"  # S11
-LOSS_KNOWN, BREACHED = "a lost hold was heard of", "the block ran without a hold"  # U3, U4
+LOSS_KNOWN, BREACHED = "a lost hold was reported", "the block ran without a hold"  # U3, U4
 TOKEN_ISSUED = "handed_over"  # the terminal state of a split restore's first process (R8)
 RECORD = "record"
-RAN_ON = "rollouts ran on before it went wrong"  # release_at="cut" (S10)
+RAN_ON = "rollouts resumed before the failure"  # release_at="cut" (S10)
 RELEASE_SENT = frozenset({"resume callers", "activate callers", "rollback callers"})
 _PARKING = (hold.CLOSING, hold.FENCING)
 # The terminal states of an operation without faults. An unknown outcome is not a fault (S2).
@@ -74,15 +74,15 @@ def _message_violation(world: ProtocolWorld) -> str:
     """Return the broken rule if a message is in flight when it must not be, or ""."""
     awaited = any(server.reply for server in world.servers)
     if world.barrier and awaited:
-        return "S3: Gym is asked while the data-plane barrier is held"
+        return "S3: Gym is called while the data-plane barrier is held"
     for server in world.servers:
         if not server.contacted and (
             (server.closed and server.fence == OURS) or set(server.inbox) - {TAKE}
         ):
-            return "S6: a message went to a server that does not count as told"
+            return "S6: a message went to a server that is not marked as contacted"
         own = "again" not in world.token  # fencing refuses what a dead process sent (H1)
         if own and world.renewal == "on" and RELEASES.intersection(server.inbox):
-            return "H3: a renewal under way may re-arm a lease that is let go"
+            return "H3: a renewal in flight may re-arm a released lease"
     return ""
 
 
@@ -102,11 +102,11 @@ def _order_violation(world: ProtocolWorld) -> str:
     if any(server.phase in _PARKING for server in callers) and any(
         server.closed and server.phase not in _PARKING for server in callees
     ):
-        return "S5: a callee is frozen while turns of a caller are under way"
+        return "S5: a callee is frozen while a caller's turns are in flight"
     if WENT_WRONG in world.facts:
         return ""
     if any(server.part for server in callees) and not all(server.part for server in callers):
-        return "S5: a callee wrote its part before the callers' indexes were there"
+        return "S5: a callee wrote its part before the callers' indexes existed"
     return ""
 
 
@@ -117,10 +117,10 @@ def _going_back_violation(world: ProtocolWorld) -> str:
     """
     restoring = not world.folder and world.state != OVER
     contacted = any(server.contacted for server in world.servers)
-    if restoring and contacted and not world.facts & {"begin anew", WENT_WRONG}:
-        return "R9: somebody is told before it is durable what is gone back to"
+    if restoring and contacted and not world.facts & {"persist choice", WENT_WRONG}:
+        return "R9: a server is contacted before the choice of snapshot is durable"
     if "withdraw" in world.facts and "rollback callers" not in world.facts:
-        return "R9: the choice is withdrawn while servers still stand at what was chosen"
+        return "R9: the choice is withdrawn before the servers are rolled back"
     return ""
 
 
@@ -131,8 +131,8 @@ def _block_violation(world: ProtocolWorld, step: str | None) -> str:
     if "begin block" not in world.facts or "end block" in world.facts:
         return ""
     if step != "hold":
-        return "U3: the pause goes on to its release while the block runs"
-    return "U3: nobody renews the leases while the block runs" if world.renewal == OFF else ""
+        return "U3: the pause proceeds to its release while the block runs"
+    return "U3: the leases are not renewed while the block runs" if world.renewal == OFF else ""
 
 
 def _split_by_rank(servers: Iterable[ServerState]) -> tuple[list[ServerState], list[ServerState]]:
@@ -144,11 +144,11 @@ def _split_by_rank(servers: Iterable[ServerState]) -> tuple[list[ServerState], l
 def _undo_violation(world: ProtocolWorld, step: str | None) -> str:
     """Return the broken rule if a failure is not undone, or is undone too late, or ""."""
     if WENT_WRONG in world.facts and step not in UNDOING and world.state != OVER:
-        return "S1: after a failure the attempt goes on"
+        return "S1: the attempt continues after a failure"
     if step in UNDOING and (world.folder == PUBLISHED or world.renaming):
         return "S2: an attempt is undone whose folder is, or may become, published"
     if step == "rollback" and any(server.active for server in world.servers):
-        return "R1: a restore is rolled back that has activated a server"
+        return "R1: a restore is rolled back after it has activated a server"
     return ""
 
 
@@ -158,7 +158,7 @@ def _undo_violation(world: ProtocolWorld, step: str | None) -> str:
 def record_event(world: ProtocolWorld, step: str | None, event: str) -> ProtocolWorld:
     """Record in the world what the event means, such as that success is now ruled out (S1, S4)."""
     if step == "stay" and event == OK and "wait" not in world.facts:
-        return world._replace(broken="S11: everyone is let go, and nobody asked for it")
+        return world._replace(broken="S11: the participants are released without a request")
     if event == OK or step is None or (step in OPTIONAL and event in (FAILED, LATE)):
         return world
     if step == "hold" and event == HOLD_LOST:  # the other holds are still renewed (U3)
@@ -268,9 +268,9 @@ def token_issuer_violation(row: Row | None) -> str:
     The first process of a split restore must do nothing more once it has issued its token.
     """
     if row is None:
-        return "R8: the first process has no row for what happens to it"
+        return "R8: the first process has no row for this event"
     if row.target != TOKEN_ISSUED:
-        return f"R8: the token is given away, and the first process goes on to {row.target!r}"
+        return f"R8: the token is issued, but the first process continues to {row.target!r}"
     return ""
 
 
@@ -284,7 +284,7 @@ def outcome_violation(world: ProtocolWorld, *, restoring: bool, faultless: bool)
     if meaning:
         return f"{meaning} in {world.state!r}"
     if faultless and world.state not in _SUCCESS:
-        return f"nothing went wrong, and yet the end is {world.state!r}"
+        return f"nothing went wrong, but the final state is {world.state!r}"
     return _release_violation(world)
 
 
@@ -299,10 +299,10 @@ def _end_of_save(world: ProtocolWorld) -> str:
                 return "S6: the outcome does not say who was released"
         case "left_paused":
             if not published or STOPPED not in world.facts:
-                return "S11: nobody stopped a save that stays paused"
+                return "S11: the save was not stopped while it stayed paused"
         case "publish_unresolved":
             if UNKNOWN not in world.facts:
-                return "S2: only time makes the outcome unknown, and nobody waited"
+                return "S2: the outcome is unknown although the publish did not time out"
         case _:
             return _end_of_abort(world)
     return ""
@@ -315,7 +315,7 @@ def _end_of_pause(world: ProtocolWorld) -> str:
     if world.state == "aborted":
         return ""
     if "end block" not in world.facts:
-        return "U2: everyone is let go, and the block has not ended"
+        return "U2: the participants are released before the block has ended"
     if BREACHED in world.facts and LOSS_KNOWN not in world.facts:
         return "U4: a hold was lost during the block, and the outcome does not say so"
     if (world.state == "resumed") == world.incomplete:
@@ -330,9 +330,9 @@ def _end_of_abort(world: ProtocolWorld) -> str:
     if WENT_WRONG not in world.facts:
         return "S10: nothing had gone wrong before the rename"
     if (world.state == "discarded") != (RAN_ON in world.facts):
-        return "S10: the outcome does not say whether rollouts ran on"
+        return "S10: the outcome does not say whether rollouts had resumed"
     if "claim" not in world.facts and not world.incomplete:
-        return "S1: nobody claimed the unpublished folder"
+        return "S1: the unpublished folder was not claimed"
     if world.folder != TRASH and not world.bad_disk and not world.incomplete:
         return "S1: the unpublished folder is still there"
     return ""
@@ -341,34 +341,34 @@ def _end_of_abort(world: ProtocolWorld) -> str:
 def _end_of_restore(world: ProtocolWorld) -> str:
     """Return how a restore's final state contradicts what happened, or ""."""
     if world.state == TOKEN_ISSUED:
-        return "R8: over, and nobody has the token"
+        return "R8: the restore ended without a process taking the token"
     if world.state == "failed":
-        return "" if world.incomplete else "R1: everyone had confirmed"
+        return "" if world.incomplete else "R1: every server had confirmed"
     if world.incomplete:
-        return "R1: not everyone had confirmed"
+        return "R1: not every server had confirmed"
     if world.state == "resumed" and not all(server.active for server in world.servers):
-        return "R1: not everyone was activated"
+        return "R1: not every server was activated"
     if world.state == "aborted" and any(server.active for server in world.servers):
-        return "R1: somebody was activated"
+        return "R1: a server was activated"
     if world.state == "aborted" and WENT_WRONG not in world.facts:
         return "R1: nothing had gone wrong"
     if world.state == "aborted" and "withdraw" not in world.facts:
-        return "R9: everybody goes on as before, and the choice still stands"
+        return "R9: the restore was rolled back, but its choice was not withdrawn"
     return ""
 
 
 def _release_violation(world: ProtocolWorld) -> str:
-    """Check that every server that was told is released, and that dispatch has resumed (S6)."""
+    """Check that every contacted server is released, and that dispatch has resumed (S6)."""
     if world.state == "left_paused":
         return ""  # rollouts would have no controller, so the leases end the holds (S11)
     contacted = any(server.contacted for server in world.servers)
     if contacted and not world.facts & (RELEASE_SENT | {RAN_ON}) and not world.incomplete:
-        return "S6: the attempt is over, and nobody was released"
+        return "S6: the attempt is over, but no server was released"
     if not world.server_faulted and any(
         server.closed and server.fence == OURS for server in world.servers
     ):
-        return "S6: the attempt is over, and a server is held"
+        return "S6: the attempt is over, but a server is still held"
     rolled_back = "rollback callers" in world.facts
     if not world.dispatch and not rolled_back and not world.incomplete:
-        return "S6: the attempt is over, and no work is sent"
+        return "S6: the attempt is over, but dispatch has not resumed"
     return ""

@@ -76,23 +76,23 @@ class RunModel(RowCoverage):
         if world.broken:
             return world.broken
         if (world.state in self.table.terminal) != bool(world.answer):
-            return f"it is {world.state}, and its caller got {world.answer or 'no answer'}"
+            return f"the run is {world.state}, and its caller got {world.answer or 'no answer'}"
         if world.answer:
             expected = run.FINISHED if world.answer == RESULT else run.CANCELLED
             return "" if world.state == expected else f"{world.answer} of a run {world.state}"
         if (world.state in (run.BUSY, run.IDLE)) != world.caught_up:
-            return f"it is {world.state}, and has {'' if world.caught_up else 'not '}caught up"
+            return f"the run is {world.state}, and has {'' if world.caught_up else 'not '}caught up"
         if world.ready and world.state in (run.AWAITING, run.IDLE):
-            return f"it is {world.state}, and a task of it is ready"
+            return f"the run is {world.state}, and one of its tasks is ready"
         if not (world.ready or world.check_pending) and world.state in (run.REPLAYING, run.BUSY):
-            return f"it is {world.state}, and nothing of it moves"
+            return f"the run is {world.state}, and none of its tasks can run"
         return ""
 
     def moves(self, world: RunWorld) -> Iterator[Move]:
         """Yield every possible next move, as its description and the resulting state."""
         if world.answer:
             for event in self.table.events:
-                yield f"{event} comes late", self._fire(world, event)
+                yield f"{event} arrives late", self._fire(world, event)
             return
         yield from self._tasks(world)
         yield from self._environment_moves(world)
@@ -101,7 +101,7 @@ class RunModel(RowCoverage):
             yield "the loop's result is recorded", finished
         if world.faults:
             faulty = world._replace(faults=world.faults - 1)
-            yield "it is refused", self._fire(faulty, run.CANCEL)._replace(answer=REFUSAL)
+            yield "the run is refused", self._fire(faulty, run.CANCEL)._replace(answer=REFUSAL)
             if world.saved is not None:
                 yield "its process dies; it is restored", self._begin(world.saved, faulty.faults)
 
@@ -115,18 +115,21 @@ class RunModel(RowCoverage):
     def _tasks(self, world: RunWorld) -> Iterator[Move]:
         """Yield the moves in which the run's asyncio tasks execute or become idle."""
         if world.ready:
-            yield "a task of it makes another one ready", self._wake(world)
+            yield "one of its tasks wakes another", self._wake(world)
             returned = world.received >= MAY_RETURN_AFTER
             yield "its tasks run, and wait", world._replace(ready=False, returned=returned)
         elif world.check_pending:
             rests = self._fire(world._replace(check_pending=False), run.REST)
             if rests.received < rests.recorded:
-                yield "it rests, and what came next is not there yet", rests
-                yield "it rests, and hears again what came next", self._deliver(rests)
+                yield "the run is idle, and the next recorded event is not ready", rests
+                yield (
+                    "the run is idle, and the next recorded event is replayed",
+                    self._deliver(rests),
+                )
                 return
             live = rests if rests.caught_up else self._caught_up(rests)
             delivers = live.arrived and not live.gate_closed
-            yield "it rests", self._deliver(live, new=True) if delivers else live
+            yield "the run is idle", self._deliver(live, new=True) if delivers else live
 
     def _caught_up(self, world: RunWorld) -> RunWorld:
         """Return the world after the run has finished replaying its journal."""
@@ -146,17 +149,17 @@ class RunModel(RowCoverage):
         """Yield the outside moves: an event arrives, or the server pauses, resumes or saves."""
         if world.received < world.recorded:
             if not world.check_pending:
-                yield "what came next is there", self._wake(world)
+                yield "the next recorded event is ready", self._wake(world)
         elif world.recorded < EVENT_COUNT and not world.arrived:
-            yield "something arrives for it", self._wake(world._replace(arrived=True))
+            yield "a new event arrives", self._wake(world._replace(arrived=True))
         if not world.gate_closed:
             yield "the gate closes", world._replace(gate_closed=True)
             return
         opened = world._replace(gate_closed=False)
         yield "the gate opens", self._wake(opened) if world.arrived else opened
         if self.table.states[world.state].rollouts == PARKED:
-            broken = "it is saved while it moves" if world.ready or not world.caught_up else ""
-            yield "it is saved", world._replace(saved=world.recorded or None, broken=broken)
+            broken = "an active run is saved" if world.ready or not world.caught_up else ""
+            yield "the run is saved", world._replace(saved=world.recorded or None, broken=broken)
 
     # -- RUN -----------------------------------------------------------------------------------
 

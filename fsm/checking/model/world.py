@@ -60,7 +60,7 @@ _RELEASE = ("stop renewal", "resume callees", "resume callers", "open dispatch")
 SAVE_PROGRAMS: Programs = {
     "precopy": ("copy ahead",),
     "pause": ("stop dispatch",),
-    # A server is marked as told before its message is sent (S6).
+    # A server is marked as contacted before its message is sent (S6).
     "prepare": (
         "start renewal",
         "tell callers",
@@ -88,7 +88,7 @@ SAVE_PROGRAMS: Programs = {
 RESTORE_PROGRAMS: Programs = {
     "discover": ("choose",),
     "fence": (
-        "begin anew",  # the choice to go back is durable before any server is told (R9)
+        "persist choice",  # the choice to go back is durable before any server is contacted (R9)
         "start renewal",
         "tell callers",
         "fence callers",
@@ -175,12 +175,12 @@ class ProtocolGuard(enum.Enum):
     EPOCH = "the answer of an earlier step is dropped"
     OLDER_FENCE = "a message with an older fence is refused (H1)"
     ENDED_FENCE = "a message of a hold that has ended is refused (H1)"
-    MUST_STAND = "a commit that is written asks whether its hold still stands (H3)"
+    MUST_STAND = "a written commit checks that its hold is still active (H3)"
     PHASE = "a message that does not fit the phase is refused (H2)"
     ONLY_STAGED = "an activation is confirmed only where something was staged (R1)"
-    CHECK_PHASE = "the hold check asks for the phase (S4)"
-    CHECK_MOVED = "the hold check asks whether anything moved (S4)"
-    CLAIMED = "a folder that somebody claimed is not renamed (S2)"
+    CHECK_PHASE = "the hold check verifies the phase (S4)"
+    CHECK_MOVED = "the hold check verifies that no state changed (S4)"
+    CLAIMED = "a claimed folder is not renamed (S2)"
 
 
 class ServerState(NamedTuple):
