@@ -298,7 +298,7 @@ class PartFolder:
                     run_all([file.close for file in self._open])
                     self._open.clear()
             except OSError:
-                self.drop()  # whoever catches the error must not be able to finish the part (F1.4)
+                self.drop()  # a caller that catches the error must not finish the part (F1.4)
                 raise
 
     def _checked_path(self, name: str) -> str:

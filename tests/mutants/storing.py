@@ -65,7 +65,7 @@ ROWS = (
     Safeguard(PART, "[*files, *folders]", "files",
               "F1.1: a part's writer fsyncs its own directories",
               f"{OF_PART}::test_a_writer_makes_its_part_durable_itself"),
-    Safeguard(PART, "self.drop()  # whoever", "pass  # whoever",
+    Safeguard(PART, "self.drop()  # a caller", "pass  # a caller",
               "F1.4: no part is finished after a failed fsync",
               f"{OF_PART}::test_a_part_is_not_finished_after_an_fsync_that_failed_meanwhile"),
     Safeguard("quiesce/_monitoring/watch.py", 'b"\\n" + line if torn else line', "line",

@@ -275,7 +275,7 @@ INSIDE = ConformanceRule(
 FSYNC = ConformanceRule(
     "F1.1",
     "the hook returned before its files were fsynced",
-    "leave `async with attempt.part()` before returning; what somebody else wrote goes through "
+    "leave `async with attempt.part()` before returning; a file from another writer goes through "
     "`part.adopt()`, or is fsynced by its writer, file first, then its directory",
 )
 DIGESTS = ConformanceRule(

@@ -309,7 +309,7 @@ class ExportCache(ABC):
     """The base class for a server's cached view of the state that it saves.
 
     Args:
-        books: The dicts in which the server keeps its rollouts.
+        sources: The dicts in which the server keeps its rollouts.
     """
 
     def __init__(self, *sources: TrackedDict[Any]) -> None:

@@ -176,7 +176,7 @@ class HistoryGuard:
             )
 
     def _quotes_noise(self, spliced: Request, count: int) -> bool:
-        """Return whether the request uses a word, such as an id, that came out anew in the replay.
+        """Return whether the request uses a word, such as an id, that changed in the replay.
 
         Only its system fields and the messages after the first `count` are searched.
         """
