@@ -71,7 +71,7 @@ class LocalJob(LocalRollouts):
         )
 
     def anchor(self) -> Anchor:
-        """Return the anchor of the trainer's latest checkpoint."""
+        """Return the step and fingerprint that identify the trainer's latest checkpoint."""
         return Anchor(self._saved_step, f"step {self._saved_step}")
 
     @asynccontextmanager

@@ -6,7 +6,7 @@ from quiesce.fsm.tables.table import STAY, StateTable
 
 
 def mermaid(table: StateTable) -> str:
-    """Return the table as a Mermaid `stateDiagram-v2`.
+    """Return the state machine as a Mermaid `stateDiagram-v2`.
 
     Transitions to the same state are omitted. Events with the same source and target share an
     arrow.

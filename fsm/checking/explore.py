@@ -53,7 +53,7 @@ NEVER_FIRED = frozenset(
 
 
 class Model(Protocol[W]):
-    """A state space to explore. Its worlds are hashable values."""
+    """A state space to explore. A "world" is one state of the model, as a hashable value."""
 
     name: str
     participants: int
@@ -113,6 +113,8 @@ class ExplorationResult:
 
 
 class _Search(Generic[W]):
+    """A breadth-first search of a model's states, numbered in the order they are found."""
+
     def __init__(self, model: Model[W]) -> None:
         self.model = model
         first = model.canonical(model.start())
@@ -141,7 +143,7 @@ class _Search(Generic[W]):
         return self._find_dead_end()
 
     def _follow(self, world: W, number: int) -> bool:
-        """Queue the world's unseen successors, and return whether any move changes it."""
+        """Queue the unseen successors of state `number`, and return whether any move leaves it."""
         moved = False
         for _, raw in self.model.moves(world):
             after = self.model.canonical(raw)
@@ -223,7 +225,7 @@ def protocols(sizes: Iterable[tuple[int, int]] = SIZES) -> list[Servers]:
 
 @define
 class Check:
-    """Runs all explorations in turn, and tracks which rows they fired.
+    """Runs the model checker on every model, and tracks which transitions were taken.
 
     Iterate over `results()` first. A result with a problem has a `counterexample()`.
     """

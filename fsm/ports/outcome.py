@@ -40,7 +40,7 @@ def _rebuilt(
 
 
 class Refused(QuiesceError):
-    """A participant declined a request because it is busy, fenced, or unable to do it.
+    """A participant declined a request: it is busy or unable, or the request is outdated.
 
     Attributes:
         code: A short identifier for programs, such as `sandbox_busy`.
@@ -60,7 +60,7 @@ class Unavailable(Refused):
 
 
 class Unresponsive(Unavailable):
-    """A server went silent during a hold, which ends early so that the others can continue."""
+    """A server stopped responding during a pause, which ends early so that others can continue."""
 
     CODE = "unresponsive"
 
@@ -133,7 +133,7 @@ class RestoreFailed(QuiesceError):
 
 
 class PauseFailed(QuiesceError):
-    """Not all participants could be held, so the block of `Engine.paused` has not run.
+    """Not all participants could be paused, so the block of `Engine.paused` has not run.
 
     Rollouts continue (U1).
 
@@ -214,7 +214,7 @@ class Anchor:
 
 @frozen
 class Cause:
-    """Why an operation was aborted, or why a hold was lost.
+    """Why an operation was aborted, or why a participant did not stay paused.
 
     Attributes:
         step: The step that was running, such as "drain".
@@ -321,7 +321,7 @@ class Aborted:
 
 @frozen
 class Unresolved:
-    """The outcome of a save whose publishing rename had not finished when the hold ended.
+    """The outcome of a save that timed out during the rename that publishes its snapshot.
 
     Rollouts have been released. Further saves are skipped until it is known whether the snapshot
     was published (S2).

@@ -121,7 +121,7 @@ class HookContext:
 
     @property
     def lease_s(self) -> float:
-        """How long a hold may last without a renewal."""
+        """How long a server stays paused unless the engine renews its lease."""
         return self._operation.lease_s
 
     @property
@@ -131,12 +131,15 @@ class HookContext:
 
     @property
     def unreleased(self) -> Mapping[str, frozenset[str]]:
-        """For each participant, the servers that have not confirmed their release yet."""
+        """For each participant, the servers that have not confirmed that they resumed."""
         return self._operation.unreleased
 
     @property
     def independent(self) -> frozenset[str]:
-        """The other participants that no participant calls, whose state changes on its own."""
+        """The names of the other participants that no participant calls.
+
+        Their state changes on its own, and not in response to requests.
+        """
         return frozenset(each.name for each in self._operation.ranks[0]) - {self.participant}
 
     def remaining_s(self) -> float:
@@ -209,9 +212,9 @@ class Attempt(HookContext):
         return self._open_draft().part(self.participant)
 
     def precopy_part(self) -> PartWriter:
-        """Return a writer like `part`, for use in the hook `precopy` and only for `keyed` records.
+        """Return a writer with which the hook `precopy` stores `keyed` records before the pause.
 
-        The part will not have to write those again unless their versions change.
+        The writer from `part` then skips those records, unless their versions have changed.
         """
         return self._open_draft().precopy(self.participant)
 
@@ -224,8 +227,9 @@ class Attempt(HookContext):
         """Enter a context for this block, but exit it only after the rollouts have resumed.
 
         `async with attempt.until_seal(attempt.part()) as part` keeps the part's fsyncs out of the
-        pause. If the save aborts first, the context exits with an error. Unless `releases_at_cut`,
-        it exits with the block (S19).
+        pause. If the save aborts first, the context exits with an error. If this save keeps
+        rollouts paused until it has published (`releases_at_cut` is false), the context exits with
+        the block (S19).
         """
         async with AsyncExitStack() as stack:
             yield await stack.enter_async_context(context)
@@ -270,7 +274,9 @@ class Pause(Attempt):
 
 @frozen
 class Restore(HookContext):
-    """One restore, as a participant's hooks see it. Its fence is not that of the snapshot (R3).
+    """One restore, as a participant's hooks see it.
+
+    It has a new fencing token, and not that of the save that wrote the snapshot (R3).
 
     Attributes:
         allow_foreign: Servers that are working for another root's job may be fenced (H1).
@@ -344,7 +350,7 @@ class Participant:
         return {}
 
     async def resume(self, attempt: Attempt | Restore) -> None:
-        """Continue after a save, a pause or an abort, or activate the state that a restore staged.
+        """Continue after a save, a pause or an abort, or switch to the state `restore` loaded.
 
         It must be safe to repeat, and must try every server even if some fail.
 
@@ -390,10 +396,13 @@ class Participant:
         """Wait until the participant's state has stopped changing."""
 
     async def commit(self, attempt: Attempt) -> Facts | None:
-        """Write and fsync the part. Return any facts for the manifest and for later steps."""
+        """Write and fsync this participant's files in the snapshot.
+
+        Return any facts (JSON data) for the manifest and for the hooks of later steps.
+        """
 
     async def cut(self, attempt: Attempt) -> Facts | None:
-        """Write the part like `commit`, but under the data-plane barrier.
+        """Write this participant's files like `commit`, but while a lock keeps rows unchanged.
 
         Do not call Gym servers here (S3).
         """
@@ -406,22 +415,26 @@ class Participant:
     async def new_weights(self, pause: Pause) -> None:
         """Note that the model now has the weights of `pause.policy_version`.
 
-        It must be safe to repeat, and may be called after this participant's hold was lost (U8).
+        It must be safe to repeat, and may be called after this participant has resumed too early
+        (U8).
         """
 
     # -- restore -------------------------------------------------------------------------------
 
     async def fence(self, restore: Restore) -> None:
-        """Hold live work as `prepare` and `drain` do, and refuse messages of older incarnations."""
+        """Pause live work for a restore, and refuse messages of earlier starts and restores.
+
+        It pauses as `prepare` and `drain` do.
+        """
 
     async def restore(self, restore: Restore) -> Facts | None:
-        """Read, validate and stage the saved part. Activate nothing until `resume`.
+        """Read and validate this participant's saved state, but do not use it until `resume`.
 
         It is not called if the job starts without a snapshot (R1).
         """
 
     async def take_over(self, restore: Restore) -> None:
-        """Continue a restore that another process has fenced and staged.
+        """Continue a restore for which another process has paused and loaded this participant.
 
         Set up the in-memory state that later hooks need. `restore.facts` has what the hooks of the
         first process returned (R8).
@@ -431,7 +444,7 @@ class Participant:
         """Drop state that no restored rollout needs. See `restore.facts["controller"]`."""
 
     async def rollback(self, restore: Restore) -> None:
-        """Drop the staged state, lift the fence, and resume the earlier work."""
+        """Undo a failed restore: drop the loaded state, and resume the work that `fence` paused."""
 
     # -- offline -------------------------------------------------------------------------------
 
@@ -522,7 +535,10 @@ def ranks(participants: Iterable[Participant]) -> list[list[Participant]]:
         sorter.prepare()
     except CycleError as error:
         cycle = ", ".join(sorted(set(error.args[1])))
-        raise ValueError(f"these participants call each other in a circle: {cycle}") from error
+        raise ValueError(
+            f"these participants call each other in a circle: {cycle}. "
+            "Remove one link from their `calls` or `called_by`"
+        ) from error
     result = []
     while names := sorted(sorter.get_ready()):
         result.append([by_name[name] for name in names])

@@ -20,7 +20,10 @@ TOO_LONG = f"the limit is {MANIFEST_BYTES} bytes. Write large values as a docume
 
 @frozen(order=True)
 class Fence:
-    """The fencing token of an operation. A greater (incarnation, sequence) is newer (H1)."""
+    """The fencing token of an operation. A greater (incarnation, sequence) is newer (H1).
+
+    `incarnation` counts the trainer's starts and restores, and `sequence` the operations since.
+    """
 
     root: str
     incarnation: int
@@ -53,7 +56,7 @@ class Publication:
 
 @frozen
 class SnapshotSelector:
-    """Which snapshot to restore. The default is the newest of the current line.
+    """Which snapshot to restore. The default is the newest that was not abandoned.
 
     Setting `snapshot` or `anchor` means going back on purpose (R9).
 
@@ -231,13 +234,13 @@ class Store(Protocol):
         """The number that increases each time a trainer starts or restores on this root."""
 
     async def open(self) -> None:
-        """Become the root's only writer, increase the incarnation, and delete old drafts (F6)."""
+        """Become the root's only writer, count this start, and delete unpublished folders (F6)."""
 
     async def close(self) -> None:
         """Stop the store's work, and release the writer's lock on the root."""
 
     async def fence(self) -> Fence:
-        """Return the fence for a new operation, with this incarnation's next sequence number."""
+        """Return the fencing token for a new operation, greater than all earlier ones."""
 
     async def begin(self, fence: Fence) -> Draft:
         """Create the unpublished folder. Raises OSError if the disk is full or not writable."""
@@ -259,7 +262,10 @@ class Store(Protocol):
         """
 
     async def discard(self, draft: Draft) -> None:
-        """Claim the folder by renaming it to the trash, then delete it. It is safe to repeat."""
+        """Delete an unpublished snapshot, so that it can never be published. Safe to repeat.
+
+        The folder is renamed to the trash first.
+        """
 
     async def newest(
         self,
@@ -281,7 +287,7 @@ class Store(Protocol):
         """
 
     async def begin_restore(self, chosen: SavedSnapshot | None) -> Fence:
-        """Return the fence for a restore, in an incarnation that has not been used yet.
+        """Return a restore's fencing token, with an unused incarnation (trainer start number).
 
         All existing runs are then older, whatever their run numbers (R3, R9).
 
@@ -308,7 +314,7 @@ class Store(Protocol):
         """
 
     async def restored(self, snapshot: SavedSnapshot | None) -> None:
-        """Record durably which snapshot this incarnation continues from (F6)."""
+        """Record durably which snapshot the job continues from. None is a fresh start (F6)."""
 
     async def prune(
         self, kept_anchors: frozenset[int] | None = None, keep_latest: int | None = None

@@ -14,7 +14,7 @@ from quiesce.fsm.ports.store import Fence
 
 @frozen(kw_only=True)
 class RestoreToken:
-    """A restore that is staged but not activated, for another process to finish.
+    """A half-done restore for another process to finish: state is loaded, but not yet in use.
 
     `Engine.restore(until="gym_restored")` returns it. Send it by pickle or `to_json`, and pass it
     to `Engine.restore` in the other process. It can be used again only if that process crashed
@@ -58,7 +58,10 @@ class RestoreToken:
         """
         token = strict.read(cls, json.loads(text), "the restore token")
         if token.schema_version != 1:
-            raise strict.BadInput("the restore token", [f"version {token.schema_version}, not 1"])
+            raise strict.BadInput(
+                "the restore token",
+                [f"version {token.schema_version}, not 1. Use the same quiesce release"],
+            )
         return token
 
     def check(self, formats: Mapping[str, int]) -> None:

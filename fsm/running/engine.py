@@ -212,7 +212,10 @@ class SnapshotEngine:
 
     @contextmanager
     def hold_off(self, why: str) -> Iterator[None]:
-        """Skip all saves while the block runs. A save that has not reached its cut aborts.
+        """Skip all saves while the block runs.
+
+        A save in progress aborts if it has not reached its cut, the step that reads the trainer's
+        state.
 
         Args:
             why: The reason, which skipped saves report as their `detail`.
@@ -225,9 +228,9 @@ class SnapshotEngine:
             self._context.held_off.remove(why)
 
     async def cut_over(self) -> None:
-        """Wait until no save is in its cut.
+        """Wait until no save is in its cut, the step that reads the trainer's state.
 
-        Inside `hold_off` no further cut starts. Call this there before another thread changes state
+        Call it inside `hold_off`, where no further cut starts, before another thread changes state
         that participants read.
         """
         async with self._context.cutting:
@@ -667,7 +670,7 @@ class SnapshotEngine:
         """Create the pause's operation.
 
         Raises:
-            ValueError: Its release would start rollouts that must stay paused or await a restore.
+            ValueError: Rollouts must stay paused or await a restore, and a pause would resume them.
         """
         await self.open()
         if snapshot := getattr(self.store, "unrestored", None):
@@ -732,7 +735,9 @@ class SnapshotEngine:
             await self._store_handle.close()
 
     async def let_go(self) -> Mapping[str, frozenset[str]]:
-        """End the hold of `save(then="stay_paused")` or `restore(until=...)`. Safe to repeat.
+        """End the pause left by `save(then="stay_paused")` or `restore(until=...)`.
+
+        It is safe to repeat.
 
         After such a save, all rollouts resume. After such a restore, this process only stops
         renewing the leases.
@@ -784,7 +789,7 @@ class SnapshotEngine:
             yield
 
     async def _end_background_hold(self) -> None:
-        """End the background hold of an earlier operation, such as the first half of a restore.
+        """Stop keeping servers paused for an earlier operation, such as a half-done restore.
 
         Raises:
             ValueError: Rollouts are staying paused after a save. They are not released.
@@ -808,7 +813,7 @@ class SnapshotEngine:
     async def _observed(
         self, operation: Coroutine[Any, Any, OutcomeT], *, skips: bool = True
     ) -> OutcomeT:
-        """Run the operation under the observer, and end any new background hold if it raises.
+        """Run the operation and report its outcome. If it raises, end any pause that it left.
 
         A caller that gets no outcome cannot know that it has to call `let_go` (S11, R8).
 

@@ -34,7 +34,7 @@ CANCEL_GRACE_S = 5.0
 
 @frozen
 class QueuedEvent:
-    """An event for the table. If `epoch` is None, it applies to whichever step is running."""
+    """An event for the state machine. If `epoch` is None, it applies to any running step."""
 
     name: str
     cause: Cause | None = None
@@ -270,7 +270,10 @@ class Execution:
 
 
 class BackgroundHold:
-    """Continues an `Execution` in a task until it is released, abandoned or lost (S11, R8)."""
+    """Keeps participants paused after a save or restore has returned to its caller.
+
+    It continues the `Execution` in a task until the pause is released, abandoned or lost (S11, R8).
+    """
 
     def __init__(self, execution: Execution) -> None:
         self.execution = execution
@@ -309,12 +312,12 @@ class BackgroundHold:
         return cancelled
 
     async def abandon(self) -> None:
-        """Stop without releasing anything, so that the holds end when their leases expire."""
+        """Stop without resuming the servers, which then resume when their leases expire."""
         self.execution.post(CANCELLED)
         await asyncio.wait({self._task})
 
     async def _run_to_end(self) -> None:
-        """Run the operation to its end, and log it if a lost hold ended it."""
+        """Run the operation to its end, and log it if a participant did not stay paused."""
         execution = self.execution
         await execution.run()
         if any(

@@ -26,7 +26,7 @@ _original_thresholds: list[int] = []  # the original thresholds
 
 
 def defer_collections(holder: object, *, held: bool = False) -> None:
-    """Defer full collections until `resume_collections(holder)`. It is safe to repeat.
+    """Defer full garbage collections until `resume_collections(holder)`. It is safe to repeat.
 
     Args:
         held: Also make young collections rarer. Use it if nothing that makes much garbage is

@@ -44,7 +44,7 @@ class OperationLock:
 
 
 class HoldLock:
-    """The lock that an operation needs to hold participants.
+    """The lock that lets only one operation at a time pause the participants.
 
     Attributes:
         pauses: The labels of the pauses that have the lock or are waiting for it.
@@ -94,7 +94,7 @@ def deadlock_error(what: str, block: str) -> ValueError:
 
 
 class Leftovers:
-    """Work that has outlived its operation, and any release that is still unconfirmed.
+    """What earlier operations left behind: running work, and servers that may still be paused.
 
     An unconfirmed release is retried before the next save (S6).
 

@@ -17,7 +17,7 @@ logging.getLogger("transitions").setLevel(logging.WARNING)
 
 
 class IllegalEvent(RuntimeError):
-    """The table has no row for this event in this state. Nothing changed."""
+    """The state machine has no transition for this event in this state. Nothing changed."""
 
     def __init__(self, table: str, state: str, event: str) -> None:
         super().__init__(f"table {table!r} has no row for event {event!r} in state {state!r}")
@@ -34,7 +34,7 @@ class _Model:
 
 
 class Machine:
-    """One running instance of a table: a state, and the rows that fired."""
+    """A running state machine, with its current state and the transitions taken so far."""
 
     def __init__(self, table: StateTable) -> None:
         self.table = table

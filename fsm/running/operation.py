@@ -38,7 +38,7 @@ SLOW_STORE = "the store (check that its disk responds)"
 
 
 class HoldLost(Exception):
-    """A hold ended, or state changed during it (S4)."""
+    """A participant resumed, or its state changed, while it had to stay paused (S4)."""
 
 
 class NotPublished(Exception):
@@ -46,7 +46,7 @@ class NotPublished(Exception):
 
 
 class TrainerMoved(Exception):
-    """The trainer was changing its state when the cut was due, or during it."""
+    """The trainer was changing its state when a save had to read it."""
 
 
 class HookFailed(Exception):
@@ -148,7 +148,7 @@ class Operation:
         self.left_behind: Callable[[str, asyncio.Future[Any]], None] = lambda *_: None
 
     def within_budget_s(self, wait_s: float) -> float:
-        """Return the configured `wait_s`, shortened to fit the budget if there is one (S14)."""
+        """Return `wait_s`, shortened to fit the save's deadline if it has one (S14)."""
         return wait_s if self.budget is None else min(wait_s, self.budget.share_s())
 
     # -- what participants see -----------------------------------------------------------------
@@ -295,7 +295,10 @@ class Operation:
             self.bug = error
 
     async def callers_first(self, call: ParticipantCall) -> None:
-        """Call all participants in stopping order, rank by rank and concurrently in each (S5)."""
+        """Run `call` for each participant, before the participants that it sends requests to.
+
+        Participants at the same depth of the call graph run concurrently (S5).
+        """
         for rank in self.ranks:
             await gather_or_cancel([call(participant) for participant in rank])
 

@@ -33,7 +33,7 @@ RETRY_PAUSE_S = 1.0
 
 
 class Renewal:
-    """Calls `renew` every `every_s` seconds on each participant that confirmed a hold.
+    """Keeps participants paused, by renewing their leases every `every_s` seconds.
 
     A refusal means that a hold ended or state changed, so `lost` is called at once. A server that
     does not respond may only be slow. Its hold counts as lost after half a lease without a
@@ -139,7 +139,7 @@ class EngineContext:
 
 
 class OperationSteps:
-    """The steps of one operation. A subclass has a coroutine named after each step of its tables.
+    """The steps of a save, pause or restore. A subclass has a coroutine named after each step.
 
     Attributes:
         post: Reports an event that happens outside the running step.
@@ -193,7 +193,10 @@ class OperationSteps:
 
 
 class ParticipantRelease:
-    """Calls one hook on everyone in `operation.to_release`, callees first, despite failures.
+    """Resumes or rolls back the paused participants, even if some of them fail.
+
+    It calls one hook on each participant in `operation.to_release`, callees first. A rank is the
+    participants at one depth of the call graph.
 
     It retries for a limited number of rounds. The ranks share the time of a round, so an
     unresponsive rank cannot use up the time of later ones. That matters because the last rank
@@ -214,9 +217,9 @@ class ParticipantRelease:
         self._waits: dict[asyncio.Timeout, float] = {}  # the timeout and start of each open call
 
     def shorten(self, patience_s: float) -> None:
-        """Limit each call to `patience_s`, and start no further round (S15).
+        """Limit each hook call to `patience_s`, and stop retrying (S15).
 
-        Cancelling the step instead would leave the later ranks held.
+        Cancelling the step instead would leave the remaining participants paused.
         """
         self._call_limit_s = patience_s
         for wait, begun_s in self._waits.items():
@@ -224,7 +227,7 @@ class ParticipantRelease:
                 wait.reschedule(begun_s + patience_s)
 
     async def rounds(self) -> None:
-        """Run rounds until all have confirmed, or raise `NotReleased` after the last round."""
+        """Release all participants, with retries. Raises `NotReleased` if some never confirm."""
         for number in range(self._config.resume_attempts):
             if number:
                 await asyncio.sleep(RETRY_PAUSE_S)
@@ -279,7 +282,10 @@ class ParticipantRelease:
         return not operation.unreleased
 
     async def _release_one(self, participant: Participant, unconfirmed: frozenset[str]) -> None:
-        """Release one participant. `unconfirmed` names the pending servers of earlier ranks."""
+        """Release one participant, and record whether it confirmed.
+
+        `unconfirmed` names the servers that were released before it and have not confirmed.
+        """
         if self._released.get(participant.name) == unconfirmed:
             return
         error = await self._call_hook(participant)

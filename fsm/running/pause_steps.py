@@ -19,7 +19,7 @@ MAX_LABEL_CHARS = 100  # characters; the reason is sent in every message to a se
 
 
 class PauseSteps(SaveSteps, tables=[PAUSE]):
-    """The steps of one pause: those of a save without a folder, plus `hold` and `confirm`.
+    """The steps of `Engine.paused`, which pauses rollouts like a save but writes nothing.
 
     Attributes:
         lost: The cause of the first lost hold, if any.
@@ -105,12 +105,15 @@ class ActivePause:
 
     @property
     def fence(self) -> Fence:
-        """Identifies this pause to the servers that it holds."""
+        """The fencing token that identifies this pause to the servers."""
         return self._pausing.operation.fence
 
     @property
     def lost(self) -> Cause | None:
-        """Why a participant is no longer held, or None if no loss is known. Others stay held."""
+        """Why a participant did not stay paused, or None if none is known to have resumed.
+
+        The other participants stay paused.
+        """
         return self._pausing.lost if self.outcome is None else self.outcome.lost
 
     async def set_policy_version(self, version: int) -> None:
@@ -132,7 +135,7 @@ class ActivePause:
         await self._pausing.new_weights(version)
 
     async def forget_policy_version(self) -> None:
-        """Label the model calls that begin from now on with -1, as after a failed update.
+        """Label later model calls with version -1 (unknown), as after a failed weight update.
 
         Raises:
             Refused: A policy server did not confirm.

@@ -132,11 +132,14 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         await self.operation.callers_first(self.calling("fence", needs_release=True))
 
     async def load_data_plane(self) -> None:
-        """Have the participants that store rows stage their saved state."""
+        """Load the saved rows into the data plane, to be activated by `resume`."""
         await self._load("load_data_plane")
 
     async def restore_gym(self) -> None:
-        """Have the servers, and other participants of this step, stage their saved state."""
+        """Load the saved state of the Gym servers, to be activated by `resume`.
+
+        It covers every participant whose `restore_step` is "restore_gym".
+        """
         await self._load("restore_gym")
 
     async def _load(self, step: str) -> None:
@@ -151,7 +154,10 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         await self.operation.callees_first(stage)
 
     async def hand_over(self) -> None:
-        """Wait while the leases are renewed, until `let_go` is set or the deadline passes (R8)."""
+        """Wait while another process finishes the restore, until `let_go` or the deadline.
+
+        The leases are renewed meanwhile, so that the servers stay paused (R8).
+        """
         await self.let_go.wait()
 
     def token(self, left_s: float) -> RestoreToken:
@@ -193,7 +199,7 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         await self.renewal.check()
 
     async def load_controller(self) -> None:
-        """Stage the controller's state, drop unneeded state, and record the restore."""
+        """Load the controller's state, drop what no rollout needs, and record the restore."""
         await self._load("load_controller")
         if self.snapshot is not None:
             await self.operation.callers_first(self.calling("reconcile"))
@@ -202,13 +208,13 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         await self.engine_context.store.restored(self.snapshot)
 
     async def resume(self) -> None:
-        """Stop renewing leases, and have all participants activate their staged state."""
+        """Stop renewing leases, and have all participants continue from the loaded state."""
         await self.renewal.stop()
         self.operation.to_release |= self.operation.participants
         await self.activation.rounds()
 
     async def rollback(self) -> None:
-        """Roll all participants back, then withdraw the choice of snapshot.
+        """Roll all participants back, then undo the store's record of the chosen snapshot.
 
         The earlier work continues only once all are released, so the choice is not withdrawn before
         that. A crash in between leaves the choice in force (R9).

@@ -107,7 +107,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
             raise Skip(SkipReason.NO_ROOM, str(error)) from error
 
     async def precopy(self) -> None:
-        """Have participants write ahead while rollouts run, unless the save has a deadline."""
+        """Have participants write what they can before the pause, unless there is a deadline."""
         # a precopy shortens the pause, but lengthens the save
         if self.operation.budget is not None:
             return
@@ -150,7 +150,10 @@ class SaveSteps(OperationSteps, tables=SAVES):
             await self.operation.callers_first(lambda participant: self.collect(participant, "cut"))
             # With a barrier, the trainer's changes already wait for the end of the cut.
             if self.engine_context.barrier is None and self.engine_context.hold_offs != before:
-                raise TrainerMoved("the trainer entered hold_off() during the cut")
+                raise TrainerMoved(
+                    "the trainer entered hold_off() during the cut, "
+                    "so its state may have changed while the save read it"
+                )
         # The check waits for Gym, so it runs outside the barrier (S3), and after the cut (S4).
         await self.renewal.check()
 
@@ -170,9 +173,10 @@ class SaveSteps(OperationSteps, tables=SAVES):
             raise NotPublished(why)
 
     async def stay(self) -> None:
-        """Keep all participants held until `let_go` is set.
+        """Keep all participants paused after the save, until `let_go` is set.
 
-        The renewals restart at once, because a hold lost since the cut was ignored until now (S11).
+        Leases are renewed at once, because a participant that resumed after its state was saved was
+        ignored until now (S11).
         """
         await self.renewal.stop()
         self.renewal.start(at_once=True)
@@ -220,16 +224,21 @@ class SaveSteps(OperationSteps, tables=SAVES):
     # -- helpers -------------------------------------------------------------------------------
 
     def _fix_anchor(self) -> None:
-        """Make the trainer's current checkpoint the snapshot's anchor (R6).
+        """Record the trainer's current checkpoint as the one that the snapshot belongs to (R6).
 
         The rows and the controller's state are taken at this instant too, and the trainer may have
-        written a new checkpoint during the drain.
+        written a new checkpoint while the save waited for rollouts to pause.
         """
         if self.engine_context.held_off:
-            raise TrainerMoved("the trainer was inside hold_off() when the cut was due")
+            raise TrainerMoved(
+                "the trainer was inside hold_off() when the cut was due, "
+                "so the save could not read its state"
+            )
         anchor = self.engine_context.anchor()
         if anchor is None and self.anchor is not None:
-            raise TrainerMoved(f"{self.anchor} is gone, and there is no newer checkpoint yet")
+            raise TrainerMoved(
+                f"the checkpoint {self.anchor} is gone, and there is no newer checkpoint yet"
+            )
         self.anchor = anchor
 
     def _draft(self) -> Draft:

@@ -80,9 +80,10 @@ class MessageRule:
 
 
 def messages(table: StateTable) -> Mapping[str, MessageRule]:
-    """Return the rules for each control message of a server that runs this table.
+    """Return the rules for each control message of a server that runs this state machine.
 
-    `status` and `precopy` are not included, because they ignore fences and do not change a hold.
+    `status` and `precopy` are not included, because they ignore fencing tokens, and neither pause
+    nor resume the server.
     """
 
     def where(event: str) -> frozenset[str]:
@@ -109,7 +110,9 @@ MESSAGES = messages(HOLD)
 
 
 def refusal_after(ended_by: str, event: str, *, restoring: bool) -> str:
-    """Return the refusal code for a message whose hold has ended, or "" to accept it (H1 to H3).
+    """Return the refusal code for a message about a pause that is over, or "" to accept it.
+
+    `event` is what the message requests, and `ended_by` the event that ended the pause (H1 to H3).
 
     A repeated release is accepted unless it contradicts what happened. For a restore, `resume`
     asserts that it was activated, and `rollback` that it was not (R1).

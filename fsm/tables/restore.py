@@ -63,11 +63,11 @@ RESTORE = StateTable("restore", "idle", EVENTS, (
 
 
 def handing_over(restore: StateTable) -> StateTable:
-    """Return the table for the first process of a split restore, up to `gym_restored` (R8).
+    """Return the state machine of a process that begins a restore for another to finish.
 
-    From there on, the holder of the token decides. The first process renews the leases until it is
-    told to stop, and never activates or drops anything. If no process takes over, the leases expire
-    and the servers drop the staged state (R1).
+    It runs up to `gym_restored`, and from there on the holder of the token decides (R8). The first
+    process renews the leases until it is told to stop, and never activates or drops anything. If no
+    process takes over, the leases expire and the servers drop the loaded state (R1).
     """
     lines = (
         *restore.before(restore.states[HANDED_OVER]),
@@ -81,7 +81,7 @@ def handing_over(restore: StateTable) -> StateTable:
 
 
 def taking_over(restore: StateTable) -> StateTable:
-    """Return the table for the process that has the token, from `gym_restored` on (R8)."""
+    """Return the state machine of a process that finishes another one's restore (R8)."""
     taken = TableState("handed_over", {OK: HANDED_OVER, **ABORT}, "take_over", PARKED)
     lines = (taken, *restore.lines[len(restore.before(restore.states[HANDED_OVER])) :])
     return evolve(restore, name="restore_taking_over", initial="handed_over", lines=lines)

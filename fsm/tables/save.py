@@ -97,11 +97,10 @@ SAVE = StateTable("save", "idle", EVENTS, (
 
 
 def release_at_cut(save: StateTable) -> StateTable:
-    """Return a variant of SAVE that resumes rollouts after the cut, before the seal (S10).
+    """Return a save state machine that resumes rollouts before the manifest is written (S10).
 
-    No transition leads from there back to a parked state. A release that misses some servers does
-    not spoil the snapshot, so sealing continues and the outcome names those servers. A failed seal
-    or publish only discards the folder.
+    They resume once all state is captured, and are not paused again. If some servers do not confirm
+    that, the save continues and its outcome names them. A later failure only discards the folder.
     """
     cut, publish = save.state_of("seal"), save.state_of("publish")
     anyway = dict.fromkeys((OK, FAILED, LATE), "released")

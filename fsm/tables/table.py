@@ -24,12 +24,12 @@ OPTIONAL = frozenset({"precopy"})  # steps whose unfinished work a later step co
 
 
 class TableError(ValueError):
-    """A table breaks one of its rules; the message names the table, the row and the rule."""
+    """A state machine's definition is invalid. The message names the transition and the rule."""
 
 
 @frozen
 class TableState:
-    """One line of a table.
+    """One state of a state machine, with its transitions.
 
     Attributes:
         moves: The next state for each event.
@@ -46,7 +46,7 @@ class TableState:
 
 @frozen
 class Row:
-    """One transition of a table: in `source`, on `event`, go to `target`."""
+    """One transition of a state machine: in `source`, on `event`, go to `target`."""
 
     source: str
     event: str
@@ -76,7 +76,7 @@ class Rules:
 
 @frozen
 class StateTable:
-    """A transition table, with a line for each state and a column for each event.
+    """A state machine's definition, with a line for each state and a column for each event.
 
     Attributes:
         deadlines: For each step, the name of its deadline in the configuration, or `NO_DEADLINE`.
@@ -265,7 +265,10 @@ def _failure_problems(table: StateTable) -> Iterator[str]:
 
 
 def _publish_problems(table: StateTable) -> Iterator[str]:
-    """Check that no failure or deadline decides the outcome of the rename (S2)."""
+    """Yield a message for each transition that aborts a save that may have been published.
+
+    An error or a timeout does not prove that the publishing rename did not happen (S2).
+    """
     rules = table.rules
     if "claimed" not in table.events:
         return
@@ -283,7 +286,7 @@ def _publish_problems(table: StateTable) -> Iterator[str]:
 
 
 def _release_problems(table: StateTable) -> Iterator[str]:
-    """Check that held rollouts become running only through a step that releases them."""
+    """Yield a message for each transition that resumes rollouts without a step that does so."""
     rules, states = table.rules, table.states
     if not rules.releasing:
         return

@@ -49,7 +49,7 @@ class BlockingPause:
 
     @property
     def lost(self) -> Cause | None:
-        """Why a participant is no longer held, or None if no loss is known."""
+        """Why a participant did not stay paused, or None if none is known to have resumed."""
         return self._active.lost
 
     @property
@@ -129,7 +129,9 @@ class BlockingEngine:
             yield poller.preemption
 
     def let_go(self) -> Mapping[str, frozenset[str]]:
-        """End the hold of `save(then="stay_paused")` or `restore(until=...)`. See `Engine.let_go`.
+        """End the pause left by `save(then="stay_paused")` or `restore(until=...)`.
+
+        See `Engine.let_go`.
 
         Returns:
             The servers that have not confirmed their release, by participant.
@@ -207,7 +209,8 @@ class BlockingEngine:
     def hold_off(self, why: str) -> Iterator[None]:
         """Skip all saves while the block runs. See `Engine.hold_off`.
 
-        It first waits for a cut in progress, for at most `cut_timeout_s`.
+        If a save is reading the trainer's state, it first waits for that, for at most
+        `cut_timeout_s`.
         """
         self.check()
         holding = self._engine.hold_off(why)

@@ -40,7 +40,7 @@ class LocalProgress:
 
 
 class CostTracker:
-    """The cost counters of one engine.
+    """Counts the time and work that one engine's job loses to pauses and failures.
 
     Args:
         write: Writes the status file, which includes these counters.
@@ -126,15 +126,17 @@ class CostTracker:
         self.costs.redone(cause, calls, 0)
 
     def _count_local_loss(self, restored: str | None) -> None:
-        """Count the calls of local rollouts that the restored snapshot lacks as redone.
+        """Count the calls that local rollouts must repeat because `restored` lacks them.
 
-        A note that was written for a different snapshot says nothing about this one, and is
-        ignored.
+        The previous trainer recorded that number. It is ignored if it refers to another snapshot.
         """
         note = self._inherited
         if note is not None and note.unsaved_calls and note.snapshot == restored:
             self.costs.redone(RESTORE, note.unsaved_calls, 0)
-            log.info("At least %d recorded calls are not in the snapshot.", note.unsaved_calls)
+            log.info(
+                "At least %d recorded calls are not in the snapshot. They will be repeated.",
+                note.unsaved_calls,
+            )
 
     async def _write_progress_periodically(self) -> None:
         """Write the job's progress to the status file periodically.

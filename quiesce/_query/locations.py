@@ -121,7 +121,7 @@ def resolve_snapshot(root: Path, snapshot: str, name: str) -> str:
 
 
 def load_catalog(root: Path, key: bytes | None) -> Catalog:
-    """Read the root's catalog. Raises `Failed` if its lineage records are damaged, or OSError."""
+    """List the root's snapshots. Raises `Failed` if its restore history is damaged, or OSError."""
     try:
         return read_catalog(root, key)
     except ValueError as error:

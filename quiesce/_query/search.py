@@ -47,7 +47,8 @@ class FoundRun:
     def age(self) -> tuple[int, int, bool]:
         """A sort key that is greater for newer runs.
 
-        The incarnation comes first, because run numbers repeat after restoring an older snapshot.
+        The number of the trainer's start comes first, because run numbers repeat after restoring an
+        older snapshot.
         """
         return self.head.incarnation, self.head.run, self.archived is not None
 
@@ -201,7 +202,7 @@ def _archive_files_at(argument: str) -> list[Path]:
         return [path]
     files = archive_files.files_in(path)
     if not files and path.name == FOLDER and path.is_dir():
-        raise Failed(f"{argument} has no kept rollouts yet")
+        raise Failed(f"{argument} has no kept rollouts yet: no finished one was archived there")
     return files
 
 

@@ -37,7 +37,7 @@ CLEANUP_EVERY_S = 0.05
 
 
 class ResultCollector(JobController):
-    """The controller of a run, which writes each finished task to the results file.
+    """Sends out the tasks of `quiesce run`, and writes each finished one to the results file.
 
     An agent's error counts as a result, because retrying until it works would flatter the agent.
     Only outages and crashes repeat a rollout.

@@ -24,7 +24,9 @@ async def fork(
     turn: int | None,
     actions: Sequence[str | None],
 ) -> Group:
-    """Play the forks, archive them in the folder, and return them.
+    """Play new rollouts that branch from a saved one at `turn`, then archive and return them.
+
+    Each item of `actions` is one fork's next model reply, or None to let the model generate it.
 
     The folder's own job may be running meanwhile.
 

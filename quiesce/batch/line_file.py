@@ -10,6 +10,8 @@ PRIVATE = 0o600  # the same mode as the snapshots beside the file
 
 
 class LineFile:
+    """A file of appended lines that tolerates an incomplete last line after a crash."""
+
     def __init__(self, path: Path) -> None:
         self.path, self._descriptor, self._size = path, -1, 0
 

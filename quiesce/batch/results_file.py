@@ -252,7 +252,9 @@ class ResultsFile:
                 if (result.task_index, result.sample) != (first.task_index, len(results)):
                     raise ValueError("the samples of a task do not follow each other")
                 if result.task_index in seen or not 0 <= result.task_index < MAX_TASKS:
-                    raise ValueError("its task_index is repeated or out of range")
+                    raise ValueError(
+                        f"its task_index is repeated or out of range ({result.task_index})"
+                    )
             except ValueError as error:
                 raise JobError(
                     f"{self._file.path}, line {number}, is not as it was written: {error}. Remove "

@@ -133,7 +133,7 @@ def _update_progress_bar(bar: tqdm, summary: BatchSummary, scan: TaskScan) -> No
 
 
 class BatchRun:
-    """Plays the tasks of a file that the folder has no results for.
+    """One `quiesce run`, which plays the tasks that have no results in the output folder yet.
 
     Attributes:
         summary: The statistics of all results in the folder, including earlier invocations.
@@ -241,7 +241,10 @@ class BatchRun:
         earlier = BatchSettings.read(self.folder)
         if earlier is None:
             if self.folder.is_dir() and any(map(_is_foreign, self.folder.iterdir())):
-                raise JobError(f"{self.folder} is not empty, and not a run. Use a new folder.")
+                raise JobError(
+                    f"{self.folder} is not empty, and not a run. Use a new folder. "
+                    "Only the --out of an earlier `quiesce run` can be reused."
+                )
             return
         if earlier.samples != self._settings.samples:
             raise JobError(

@@ -66,7 +66,10 @@ class BatchSettings:
         key = os.environ.get(self.api_key_env or DEFAULT_KEY, "").strip()
         if self.api_key_env and not key:
             # The name is not repeated, because people paste the key itself here.
-            raise ValueError("--api-key-env takes the name of a variable that is set to the key.")
+            raise ValueError(
+                "--api-key-env takes the name of a variable that is set to the key. "
+                "The given variable is unset or empty."
+            )
         return key or None
 
     def write(self, folder: Path) -> None:

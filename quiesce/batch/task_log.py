@@ -27,7 +27,9 @@ def line_of(task: Task) -> bytes:
 
 
 class TaskLog:
-    """The `Loader` of a run. A prompt's index is the position of its task in the file.
+    """Hands out the tasks of `quiesce run`, and logs each one that has started.
+
+    It is the run's `Loader`. A prompt's index is the position of its task in the file.
 
     Which tasks are left follows from the results, and not from a snapshot, which may be older.
 
@@ -46,7 +48,7 @@ class TaskLog:
         self._log = LineFile(folder / FILE)
 
     def open(self, finished: Collection[int], at_least: int) -> None:
-        """Check the file against the log, and go to its first new task.
+        """Check that started tasks are unchanged in the task file, and go to the first new one.
 
         Args:
             finished: The indexes of the tasks that have results.

@@ -340,7 +340,7 @@ class Finding:
 
 
 class ReplayReport:
-    """Collects verdicts, and formats them as JSON or text."""
+    """Collects each rollout's replay result, and formats the results as JSON or text."""
 
     def __init__(self) -> None:
         self.counts = Counter[str]()

@@ -111,7 +111,7 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _settings(args: argparse.Namespace, earlier: BatchSettings) -> BatchSettings:
-    """Return the earlier settings, with the options that were given."""
+    """Return the settings `earlier`, overridden by the options given on the command line."""
     options = {**vars(args), "command": getattr(args, "command_line", None)}
     changes: dict[str, Any] = {}
     for name in fields_dict(type(earlier)):

@@ -69,7 +69,10 @@ def _newest(where: RootLocation, key: bytes | None) -> str:
     if found.newest:
         return found.newest
     if found.snapshots:
-        raise Failed(f"{root} has no snapshot on the current line: see quiesce list {root}")
+        raise Failed(
+            f"{root} has no snapshot on the current line: see quiesce list {root} "
+            "for why a restore ignores each one"
+        )
     raise Failed(f"no published snapshot below {root}: see quiesce status {root}")
 
 

@@ -158,7 +158,7 @@ def _forks(conversation: Conversation, turns: int) -> list[Block]:
 
 
 class _Writer:
-    """Builds blocks, and replaces a repeated call result with a reference if it was shown."""
+    """Converts turns to labelled texts, without repeating a call result that was shown."""
 
     def __init__(self) -> None:
         self._calls, self._was_rewritten = set[int](), False

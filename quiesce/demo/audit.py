@@ -108,7 +108,7 @@ def audit(evidence: Evidence) -> Audit:
 def rollouts(
     drawn: Iterable[str], finished: Iterable[Finish], dropped: Iterable[str] = ()
 ) -> list[str]:
-    """Check that every rollout was drawn once and ended once."""
+    """Report each rollout that was not started (`drawn`) exactly once and ended exactly once."""
     draws, ends = Counter(drawn), Counter(finish.rollout for finish in finished)
     ends.update(dropped)
     return [
@@ -122,7 +122,10 @@ def rollouts(
 def training_rows(
     finished: Iterable[Finish], rows: Iterable[str], trained: Mapping[int, tuple[str, ...]]
 ) -> list[str]:
-    """Check that each finished rollout has one row, in the data plane or in a durable step."""
+    """Report missing, doubled and stray training rows. Each finished rollout needs one.
+
+    `rows` has the keys still in the data plane, and `trained` those of each checkpointed step.
+    """
     places: dict[str, list[str]] = {}
     for key in rows:
         places.setdefault(key, []).append("in the data plane")
@@ -149,7 +152,7 @@ def capture_rows(present: Iterable[str], named: Iterable[str]) -> list[str]:
 
 
 def tool_calls(finished: Iterable[Finish], effects: Iterable[Effect]) -> list[str]:
-    """Check that each rollout's chain of effects has exactly one tool call per turn."""
+    """Report each finished rollout whose logged tool calls are not exactly one per turn."""
     by_token = {effect.token: effect for effect in effects}
     return [problem for finish in finished for problem in _history(finish, by_token)]
 
@@ -196,7 +199,7 @@ def chain(token: str, by_token: Mapping[str, Effect]) -> tuple[list[Effect], str
 
 
 def figures(finished: Iterable[Finish], effects: Iterable[Effect]) -> Figures:
-    """Compute the totals from the results and the effect log."""
+    """Compute the demo's totals from the results and the log of tool calls."""
     ends, log = tuple(finished), tuple(effects)
     by_token = {effect.token: effect for effect in log}
     alive = {effect.token for end in ends for effect in chain(end.token, by_token)[0]}
@@ -214,9 +217,10 @@ def figures(finished: Iterable[Finish], effects: Iterable[Effect]) -> Figures:
 
 
 def _turns_kept(log: Iterable[Effect]) -> int:
-    """Count the turns that continued runs did not have to play again.
+    """Count the turns that restored rollouts did not have to play again.
 
-    A run whose first effect is turn t reused t - 1 turns. A run that began with a seed reused none.
+    A run whose first logged tool call is turn t reused t - 1 turns. One that opened a new session
+    reused none.
     """
     seen: set[tuple[str, str]] = set()
     kept = 0
@@ -228,7 +232,7 @@ def _turns_kept(log: Iterable[Effect]) -> int:
 
 
 def _history(finish: Finish, by_token: Mapping[str, Effect]) -> list[str]:
-    """Return the problems in one rollout's chain of tool effects, such as a repeated call."""
+    """Return the problems in one rollout's logged tool calls, such as a repeated call."""
     walked, unknown = chain(finish.token, by_token)
     if unknown or not walked:
         where = f"token {unknown!r}" if unknown else "its final token"

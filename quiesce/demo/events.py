@@ -92,7 +92,7 @@ def _complete_lines(path: Path, begin: int = 0) -> bytes:
 
 @frozen(kw_only=True)
 class Effect:
-    """One applied effect.
+    """The log entry for one tool call that actually ran.
 
     Attributes:
         turn: 0 for the seed of a session, and 1, 2, ... for its steps.
@@ -111,6 +111,8 @@ class Effect:
 
 
 class EffectLog(EventLog):
+    """The log of the tool calls that actually ran, in which the audit looks for repeats."""
+
     def record(self, kind: Any, headers: Mapping[str, str], turn: int, parent: str) -> str:
         """Log that a tool call ran, for the audit, and return the new entry's random id.
 
@@ -133,7 +135,7 @@ class EffectLog(EventLog):
 
 
 def read_effects(path: Path) -> tuple[Effect, ...]:
-    """Return all effects in log order. Raises `strict.BadInput` naming a bad line."""
+    """Return all logged tool calls in order. Raises `strict.BadInput` naming a bad line."""
     return tuple(
         strict.read(Effect, data, f"{path.name}, line {number}")
         for number, data in enumerate(LogTail(path).new(), start=1)
@@ -227,7 +229,9 @@ class Progress:
             case "note" | "detail":
                 return str(event["text"])
             case kind:
-                raise ValueError(f"no such event: {kind!r} (quiesce.demo.events has a table)")
+                raise ValueError(
+                    f"no such event: {kind!r} (quiesce.demo.events lists the valid ones)"
+                )
 
     def counts(self) -> dict[str, int]:
         """Return the number of rollouts in each state."""

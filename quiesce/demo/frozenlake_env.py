@@ -31,6 +31,8 @@ def gym_servers(counts: str) -> dict[str, Kind]:
 
 @frozen
 class FrozenLake(Env):
+    """The demo environment in which agents play Gymnasium's FrozenLake."""
+
     options: Options
     waits_for_sink = True
 

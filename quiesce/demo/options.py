@@ -154,10 +154,10 @@ class Options:
 
     @property
     def drains(self) -> Literal["calls", "none"]:
-        """The drain mode, which defaults to "none" where waiting for calls would prolong pauses.
+        """Whether a save waits for model calls in flight ("calls") or not ("none").
 
-        That is the case for the LLM, which answers one call at a time, and for coding agents, whose
-        responses are slow.
+        The default is "none" for the LLM, which answers one call at a time, and for coding agents,
+        whose responses are slow.
         """
         return self.drain or ("none" if self.policy == "llm" or self.env == PROGRAMS else "calls")
 

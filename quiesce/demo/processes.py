@@ -29,7 +29,7 @@ STOP_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)  # termination sig
 
 
 class ProcessGroup:
-    """Processes that are killed together. Their children inherit the group's marker."""
+    """Processes that are killed together, found by a marker in their inherited environment."""
 
     def __init__(self, logs: Path) -> None:
         self.mark = secrets.token_hex(8)
@@ -119,7 +119,7 @@ class ProcessGroup:
         return len(killed)
 
     def _forked(self) -> set[int]:
-        """Return the pids of live forked processes, which have the fork server's marker instead."""
+        """Return the pids of the group's live forked processes, which lack the group's marker."""
         here = (process for process in self.processes.values() if isinstance(process, Forked))
         return {process.pid for process in here if process.poll() is None}
 

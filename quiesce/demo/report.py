@@ -57,7 +57,7 @@ class Story:
         return lines
 
     def waiting(self, *, live: bool) -> list[str]:
-        """Return the lines that are due after a long silence.
+        """Return lines that show the demo is still working, if it has been silent for long.
 
         `live` says whether a progress bar is on the screen.
         """
@@ -166,7 +166,7 @@ class Story:
 
 
 class Display:
-    """A context manager that prints the story or, without one, a line for every event."""
+    """A context manager that prints the demo's events, as a `Story` or else one per line."""
 
     def __init__(
         self, progress: Progress, console: Console | None = None, story: Story | None = None

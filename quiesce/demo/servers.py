@@ -81,7 +81,7 @@ class LoggingTransport(ConnectionPool):
         self._log = EventLog(log, shared=True)
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """Log the request and send it. An error response is logged so that it does not count."""
+        """Count the request in the log and send it. An error response takes the count back."""
         self._log.write("asked", counts=1)
         response = await super().handle_async_request(request)
         if response.is_error:
@@ -103,7 +103,7 @@ def resource(spec: Spec, name: str) -> ASGIApp:
 
 
 def sink_at(where: str, token: str) -> CaptureSink:
-    """Return the capture sink at `memory:URL` or `tq:HOST:PORT`, or raise ValueError."""
+    """Return a writer of token rows to `memory:URL` or `tq:HOST:PORT`, or raise ValueError."""
     scheme, _, address = where.partition(":")
     if scheme == "memory" and address:
         from quiesce.gym import HttpSink

@@ -196,7 +196,7 @@ class Supervisor:
         self._say("process", process="model", did="started", took_s=time.monotonic() - begun)
 
     def _ripe(self, life: int) -> bool:
-        """Return whether to kill now: this start has saved, and played its share of turns."""
+        """Return whether to kill the job: start number `life` has saved and played enough."""
         if "trainer" in self.mortal.exited():
             return True  # If rollouts are missing, that share may never be reached.
         if self.saved() <= self._saved_at_start:
@@ -253,7 +253,9 @@ class Supervisor:
         """Collect the evidence that the finished job left, and audit it."""
         self._sabotage(sabotage.leave_tmp)
         if not self.places.evidence.is_file():
-            raise DemoFailed(f"the trainer left no evidence:\n{self.mortal.tail('trainer')}")
+            raise DemoFailed(
+                f"the trainer left no evidence for the audit:\n{self.mortal.tail('trainer')}"
+            )
         found = json.loads(self.places.evidence.read_text(encoding="utf-8"))
         evidence = Evidence(
             drawn=tuple(self.spec.rollouts),
@@ -317,7 +319,7 @@ def _is_healthy(port: int) -> bool:
 
 
 def _rollout_event(effect: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert an entry of the effect log to a "rollout" event."""
+    """Convert a logged tool call to a "rollout" event for the display."""
     run = int(effect["run"].partition(".")[2] or 0)
     rollout, turn = effect["rollout"], effect["turn"]
     return {"event": "rollout", "rollout": rollout, "run": run, "turn": turn, "state": "running"}
@@ -406,6 +408,8 @@ def start_overs(effects: Iterable[Effect]) -> list[str]:
 
 
 class LossStory(Story):
+    """Turns the events of a demo that kills single servers (--lose) into sentences."""
+
     def _lines(self, event: Mapping[str, Any]) -> list[str]:
         """Return the lines to print for an event, with special ones for a killed server."""
         match event:

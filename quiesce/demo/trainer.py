@@ -69,7 +69,10 @@ SHOWN = {"sealed": "finished", "claimed": "finished", "trained": "trained", "dro
 
 
 class Anchors:
-    """The `step_<n>.json` files in `root`. Going back renames later steps to `aside_*`."""
+    """The demo trainer's checkpoints, which are the `step_<n>.json` files in `root`.
+
+    Going back to one renames the later ones to `aside_*`.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -119,7 +122,9 @@ class Anchors:
         Raises ValueError if it is missing, damaged or has another fingerprint.
         """
         if anchor.step and self._checked(anchor.step)[0] != anchor:
-            raise ValueError(f"{self._path(anchor.step)} is not the checkpoint {anchor}")
+            raise ValueError(
+                f"{self._path(anchor.step)} is not the checkpoint {anchor}: its fingerprint differs"
+            )
         for step in self.steps():
             if step > anchor.step:
                 durable.rename_noreplace(self._path(step), next(self._aside(step)))
@@ -209,9 +214,10 @@ def rows_of(rollouts: Iterable[str], evidence: Mapping[str, Any]) -> dict[str, d
 
 
 def _dropped(untrained: set[str], ledger: RolloutLedger) -> list[str]:
-    """Return the missing rollouts if they account exactly for the dropped groups, or else [].
+    """Return the `untrained` rollouts that the controller dropped, or [] if that is unclear.
 
-    The ledger keeps the number of groups that it dropped, but not their names.
+    The ledger counts dropped groups without naming them. So the rollouts that it lacks count as
+    dropped only if they form exactly that many groups.
     """
     here = {entry.rollout_id for entry in ledger.entries() if entry.state != "dropped"}
     missing = sorted(untrained - here)
@@ -228,7 +234,7 @@ def _result(row: Mapping[str, Any] | None) -> Mapping[str, Any]:
 
 
 def _finish(rollout: str, result: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a finished rollout's id, its number of turns and its last effect's token."""
+    """Return a finished rollout's id, its number of turns and its last logged tool call's id."""
     info = result.get("info", result)  # NeMo Gym puts such extra fields under "info".
     return {"rollout": rollout, "turns": info["turns"], "token": info["token"]}
 
@@ -260,7 +266,7 @@ class TrainPump:
         notes_chains: bool = False,
     ) -> None:
         if groups_per_step < 1:
-            raise ValueError("groups_per_step must be at least 1")
+            raise ValueError(f"groups_per_step must be at least 1, not {groups_per_step}")
         self.rl, self.anchors, self.groups_per_step = rl, anchors, groups_per_step
         self.anchor, self._notes_chains = anchors.newest(), notes_chains
 
@@ -275,7 +281,8 @@ class TrainPump:
         self.anchor = self.anchors.newest()
         if self.anchor.step != self.rl.step:
             raise ValueError(
-                f"the checkpoint is of step {self.anchor.step}, the ledger of step {self.rl.step}"
+                f"the checkpoint is of step {self.anchor.step}, the ledger of step {self.rl.step}. "
+                "Restore the snapshot that belongs to this checkpoint"
             )
 
     async def run(self, steps: int | None = None) -> None:
@@ -377,7 +384,7 @@ class Trainer:
         )
 
     async def live(self) -> None:
-        """Restore, run to the end, and write the evidence."""
+        """Restore, train to the end, and write the final state for the audit."""
         restored = await self._restore()
         self._report_restore(restored)
         write_atomically(self.spec.places.started(self.spec.life), "")

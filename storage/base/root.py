@@ -41,13 +41,13 @@ class RootBackend(Protocol):
         """Create the root's missing metadata after locking it, and set `uuid`."""
 
     def _begin_incarnation(self) -> None:
-        """Increment the incarnation, and delete unpublished folders."""
+        """Record a new trainer start, and delete unpublished folders."""
 
     def increment_incarnation(self) -> None:
         """Take and record the next incarnation, the number that counts trainer starts."""
 
     def newest_incarnation(self) -> int:
-        """Return the highest incarnation that any process has begun on this root."""
+        """Return the number of the latest trainer start or restore on this root, by any process."""
 
     def snapshots(self) -> list[str]:
         """Return the ids of all published snapshots."""
@@ -103,11 +103,11 @@ class BaseRoot(RootBackend):
     # -- ownership -----------------------------------------------------------------------------
 
     def take(self) -> list[str]:
-        """Lock the root, begin a new incarnation, and delete unpublished folders.
+        """Lock the root, record a new trainer start, and delete unpublished folders.
 
         Returns the ids of the snapshots that a restore may choose, newest first, or all ids if the
-        root has no lineage records. Raises BlockingIOError naming the lock's holder, or OSError
-        naming the failed step and path.
+        root has no records of earlier starts. Raises BlockingIOError naming the lock's holder, or
+        OSError naming the failed step and path.
         """
         return self._lock_and_begin(self._begin_incarnation)
 
@@ -138,7 +138,10 @@ class BaseRoot(RootBackend):
             raise
 
     def _continue_incarnation(self, fence: Fence) -> None:
-        """Adopt the incarnation of `fence`, or raise ValueError if its restore is outdated."""
+        """Adopt the trainer start number of the restore that has the fencing token `fence`.
+
+        Raises ValueError if that restore is outdated.
+        """
         done = [record.at for record in self.records()]
         done += [names.order_of(snapshot) for snapshot in self.snapshots()]
         check_take_over(fence, self.uuid, self.newest_incarnation(), done)
@@ -162,7 +165,7 @@ class BaseRoot(RootBackend):
     def eligible(self) -> list[str]:
         """Return the ids of the snapshots that a plain restore may choose, newest first (F6).
 
-        Raises OSError if the lineage records contradict each other.
+        Raises OSError if the records of earlier starts and restores contradict each other.
         """
         try:
             return eligible(self.snapshots(), self.records())
@@ -173,30 +176,37 @@ class BaseRoot(RootBackend):
     def left(self) -> list[AbandonedSnapshot]:
         """Return the snapshots that a plain restore ignores, newest first.
 
-        They were abandoned when a trainer continued from an older one, or have no lineage record.
+        They were abandoned when a trainer continued from an older one, or their origin is not
+        recorded.
         """
         return abandoned_snapshots(self.snapshots(), self.records())
 
     def unrecorded(self) -> list[str]:
-        """Return all ids, newest first, if the root has no lineage records, and otherwise none.
+        """Return all snapshot ids, newest first, if no start or restore is recorded, or else [].
 
-        This happens if `lineage` was lost or the snapshots were copied here. The current line is
-        then unknown.
+        This happens if the folder `lineage` was lost or the snapshots were copied here. It is then
+        unknown which of them were abandoned.
         """
         return [] if self.records() else sorted(self.snapshots(), key=names.order_of, reverse=True)
 
     def check_lineage(self, eligible: Sequence[str]) -> None:
-        """Raise `SnapshotRejected` if a snapshot newer than `eligible` has no lineage record.
+        """Raise `SnapshotRejected` if a restore would skip a snapshot whose origin is unknown.
 
-        Only snapshots written in this root count. Every controller writes a record before its first
-        snapshot, so the record was lost, and a restore would use an older snapshot or none (F6.3).
-        `eligible` is ordered newest first.
+        `eligible` has the restorable ids, newest first. Only newer snapshots written in this root
+        count. Every trainer records what it continues from before its first snapshot, so that
+        record was lost (F6.3).
         """
         left = self.left()
         if left:
-            log.warning("%s: %d snapshots are not on the current line", self.path, len(left))
+            log.warning(
+                "%s: %d snapshots are not on the current line, so a plain restore() ignores them",
+                self.path,
+                len(left),
+            )
         newest = names.order_of(eligible[0]) if eligible else (0, 0)
         for snapshot in (entry.snapshot for entry in left if entry.by is None):
             if names.order_of(snapshot) > newest and self._is_from_this_root(snapshot):
                 way_out = f"copy it back from a backup, or call restore(snapshot={snapshot!r})"
-                raise SnapshotRejected(snapshot, "lineage", "its record is missing", way_out)
+                raise SnapshotRejected(
+                    snapshot, "lineage", "its record is missing, so its origin is unknown", way_out
+                )

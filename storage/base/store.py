@@ -118,7 +118,7 @@ class BaseDraft(ABC):
                 raise ValueError(f"{self.id}: two different files are registered as {entry.path!r}")
 
     def begin_part(self, folder: str) -> None:
-        """Mark a part as open. Raises OSError once sealing has begun.
+        """Mark a participant's folder as being written. Raises OSError after `close`.
 
         The manifest would not list files that are written later.
         """
@@ -131,7 +131,7 @@ class BaseDraft(ABC):
         self._writing.remove(folder)
 
     def close(self) -> None:
-        """Refuse new parts before sealing. Raises OSError if a part is still being written."""
+        """Refuse new writers before the manifest is written. Raises OSError if one is active."""
         self._closed = True
         if self._writing:
             who = ", ".join(sorted(self._writing))
@@ -139,7 +139,7 @@ class BaseDraft(ABC):
             raise OSError(errno.EBUSY, why, f"{self.id}/{who}")
 
     def fail(self, why: str) -> None:
-        """Prevent sealing permanently, because a failed fsync cannot be retried safely (F1)."""
+        """Mark the snapshot as unpublishable, since a failed fsync cannot be retried (F1)."""
         self.failed = self.failed or why
 
     def raise_if_failed(self) -> None:
@@ -235,7 +235,7 @@ class BaseStore(Store, Generic[D]):
     # -- open ----------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Lock the root, begin a new incarnation, and delete unpublished snapshots.
+        """Lock the root, record a new trainer start, and delete unpublished snapshots.
 
         Raises:
             BlockingIOError: Another writer holds the root.
@@ -244,7 +244,7 @@ class BaseStore(Store, Generic[D]):
         await self._run(self._open)
 
     def _open(self) -> None:
-        """Lock the root and begin a new incarnation. This is the blocking part of `open`."""
+        """Lock the root and record a new trainer start. This is the blocking part of `open`."""
         self._begin_after(0, self._root.take())
 
     async def take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
@@ -285,10 +285,11 @@ class BaseStore(Store, Generic[D]):
         self._lineage_recorded, self._durable = False, None
 
     async def fence(self) -> Fence:
-        """Return the fence for a new operation, with the next sequence of this incarnation.
+        """Return the fencing token for a new operation, greater than all earlier ones.
 
-        Ids that foreign folders already use are skipped (F6.8). If the disk fails or takes more
-        than a second, that check is omitted, and `begin` reports the problem.
+        The token determines a snapshot's id, so ids that existing folders use are skipped (F6.8).
+        If the disk fails or takes more than a second, that check is omitted, and `begin` reports
+        the problem.
         """
         self._check_open()
         with contextlib.suppress(OSError):  # includes TimeoutError
@@ -322,7 +323,7 @@ class BaseStore(Store, Generic[D]):
         """Create an unpublished snapshot.
 
         Args:
-            fence: A fence of this incarnation, which determines the snapshot's id.
+            fence: A token from `fence()`, which determines the snapshot's id.
 
         Returns:
             The draft that participants write their parts into.
@@ -335,7 +336,8 @@ class BaseStore(Store, Generic[D]):
         self._check_open()
         if (fence.root, fence.incarnation) != (self._root.uuid, self.incarnation):
             raise ValueError(
-                f"{fence} does not belong to this root's current incarnation ({self.incarnation})"
+                f"{fence} does not belong to this root's current incarnation ({self.incarnation}). "
+                "It is from another root or trainer start. Get a new one from fence()"
             )
         return await self._run(self._begin, fence)
 
@@ -393,7 +395,9 @@ class BaseStore(Store, Generic[D]):
         own = self._checked_draft(draft)
         own.raise_if_failed()
         if own.digest is None:
-            raise ValueError(f"cannot publish {own.id}, because it is not sealed")
+            raise ValueError(
+                f"cannot publish {own.id}, because it is not sealed. Call seal() first"
+            )
         if own.publishing is None:
             own.publishing = asyncio.ensure_future(self._publish(own))
             self._publishing.add(own.publishing)
@@ -485,7 +489,7 @@ class BaseStore(Store, Generic[D]):
         return saved
 
     async def begin_restore(self, chosen: SavedSnapshot | None) -> Fence:
-        """Begin a restore, in a new incarnation if the current one has been used.
+        """Begin a restore, which counts as a new trainer start unless it is the first operation.
 
         Args:
             chosen: The snapshot that the user explicitly goes back to, or None for a plain restore.
@@ -500,7 +504,7 @@ class BaseStore(Store, Generic[D]):
         return await self.fence()
 
     def _begin_restore(self, chosen: str | None) -> None:
-        """Switch to an unused incarnation, and record the explicitly chosen snapshot, if any."""
+        """Take an unused trainer start number, and record the user's `chosen` snapshot, if any."""
         newest, parent = next(iter(self._root.eligible()), None), self._parent
         if newest is not None and newest == self._last_publish:
             parent = newest  # Its rename happened, even if `publish` has not returned yet (S2).
@@ -538,7 +542,7 @@ class BaseStore(Store, Generic[D]):
             self._at_open = self._root.eligible()
 
     async def restored(self, snapshot: SavedSnapshot | None) -> None:
-        """Durably record which snapshot this incarnation continues from, and allow saves.
+        """Durably record which snapshot the job continues from, and allow saves.
 
         Args:
             snapshot: The snapshot that was restored, or None to start from nothing.
@@ -548,7 +552,7 @@ class BaseStore(Store, Generic[D]):
         await self._run(self._restored, snapshot.id if snapshot else None, self._sequence)
 
     def _restored(self, snapshot: str | None, sequence: int) -> None:
-        """Record which snapshot this incarnation continues from, and allow saves."""
+        """Record that saves from number `sequence` on descend from `snapshot`, and allow saves."""
         self._root.record(sequence, snapshot)
         self._parent, self._lineage_recorded = snapshot, True
 
@@ -559,7 +563,7 @@ class BaseStore(Store, Generic[D]):
         return await self._run(self._anchor_steps)
 
     def _anchor_steps(self) -> list[int]:
-        """Return the sorted trainer steps of the readable snapshots on the current line."""
+        """Return the sorted trainer steps of the readable snapshots that were not abandoned."""
         steps = set[int | None]()
         for snapshot in self._root.eligible():
             with contextlib.suppress(OSError, SnapshotRejected):  # no restore could use it
@@ -603,7 +607,7 @@ class BaseStore(Store, Generic[D]):
     def _verified_at_open(self) -> str | None:
         """Verify and return the newest snapshot found at open, unless it may not be durable.
 
-        Retention counts from this one until the incarnation has a durable snapshot of its own.
+        Pruning counts back from that snapshot until this trainer has saved a durable one.
         """
         if self._at_open and self._at_open[0] not in self._root.not_durable:
             self._root.check(self._root.manifest(self._at_open[0]))

@@ -207,7 +207,7 @@ class FolderPart(PartFolder):
 
 
 class _FolderPrecopy(FolderPart):
-    """Writes log segments ahead of the pause. The real part links them later."""
+    """Writes record files before rollouts pause. The snapshot links them later."""
 
     def _unshared(self, *_: Any) -> tuple[list[str], Callable[[str, Any], None]]:
         """Return no keys to write, and a function that does nothing.
@@ -320,7 +320,11 @@ class Publisher:
         try:
             durable.fsync_root(self.root.path)
         except OSError as error:
-            log.warning("%s is published, but not known to be durable: %s", draft.id, error)
+            log.warning(
+                "%s is published, but not known to be durable: %s. A power loss may undo the save",
+                draft.id,
+                error,
+            )
             self.root.not_durable.add(draft.id)
             return False
         durable.crash_point("parent_synced")

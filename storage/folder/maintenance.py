@@ -35,7 +35,7 @@ from quiesce.storage.format.manifest import Manifest, check_root, encode, is_sig
 
 
 class AbandonReason(enum.Enum):
-    """Why a snapshot is not on the current line."""
+    """Why a plain `restore()` ignores a snapshot."""
 
     WENT_BACK = "left by going back to {to} on {on}"
     FROM_NOTHING = "left by a start from nothing on {on}"
@@ -45,7 +45,7 @@ class AbandonReason(enum.Enum):
 
 @frozen
 class Abandonment:
-    """Why and when a snapshot left the current line.
+    """Why and since when a plain `restore()` ignores a snapshot.
 
     Attributes:
         since_s: The time in seconds since the epoch, or None if it is unknown.
@@ -63,7 +63,7 @@ class Abandonment:
 
 @frozen
 class CatalogEntry:
-    """One snapshot. `left` is None on the current line, and `durable` is None if unknown."""
+    """One snapshot. `left` is None unless it was abandoned, and `durable` is None if unknown."""
 
     summary: SnapshotSummary
     left: Abandonment | None
@@ -84,7 +84,7 @@ class CatalogEntry:
 
 @frozen
 class Catalog:
-    """A root's `snapshots`, oldest first, and the `eligible` current line, newest first."""
+    """A root's `snapshots`, oldest first, and the ids `eligible` for a restore, newest first."""
 
     root: Path
     snapshots: tuple[CatalogEntry, ...]
@@ -134,7 +134,7 @@ def utc(seconds: float) -> str:
 
 
 def _abandonment(by: LineageRecord | None) -> Abandonment:
-    """Return why and when a snapshot was abandoned, given the lineage record that did it."""
+    """Return why and when a snapshot was abandoned, given the record of the restore that did it."""
     if by is None:
         return Abandonment(AbandonReason.UNKNOWN)
     if by.on_purpose:
@@ -169,8 +169,8 @@ class PruneRule:
     def select(self, found: Catalog, now_s: float) -> list[CatalogEntry]:
         """Return the snapshots that may be deleted, oldest first.
 
-        The newest of the current line is never included, and nothing is if that line is empty. A
-        snapshot is also retained if the decision depends on a time that is unknown.
+        The one that a plain restore would choose is never included, and nothing is if there is
+        none. A snapshot is also retained if the decision depends on a time that is unknown.
         """
         if found.newest is None:  # Only abandoned snapshots exist, so retain them.
             return []

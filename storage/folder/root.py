@@ -206,7 +206,7 @@ class Root(BaseRoot):
 
     @contextlib.contextmanager
     def maintenance_lock(self) -> Iterator[None]:
-        """Hold the lock of an existing root without beginning an incarnation.
+        """Hold the lock of an existing root, without counting as a trainer start.
 
         A restore that is moving to another process can therefore still continue afterwards (F6.6).
         """
@@ -281,7 +281,7 @@ class Root(BaseRoot):
         return root_near(self.path)
 
     def _ensure_lineage_folder(self) -> None:
-        """Create the `lineage` folder, and update the modes if `access` has changed (F7)."""
+        """Create the folder that records starts and restores, and apply a changed `access` (F7)."""
         mode = self.modes.directory
         if not durable.exists(self._lineage):
             durable.make_directory(self._lineage, mode)
@@ -312,7 +312,7 @@ class Root(BaseRoot):
         return "anyone in the root's group" if self.access == "group_write" else None
 
     def _begin_incarnation(self) -> None:
-        """Take the next incarnation, delete unpublished folders, and test that renames work."""
+        """Record a new trainer start, delete unpublished folders, and test that renames work."""
         self.increment_incarnation()
         self._sweep()
         self._try_rename()
@@ -347,12 +347,12 @@ class Root(BaseRoot):
             durable.crash_point("going_back")
 
     def _add_lineage_file(self, name: str, data: bytes = b"") -> None:
-        """Durably add a file to `lineage`. Raises FileExistsError."""
+        """Durably add a file to the records of starts and restores. Raises FileExistsError."""
         durable.write_file(self._lineage / name, data)
         durable.fsync_directory(self._lineage)
 
     def newest_incarnation(self) -> int:
-        """Return the highest incarnation that any process has begun on this root, or 0."""
+        """Return the number of the latest trainer start or restore on this root, or 0."""
         found = map(_INCARNATION.fullmatch, durable.names_in(self._lineage))
         return max((int(match[1]) for match in found if match), default=0)
 
@@ -451,7 +451,7 @@ class Root(BaseRoot):
         return json.dumps({"schema_version": 1, "root": uuid.uuid4().hex}).encode()
 
     def increment_incarnation(self) -> None:
-        """Take and durably record an incarnation number above all that the root has seen."""
+        """Take and durably record a trainer start number above all that the root has seen."""
         known = max(self.snapshots(), key=names.order_of, default=None)
         begun, found = self.newest_incarnation(), names.order_of(known)[0] if known else 0
         if max(begun, found) >= names.LARGEST:
@@ -461,7 +461,7 @@ class Root(BaseRoot):
         if found > begun:
             log.warning(
                 "%s: %s is from a controller that never started here. It is a copy or another "
-                "tool's, or %s was lost. Incarnations continue at %d",
+                "tool's, or %s was lost. Incarnations continue at %d (they count trainer starts)",
                 *(self.path, known, self._lineage.name, found + 1),
             )
         self.incarnation = 1 + max(begun, found)
@@ -501,7 +501,7 @@ class Root(BaseRoot):
 
 
 def incarnation_name(incarnation: int) -> str:
-    """Return the name of an incarnation's file in `lineage`."""
+    """Return the name of the file that records the trainer start with this number."""
     return f"incarnation_{incarnation:06}"
 
 
@@ -511,7 +511,7 @@ def is_lineage(name: str) -> bool:
 
 
 def read_records(root: Path, cache: dict[str, LineageRecord] | None = None) -> list[LineageRecord]:
-    """Read a root's lineage records. This needs no lock, so commands can use it too.
+    """Read the records of what each trainer start continued from. This needs no lock.
 
     `cache` caches records by file name, which is safe because the files never change.
     """

@@ -173,7 +173,7 @@ class FolderStore(BaseStore[FolderDraft]):
         self._root.release()
 
     def _new_draft(self, fence: Fence) -> FolderDraft:
-        """Create the unpublished folder for the save with this fence."""
+        """Create the unpublished folder for the save with this fencing token."""
         draft = FolderDraft(self.root, fence, self._executor.parts, self._logs)
         if durable.exists(self.root / draft.id):  # It appeared after the fence was issued.
             raise FileExistsError(

@@ -31,7 +31,7 @@ _at = attrgetter("at")
 
 @frozen(order=True)
 class LineageRecord:
-    """A lineage record, which says which snapshot an incarnation continues from.
+    """A record of which snapshot a trainer continued from when it started or restored.
 
     Attributes:
         at: The (incarnation, sequence) from which the record applies.
@@ -48,7 +48,7 @@ class LineageRecord:
 
 @frozen
 class AbandonedSnapshot:
-    """A snapshot that is not on the current line.
+    """A snapshot that a plain restore ignores, because the job did not continue from it.
 
     Attributes:
         by: The record that took it off the line, or None if it was never on the line because its
@@ -139,9 +139,10 @@ def _abandoning_records(
 
 
 def check_take_over(fence: Fence, root: str, incarnation: int, done: Iterable[Order]) -> None:
-    """Raise ValueError unless this process may continue the restore that `fence` began (F6).
+    """Raise ValueError unless this process may finish the restore with the token `fence` (F6).
 
-    `done` holds the positions of all lineage records and published snapshots.
+    `root` is this root's uuid, and `incarnation` the number of its latest trainer start. `done` has
+    the (incarnation, sequence) of every recorded restore and published snapshot.
     """
     if fence.root != root:
         raise ValueError(
@@ -225,8 +226,8 @@ def candidates(
 ) -> list[str]:
     """Return the snapshots that a restore may use, newest first (R9).
 
-    `eligible` is the current line, newest first, and `everything` is every id in the root. Raises
-    `SnapshotRejected`, listing the available snapshots, if none matches `wanted`.
+    `eligible` has the ids that were not abandoned, newest first, and `everything` is every id in
+    the root. Raises `SnapshotRejected`, listing the available snapshots, if none matches `wanted`.
     """
     if wanted.snapshot is not None:
         if wanted.snapshot not in everything:

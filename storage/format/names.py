@@ -34,7 +34,7 @@ Order = tuple[int, int]  # (incarnation, sequence): greater is newer
 def snapshot_name(fence: Fence) -> str:
     """Return the snapshot's id, which is also its folder name: `snapshot_000003-000012`.
 
-    Ids sort by incarnation, then by sequence.
+    Ids sort by the number of the trainer's start, then by that of the operation.
     """
     return f"snapshot_{fence.incarnation:06}-{fence.sequence:06}"
 
@@ -64,7 +64,7 @@ def is_draft(name: str) -> bool:
 
 
 def is_draft_of(fence: Fence, name: str) -> bool:
-    """Return whether `name` is the unpublished folder of the save with this fence."""
+    """Return whether `name` is the unpublished folder of the save with this fencing token."""
     return is_draft(name) and name.startswith(_draft_name_prefix(fence))
 
 
@@ -74,7 +74,7 @@ def is_folder(name: str) -> bool:
 
 
 def incarnation_of(folder: str) -> int:
-    """Return the incarnation in a name that `is_folder` accepts."""
+    """Return the trainer start number in a folder's name: 3 for `snapshot_000003-000012`."""
     return int(re.split("[_-]", folder)[1])
 
 
@@ -84,7 +84,7 @@ def is_trash(name: str) -> bool:
 
 
 def order_of(snapshot: str) -> Order:
-    """Return the (incarnation, sequence) of a snapshot id, or raise ValueError."""
+    """Return a snapshot id's (trainer start number, operation number), or raise ValueError."""
     match = _SNAPSHOT.fullmatch(snapshot)
     if match is None:
         raise ValueError(f"{snapshot!r} is not a snapshot id such as 'snapshot_000003-000012'")

@@ -184,6 +184,7 @@ class MemoryDraft(BaseDraft):
         return {path: len(content) for path, content in self.content.items()}
 
     def write_manifest(self, data: bytes) -> None:
+        """Store the manifest among the draft's files."""
         self.content[names.MANIFEST] = data
 
     def put(self, path: str, content: bytes) -> FileEntry:
@@ -256,7 +257,7 @@ class MemoryPart:
 
 
 class _MemoryPrecopy(MemoryPart):
-    """A precopy that requests no records, because the part writes all of them anyway."""
+    """A writer for the time before the pause that stores nothing, since each save writes all."""
 
     def keyed(self, *_: Any, **__: Any) -> tuple[list[str], Callable[[str, Any], None]]:
         """Request no records, and return a write function that does nothing."""
@@ -349,7 +350,7 @@ class MemoryRoot(BaseRoot):
         self.uuid = self._disk.root
 
     def _begin_incarnation(self) -> None:
-        """Delete unpublished snapshots, and take the next incarnation."""
+        """Delete unpublished snapshots, and count a new trainer start."""
         self._disk.drafts.clear()
         self.increment_incarnation()
 
@@ -359,7 +360,7 @@ class MemoryRoot(BaseRoot):
         self.incarnation = self._disk.incarnation
 
     def newest_incarnation(self) -> int:
-        """Return the highest incarnation that any store has begun on this disk."""
+        """Return the number of the latest trainer start or restore on this disk."""
         return self._disk.incarnation
 
     def snapshots(self) -> list[str]:
@@ -446,7 +447,7 @@ class MemoryStore(BaseStore[MemoryDraft]):
         self._root.release()
 
     def _new_draft(self, fence: Fence) -> MemoryDraft:
-        """Create an unpublished snapshot for the save with this fence."""
+        """Create an unpublished snapshot for the save with this fencing token."""
         return MemoryDraft(fence, self.disk.drafts, self.faults)
 
     async def _rename(self, draft: MemoryDraft) -> Publication:

@@ -95,7 +95,9 @@ _At = tuple[_Segment, int, int]
 
 
 class SegmentedRecords:
-    """Tracks which segment holds the newest record of each key. It is not thread-safe.
+    """Keyed records in immutable files (segments), which successive snapshots share.
+
+    It tracks which segment holds the newest record of each key, and is not thread-safe.
 
     `link_into` does disk I/O. A log of at most `small_bytes` is not shared between snapshots.
     """
@@ -270,7 +272,7 @@ class SegmentedRecords:
 
 
 class SegmentWriter:
-    """A segment that is being written. It can be dropped while another thread writes to it."""
+    """Writes one file of records (a segment). It can be dropped while another thread writes."""
 
     def __init__(self, log: SegmentedRecords, number: int, fd: int) -> None:
         self._log, self._number, self._written = log, number, RecordBatch()

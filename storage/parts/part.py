@@ -128,7 +128,9 @@ class _PartFile(HashingWriter):
 
 
 class PartFolder:
-    """Writes one part, as in `with PartFolder(root, folder, "gym/agent/agent0") as part: ...`.
+    """Writes one participant's folder (its part) of a snapshot.
+
+    Use it as in `with PartFolder(root, folder, "gym/agent/agent0") as part: ...`.
 
     Leaving the context fsyncs the files and the directories up to the snapshot's folder. `files`
     then holds the entries, with paths relative to that folder. An error inside the context leaves
@@ -321,7 +323,7 @@ class PartFolder:
 
 
 class SavedFolder:
-    """Reads one part of a published snapshot, and checks digests as it reads.
+    """Reads one participant's folder of a published snapshot, and checks digests as it reads.
 
     `files` are the manifest's entries, of which those outside the part are ignored. A damaged file
     raises `SnapshotRejected` only when its end is reached, so stage what you read, and activate

@@ -131,10 +131,10 @@ class SplitRestoreModel(ProtocolModel):
     # -- the first process ---------------------------------------------------------------------
 
     def _first_moves(self, world: ProtocolWorld) -> Iterator[Move]:
-        """Yield the ways in which the first process can stop.
+        """Yield the ways in which the process that began the restore can stop.
 
-        It may be told to stop once the second process renews. Stopping it earlier or in another way
-        costs a fault.
+        It may be told to stop once the second process renews the leases. Stopping it earlier or in
+        another way uses up one of the model's allowed faults.
         """
         begun = world.token in (TAKEN, TAKEN_AGAIN) or world.state == OVER
         if begun:

@@ -59,14 +59,14 @@ ALL_GUARDS = frozenset(ProtocolGuard)
 def without_pending_reply(server: ServerState) -> ServerState:
     """Return the server as it is once the controller has stopped waiting for its response.
 
-    Pending hold checks are dropped, because they change nothing on a server.
+    Pending checks that it is still paused are dropped, because they change nothing on a server.
     """
     inbox = tuple(message for message in server.inbox if message != "check")
     return server._replace(reply="", inbox=inbox)
 
 
 class ProtocolModel(RowCoverage):
-    """Models one table against HOLD, with the given numbers of servers and faults.
+    """Models a controller's save, pause or restore against its servers, with injected faults.
 
     Half of the servers are callers (agent servers), and half are callees (policy servers).
     """
@@ -247,7 +247,10 @@ class ProtocolModel(RowCoverage):
         return world._replace(**changes.get(action, {}))  # type: ignore[arg-type]
 
     def rename(self, world: ProtocolWorld, *, left_behind: bool = False) -> ProtocolWorld:
-        """Publish the snapshot. `left_behind` means that the rename outlived its step."""
+        """Return the model state after the rename that publishes the snapshot.
+
+        `left_behind` means that the controller had already stopped waiting for the rename.
+        """
         if left_behind:  # the rules were checked when the rename was left running
             folder = TRASH if world.folder == TRASH else PUBLISHED
             return world._replace(renaming=False, folder=folder)
@@ -267,7 +270,7 @@ class ProtocolModel(RowCoverage):
     def canonical(self, world: ProtocolWorld) -> ProtocolWorld:
         """Sort the servers, and clear the fields that no move or rule reads any more.
 
-        Servers of one rank are interchangeable, so their order does not matter.
+        Servers with the same role are interchangeable, so their order does not matter.
         """
         servers = world.servers
         if rules.WENT_WRONG in world.facts and not world.token:  # a token may be used again
@@ -286,7 +289,7 @@ class ProtocolModel(RowCoverage):
         return world.broken or rules.problem(world, self.steps.get(world.state))
 
     def moves(self, world: ProtocolWorld) -> Iterator[Move]:
-        """Yield the next moves. After the end, servers are independent and are explored singly."""
+        """Yield the next moves. Once the operation is over, each server is explored on its own."""
         for label, after in self._moves(world):
             if after.state != OVER or len(after.servers) == 1:
                 yield label, after
@@ -457,8 +460,8 @@ class ProtocolModel(RowCoverage):
     def _deadline(self, world: ProtocolWorld, action: str | None) -> Iterator[Move]:
         """Yield the expiry of the step's deadline.
 
-        It costs no fault if something is known to hang, or in publish, whose deadline limits only
-        the hold.
+        It uses up one of the allowed faults, unless something is known to hang or the step is
+        `publish`, whose deadline limits only how long servers stay paused.
         """
         step = self.steps[world.state]
         hangs = any(server.reply == LOST for server in world.servers)
@@ -470,7 +473,7 @@ class ProtocolModel(RowCoverage):
     # -- events from outside the step ----------------------------------------------------------
 
     def _outside_moves(self, world: ProtocolWorld) -> Iterator[Move]:
-        """Yield lost holds, late step results, cancellations and controller crashes."""
+        """Yield outside events: a pause ends early, a late result, a cancellation or a crash."""
         if world.renewal == ON and any(self._lost(world, server) for server in world.servers):
             yield "the renewal notices a lost hold", world._replace(renewal=NOTICED)
         if world.renewal == NOTICED:

@@ -97,6 +97,8 @@ class AgentRun(NamedTuple):
 
 
 class RecoverySnapshot(NamedTuple):
+    """A rollout's recorded calls and tool session, as a snapshot saved them."""
+
     lineage: int = -1
     journal: Journal = ()
     session: SessionHistory = ()
@@ -122,7 +124,7 @@ class CalleeState(NamedTuple):
 
 
 class RecoveryWorld(NamedTuple):
-    """The state of the controller's ledger and of the three servers.
+    """One model state: the controller's record of the rollout, and the three servers.
 
     Attributes:
         state: The state in RECOVER.
@@ -169,7 +171,7 @@ class RecoveryWorld(NamedTuple):
     broken: str = ""
 
     def without_stale_data(self) -> RecoveryWorld:
-        """Drop unreferenced capture rows, and run numbers that can no longer cause a refusal."""
+        """Return the model state without the token rows and run numbers that no longer matter."""
         runs = [run for run in (self.run, self.zombie) if run]
         journals = [self.snapshot.journal, self.recalled.journal, *(run.journal for run in runs)]
         calls = [self.policy.cached, *(call for journal in journals for call in journal)]
@@ -209,6 +211,8 @@ Outcome = tuple[
 
 @frozen
 class CallModel:
+    """Models how the policy and tool servers respond to a rollout's calls."""
+
     guards: frozenset[RecoveryGuard]
 
     def outcomes(self, world: RecoveryWorld, run: AgentRun) -> Iterator[Outcome]:
@@ -290,7 +294,7 @@ class CallModel:
     def _rebuilding(
         self, world: RecoveryWorld, run: AgentRun, saved: SessionHistory
     ) -> Iterator[Outcome]:
-        """Yield one step of rebuilding the session that the journal depends on."""
+        """Yield one step of bringing the tool's session in line with the run's recorded calls."""
         session = world.tools.session
         start = max(
             (state for state in (session, saved, ()) if self._passed_through(state, run)), key=len
@@ -525,7 +529,11 @@ def _after_failover(world: RecoveryWorld) -> RecoveryWorld:
 
 
 def _run_starts(world: RecoveryWorld) -> Iterator[Move]:
-    """Yield a run's start from its server's journal, else the snapshot, else from scratch (L6)."""
+    """Yield the moves in which the rollout's next run starts on the agent server.
+
+    It continues from the calls recorded on that server, else from those in the snapshot, else from
+    the prompt (L6).
+    """
     if world.sent or world.declared_lost or AGENT in world.unreachable:
         return
     found = [

@@ -251,12 +251,12 @@ class RolloutModel:
     # -- save, crash, restore ------------------------------------------------------------------
 
     def _save(self, world: RolloutWorld) -> Iterator[Move]:
-        """Yield a save.
+        """Yield the move that takes a snapshot, unless it would equal the previous one.
 
-        A model response that the agent has not recorded is not in the saved journal, so the call is
-        repeated under the same name. A rollout that is not parked, or whose parts do not match, is
-        left out and starts over (S13). The anchor is the latest checkpoint, even if it was written
-        after the save began.
+        A model call whose response the agent has not recorded is repeated after a restore, under
+        the same name. A rollout that is in a tool call, or has lost its session, is left out and
+        starts over (S13). The snapshot belongs to the latest checkpoint, even one written after the
+        save began.
         """
         moves = world.request == TOOL and RolloutGuard.PARKED in self._guards
         if moves or (_is_torn(world.data) and RolloutGuard.FITS in self._guards):
@@ -270,7 +270,10 @@ class RolloutModel:
             yield f"a snapshot is {outcome}", world._replace(saved=saved, older=older, chosen=None)
 
     def _restore(self, world: RolloutWorld) -> RolloutWorld:
-        """Start run n+1 from the snapshot or from nothing, on servers that may have survived."""
+        """Return the model state after a restore from the snapshot, or from nothing without one.
+
+        The rollout gets its next run, on servers that may have survived.
+        """
         data = world.saved or Data()
         if data.row == USED and not data.trained and RolloutGuard.ANCHOR in self._guards:
             data = data._replace(row=BUFFERED)
@@ -288,9 +291,9 @@ class RolloutModel:
         )
 
     def _go_back(self, world: RolloutWorld, older: Data) -> RolloutWorld:
-        """Go back to an older snapshot, which costs a fault.
+        """Return the model state after restoring the snapshot `older`, which uses up one fault.
 
-        All processes survive, and their state belongs to the abandoned line.
+        All processes survive, and still have the newer state that is being abandoned.
         """
         left = world.data
         restored = self._restore(world._replace(saved=older, up=TRAINER_DOWN))

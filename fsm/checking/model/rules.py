@@ -200,9 +200,9 @@ def check_block_start(world: ProtocolWorld) -> ProtocolWorld:
 
 
 def record_block_end(world: ProtocolWorld) -> ProtocolWorld:
-    """Record whether a hold was lost during the block.
+    """Record whether any server resumed before the trainer's `paused` block ended.
 
-    An ended hold never returns, so a server that is held now was held throughout (H1).
+    An ended pause never restarts, so a server that is paused now was paused throughout (H1).
     """
     if "begin block" not in world.facts:
         return world._replace(broken="U1: a block ends that has not begun")
@@ -223,7 +223,7 @@ def check_publish(world: ProtocolWorld) -> ProtocolWorld:
 
 
 def _folder_violation(world: ProtocolWorld) -> str:
-    """Return the broken rule if the folder is unsealed or lacks a server's part, or ""."""
+    """Return the broken rule if the snapshot lacks its manifest or a server's files, or ""."""
     if world.folder != SEALED:
         return f"S2: the folder that is renamed is {world.folder}, not sealed"
     if not all(server.part for server in world.servers):

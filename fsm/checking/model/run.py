@@ -18,7 +18,7 @@ RESULT, REFUSAL = "a result", "a refusal"
 
 
 class RunWorld(NamedTuple):
-    """The facts about a run, against which its state in the table is checked.
+    """What is true of a run, against which its state machine's state is checked.
 
     Attributes:
         recorded: The number of events in its journal.
@@ -51,7 +51,7 @@ Move = tuple[str, RunWorld]
 
 
 class RunModel(RowCoverage):
-    """Models one run. A fault is a crash or a refusal."""
+    """Models one execution (run) of a rollout. A fault is a crash or a refusal."""
 
     name, participants = "one run", 1
 

@@ -17,7 +17,7 @@ from quiesce.fsm.tables.table import Row, StateTable, TableError
 
 
 class RowCoverage:
-    """A base class for models that fire a table's rows.
+    """A base class for models that record which transitions of a state machine they take.
 
     Attributes:
         fired: The rows fired so far. The set may be shared with the model of another table.
@@ -36,7 +36,7 @@ class RowCoverage:
         return self.fired
 
     def fire(self, state: str, event: str) -> Row | None:
-        """Record and return the row for this state and event, or None if the table has none."""
+        """Record and return the transition for this state and event, or None if there is none."""
         row = self._rows.get((state, event))
         if row is not None:
             self.fired.add((self.table.name, row))
@@ -111,7 +111,7 @@ RESTORE_PROGRAMS: Programs = {
 
 
 def _check_programs(programs: Programs, tables: Iterable[StateTable]) -> None:
-    """Raise `TableError` if a table has a step for which `programs` lists no model actions."""
+    """Raise `TableError` if `programs` lists no model actions for a state machine's step."""
     for table in tables:
         for line in table.lines:
             if line.step is not None and line.step not in programs:
@@ -170,7 +170,7 @@ class RuleViolation(Exception):
 
 
 class ProtocolGuard(enum.Enum):
-    """The checks that the engine and the gate add to the tables. A test disables each in turn."""
+    """The checks that engine and servers add to the state machines. A test disables each."""
 
     EPOCH = "the answer of an earlier step is dropped"
     OLDER_FENCE = "a message with an older fence is refused (H1)"
@@ -224,7 +224,7 @@ class ServerState(NamedTuple):
 
 
 class GateModel(RowCoverage):
-    """Handles messages as a real server's gate does, using the same table."""
+    """Models how a server handles control messages, using the real server's state machine."""
 
     def __init__(
         self, table: StateTable, guards: frozenset[ProtocolGuard], fired: set[tuple[str, Row]]
@@ -329,7 +329,7 @@ class GateModel(RowCoverage):
 
 
 def _is_refused(server: ServerState, message: str) -> bool:
-    """Return whether a server whose hold has already ended rejects this message."""
+    """Return whether a server rejects this message for a pause that has already ended."""
     if message not in RELEASES:
         return True
     event = hold.RESUME if message == "activate" else message

@@ -245,6 +245,8 @@ def read_json(
 
 @define
 class _Reader:
+    """Reads tasks from JSON or JSONL text."""
+
     forced_format: str | None
     key: str | None
     key_is_guessed: bool
@@ -252,7 +254,7 @@ class _Reader:
     _tasks_on_line: int = 0
 
     def read_lines(self, text: TextIO) -> Iterator[Task]:
-        """Read one task from each line, and switch to the scanner at any other kind of line."""
+        """Yield one task per line. From the first line that is not one, parse general JSON."""
         decode, encode = msgspec.json.Decoder(dict).decode, msgspec.json.Encoder().encode
         for number, line in enumerate(iter(partial(text.readline, _MAX_LINE_LENGTH), ""), 1):
             try:

@@ -174,7 +174,10 @@ def checked_lines(text: TextIO) -> Iterator[str]:
 
 
 def reject_mixed_encodings(tasks: Iterator[Task], encoding: str) -> Iterator[Task]:
-    """Raise at UTF-8 text in a Western file, as when a script appends to an Excel export."""
+    """Pass the tasks through, raising ReadError at UTF-8 text in a cp1252 or similar file.
+
+    That happens when a script appends to an Excel export.
+    """
     return _reject_utf8(tasks, encoding) if encoding in _WESTERN_ENCODINGS else tasks
 
 

@@ -39,7 +39,7 @@ class ModelCall:
 
 @frozen
 class Resumed:
-    """How many of a program's calls and commands the snapshot restored in start `life` held."""
+    """The model calls and commands of one agent that were restored in start number `life`."""
 
     rollout: str
     life: int
@@ -48,7 +48,7 @@ class Resumed:
 
     @property
     def turns(self) -> int:
-        """The completed turns. A later call proves that a command ended, even if unrecorded."""
+        """The number of completed turns. A later model call proves that a command has ended."""
         return max(self.commands, self.calls - 1)
 
 
@@ -144,6 +144,8 @@ def calls_redone(
 
 
 class ProgramStory(Story):
+    """Turns the events of the coding agent demo into sentences."""
+
     noun, unfinished, servers = "agent", "in mid-work", "a program server, a policy server"
     _calls_kept = 0
 
@@ -209,6 +211,8 @@ class ProgramStory(Story):
 
 @frozen
 class Programs(Env):
+    """The demo environment in which coding agents repair repositories in sandboxes."""
+
     options: Options
     waits_for_sink = True
     story = ProgramStory

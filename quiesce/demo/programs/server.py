@@ -81,7 +81,7 @@ class AuditedProgramServer(ProgramServer):
 
 
 class CommandListener(socketserver.ThreadingTCPServer):
-    """A TCP server that writes the reports of inside/report.py to the effect log.
+    """A TCP server that logs each command that a sandbox reports with inside/report.py.
 
     Files in a sandbox could not reveal a command that ran again during a replay, because they are
     restored afterwards.
@@ -114,9 +114,11 @@ class CommandListener(socketserver.ThreadingTCPServer):
 
 
 class _Report(socketserver.StreamRequestHandler):
+    """Handles one connection from a sandbox to the `CommandListener`."""
+
     server: CommandListener
 
     def handle(self) -> None:
-        """Log the command that a sandbox reports, and reply with the new effect token."""
+        """Log the command that a sandbox reports, and reply with the new log entry's id."""
         if words := self.rfile.readline(LINE_BYTES).decode().split():
             self.wfile.write(self.server.ran(*words).encode())
