@@ -95,7 +95,9 @@ class Gym(Participant):
         self, actors: Sequence[Any], *, discover_timeout_s: float = DISCOVER_TIMEOUT_S
     ) -> None:
         if not actors:
-            raise ValueError("Gym needs at least one coordinator")
+            raise ValueError(
+                "Gym needs at least one coordinator. Pass a list with a GymCoordinator."
+            )
         self._actors = {
             f"gym actor {number}": as_local_actor(actor) for number, actor in enumerate(actors)
         }
@@ -122,7 +124,7 @@ class Gym(Participant):
     # -- save ----------------------------------------------------------------------------------
 
     async def precopy(self, attempt: Attempt) -> None:
-        """Have the servers write what has changed, before they are held.
+        """Have the servers write their changed state before a save pauses them.
 
         A long round is repeated, because many rollouts have taken another turn meanwhile.
         """
@@ -136,8 +138,8 @@ class Gym(Participant):
         await self._call_and_merge(attempt, lambda actor: actor.precopy(message))
         return left_s - attempt.remaining_s()
 
-    # Have all servers stop accepting new work.
     async def prepare(self, attempt: Attempt) -> None:
+        """Have all servers stop accepting new work."""
         self._phases, self._saving = CLOSED, attempt.fence
         message = wire.Prepare(
             **_control(attempt),
@@ -157,8 +159,8 @@ class Gym(Participant):
                 {name: at.stop_clocks(control) for name, at in self._actors.items()}
             )
 
-    # Wait until the servers' calls in flight have ended. A pause may also freeze the models.
     async def drain(self, attempt: Attempt) -> None:
+        """Wait for the servers' calls in flight to end. A pause may also pause model servers."""
         message = wire.Drain(**_control(attempt))
         if isinstance(attempt, Pause):  # every server is closed by now
             await self._announce(attempt, paused=True)
@@ -173,8 +175,8 @@ class Gym(Participant):
             await self._call_and_merge(attempt, lambda actor: actor.freeze_models(control))
         self._updating = attempt.fence if isinstance(attempt, Pause) else None
 
-    # Have each server write its state, and return the merged summary for the manifest.
     async def commit(self, attempt: Attempt) -> Facts:
+        """Have each server write its state, and return the merged summary for the manifest."""
         message = wire.Commit(**_control(attempt), folder=attempt.folder)
         outlooks = await self._call_actors(lambda actor: actor.outlook(), offers="outlook")
         offered = all(hasattr(actor, "sync_checkpoint") for actor in self._actors.values())
@@ -208,16 +210,16 @@ class Gym(Participant):
             attempt.note(report.files)
             self._files += report.files
 
-    # Tell the coordinators to recover lost servers from the new snapshot from now on.
     async def after_publish(self, attempt: Attempt) -> None:
+        """Tell the coordinators to recover lost servers from the new snapshot from now on."""
         incarnation = attempt.fence.incarnation
         newest = Recall(incarnation=incarnation, snapshot=attempt.snapshot_id, files=self._files)
         await self._call_actors(lambda actor: actor.remember(newest), offers="remember")
 
     # -- pause ---------------------------------------------------------------------------------
 
-    # Have the servers label new tokens with the new policy version, and reset prefix caches.
     async def new_weights(self, pause: Pause) -> None:
+        """Have the servers label tokens with the new policy version, and reset prefix caches."""
         assert pause.policy_version is not None, "the engine calls this with one"
         message = weights.NewWeights(**_control(pause), policy_version=pause.policy_version)
         self._versions = self._versions.with_version(pause.policy_version, pause.anchor)
@@ -268,8 +270,8 @@ class Gym(Participant):
     async def _renew_all(self, message: wire.Renew) -> dict[str, wire.Report]:
         """Extend the time for which each server stays paused, even if some of them fail (U3).
 
-        `moved` is ignored, because a pause writes nothing. The trainer may acknowledge results and
-        drop groups inside its block.
+        Reports of changed state (`moved`) are ignored, because a pause writes no snapshot. The
+        trainer may acknowledge results and drop groups during it.
         """
         calls = {
             name: actor.renew(message, past_losses=True) for name, actor in self._actors.items()
@@ -283,10 +285,10 @@ class Gym(Participant):
     # -- restore -------------------------------------------------------------------------------
 
     async def fence(self, restore: Restore) -> None:
-        """Hold all servers for a restore.
+        """Pause all servers for a restore, and have them reject earlier trainers.
 
-        A fresh start also stages an empty snapshot here, so that `resume` closes the runs of older
-        incarnations as it does after a restore (R4).
+        A fresh start also loads an empty snapshot here, so that `resume` ends the runs of earlier
+        trainers as it does after a restore (R4).
         """
         if restore.root is not None:
             await self._check_roots(restore)
@@ -320,7 +322,8 @@ class Gym(Participant):
     async def _renew_forever(self, restore: Restore) -> None:
         """Keep extending the time for which servers stay paused, while `fence` waits (H3).
 
-        The engine starts to renew only after `fence` returns, and a model call may outlast a lease.
+        The engine starts to renew only after `fence` returns, and a model call may outlast the
+        pause's time limit.
         """
         while True:
             await asyncio.sleep(restore.lease_s / 3)
@@ -328,7 +331,7 @@ class Gym(Participant):
                 await self.renew(restore)
 
     async def restore(self, restore: Restore) -> Facts:
-        """Have every server read, check and stage its part of the snapshot.
+        """Have every server load and validate its snapshot files, without using the state yet.
 
         Raises:
             SnapshotRejected: A part is damaged or has no server, or the parts contradict each
@@ -362,8 +365,8 @@ class Gym(Participant):
             )
             raise SnapshotRejected(snapshot, merge.join_names(lost), why, way_out="")
 
-    # Adopt a restore that another process staged. Refuse if it used other servers.
     async def take_over(self, restore: Restore) -> None:
+        """Adopt a restore that another process began. Refuse if it used other servers."""
         self._phases = frozenset({hold.STAGED})
         ours = set[str]().union(
             *await self._call_actors(lambda actor: actor.take_over(restore.fence))
@@ -380,7 +383,7 @@ class Gym(Participant):
             )
 
     async def reconcile(self, restore: Restore) -> None:
-        """Discard the staged rollouts that the controller does not continue, or that start over."""
+        """Discard the loaded rollouts that the controller does not continue, or that start over."""
         join = restore.facts.get("controller", {}).get("discard", ())
         own = restore.facts.get(self.name, {}).get("_restarts", {})
         leftovers = tuple(sorted({*join, *own}))
@@ -388,8 +391,8 @@ class Gym(Participant):
             message = wire.Discard(**_control(restore), rollouts=leftovers)
             await self._call_and_merge(restore, lambda actor: actor.discard_continuations(message))
 
-    # Undo a failed restore: have the servers drop what they staged, and resume.
     async def rollback(self, restore: Restore) -> None:
+        """Undo a failed restore: have the servers drop the state that they loaded, and resume."""
         if restore.fence == self._refused:
             return  # Sending the fence would lock out the trainer that owns these servers.
         message = wire.Release(**_control(restore))
@@ -423,8 +426,8 @@ class Gym(Participant):
 
     # -- lost servers --------------------------------------------------------------------------
 
-    # Declare lost the replicas that do not respond in time, and return their names.
     async def leave_out_silent(self, timeout_s: float) -> Sequence[str]:
+        """Declare lost the replicas that do not respond in time, and return their names."""
         found = list[tuple[str, ...]]()
 
         async def check(limit_s: float) -> None:
@@ -473,7 +476,7 @@ class Gym(Participant):
 
     @contextlib.asynccontextmanager
     async def handing_over(self, names: Sequence[str], timeout_s: float) -> AsyncIterator[None]:
-        """Prepare to move these servers' rollouts, and assign them no others' during the block.
+        """Prepare to move these servers' rollouts. In the block, they replace no other server.
 
         Raises ValueError if a server is unknown, or no other replica can replace it.
         """
@@ -512,8 +515,8 @@ class Gym(Participant):
         if problems := merge.hold_problems(reports, attempt.fence, phases):
             raise Refused("hold_lost", merge.join_names(problems))
 
-    # Let the paused servers accept work again. After a restore, activate the loaded state.
     async def resume(self, attempt: Attempt | Restore) -> None:
+        """Let the paused servers accept work again. After a restore, activate the loaded state."""
         message = wire.Release(**_control(attempt), activate=isinstance(attempt, Restore))
         if isinstance(attempt, Restore):
             await self._call_actors(
@@ -547,7 +550,7 @@ class Gym(Participant):
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
-        """Read the position of each saved rollout from Gym's part, without any server.
+        """Read from the snapshot's files where each rollout stopped, without any server.
 
         The key `_reports` holds the reports that the servers would return at a restore.
 

@@ -42,7 +42,7 @@ class VersionHistory:
     rollbacks: tuple[tuple[int, int], ...] = ()
 
     def with_version(self, version: int, anchor: Anchor | None) -> VersionHistory:
-        """Return the history after the trainer has set this version."""
+        """Return the history with `version` as current. `anchor` is the trainer's checkpoint."""
         step = None if anchor is None else anchor.step
         # Trainers load a step's weights before or after they write its checkpoint.
         checkpoint = version if version == step else self.version_of(step)

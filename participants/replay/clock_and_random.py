@@ -24,7 +24,7 @@ def wall_us() -> int:
 
 
 class ClockAndRandom:
-    """The clock and randomness of one thread of a run, which is its event loop or one of its jobs.
+    """The replayable clock and randomness of a run's event loop or one of its worker threads.
 
     Args:
         name: The name of that thread, which is mixed into the seed.

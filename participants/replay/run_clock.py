@@ -83,7 +83,7 @@ class Timer(asyncio.TimerHandle):
 
 
 class RunClock:
-    """A run's monotonic and wall clocks, which stop during a replay and while it is parked (H6)."""
+    """A run's monotonic and wall clocks, which stop during a replay and during a pause (H6)."""
 
     def __init__(self, loop: Any, begin: Beginning) -> None:
         self.timers: dict[int, Timer] = {}

@@ -84,7 +84,7 @@ class RunState:
         """Apply an event, and return whether the state changed.
 
         Raises:
-            IllegalEvent: The table has no transition for this event in the current state.
+            IllegalEvent: This event is not allowed in the current state.
         """
         before, after = self.state, _NEXT.get((self.state, event))
         if after is None:
@@ -318,7 +318,7 @@ class Scheduler(RunState):
             )
 
     def skip_missing_jobs(self) -> bool:
-        """Skip saved events of jobs that this run did not start, and return whether any were.
+        """Skip saved events of thread jobs that this run lacks, and return whether any were.
 
         A job can be missing because this process has already done its work and cached the result.
         """
@@ -416,7 +416,7 @@ class Scheduler(RunState):
         self.replayed.set()
 
     def _wait_for_release(self) -> None:
-        """Defer the pending events until the gate is released."""
+        """Defer the pending events until the pause for a snapshot ends."""
         if self._pending and not self._waiting:
             self._waiting = True
             self.loop.create_task(self._after_release(), context=Context())

@@ -71,7 +71,7 @@ class JobScheduler(Protocol):
 
 
 class ThreadJobs:
-    """The thread jobs of one run."""
+    """Tracks the function calls (jobs) that one run executes in worker threads."""
 
     def __init__(self, run: JobScheduler) -> None:
         self._run, self._loop = run, run.loop

@@ -72,7 +72,7 @@ def inside_path(argument: str, path: object) -> str:
 
 @frozen
 class SandboxConnection:
-    """A sandbox whose tool is ready for requests.
+    """A connection to quiesce's helper script inside a sandbox, which is ready for requests.
 
     Attributes:
         relayed: Returns how many connections were relayed from the sandbox's network to the host.
@@ -165,7 +165,11 @@ class _Program:
         return await to_daemon(self._workspace.split, contents)
 
     async def put(self, state: State, contents: Contents) -> None:
-        """Reset the sandbox's files to a saved state, checking its processes for a full one."""
+        """Reset the sandbox's files to a saved state.
+
+        Unless the state has only the task's files, first check that the processes match the saved
+        ones.
+        """
         if state.value.get("task_only"):
             await self._workspace.put_task(state, contents, await self._processes.running())
             return
@@ -211,8 +215,8 @@ class ToolSandbox(ABC):
     async def _close(self, folder: Path) -> None:
         """Destroy the sandbox, even if its `_open` failed or ran in a process that has died."""
 
-    # Create a sandbox, and start the program on the saved files or else on the image.
     async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
+        """Create a sandbox, and start the program on the saved files or else on the image."""
         if not self._swept:
             self._swept = True
             await self._remove_abandoned()
@@ -230,6 +234,7 @@ class ToolSandbox(ABC):
         return started.program
 
     async def save(self, name: str, contents: Contents) -> State:
+        """Return the named sandbox's state, and add its changed files' bytes to `contents`."""
         return await self._program(name).save(contents)
 
     async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
@@ -241,12 +246,12 @@ class ToolSandbox(ABC):
         """
         return await self._program(name).split(contents)
 
-    # Reset the named sandbox's files to a saved state.
     async def put(self, name: str, state: State, contents: Contents) -> None:
+        """Reset the named sandbox's files to a saved state."""
         await self._program(name).put(state, contents)
 
-    # End the named sandbox's processes and delete it.
     async def stop(self, name: str) -> None:
+        """End the named sandbox's processes and delete it."""
         if (started := self._started.pop(name, None)) is not None:
             await asyncio.gather(started.opening, return_exceptions=True)
             running = [started.program.main] if started.program else []

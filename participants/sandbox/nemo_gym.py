@@ -51,6 +51,7 @@ class NemoGymProvider:
         self._handles: dict[str, Any] = {}
 
     async def create(self, name: str, task: Mapping[str, Any]) -> str:
+        """Create a NeMo Gym sandbox for the task, upload its initial files, and return its id."""
         spec = self._spec(task) if callable(self._spec) else self._spec
         self._handles[name] = handle = await self._provider.create(spec)
         await self._shell(handle, f"mkdir -p {TEMPORARY}")  # else an upload creates it as root
@@ -62,6 +63,7 @@ class NemoGymProvider:
         return container
 
     async def exec(self, container: str, command: Sequence[str], stdin: bytes) -> bytes:
+        """Run a command in the sandbox, and return its stdout. Raises SandboxError if it fails."""
         handle, at = self._handles[container], f"{TEMPORARY}/{secrets.token_hex(8)}"
         await self._upload(handle, stdin, f"{at}.new")
         start, poll = START.format(at=at, command=shlex.join(command)), POLL.format(at=at)
@@ -77,6 +79,7 @@ class NemoGymProvider:
         return stdout
 
     async def remove(self, container: str) -> None:
+        """Close the sandbox, reconnecting to it first if a server that died has left it."""
         handle = self._handles.pop(container, None)
         if handle is None and container.startswith("["):
             handle = await self._reconnect_orphan(*json.loads(container))

@@ -165,7 +165,7 @@ def runner_name(launch: Launch) -> str:
 
 
 class _ClassifiedProcesses:
-    """One process table, classified by what a restore does with each process.
+    """A sandbox's processes at one instant, classified by what a restore does with each.
 
     Attributes:
         program: The processes that call the model, their ancestors, and the readers of their
@@ -266,7 +266,7 @@ class _ClassifiedProcesses:
         return _matches(texts, self._stateless)
 
     def may_be_new(self, process: Process) -> bool:
-        """Return whether the process may appear after the setup without blocking a save point.
+        """Return whether the process may start after the first model call, yet allow a save.
 
         This allows stateless helpers, and processes outside the program's tree, because a provider
         starts some for each of our requests.
@@ -288,7 +288,7 @@ class _ClassifiedProcesses:
 
 
 class ProcessWatch:
-    """Watches the processes of one sandbox.
+    """Checks that a sandbox's processes have no state that restoring its files would lose.
 
     Args:
         env: The environment variables that quiesce gave the program.
@@ -336,7 +336,7 @@ class ProcessWatch:
         return msgspec.to_builtins(self._expected(now))
 
     async def restore(self, saved: Any) -> ProcessSummary:
-        """Wait until the setup's processes match the saved ones, or raise SandboxError.
+        """Wait until the background processes match the saved ones, or raise SandboxError.
 
         Args:
             saved: What `check` returned. None for a state of format 1, or if the program had ended.
@@ -354,7 +354,10 @@ class ProcessWatch:
         if now is not None:
             if other := set(expected.env) - now.env:
                 name = min(other).partition("=")[0]
-                raise SandboxError(f"the setup gave the variable {name} another value this time")
+                raise SandboxError(
+                    f"the setup gave the variable {name} another value this time than in the "
+                    "saved run. Make the program set the same value at each start"
+                )
             busy = [
                 f"{proc.label} is still busy" for proc in now.others.values() if proc.state == "R"
             ]
@@ -372,7 +375,10 @@ class ProcessWatch:
         if (now := self._setup) is not None:
             for proc in filter(now.is_started_here, now.others.values()):
                 if now.is_service(proc) and not now.is_stateless(proc):
-                    raise SandboxError(f"the snapshot does not say what state {proc.label} had")
+                    raise SandboxError(
+                        f"the snapshot does not say what state {proc.label} had. "
+                        "If that process keeps no state, list it in `stateless_processes`"
+                    )
         return running
 
     @property
@@ -385,7 +391,7 @@ class ProcessWatch:
         return _summarize(await self._fetch_processes())
 
     async def note_restored_files(self) -> None:
-        """Record the setup's processes again, so that restoring their open files is no change."""
+        """Record the background processes anew, so their restored files do not count as changes."""
         if self._setup is not None and any(proc.files for proc in self._setup.others.values()):
             await self.end_setup()
 
@@ -414,7 +420,7 @@ class ProcessWatch:
     async def _wait_until_settled(
         self, limit_s: float, problem: Callable[[_ClassifiedProcesses], str]
     ) -> _ClassifiedProcesses | None:
-        """Poll until `problem` returns "" and the setup's processes are idle, or time is up."""
+        """Poll until `problem` returns "" and the background processes are idle, or time is up."""
         deadline, before = asyncio.get_running_loop().time() + limit_s, None
         while (now := await self._fetch_processes()) is not None:
             idle = not now.others or (before is not None and _is_idle(before, now))
@@ -540,7 +546,7 @@ def _has_done_io(before: Process, now: Process) -> bool:
 
 
 def _summarize(processes: _ClassifiedProcesses | None) -> ProcessSummary:
-    """Summarize which files are open, and whether the setup left processes or variables."""
+    """Summarize the open files, and whether the program's startup left processes or variables."""
     if processes is None:
         return IDLE
     open_files = {}

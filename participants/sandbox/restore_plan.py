@@ -81,7 +81,8 @@ def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
             to_write[path] = GONE
         elif _overwrote_needed_image(node, saved_node):
             raise SandboxError(
-                f"{display_path(path)} was changed, and the saved run had not changed it"
+                f"{display_path(path)} was changed, and the saved run had not changed it, "
+                "so the snapshot has no copy to restore"
             )
     return to_write
 
@@ -102,7 +103,7 @@ _FOLDER = Node("dir")
 
 
 def _overwrote_needed_image(node: Node, wanted: Node | None) -> bool:
-    """Return whether `wanted` needs content of the image that `node` has overwritten."""
+    """Return whether the saved file `wanted` needs image content that the file `node` replaced."""
     hides_the_folder = node.kind != "dir" or node.was == "replaced"
     return wanted is None or (wanted.was == wanted.kind == "dir" and hides_the_folder)
 
@@ -212,7 +213,8 @@ class RestorePlan:
             if self.setup is None or of_setup:
                 return True
             raise SandboxError(
-                f"{display_path(path)} holds the model's URL, and the saved run changed it"
+                f"{display_path(path)} holds the model's URL, and the saved run changed it. "
+                "The saved file has an outdated URL, and the new one lacks those changes"
             )
         is_read = self.running.has_services or (opened is not None and not opened.by_program)
         if not of_setup or not is_read or not set(raw(path).split(b"/")).isdisjoint(VARYING):
@@ -226,7 +228,7 @@ class RestorePlan:
         )
 
     def _was_written_by_setup(self, path: str, node: Node) -> bool:
-        """Return whether the node has the content that the saved run's setup wrote."""
+        """Return whether the file is as the saved run wrote it before its first model call."""
         return (self.setup or {}).get(path) == fingerprint(node)
 
     def _contains_gateway_url(self, node: Node) -> bool:

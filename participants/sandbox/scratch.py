@@ -42,7 +42,7 @@ class LockedFolder:
 
 
 class Scratch:
-    """The folder that holds the claims of one kind of sandbox. All methods do blocking I/O.
+    """A host folder with a locked subfolder for each sandbox. All methods do blocking I/O.
 
     Args:
         parent: Where to create it. The default is the temporary folder.

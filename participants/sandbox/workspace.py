@@ -264,7 +264,8 @@ class Workspace:
         saved = await to_daemon(self._read_state, state, contents)
         if saved.origin and (other := self._watched.keys() ^ saved.origin.watched):
             raise SandboxError(
-                f"{display_path(min(other))} is not saved, and differs from the saved run"
+                f"{display_path(min(other))} is not saved, and differs from the saved run. "
+                "It is on a mount that a restore cannot reset"
             )
         plan = self._plan(saved, contents, running)
         now, wanted = self._tree(), {**self._side_effects, **saved.tree}
@@ -338,7 +339,7 @@ class Workspace:
         return _store_page("", halves[0], contents), _store_page("", halves[1], contents)
 
     def _tree(self) -> Tree:
-        """Return every path that differed from the image at the last scan, with its node."""
+        """Return the state of every path that differed from the image at the last scan."""
         return {
             path: entry.node for page in self._pages.values() for path, entry in page.seen.items()
         }
@@ -408,10 +409,13 @@ class Workspace:
                 torn := [path for path, added in growth.items() if scan_number == 1 or added <= 0]
             ):
                 return
-        raise SandboxError(f"{display_path(min(torn))} changes whenever it is read")
+        raise SandboxError(
+            f"{display_path(min(torn))} changes whenever it is read, so it cannot be copied. "
+            "Check for a background process that keeps rewriting it"
+        )
 
     async def _scan(self, contents: Contents, written: Tree) -> dict[str, int]:
-        """Scan the sandbox and read its changed files, updating all pages or none.
+        """Scan the sandbox and read its changed files. A failure keeps the previous listing.
 
         Args:
             written: Nodes that were just written, and so need not be read.
@@ -499,7 +503,7 @@ class Workspace:
         in_use: Collection[str] = (),
         intact: Collection[str] = (),
     ) -> None:
-        """Write these nodes into the sandbox.
+        """Create, overwrite or delete paths in the sandbox, as `to_write` describes them.
 
         Args:
             in_use: Open files, which must keep their inodes.

@@ -61,7 +61,7 @@ OFFER_TIMEOUT_S = 60.0
 
 
 class _HeldServers:
-    """The servers that were sent the newest hold, and which of them confirmed it (S6)."""
+    """The servers that were sent the newest request to pause, and which confirmed it (S6)."""
 
     def __init__(self) -> None:
         # By fence and server name, the instance id of the process that confirmed the hold. It is ""
@@ -69,7 +69,7 @@ class _HeldServers:
         self._sent: dict[Fence, dict[str, str | None]] = {}
 
     def add(self, fence: Fence, name: str) -> None:
-        """Record that this server is being asked to pause, and forget any other fence's servers."""
+        """Record that a server is asked to join the pause `fence`, and forget older pauses."""
         self._sent = {fence: self._sent.get(fence, {})}  # a newer hold ends the older (H1)
         self._sent[fence].setdefault(name, None)
 
@@ -88,7 +88,7 @@ class _HeldServers:
         return {name: instance for name, instance in servers.items() if instance is not None}
 
     def to_release(self, fence: Fence, all_servers: Iterable[str]) -> frozenset[str]:
-        """Return the servers to release, or all if the fence is unknown, as after a restart."""
+        """Return the servers asked to join the pause `fence`, or all if that pause is unknown."""
         return frozenset(self._sent.get(fence, all_servers))
 
 
@@ -149,8 +149,8 @@ class GymCoordinator:
 
         Args:
             timeout_s: How long each server may take to respond.
-            held: The fence of the current hold, if any. To shorten the pause, cached capabilities
-                are used for each server process that confirmed this hold.
+            held: The id of the current pause, if any. To shorten the pause, cached capabilities
+                are used for each server process that confirmed this pause.
 
         Raises:
             Refused: The servers cannot be saved together. The code is `not_checkpointable`, and the
@@ -231,7 +231,7 @@ class GymCoordinator:
         return reports
 
     async def drain(self, message: wire.Drain) -> Reports:
-        """Wait until policy and agent servers are quiet, and then until resource servers are.
+        """Wait for the work in flight on policy and agent servers, then on resource servers.
 
         Raises:
             Refused: Work is still in flight at the deadline. The code is `not_parked`, and the
@@ -287,10 +287,10 @@ class GymCoordinator:
         )
 
     async def resume_checkpoint(self, message: wire.Release) -> tuple[Timing, ...]:
-        """Release every server that was sent this hold, even if some of them fail (S6).
+        """Resume every server that was asked to pause, even if some of them fail (S6).
 
-        A hold that has already ended counts as released. With `message.activate` it is a failure
-        instead, because that server has activated nothing.
+        A server whose pause has already ended counts as resumed. With `message.activate` it is a
+        failure instead, because that server has not switched to the restored state.
 
         Returns:
             The timings of the slowest requests since the attempt began.
@@ -356,10 +356,9 @@ class GymCoordinator:
         return await self._call_in_order(message, stage)
 
     async def take_over(self, fence: Fence) -> tuple[str, ...]:
-        """Adopt a restore that another coordinator staged, and return the servers' names.
+        """Adopt a restore that another coordinator began, and return the servers' names.
 
-        This coordinator can then renew and release their holds. The one that staged needs no such
-        call.
+        This coordinator can then extend and end the servers' pause, whose id is `fence`.
         """
         for name in self._client.servers:
             self._held_servers.add(fence, name)
@@ -538,9 +537,10 @@ class GymCoordinator:
         server: GymServer,
         message: wire.Release,
     ) -> None:
-        """Release a server, and wait for it only while it responds (L15).
+        """Resume a server with `release_one`, and wait only while the server responds (L15).
 
-        The request continues in the background, so its rollouts need not wait for their lease.
+        The request continues in the background, so that the server's rollouts need not wait for the
+        pause to expire.
         """
         name, liveness, left_s = server.name, self._liveness, _countdown(message.timeout_s)
         fence, task = self._releasing.get(name, (None, None))
@@ -575,7 +575,7 @@ class GymCoordinator:
         Args:
             results: The results to drop.
             timeout_s: How long each server may take to respond.
-            incarnation: The incarnation of the controller that stored them.
+            incarnation: The trainer's start number, which rises with each start or restore.
         """
         message = wire.Acknowledge(incarnation=incarnation, results=tuple(results))
 
@@ -598,7 +598,7 @@ class GymCoordinator:
         Args:
             rollouts: The ids of the rollouts.
             timeout_s: How long each server may take to respond.
-            incarnation: The controller's incarnation. Runs of later ones are not affected.
+            incarnation: The trainer's start number. Runs of later starts are not affected.
 
         Raises:
             Refused: An agent server failed. This is raised only after all have been tried.
@@ -684,7 +684,7 @@ class GymCoordinator:
                 self._client.unanswered[request.rollout_id] = request.run
 
     async def if_diverged(self, choice: IfDiverged) -> None:
-        """Set what runs do if their replay diverges, as chosen for the last restore.
+        """Set what restored rollouts do if their replay differs from the saved run.
 
         The coordinator stores the choice, so that it applies with any controller.
         """
@@ -732,10 +732,10 @@ class GymCoordinator:
         return tuple(await self._liveness.declare_unreachable_lost(timeout_s, 0.0))
 
     async def check_members(self, fence: Fence, timeout_s: float | None = None) -> None:
-        """Check the health of the servers in a hold, and of the links between them.
+        """Check the health of the servers in a pause, and of the links between them.
 
         Args:
-            fence: The hold's fence.
+            fence: The id of the pause.
             timeout_s: How long a server may take to respond. The default adapts to the servers.
 
         Raises:
@@ -868,12 +868,12 @@ class GymCoordinator:
         return [refusal.detail for refusal in refusals]
 
     async def stop_clocks(self, message: wire.Control) -> None:
-        """Stop the clocks of loops that wait for a frozen model, so they do not time out (U7)."""
+        """Stop the clocks of agent loops that wait for a paused model, to avoid timeouts (U7)."""
         for refusal in await self._post_optional("agent", weights.STOP_CLOCKS, message):
             raise refusal
 
     async def freeze_models(self, message: wire.Control) -> dict[str, wire.Report]:
-        """Pause the model servers in place, for as long as their policy servers are held (U6)."""
+        """Pause the model servers mid-generation, until their policy servers resume (U6)."""
         return await self._post_to_policies(weights.FREEZE, message)
 
     async def set_policy_version(self, message: weights.NewWeights) -> dict[str, wire.Report]:
@@ -919,7 +919,7 @@ def start_actor(
     """Start a `GymCoordinator` as a Ray actor, and return its handle.
 
     By default Ray does not restart it, because a new coordinator would not know which servers are
-    held. It accepts 10,000 concurrent calls and reserves no CPU.
+    paused. It accepts 10,000 concurrent calls and reserves no CPU.
 
     Args:
         servers: As for `GymCoordinator`.

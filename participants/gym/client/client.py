@@ -62,6 +62,8 @@ class Timing:
 
 @define
 class _Timed:
+    """The timing of one operation on one server, which may still be running."""
+
     began_s: float
     ended_s: float
     problem: str = ""
@@ -72,7 +74,7 @@ class _Timed:
 
 
 class Timings:
-    """Collects the timings of the newest fence, until `take` is called."""
+    """Collects the timings of the newest save, pause or restore, until `take` is called."""
 
     def __init__(self) -> None:
         self._fence: Fence | None = None

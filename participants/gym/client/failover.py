@@ -116,7 +116,7 @@ class Failover:
         )  # fmt: skip
 
     async def catch_up(self) -> None:
-        """Have servers load what lost ones saved in the newest snapshot, before it is replaced."""
+        """Have replicas load lost servers' state from the newest snapshot, before the next save."""
         if self._has_lost_state():
             async with self._recall_lock:
                 await self._send_recalls()

@@ -82,7 +82,7 @@ class Liveness:
         return self._members[1]
 
     def of(self, kind: wire.Kind, fence: Fence | None = None) -> list[GymServer]:
-        """Return the servers of this kind that are not lost, or were not when `fence` began."""
+        """Return the servers of this kind that are not lost, or were not as pause `fence` began."""
         return [server for server in self.members(fence).values() if server.kind == kind]
 
     def is_healthy(self, name: str) -> bool:

@@ -17,7 +17,7 @@ MAX_WAITING = 1000  # queued messages per server; beyond that the oldest are dro
 
 
 class RetireQueue:
-    """Sends `retire` messages in the background, one at a time to each server.
+    """Tells servers in the background to forget ended rollouts, one message at a time each.
 
     Delivery is best effort. The controller's next reconciliation repeats what was missed (L16).
     """

@@ -28,7 +28,7 @@ Reports = Mapping[str, wire.Report]
 
 @frozen
 class SavedFacts:
-    """What a snapshot's manifest records about Gym's part.
+    """What a snapshot's manifest records about the Gym servers' saved state.
 
     Attributes:
         restarts: The rollouts that start over, with the reason for each.
@@ -106,7 +106,7 @@ def _claimed_twice(reports: Reports) -> set[str]:
 
 
 def _on_two_replicas(reports: Reports) -> set[str]:
-    """Return the rollouts that have a session or a ledger on two replicas, as after a failover."""
+    """Return the rollouts whose session or model calls are on two replicas, as after failover."""
     duplicates = set[str]()
     for replicas in placement.services(reports).values():
         seen = set[str]()
@@ -120,7 +120,7 @@ def _on_two_replicas(reports: Reports) -> set[str]:
 def _contradictions(
     reports: Reports, out: Mapping[str, str], *, ledgers: bool
 ) -> dict[str, dict[str, str]]:
-    """Return the rollouts whose parts disagree, as {reason code: {rollout: explanation}}.
+    """Return the rollouts on which servers disagree, as {reason code: {rollout: explanation}}.
 
     A save leaves them out (S13), and a restore refuses them (R2). Model calls are checked only if
     `ledgers` is true, which means that the policy servers report their calls.

@@ -61,12 +61,12 @@ def check_server(name: str) -> str:
 
 
 def part_folder(kind: str, server: str) -> str:
-    """Return the folder of a server's part, relative to the snapshot."""
+    """Return the folder of a server's saved files, relative to the snapshot."""
     return f"gym/{kind}/{server}"
 
 
 def split_path(path: str) -> tuple[str, str, str]:
-    """Split the path of a file in Gym's part into the kind, the server and the file name."""
+    """Split the path of a Gym server's snapshot file into server kind, server and file name."""
     folder, _, file = path.rpartition("/")
     _, kind, server = folder.split("/", 2)
     return kind, server, file
@@ -78,7 +78,7 @@ def service_at(path: str) -> str:
 
 
 def has_ledger(files: Iterable[FileEntry]) -> bool:
-    """Return whether a policy server saved a ledger of its calls. Third-party servers need not."""
+    """Return whether a policy server saved a list of its model calls. Third-party ones need not."""
     found = (split_path(entry.path) for entry in files)
     return any(kind == "policy" and names.records_in(file) == "ledger" for kind, _, file in found)
 

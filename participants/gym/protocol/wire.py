@@ -115,7 +115,7 @@ def describe_reason(reason: str) -> str:
 
 
 def capture_key(rollout_id: str, attempt_index: int) -> str:
-    """Return a run's key in ledgers and row names: `p7_g2` for run 0, `p7_g2-a1` for run 1."""
+    """Return the key prefix of a run's token rows: `p7_g2` for run 0, `p7_g2-a1` for run 1."""
     return rollout_id if attempt_index == 0 else f"{rollout_id}-a{attempt_index}"
 
 
@@ -135,7 +135,11 @@ class RunId:
 
     @classmethod
     def parse(cls, text: str) -> RunId:
-        """Parse `<incarnation>.<attempt_index>`. Raises ValueError for anything else."""
+        """Parse `<incarnation>.<attempt_index>`. Raises ValueError for anything else.
+
+        The first number counts the trainer's starts and restores, and the second the rollout's
+        runs.
+        """
         incarnation, _, attempt = text.partition(".")
         if not (text.isascii() and incarnation.isdigit() and attempt.isdigit()):
             raise ValueError(f"{text[:80]!r} is not a run such as '3.0'")
@@ -420,9 +424,9 @@ class RunRequest:
     go_back: bool = False
     during_pause: str = ""
 
-    # The id of the requested run: the trainer's incarnation and the run number.
     @property
     def run(self) -> RunId:
+        """The id of the requested run: the trainer's start number and the run number."""
         return RunId(self.incarnation, self.attempt_index)
 
 

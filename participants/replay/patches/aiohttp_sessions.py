@@ -90,6 +90,8 @@ class _PreloadedConnection(Connection):
 
 
 class _Protocol(ResponseHandler):
+    """aiohttp's response parser, adapted so that reading a long body lets other runs proceed."""
+
     async def read(self) -> Any:
         """Read the response head, and make its body reader yield to other runs at intervals."""
         message, content = await super().read()

@@ -95,9 +95,9 @@ def response_of(reply: Reply) -> httpx.Response:
 
 
 async def pause_clocks(gate: ServerGate, runs: Iterable[LoopRun]) -> None:
-    """Stop the clocks of the parked runs until the gate opens.
+    """Stop the clocks of the runs that a pause has blocked, until the pause ends.
 
-    Runs that park later stop their own clocks. A save skips this, because it is too short to
+    Runs that are blocked later stop their own clocks. A save skips this, because it is too short to
     justify visiting every run.
     """
     replies_held = gate.holds_replies
@@ -114,9 +114,10 @@ async def _retry_until_read_timeout(
     at_gate: Callable[[], Awaitable[None]],
     send: Callable[[], Awaitable[ModelOutcome]],
 ) -> ModelOutcome:
-    """Call `send`, and retry after a read timeout until the run's own clock has used it up.
+    """Call `send`, and retry after a read timeout that expired only because the run was paused.
 
-    The policy server attaches a retry to the generation that is already in flight.
+    `at_gate` is awaited before each try, to wait out a pause. The policy server attaches a retry to
+    the generation that is already in flight.
     """
     limit_s = request.extensions.get("timeout", {}).get("read")
     if limit_s is None:
@@ -142,7 +143,7 @@ async def _retry_until_read_timeout(
 async def _send_with_read_timeout(
     run: LoopRun, request: httpx.Request, send: Callable[[], Awaitable[Outcome]]
 ) -> Outcome:
-    """Send a request once, and measure its read timeout on the run's clock, which a hold stops."""
+    """Send a request once, with a read timeout that does not count time spent paused."""
     timeouts = request.extensions.get("timeout", {})
     if (limit_s := timeouts.get("read")) is None:
         return await send()

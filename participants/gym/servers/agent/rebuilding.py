@@ -39,11 +39,14 @@ class SessionDiverged(Exception):
 
 
 class CannotAlign(Exception):
-    """A session cannot be brought to the state at which a branch's journal ends."""
+    """A tool session cannot be brought to the state at which a forked or truncated journal ends."""
 
 
 class SessionRebuilder:
-    """Rebuilds the sessions of one recovered run. `requests` holds its requests by call number."""
+    """Rebuilds the tool sessions of a recovered or forked run, by resending its calls.
+
+    `requests` holds the run's requests by call number.
+    """
 
     def __init__(self, run: LoopRun, send: Send) -> None:
         self._journal, self._lineage, self._send = run.journal, run.lineage, send
@@ -54,7 +57,7 @@ class SessionRebuilder:
         """Send a call, and rebuild the session if it does not match the journal.
 
         Raises:
-            AnsweredOtherwise: An earlier call got a different response when it was resent.
+            SessionDiverged: An earlier call got a different response when it was resent.
         """
         outcome = await self._send(entry, request, {})
         if code_of(outcome) != wire.REVISION_MISMATCH:
@@ -81,10 +84,10 @@ class SessionRebuilder:
         return outcome
 
     async def align(self, server: str, url: httpx.URL) -> None:
-        """Bring a branch's session to the state at which its journal ends (B3).
+        """Bring a tool session to the state at which a forked or truncated journal ends (B3).
 
-        Calls are resent from the state that the server was offered if that is part of this history,
-        and otherwise from an empty session.
+        Calls are resent from the server's copy of the session if that copy matches the journal, and
+        otherwise from an empty session.
 
         Raises:
             CannotAlign: The session cannot be rebuilt.
@@ -116,9 +119,10 @@ class SessionRebuilder:
             self._clock.start()
 
     async def _resend_mutations(self, waiting: Entry, since: int) -> bool:
-        """Resend the mutations from revision `since` onwards, on behalf of the call `waiting`.
+        """Resend the calls that changed the session, except for the first `since` of them.
 
-        Return False if the session belongs to a different history.
+        `waiting` is the call that needs the rebuilt session. Return False if the session's state
+        does not come from this journal's calls.
         """
         for entry, revision, chain in self._mutations(waiting.server):
             if revision >= since:

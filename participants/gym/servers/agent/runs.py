@@ -97,7 +97,7 @@ class LoopRun(ServerRun):
         super()._stop()
 
     def move(self, number: int, place: str) -> None:
-        """Record where call `number` is waiting, and start timing it when it is sent."""
+        """Record what call `number` is waiting for, and start timing it when it is sent."""
         if self.in_flight.get(number, GATE) == GATE and number != ALIGNING:
             self._since_s[number] = self.scheduler.loop.real_time()
         super().move(number, place)
@@ -154,7 +154,7 @@ class LoopRun(ServerRun):
         return STATELESS in self.in_flight.values()
 
     def longest_call(self, *, replies_held: bool) -> tuple[Entry, str, float] | None:
-        """Return the oldest call that keeps the run from parking, its place and its age in seconds.
+        """Return the oldest call that blocks a save, what it waits for, and its age in seconds.
 
         Return None if there is no such call, which means that the loop itself is busy.
         """
@@ -171,7 +171,7 @@ class LoopRun(ServerRun):
         return self.journal.entry(number), self.in_flight[number], took_s
 
     def pause_clock_if_parked(self) -> None:
-        """Stop the run's clock until the gate opens, if a hold has parked the run (H6)."""
+        """If a pause has blocked the run, stop the run's clock until the pause ends (H6)."""
         gate = self._gate
         parked = gate.closed and self.parked(replies_held=gate.holds_replies)
         if parked and self.scheduler.clock.stop():

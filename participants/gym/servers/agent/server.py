@@ -126,7 +126,7 @@ class AgentServer(RunServer[LoopRun]):
         sockets.install()
 
     def waits_for(self, blocker: str) -> str:
-        """Describe what keeps a rollout from parking, naming the server of a call that hangs.
+        """Describe what keeps a rollout from pausing, naming the server of a call that hangs.
 
         Args:
             blocker: The id of a rollout that a save is waiting for.
@@ -159,7 +159,7 @@ class AgentServer(RunServer[LoopRun]):
     async def _forward(self, app: App, request: Request, send: Any) -> None:
         """Forward a request without quiesce's headers to the agent's own app.
 
-        The work that such a request starts is not saved, and holds do not affect it (H7).
+        The work that such a request starts is not saved, and pauses do not affect it (H7).
         """
         if request.method == "POST":
             try:
@@ -192,7 +192,7 @@ class AgentServer(RunServer[LoopRun]):
         return run
 
     def _go_back(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
-        """Replace a diverged run with one that has only the matching part of its journal (B2).
+        """Replace a run whose replay differs with one that keeps only the matching calls (B2).
 
         The swap is atomic, so no snapshot misses the rollout. The diverged run has sent nothing, so
         its successor takes its run number and responds to its caller.
@@ -252,14 +252,14 @@ class AgentServer(RunServer[LoopRun]):
         return await self.gate.precopy(message)
 
     async def _stop_clocks(self, message: wire.Control) -> wire.Report:
-        """Stop the clocks of the parked runs until the current hold ends."""
+        """Stop the clocks of the runs that the current pause has blocked, until it ends."""
         if self.gate.closed and self.gate.fence == message.fence:
             runs = (run for run in self._rollouts.entries.values() if isinstance(run, LoopRun))
             self._detach(pause_clocks(self.gate, runs))
         return self.gate.status()
 
-    # At the start of a pause, reset which runs count as left out or as parked.
     def begin(self) -> None:
+        """At the start of a pause, reset which runs count as left out or as already paused."""
         for run, calls in list(self._left_out.items()):
             # A run stays left out while the same call hangs, so only one save waits for it (H8).
             if not self.gate.skips_stragglers or calls.isdisjoint(run.in_flight):
@@ -269,8 +269,8 @@ class AgentServer(RunServer[LoopRun]):
             self._maybe_active.update(dict.fromkeys(self._rollouts.entries))
             self._parked_on_held_replies = False
 
-    # Return the ids of the rollouts that a save still has to wait for.
     def blockers(self) -> list[str]:
+        """Return the ids of the rollouts that a save still has to wait for."""
         if self.mode == "restart_only":
             return []  # no runs are saved, so none can block a save
         return self._unparked_rollouts()
@@ -306,8 +306,8 @@ class AgentServer(RunServer[LoopRun]):
                 self._parked_on_held_replies = self._parked_on_held_replies or replies_held
         return sorted(run.rollout_id for run in unparked if run.start_over_reason() is None)
 
-    # Stop waiting: hold back model replies, and leave busy runs out of the snapshot.
     def give_up(self) -> None:
+        """Stop waiting: hold back model replies, and leave busy runs out of the snapshot."""
         self.gate.hold_replies()  # this parks the runs that only wait for a model reply
         for rollout_id in self.blockers():
             state = self._rollouts.entries[rollout_id]
@@ -327,8 +327,8 @@ class AgentServer(RunServer[LoopRun]):
         run.left_out = left_out
         self._rollouts.mark_dirty(run.rollout_id)
 
-    # Return the runs and results to save. Raises Refused if a run is still active.
     def export(self, _: wire.Commit) -> PartExport:
+        """Return the runs and results to save. Raises Refused if a run is still active."""
         if self.mode != "restart_only" and (unparked := self._unparked_rollouts()):
             raise Refused(
                 wire.BUSY,
@@ -346,6 +346,6 @@ class AgentServer(RunServer[LoopRun]):
         state = self._rollouts.entries.get(rollout_id)
         return state is not None and (not isinstance(state, LoopRun) or state.scheduler.is_idle)
 
-    # Read and validate this server's snapshot files, and return rollouts and a report.
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
+        """Read and validate this server's snapshot files, and return rollouts and a report."""
         return read_part(read)

@@ -19,7 +19,7 @@ LONG_BYTES = 1 << 12  # a line above this size is closed instead of being rewrit
 
 
 class Growable(Protocol):
-    """A record that consists of growing lists, or an increment to one.
+    """A rollout's history as append-only lists, or a piece that continues such a history.
 
     Attributes:
         kept: For each list, how many earlier items come before those of this increment.
@@ -30,7 +30,7 @@ class Growable(Protocol):
         """For each list in the history, how many items are stored before this piece of it."""
 
     def since(self, before: Self) -> Self | None:
-        """Return the increment from `before` to this, or None if that is a different history."""
+        """Return what this history adds to `before`, or None if it does not continue `before`."""
 
     def then(self, part: Self) -> Self:
         """Return this history with an increment applied. This is the inverse of `since`."""
@@ -42,7 +42,7 @@ S = TypeVar("S")
 
 @frozen
 class SavedIncrements(Generic[H]):
-    """The lines of one rollout in a snapshot.
+    """One rollout's history, as the JSON lines over which a snapshot split it.
 
     Attributes:
         parts: What each line holds, in order.
@@ -57,7 +57,7 @@ class SavedIncrements(Generic[H]):
 
 @define(eq=False)
 class _SplitRecord(Generic[H]):
-    """The lines of a rollout whose record has outgrown one line.
+    """A rollout's history that is too long for one JSON line of a snapshot.
 
     Attributes:
         closed: The version and the increment of each line that is no longer rewritten.
@@ -106,7 +106,7 @@ def _reaches(kept: tuple[int, ...], begin: tuple[int, ...]) -> bool:
 
 
 class GrowingRecords(Generic[H]):
-    """Provides the versions and lines of a `KeyedRecords` for records that grow.
+    """Splits rollouts' growing histories into JSON lines, so a save rewrites only changed ones.
 
     Args:
         complete: Returns a rollout's current version and complete history.
@@ -282,7 +282,7 @@ def parse_increment(record: Any, lists: int) -> tuple[Any, int, tuple[int, ...]]
         type(count) is int and count >= 0 for count in numbers_field
     )
     if not numbers or len(numbers_field) != lists + 1:
-        raise ValueError(f"part: expected {lists + 1} whole numbers")
+        raise ValueError(f"part: expected {lists + 1} whole numbers, not {numbers_field!r:.80}")
     return (
         {key: record[key] for key in record if key != "part"},
         numbers_field[0],

@@ -56,7 +56,7 @@ _Write = Callable[[wire.Commit, PartExport, threading.Event], Coroutine[Any, Any
 
 
 class GateView(Protocol):
-    """A server's gate as one run sees it. `ServerGate` implements it."""
+    """A server's pause state (its gate) as one run sees it. `ServerGate` implements it."""
 
     @property
     def closed(self) -> bool:
@@ -96,14 +96,14 @@ class GateView(Protocol):
 
 @frozen
 class _RecordedOperation:
-    """An operation of the current fence, recorded so that a retry gets the same response (H2)."""
+    """An operation of the current save or restore, kept so a retry gets the same response (H2)."""
 
     arguments: bytes
     task: asyncio.Task[wire.Report]
 
 
 class ServerGate:
-    """Holds and releases one server, and tracks the hold's phase, fence and lease (H1, H3).
+    """Pauses and resumes one server. The gate is closed while the server is paused (H1, H3).
 
     Attributes:
         root: The snapshot root as this server sees it.
@@ -173,17 +173,17 @@ class ServerGate:
 
     @property
     def closed(self) -> bool:
-        """Whether new work is blocked, as it is from prepare or fence until the release."""
+        """Whether new work is blocked, because the server is pausing or paused."""
         return self.phase != hold.OPEN
 
     @property
     def drained(self) -> bool:
-        """Whether nothing may change at all, from the end of the drain until the release."""
+        """Whether the server is paused and its calls have ended, so no saved state may change."""
         return self.closed and self.phase not in hold.STOPPING
 
     @property
     def holds_replies(self) -> bool:
-        """Whether model replies are held back. With drain="none" that starts at closing (H5)."""
+        """Whether model replies are held back, which with drain="none" is the whole pause (H5)."""
         return self.drained or (self.closed and self.drain_mode == "none")
 
     def seen_by(self, during_pause: str) -> GateView:
@@ -195,7 +195,7 @@ class ServerGate:
         return _EvaluationGate(self, during_pause) if during_pause else self
 
     def is_held_by(self, pause: str) -> bool:
-        """Return whether the pause with this id holds the server. A save's fence never matches."""
+        """Return whether the server is in the trainer's pause with this id. Saves never match."""
         state = self.weights
         if state is None or not (self.closed and state.paused and state.fence == self.fence):
             return False
@@ -241,7 +241,7 @@ class ServerGate:
         self._notify_waiters()
 
     def wake_drain(self) -> None:
-        """Wake a waiting drain, because its blockers may have changed."""
+        """Wake a save that waits for calls in flight, so that it checks them again."""
         self._blockers_changed.set()
 
     def touch(self, *, included: bool = True) -> None:
@@ -268,7 +268,7 @@ class ServerGate:
         return self._report()
 
     def status(self) -> wire.Report:
-        """Report the current phase and blockers. This needs no fence, and changes nothing."""
+        """Report the pause's phase and the work that it waits for. This is allowed at any time."""
         self._expire_if_due()
         return self._report(blockers=self.part.blockers() if self.closed else ())
 
@@ -293,7 +293,7 @@ class ServerGate:
         return self.status()
 
     async def discard(self, message: wire.Discard) -> wire.Report:
-        """Drop what is staged for rollouts that start over, or are unknown to the controller."""
+        """Drop the state that a restore has loaded for the message's rollouts."""
         self._check("discard", message)
         self.part.discard(message.rollouts)
         return self._report()
@@ -315,7 +315,7 @@ class ServerGate:
         return await self._once("prepare", message, close)
 
     async def fence_off(self, message: wire.FenceOff) -> wire.Report:
-        """Hold the server for a restore. This responds at once, and `drain` does the waiting (R4).
+        """Pause the server for a restore. This responds at once; `drain` does the waiting (R4).
 
         That drain skips model calls and waits only briefly for others, because their callers may
         have died with the trainer.
@@ -344,10 +344,12 @@ class ServerGate:
         return await self._once("commit", message, partial(self._commit, self._capture))
 
     async def sync(self, message: wire.Control) -> wire.Report:
-        """Wait until the captured part is written and fsynced, and respond with its files."""
+        """Wait until the files that `capture` began are written and fsynced, and report them."""
         if (syncing := self._syncing.get(message.fence)) is None:
             raise Refused(
-                wire.INVALID_PHASE, f"This server has captured no state for {message.label}."
+                wire.INVALID_PHASE,
+                f"This server has captured no state for {message.label}. "
+                "Send `capture` before `sync`.",
             )
         return self._report(wire.Report("", files=await asyncio.shield(syncing)))
 
@@ -369,7 +371,7 @@ class ServerGate:
         return await self._once("activate" if message.activate else "resume", message, resume)
 
     async def rollback(self, message: wire.Release) -> wire.Report:
-        """Drop what is staged, and let the work from before the restore continue."""
+        """Drop the state that a restore has loaded, and let the earlier work continue."""
         return await self._once("rollback", message, lambda _: self._release(hold.ROLLBACK))
 
     async def _once(
@@ -386,7 +388,10 @@ class ServerGate:
             task.add_done_callback(lambda task: self._forget_failure(event, task))
             self._responses[event] = recorded = _RecordedOperation(arguments, task)
         elif recorded.arguments != arguments:
-            raise Refused(wire.CONFLICT, f"{name} was sent before with other arguments")
+            raise Refused(
+                wire.CONFLICT,
+                f"{name} was sent before with other arguments. A retry must repeat the same ones.",
+            )
         return await asyncio.shield(recorded.task)
 
     async def _perform(self, name: str, message: M, work: Work[M]) -> wire.Report:
@@ -410,7 +415,7 @@ class ServerGate:
             raise self._wrong_phase(name)
 
     def _admit(self, name: str, message: wire.Control, *, take_over: bool = False) -> None:
-        """Refuse a message of an older save or restore. A newer one ends the current hold (H1)."""
+        """Refuse a message of an older save or restore. A newer one ends the current pause (H1)."""
         self._expire_if_due()
         fence, current = message.fence, self.fence
         if current is not None and fence.root != current.root:
@@ -437,7 +442,7 @@ class ServerGate:
                 )
 
     def _adopt(self, fence: Fence) -> None:
-        """Switch to a newer fence, ending the older hold and dropping its recorded responses."""
+        """Switch to the newer save, pause or restore `fence`, and end and forget the older one."""
         if self.closed:
             log.warning(
                 "The pause for %s has ended, because the newer save, pause or restore %s "
@@ -471,7 +476,7 @@ class ServerGate:
         self._notify_waiters()
 
     def _reopen(self, event: str) -> None:
-        """Reopen the gate after a resume, a rollback, an expired lease or a newer fence."""
+        """End the pause, because of a resume, a rollback, its expiry or a newer pause."""
         self._ended_by, self._ended_restore = event, self.phase in hold.RESTORING
         if self._ended_restore and event != hold.RESUME:
             self.part.drop()
@@ -481,7 +486,7 @@ class ServerGate:
         self._notify_waiters()
 
     def _waits(self) -> dict[str, int]:
-        """Return how long the hold has made calls wait so far, as the counts of a report."""
+        """Return how long the pause has made calls wait so far, as the counts of a report."""
         waited_s = now_s() * len(self._waiting_since_s) - sum(self._waiting_since_s)
         runs = self.part.live_runs() if self.part.kind == "agent" else 0
         return {wire.WAITED_US: round(waited_s * 1e6), wire.LIVE_RUNS: runs}
@@ -515,7 +520,7 @@ class ServerGate:
     # -- the work ------------------------------------------------------------------------------
 
     async def _wait_for_quiet(self, message: wire.Drain) -> Sequence[str]:
-        """Wait until the server is quiet or the timeout ends, and return the current blockers."""
+        """Wait until no work is in flight or time is up, and report the work that remains."""
         end_s = now_s() + message.timeout_s
         while not self.drained and (blockers := self._blockers()):
             at_s = now_s()
@@ -535,7 +540,7 @@ class ServerGate:
         return ()
 
     def _blockers(self) -> Sequence[str]:
-        """Return the work that is still in flight, after leaving out stragglers if that is due."""
+        """Return the work in flight, after excluding overdue rollouts from the save if allowed."""
         blockers = self.part.blockers()
         if blockers and now_s() >= self._straggler_deadline_s:
             self.part.give_up()
@@ -604,7 +609,7 @@ class ServerGate:
 
 
 class _EvaluationGate:
-    """The gate for a run that began inside a pause. Every hold but that pause closes it."""
+    """The pause state for an evaluation run, which ignores the pause in which it began."""
 
     def __init__(self, gate: ServerGate, pause: str) -> None:
         self._gate, self._pause = gate, pause

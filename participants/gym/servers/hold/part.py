@@ -60,7 +60,7 @@ class KeyedRecords:
 
 @frozen
 class PartExport:
-    """The state that a part gives to the writer at a commit (H4).
+    """The state that a server hands over to be written to a snapshot (H4).
 
     Attributes:
         records: The records of each file, by its name. Those that are not `KeyedRecords` may be
@@ -91,7 +91,7 @@ class SavedLines:
 
 
 class Part(Protocol[T]):
-    """The state of one kind of server. All methods are synchronous, and the gate calls them."""
+    """The synchronous hooks by which `ServerGate` pauses, saves and restores a server's state."""
 
     kind: wire.Kind
     name: str
@@ -136,13 +136,16 @@ class Part(Protocol[T]):
             ValueError: The files are invalid.
         """
 
-    # Set aside the state that `check` read until it is activated, and return its report.
     def stage(self, checked: tuple[dict[str, T], wire.Report]) -> wire.Report:
+        """Set aside the state that `check` read until it is activated, and return its report."""
         self._staged, report = checked
         return report
 
     def activate(self, incarnation: int) -> None:
-        """Close all runs of older incarnations, and replace the live state with the staged one."""
+        """End the runs of earlier trainers, and replace the live state with the restored one.
+
+        `incarnation` is the new trainer's start number, which rises with each start or restore.
+        """
 
     def share(self, file: str, restored: Mapping[str, T]) -> Mapping[str, Any]:  # noqa: ARG002
         """Let the next snapshot reuse the unchanged records of a file that was restored (F8.7).
@@ -152,17 +155,17 @@ class Part(Protocol[T]):
         """
         return {}
 
-    # Discard all state that was read for a restore but not activated.
     def drop(self) -> None:
+        """Discard all state that was read for a restore but not activated."""
         self._staged = {}
 
-    # Remove these rollouts from the state that was read for a restore.
     def discard(self, rollouts: tuple[str, ...]) -> None:
+        """Remove these rollouts from the state that was read for a restore."""
         for rollout_id in rollouts:
             self._staged.pop(rollout_id, None)
 
-    # Return the number of rollouts that are active on this server.
-    def live_runs(self) -> int: ...
+    def live_runs(self) -> int:
+        """Return the number of rollouts that are active on this server."""
 
 
 def trusted_json_line(value: Any) -> bytes:
@@ -233,7 +236,7 @@ def check_root(root: Path, fence: Fence) -> None:
 def read_part(
     root: Path, stage: wire.Stage, kind: str, name: str, check: Callable[[Read], T]
 ) -> tuple[T, dict[str, SavedLines]]:
-    """Read the records that the server `name` has to stage, and pass them to `check`.
+    """Read the snapshot records that the server `name` must restore, and pass them to `check`.
 
     This runs in a thread, and verifies digests while it reads. A fresh start reads an empty part.
 

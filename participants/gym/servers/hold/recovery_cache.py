@@ -21,7 +21,7 @@ KEEP_S = 3600.0  # entries expire, because most belong to rollouts that are neve
 
 
 class RecoveryCache(Generic[T]):
-    """Serves the recall route, and caches the records that it reads.
+    """Caches rollouts' saved state from a snapshot, so they can continue after a server is lost.
 
     Args:
         on_recall: Called with each recall, for whatever else the server has to do about it.
@@ -57,7 +57,10 @@ class RecoveryCache(Generic[T]):
             yield
         except Refused as refusal:
             if refusal.code == wire.STALE_ATTEMPT and self._times_emptied != before:
-                raise Refused(wire.SERVER_LOST, "this server was declared lost") from refusal
+                raise Refused(
+                    wire.SERVER_LOST,
+                    "this server was declared lost by the trainer, and has dropped its rollouts",
+                ) from refusal
             raise
 
     async def _recall(self, message: Recall) -> wire.Report:

@@ -51,7 +51,7 @@ class Route:
 
 
 def inventory_route(rollouts_up_to: Callable[[int], Awaitable[Iterable[str]]]) -> Route:
-    """Return the route that lists a server's rollouts of an incarnation and earlier ones."""
+    """Return the route that lists a server's rollouts, except those of trainers started later."""
 
     async def work(message: recovery.TakeInventory) -> recovery.Inventory:
         return recovery.Inventory(tuple(sorted(set(await rollouts_up_to(message.incarnation)))))
@@ -173,7 +173,7 @@ def _check(message: Any) -> None:
 
 
 def _check_control(message: wire.Control) -> None:
-    """Raise Refused if the message's protocol version, fence or time limits are invalid."""
+    """Raise Refused if the message's protocol version, id (`fence`) or time limits are invalid."""
     if message.schema_version != wire.SCHEMA_VERSION:
         raise Refused(
             wire.BAD_REQUEST,
@@ -189,4 +189,6 @@ def _check_control(message: wire.Control) -> None:
     for name in ("timeout_s", "lease_s"):
         seconds = getattr(message, name, 1.0)
         if not (math.isfinite(seconds) and 0.0 <= seconds <= MAX_SECONDS):
-            raise Refused(wire.BAD_REQUEST, f"{name} must be between 0 and {MAX_SECONDS:g}")
+            raise Refused(
+                wire.BAD_REQUEST, f"{name} must be between 0 and {MAX_SECONDS:g}, not {seconds}"
+            )

@@ -49,7 +49,7 @@ Syncing = asyncio.Task[tuple[FileEntry, ...]]
 
 
 class Writer:
-    """Writes one server's part into the folder `place` of each snapshot.
+    """Writes one server's state into the folder `place` of each snapshot.
 
     Records of up to `small_bytes` in total are written again each time, as in `SegmentedRecords`.
     """
@@ -188,7 +188,7 @@ class Writer:
         *,
         compact: bool = False,
     ) -> tuple[PartExport, dict[str, RecordBatch]]:
-        """Write the changed records into new segments, leaving out rollouts that fail to serialize.
+        """Write the changed records to new files (segments), except rollouts that do not encode.
 
         Args:
             on_serialized: Called when all lines are serialized, before they are fsynced.
@@ -344,13 +344,13 @@ class Writer:
             log.forget_if_small()
 
     def _forget(self, _: Path) -> None:
-        """Reset all logs, because the disk's contents are unknown after an I/O error (F1.4)."""
+        """Forget what was written, as the disk's contents are unknown after an I/O error (F1.4)."""
         for log in self._logs.values():
             log.forget()
 
 
 class _Segments:
-    """New log segments, which a thread writes while the event loop serializes the next lines.
+    """New files of changed records, which a thread writes while the event loop serializes more.
 
     They take effect once `end` has returned. After an error, none of them does.
     """

@@ -155,7 +155,11 @@ def parse_message(kind: type[T], body: bytes, what: str) -> T:
 def check_rollout_id(rollout_id: str) -> str:
     """Return the id if it is safe in row keys and file names, or raise Refused(bad_request)."""
     if not _ROLLOUT_ID.fullmatch(rollout_id):
-        raise Refused(wire.BAD_REQUEST, f"{rollout_id[:80]!r} is not a rollout id")
+        raise Refused(
+            wire.BAD_REQUEST,
+            f"{rollout_id[:80]!r} is not a rollout id. Use up to 200 ASCII letters, digits, "
+            "'.', '_' or '-', starting with a letter or digit.",
+        )
     return rollout_id
 
 
@@ -308,7 +312,12 @@ def parse_caller(headers: Mapping[str, str]) -> CallingRun:
         raise Refused(wire.BAD_REQUEST, f"header {wire.RUN} must be <number>.<number>") from None
     lineage = number_in(headers, wire.LINEAGE)
     if lineage is None or lineage > run.attempt_index:
-        raise Refused(wire.BAD_REQUEST, f"header {wire.LINEAGE} is missing or later than the run")
+        raise Refused(
+            wire.BAD_REQUEST,
+            f"header {wire.LINEAGE} is missing or later than the run. It must be the number of "
+            "the run in which the rollout last started from its prompt "
+            f"(0 to {run.attempt_index}).",
+        )
     during_pause = headers.get(wire.DURING_PAUSE, "")
     return CallingRun(rollout_id, run, lineage, recovery.RECOVERING in headers, during_pause)
 

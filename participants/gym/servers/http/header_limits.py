@@ -155,6 +155,8 @@ class _Limited(asyncio.Protocol):
 
 
 class H11Heads(_Limited, H11Protocol):
+    """uvicorn's h11 protocol, with limits on the size and arrival time of request headers."""
+
     def __init__(self, *args: Any, **named: Any) -> None:
         super().__init__(*args, **named)
         self.conn = h11.Connection(h11.SERVER, limits.HEAD_BYTES)

@@ -84,7 +84,7 @@ class _StateNode(NamedTuple):
 
 
 class StateWalker:
-    """Walks the state of one server, whose FastAPI app is `app`."""
+    """Finds the Python objects in which a NeMo Gym server, with FastAPI app `app`, keeps state."""
 
     def __init__(self, server: Any, app: Any = None) -> None:
         self._server, self._app = server, app

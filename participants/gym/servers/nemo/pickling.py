@@ -89,6 +89,8 @@ def unpickled(text: str, server: Any) -> dict[str, Any]:
 
 # Subclasses, because Python 3.13.0 refuses these hooks as attributes of an instance.
 class _Pickler(pickle.Pickler):
+    """A pickler that writes a placeholder instead of certain objects, such as the server."""
+
     def __init__(self, out: io.BytesIO, left_out: list[Any]) -> None:
         super().__init__(out, protocol=5)
         self._left_out = set(map(id, left_out))
@@ -99,6 +101,8 @@ class _Pickler(pickle.Pickler):
 
 
 class _Unpickler(Unpickler):
+    """An unpickler that replaces the server's placeholder with the live server."""
+
     def __init__(self, data: bytes, server: Any) -> None:
         super().__init__(io.BytesIO(data))
         self._server = server

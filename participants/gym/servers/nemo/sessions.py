@@ -64,7 +64,7 @@ def expecting_no_state(app: App, inventory: StateInventory) -> App:
 
 
 class StockSessions:
-    """An ASGI wrapper around a stock app, which is also the `SessionCodec` for its sessions.
+    """An ASGI wrapper around an unmodified NeMo Gym app, and the `SessionCodec` of its sessions.
 
     It records the session ids that each rollout's calls have used. There may be several.
 

@@ -317,7 +317,7 @@ def _wrapper_app(
 
 
 def _agent(server: Any, app: App, settings: NemoSettings, *, records: bool) -> App:
-    """Return an ASGI app that runs a stock agent's /run as the loop of an `AgentServer`."""
+    """Return an ASGI app that runs a NeMo Gym agent's /run as the loop of an `AgentServer`."""
     from nemo_gym.server_utils import get_global_aiohttp_client
 
     name = server.config.name
@@ -339,7 +339,7 @@ def _agent(server: Any, app: App, settings: NemoSettings, *, records: bool) -> A
 
 
 def _model(server: Any, app: App, settings: NemoSettings, sink: CaptureSink | None) -> App:
-    """Return an ASGI app that puts a `PolicyServer` in front of a stock model server."""
+    """Return an ASGI app that puts a `PolicyServer` in front of a NeMo Gym model server."""
     if sink is None:
         if settings.capture is None:
             raise ValueError(

@@ -111,7 +111,7 @@ def _spans(output: Output, call: CallVersions) -> Iterator[tuple[int, int]]:
 
 
 class Capture:
-    """Builds a row for each model call, and writes it to the sink.
+    """Builds a row of token ids and logprobs for each model call, and stores it in the sink.
 
     The arguments are those of `PolicyServer` with the same names.
     """

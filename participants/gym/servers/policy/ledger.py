@@ -89,7 +89,7 @@ class LedgerCall:
 
 @define(eq=False)
 class CallLedger:
-    """The model calls of one lineage of a rollout.
+    """The model calls that a rollout has made since it last started from its prompt.
 
     Attributes:
         recent: The calls that are in flight, or whose replies may be requested again.
@@ -119,7 +119,7 @@ class CallLedger:
         self.recorded += 1
 
     def record(self, call: LedgerCall) -> None:
-        """Mark a call as finished, once its row is in the sink."""
+        """Mark a call as finished, once its tokens are stored."""
         call.waiting_for = ""
         self.recorded += 1
 
@@ -187,9 +187,9 @@ _Numbered = tuple[int, LedgerCall]
 
 
 class LedgerPart(ExportCache):
-    """Builds a policy server's part of a snapshot.
+    """Builds what a policy server saves: each rollout's list of model calls (its ledger).
 
-    Each ledger is saved up to the turn that its rollout's continuation names.
+    Each ledger is saved up to the last model call that the rollout's agent server has saved.
     """
 
     def __init__(

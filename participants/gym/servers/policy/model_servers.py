@@ -251,7 +251,10 @@ def model_servers_at(
 async def wait_before_timeout(
     message: wire.Control, task: asyncio.Future[Any], late: Refused
 ) -> None:
-    """Wait for a task, but raise `late` early enough for the sender of `message` to receive it."""
+    """Wait for `task`, and raise the error `late` once 90% of `message.timeout_s` has passed.
+
+    The remaining time lets the error reach the message's sender before that times out.
+    """
     await asyncio.wait([task], timeout=0.9 * message.timeout_s)
     if not task.done():
         raise late

@@ -82,7 +82,7 @@ class Shortened(NamedTuple):
 
 
 class PromptParser:
-    """Caches the latest prompts of one rollout. It is safe to use from several threads."""
+    """Parses one rollout's prompt token ids, reusing its latest prompts. It is thread-safe."""
 
     def __init__(self) -> None:
         self._known: tuple[_Prompt, ...] = ()

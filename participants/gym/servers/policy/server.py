@@ -153,8 +153,8 @@ class PolicyServer(Part[CallLedger]):
     def policy_version(self, version: int) -> None:
         self._updates.version = version
 
-    # Describe this server to the trainer: its kind, name and how it is saved.
     def capabilities(self) -> wire.Capabilities:
+        """Describe this server to the trainer: its kind, name and how it is saved."""
         return self.gate.capabilities("export", "per_session")
 
     async def aclose(self) -> None:
@@ -243,7 +243,11 @@ class PolicyServer(Part[CallLedger]):
         ledger = self._ledgers.entries.get(caller.rollout_id)
         stale = caller.run.incarnation < self._oldest_incarnation
         if stale or (ledger and caller.is_stale(ledger.run, ledger.lineage)):
-            raise Refused(wire.STALE_ATTEMPT, f"{caller.rollout_id}: run {caller.run} is over")
+            raise Refused(
+                wire.STALE_ATTEMPT,
+                f"{caller.rollout_id}: run {caller.run} is over, "
+                "because a newer run or trainer has replaced it",
+            )
         if ledger is None or caller.has_newer_history(ledger.run, ledger.lineage):
             return CallLedger(caller.run, caller.lineage)
         return ledger
@@ -251,7 +255,10 @@ class PolicyServer(Part[CallLedger]):
     def _check_repeat(self, gate: GateView, call: LedgerCall, number: int, digest: str) -> None:
         """Refuse a repeated call if its body differs, or while replies are being held."""
         if call.digest != digest:
-            raise Refused(wire.CONFLICT, f"{call_id(number)} was sent before with another body")
+            raise Refused(
+                wire.CONFLICT,
+                f"{call_id(number)} was sent before with another body. A retry must not change it.",
+            )
         if gate.holds_replies:
             raise self._parked_error()
 
@@ -267,7 +274,7 @@ class PolicyServer(Part[CallLedger]):
     def _begin(
         self, caller: CallingRun, ledger: CallLedger, number: int, digest: str, after: int | None
     ) -> LedgerCall:
-        """Add a new call to the ledger. Raises Refused if its predecessor `after` is unknown."""
+        """Record a new model call. Raises Refused if the previous call, `after`, is unknown."""
         self._freezer.recover()
         older = self._ledgers.entries.get(caller.rollout_id)
         if older is not None and older is not ledger:
@@ -301,7 +308,7 @@ class PolicyServer(Part[CallLedger]):
         request: Request,
         body: bytes,
     ) -> Reply:
-        """Run one call. Its row is in the sink before the caller sees the end of the reply."""
+        """Run one model call. Its tokens are stored before the caller sees the reply's end."""
         try:
             reply = await self._reply_or_error(
                 call, self._generate_and_capture(caller, ledger, call, request, body)
@@ -450,11 +457,11 @@ class PolicyServer(Part[CallLedger]):
         return self.gate.status()
 
     async def _status(self, _: wire.Control) -> wire.Report:
-        """Report the gate's state, with the counts of captured rows and failed generations."""
+        """Report the pause state, with the counts of token rows and failed generations."""
         return evolve(self.gate.status(), counts=dict(self._capture.counts))
 
     async def _new_weights(self, message: weights.NewWeights) -> wire.Report:
-        """Set the policy version, even if the hold has ended, as the weights did change (U8)."""
+        """Set the policy version, even if the pause has ended, as the weights did change (U8)."""
         current, fence = self.gate.fence or message.fence, message.fence
         if current.root != fence.root or current > fence:
             raise Refused(
@@ -475,12 +482,12 @@ class PolicyServer(Part[CallLedger]):
         return self.gate.status()
 
     async def _inventory(self, incarnation: int) -> list[str]:
-        """Return the ids of the known rollouts of this or an earlier trainer incarnation."""
+        """Return the ids of the known rollouts, up to trainer start number `incarnation`."""
         ledgers = self._ledgers.entries.items()
         return [name for name, ledger in ledgers if ledger.run.incarnation <= incarnation]
 
     async def _check_links(self, message: recovery.CheckLinks) -> recovery.Links:
-        """Report the data plane as unreachable if it accepts no waiting row in time."""
+        """Report the store for token rows as unreachable if it accepts no waiting row in time."""
         is_stuck = await self._capture.is_stuck(message.timeout_s)
         return recovery.Links((recovery.DATA_PLANE,) if is_stuck else ())
 
@@ -490,40 +497,39 @@ class PolicyServer(Part[CallLedger]):
             self._forget(rollout_id)
 
     def _forget(self, rollout_id: str) -> None:
-        """Cancel the rollout's calls, and drop its ledger and cached replies."""
+        """Cancel the rollout's model calls, and drop their records and cached replies."""
         self._ledgers.entries[rollout_id].close()
         self._ledgers.drop(rollout_id)
         self._reply_cache.drop(rollout_id)
 
     # -- Part ----------------------------------------------------------------------------------
 
-    # Called when a pause starts. A policy server has nothing to prepare.
     def begin(self) -> None:
-        pass
+        """Do nothing when a pause starts, because a policy server has nothing to prepare."""
 
-    # Called when no more calls may begin.
     def freeze(self) -> None:
-        pass  # closing the gate is enough, because calls in flight end by themselves
+        """Do nothing, because the pause already blocks new calls, and open ones end unaided."""
 
-    # Return the row keys of the model calls that a save still has to wait for.
     def blockers(self) -> list[str]:
+        """Return the row keys of the model calls that a save still has to wait for."""
         waits = ("row",) if self.gate.drain_mode == "none" else ("upstream", "row")
         return [call.row for call in self._in_flight if call.waiting_for in waits]
 
-    # Say whether this call is waiting for the model server or for the data plane.
     def waits_for(self, blocker: str) -> str:
+        """Say whether this call is waiting for the model server or for the data plane."""
         if any(call.row == blocker and call.waiting_for == "row" for call in self._in_flight):
             return f"the data plane has not taken the tokens of {blocker}"
         return f"{self._upstream.name} has not answered {blocker}"
 
-    # Stop making the save wait for generations, and hold back their replies instead.
     def give_up(self) -> None:
+        """Stop making the save wait for generations, and hold back their replies instead."""
         self.gate.hold_replies()  # their rollouts are saved at the previous turn boundary
 
     def export(self, commit: wire.Precopy) -> PartExport:
-        """Return the ledgers of the rollouts that the commit names.
+        """Return the recorded model calls to save, for the rollouts that `commit` names.
 
-        Raises Refused(unknown_delta) if the sender has to resend all continuations.
+        Raises Refused(unknown_delta) if `commit` has only the changes to a list of rollouts that
+        this server lacks.
         """
         self._update_continuations(commit)
         return self._export()
@@ -543,21 +549,21 @@ class PolicyServer(Part[CallLedger]):
         counts = export.report.counts | self._capture.counts
         return evolve(export, report=evolve(export.report, counts=counts))
 
-    # Refresh what is saved of each rollout before a pause, yielding after each one.
     def before_ahead(self, message: wire.Precopy) -> Iterator[None]:
+        """Refresh what is saved of each rollout before a pause, yielding after each one."""
         self._update_continuations(message)
         yield from self._part.refresh_all()
 
-    # Return the state to write before the pause, so that the pause is shorter.
     def ahead(self, _: wire.Precopy) -> PartExport:
+        """Return the state to write before the pause, so that the pause is shorter."""
         return self._export()
 
-    # Read and validate this server's snapshot files, and return ledgers and a report.
     def check(self, read: Read) -> tuple[dict[str, CallLedger], wire.Report]:
+        """Load and validate the snapshot files; return each rollout's model calls and a report."""
         return ledgers.read_and_check(read)
 
-    # Cancel all calls, and replace the live ledgers with the restored ones.
     def activate(self, incarnation: int) -> None:
+        """Cancel all calls, and replace the recorded model calls with the restored ones."""
         for ledger in self._ledgers.entries.values():
             ledger.close()
         self._oldest_incarnation, self._reply_cache = incarnation, ReplyCache()
@@ -566,12 +572,12 @@ class PolicyServer(Part[CallLedger]):
         self._ledgers.replace_all(self._staged)
         self._staged = {}
 
-    # Let the next snapshot reuse a restored file's lines, and return their versions.
     def share(self, file: str, restored: Mapping[str, CallLedger]) -> Mapping[str, Any]:
+        """Let the next snapshot reuse a restored file's lines, and return their versions."""
         return self._part.share(file, restored)
 
-    # Return the number of rollouts whose model calls this server tracks.
     def live_runs(self) -> int:
+        """Return the number of rollouts whose model calls this server tracks."""
         return len(self._ledgers.entries)
 
 
@@ -613,7 +619,9 @@ async def _await_reply(task: asyncio.Task[Reply]) -> Reply:
     if not task.done():
         await asyncio.wait([task])
     if task.cancelled():
-        raise Refused(wire.STALE_ATTEMPT, "the run of this call is over")
+        raise Refused(
+            wire.STALE_ATTEMPT, "the run of this call is over, so the model call was cancelled"
+        )
     return task.result()
 
 

@@ -110,7 +110,7 @@ class Updates:
         return {name: text.replace(PLACEHOLDER, version) for name, text in self._fields.items()}
 
     def is_superseded(self, model: str) -> bool:
-        """Return whether a request that names this model may have missed the last update."""
+        """Return whether a weight update has added a newer model, so this one may be outdated."""
         return model in self._superseded
 
     # -- the trainer's pause -------------------------------------------------------------------
@@ -155,7 +155,7 @@ class Updates:
 
 @define
 class _Freeze:
-    """The freeze of one pause, with the tasks that begin and end it.
+    """One pause of the model servers, with the tasks that begin and end it.
 
     Attributes:
         evaluations: The number of calls in flight that need the model during the pause.
@@ -207,10 +207,10 @@ class Freezer:
 
     @contextlib.asynccontextmanager
     async def thawed(self) -> AsyncIterator[None]:
-        """Let frozen model servers run for a call of an evaluation inside the pause (U12).
+        """Let paused model servers run during the block, for an evaluation's model call (U12).
 
-        They are frozen again before the last such call returns, because the trainer may then
-        change the weights. Raises Refused(cannot_freeze).
+        They are paused again before the last such call returns, because the trainer may then change
+        the weights. Raises Refused(cannot_freeze).
         """
         if (freeze := self._freeze) is None or not self._is_held(freeze.fence):
             yield
@@ -285,7 +285,7 @@ class Freezer:
         return self._last
 
     async def _resume_after(self, freeze: _Freeze) -> None:
-        """Resume the model servers when the hold ends by release, lease expiry or a newer hold."""
+        """Resume the model servers once the policy server's pause ends, for whatever reason."""
         await self._gate.until(lambda: not self._is_held(freeze.fence))
         await self._enqueue(partial(self._adjust, freeze))
 

@@ -120,7 +120,7 @@ def _request_kind(request: Mapping[str, Any]) -> Hashable:
 
 @define
 class _AcceptedLevel:
-    """The level at which one kind of request is sent.
+    """Tracks which token-requesting fields the model server accepts for one kind of request.
 
     Losing the tokens of many calls is worse than a few rejections, so fields are dropped slowly and
     added back quickly.
@@ -209,7 +209,11 @@ class Upstream:
                     forwarded.raw_headers += encoded(self._head_of(response).headers)
                     return forwarded
                 await asyncio.sleep(pause_s or 0)
-        raise Refused(wire.GENERATION_ABORTED, f"{self.name} aborts every generation")
+        raise Refused(
+            wire.GENERATION_ABORTED,
+            f"{self.name} aborts every generation, even on retries. "
+            "Check whether it is paused, and read its log.",
+        )
 
     async def until_outside_calls_end(self) -> None:
         """Wait until no call without a rollout has been generating for IDLE_S."""

@@ -40,6 +40,8 @@ def _positive(_: object, key: Attribute[Any], value: Any) -> None:
 
 @frozen
 class Limits:
+    """A rollout's limits on turns, generated tokens and active time. None means no limit."""
+
     max_turns: int | None = field(default=None, validator=_positive)
     max_tokens: int | None = field(default=None, validator=_positive)
     max_active_s: float | None = field(default=None, validator=_positive)

@@ -55,6 +55,8 @@ def filled(text: str, values: Mapping[str, Any], quote: Callable[[str], str] = s
 
 @frozen
 class CommandLine:
+    """A program's command, environment and home folder files, with `{name}` placeholders."""
+
     command: Sequence[str]
     env: Mapping[str, str]
     files: Mapping[str, str]
@@ -130,5 +132,8 @@ def _compiled(argument: str, texts: str | Sequence[str]) -> list[re.Pattern[byte
             why = f"{argument}: {text!r:.80} is not the text of a regular expression ({error})"
             raise ValueError(why) from None
         if patterns[-1].search(b""):
-            raise ValueError(f"{argument}: {text!r:.80} matches an empty command")
+            raise ValueError(
+                f"{argument}: {text!r:.80} matches an empty command. "
+                "Use a pattern that requires at least one character."
+            )
     return patterns

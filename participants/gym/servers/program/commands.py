@@ -108,7 +108,7 @@ class ShellCommands:
 
     @property
     def has_room(self) -> bool:
-        """Whether further commands are accepted, which ends at twice the recording limit."""
+        """Whether more commands are accepted: the recorded output is below twice its limit."""
         return self._remaining_bytes > -RUN_BYTES
 
 

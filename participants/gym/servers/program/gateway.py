@@ -242,7 +242,7 @@ class SandboxGateway:
         )
 
     async def _forward(self, attempt: ProgramAttempt, request: httpx.Request) -> Response:
-        """Forward a call that generates nothing. It is not recorded, so no hold delays it (H7)."""
+        """Forward a call that generates nothing. It is not recorded, so no pause delays it (H7)."""
         server = self._router.server_for(self._router.policy, attempt.run.rollout_id)
         try:
             answer = await self._router.transports[server].handle_async_request(request)

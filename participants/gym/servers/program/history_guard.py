@@ -154,8 +154,8 @@ class HistoryGuard:
     def _was_sent(self, request: Request) -> bool:
         """Return whether the saved run sent the same request.
 
-        If it did so after leaving its main conversation, the resumed program has caught up, and the
-        length limit for that is lifted.
+        If the saved run sent it after leaving its original conversation, as for a sub-agent, the
+        resumed program has caught up. The length limit that applied until then is lifted.
         """
         number = self._saved.find(request)
         if number > self._detour_after:

@@ -30,7 +30,7 @@ ResumeMethod = Literal["replay", "handoff"]
 
 
 class MainConversation:
-    """A program's main conversation, as its journal shows it.
+    """Tracks a program's main conversation: the one it began with, not that of a sub-agent.
 
     Attributes:
         tip: The entry number of the newest call that allows a handoff.
@@ -190,13 +190,14 @@ class RecordedHistory:
             )
         if MainConversation(journal).tip != entry.number:
             raise ReplayMismatch(
-                f"the saved call {entry.call} is not part of the program's main conversation"
+                f"the saved call {entry.call} is not part of the program's main conversation "
+                "(the one that it began with), so a new process cannot continue from that call"
             )
         self.left.clear()
         return entry
 
     def side_call(self, request: Request) -> Entry | None:
-        """Return the saved side call, such as for a title, that a handed-off program repeats.
+        """Return the saved side call, such as for a title, that a restarted program repeats.
 
         Sending it to the model again would add a turn.
         """

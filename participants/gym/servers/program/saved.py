@@ -46,7 +46,7 @@ SAVE_POINTS, CONTENTS, EXTERNAL = "save_points", "contents", "external"
 
 @runtime_checkable
 class Splitting(Protocol):
-    """A sandbox whose `put` can also advance the files to each later state of the same rollout."""
+    """A sandbox that can restore its home folder first, and its other files turn by turn."""
 
     async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
         """Split the sandbox's last saved files into the home folder and the rest, or return None.
@@ -100,7 +100,7 @@ class TurnFiles:
 
 @frozen(eq=False)
 class SavePoint:
-    """An instant at which the whole program was waiting for the model (P2).
+    """A point to resume from: a program's files while all of it waited for the model (P2).
 
     Attributes:
         contents: The file contents of `state`, and also those of `steps` and `fallback`.
@@ -183,7 +183,7 @@ class _ContentLine:
 
 
 class ProgramPart(of_runs.AgentPart):
-    """Builds a program server's part of a snapshot."""
+    """Builds what a program server saves: journals, results and sandbox files."""
 
     def __init__(self, rollouts: TrackedDict[RolloutState]) -> None:
         super().__init__(rollouts, saves_runs=True)

@@ -64,7 +64,7 @@ class ConversationTracker:
         return max(0, request.turns_after(seen_lengths[0]) - self._replies) if seen_lengths else 0
 
     def record_reply(self, request: Request, reply: Reply) -> None:
-        """Record a reply, and mark its conversation as working if the reply calls a tool."""
+        """Record a reply. If it calls a tool, mark its conversation as busy running that tool."""
         self._replies += reply.good
         if replies.calls_tools(reply):
             self.working[request.end] = replies.ids_in(reply)
@@ -126,7 +126,7 @@ class LostCalls:
             self._lost[request.end] = why
 
     def hung_up(self, request: Request, sequence: int, waited_s: float, *, held: bool) -> None:
-        """Record a disconnect. It is a failure if the call took long or was delayed by a hold."""
+        """Record a disconnect. It is a failure if the call took long or was delayed by a pause."""
         if held or waited_s >= DELIBERATE_S:
             self.failed(request, f"it hung up after {waited_s:.0f} s. Raise its HTTP timeout")
         else:
@@ -168,7 +168,7 @@ class ProgramContext:
 
 
 class Saver:
-    """Takes a save point whenever the whole program is waiting for the model.
+    """Copies the sandbox's files (a save point) whenever the whole program waits for the model.
 
     Attributes:
         calls: The entry numbers of the open model calls.
@@ -269,7 +269,9 @@ class Saver:
     def _with_fallback(self, point: SavePoint) -> SavePoint:
         """Return the save point with the methods (replay, handoff) that can resume from it.
 
-        For each configured method that cannot, an older save point is attached as a fallback.
+        A replay repeats the saved calls. A handoff gives a new process the saved files and
+        conversation. For each configured method that cannot, an older save point is attached as a
+        fallback.
         """
         self._main_conversation.update()
         can_hand_off = point.open_calls == (self._main_conversation.tip,)

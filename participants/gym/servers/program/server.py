@@ -223,7 +223,7 @@ class ProgramServer(RunServer[ProgramRun]):
         await super().aclose()
 
     async def _status(self, _: wire.Control) -> wire.Report:
-        """Report the gate's state, the counters and the turns that a restore would repeat."""
+        """Report the pause state, the counters and the turns that a restore would repeat."""
         unsaved = sum(run.unsaved_turns for run in self._running())
         return evolve(self.gate.status(), counts={**self.counts, "unsaved_turns": unsaved})
 
@@ -261,7 +261,7 @@ class ProgramServer(RunServer[ProgramRun]):
             return None, outages.outage_in(error) or f"{type(error).__name__}: {error}"
 
     async def _resume(self, run: ProgramRun) -> Any:
-        """Try each way to resume, then the fallbacks, and finally make the rollout start over.
+        """Try each resume method on each save point, newest first. If all fail, start over.
 
         Each attempt gets a new sandbox, so that their files never mix (P7).
         """
@@ -396,8 +396,8 @@ class ProgramServer(RunServer[ProgramRun]):
 
     # -- Part ----------------------------------------------------------------------------------
 
-    # At the start of a pause, stop counting active time and collect old sandbox states.
     def begin(self) -> None:
+        """At the start of a pause, stop counting active time and delete unused sandbox states."""
         self._state_collector.sweep_soon()
         self._hold_stopwatches(held=True)
         if self._holding is None or self._holding.done():
@@ -426,25 +426,25 @@ class ProgramServer(RunServer[ProgramRun]):
             if any(place != GATE for place in run.in_flight.values())
         )
 
-    # Say that this rollout is waiting for the policy server.
     def waits_for(self, blocker: str) -> str:
+        """Say that this rollout is waiting for the policy server."""
         return f"{self._router.policy} has not answered {blocker}"
 
-    # Stop making the save wait for model calls, and hold back their replies instead.
     def give_up(self) -> None:
+        """Stop making the save wait for model calls, and hold back their replies instead."""
         self.gate.hold_replies()
 
-    # Return each program's last save point and the finished results, for a snapshot.
     def export(self, _: wire.Commit) -> PartExport:
+        """Return each program's last save point and the finished results, for a snapshot."""
         self._part.refresh_changed()
         return self._part.export()
 
-    # Read and validate this server's snapshot files, and return rollouts and a report.
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
+        """Read and validate this server's snapshot files, and return rollouts and a report."""
         return saved.read_part(read, self._new_contents)
 
-    # Replace the live rollouts with the restored ones, and track their sandbox states.
     def activate(self, incarnation: int) -> None:
+        """Replace the live rollouts with the restored ones, and track their sandbox states."""
         super().activate(incarnation)
         for state in self._states():
             with contextlib.suppress(OSError, SandboxError):  # the state's creator has a note too

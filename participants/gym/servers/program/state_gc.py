@@ -24,7 +24,7 @@ log = logger("quiesce.gym.program")
 
 
 class StateCollector:
-    """The garbage collector for a sandbox's external states.
+    """Deletes saved sandbox states that are stored outside snapshots, once nothing needs them.
 
     Args:
         service: The name that this server shares with its replicas.

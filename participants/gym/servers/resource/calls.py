@@ -46,7 +46,7 @@ class CallTracker:
     async def run(self, rollout_id: str, work: Coroutine[Any, Any, T]) -> T:
         """Await a call, so that `end_runs` can cancel it.
 
-        In that case it raises Outlived, once all of the call's work in threads has ended too.
+        In that case it raises RunEnded, once all of the call's work in threads has ended too.
         """
         in_flight, in_pools = self.in_flight, set[Future[Any]]()
         IN_POOLS.set(in_pools)
@@ -141,6 +141,6 @@ def scope_with_unique_rollout(
 
 
 def at_revision(reply: Reply, revision: int) -> Reply:
-    """Return the reply with this session revision in a header, and without Content-Length."""
+    """Return the reply with the session's change count in a header, and without Content-Length."""
     headers = [pair for pair in reply.headers if pair[0] not in ("content-length", wire.REVISION)]
     return Reply(reply.status, (*headers, (wire.REVISION, str(revision))), reply.body)

@@ -136,7 +136,7 @@ class RequestLog:
 
     @property
     def name(self) -> str:
-        """A short id that differs between histories of the same rollout."""
+        """A short id of the session, which changes when its rollout starts over."""
         return self._beginning.seed[:8]
 
     @property

@@ -162,8 +162,8 @@ class ResourceServer(Part[ResourceSession]):
         """The wrapped app, as the calls of rollouts reach it."""
         return rejecting_server_requests(self.inner)
 
-    # Describe this server to the trainer: its kind, name and how its sessions are saved.
     def capabilities(self) -> wire.Capabilities:
+        """Describe this server to the trainer: its kind, name and how its sessions are saved."""
         mode = "export" if self.mode == "replay" else self.mode
         return self.gate.capabilities(mode, self.isolation, format_version=self._format_version)
 
@@ -188,7 +188,7 @@ class ResourceServer(Part[ResourceSession]):
     async def _serve_other_call(self, scope: Any, receive: Any, send: Any) -> None:
         """Forward a call that belongs to no rollout.
 
-        It may come from a tool that needs it to finish a turn, so a hold delays it only if it may
+        It may come from a tool that needs it to finish a turn, so a pause delays it only if it may
         change shared state (H7).
         """
         if self._shared:
@@ -227,7 +227,7 @@ class ResourceServer(Part[ResourceSession]):
             task.exception()  # Its caller may be gone, and asyncio would log it.
 
     async def _serve_when_free(self, caller: CallingRun, request: ToolRequest) -> Response:
-        """Wait for the gate and for the rollout's lock, then serve the call."""
+        """Wait until no pause or other call of the rollout blocks this call, then serve it."""
         lock = self._calls.lock_for(caller.rollout_id)
         may_pass = partial(self._admits_calls, self.gate.seen_by(caller.during_pause))
         while True:
@@ -256,7 +256,11 @@ class ResourceServer(Part[ResourceSession]):
         session = self._sessions.entries.get(caller.rollout_id)
         stale = caller.run.incarnation < self._oldest_incarnation
         if stale or (session and caller.is_stale(session.run, session.lineage)):
-            raise Refused(wire.STALE_ATTEMPT, f"{caller.rollout_id}: run {caller.run} is over")
+            raise Refused(
+                wire.STALE_ATTEMPT,
+                f"{caller.rollout_id}: run {caller.run} is over, "
+                "because a newer run or trainer has replaced it",
+            )
         if session is None:
             self._states.drop(caller.rollout_id)  # an earlier process may have left state on disk
             session = ResourceSession(caller.run, caller.lineage)
@@ -365,7 +369,11 @@ class ResourceServer(Part[ResourceSession]):
         previous = session.answers.get(request_id)
         if previous is not None:
             if previous.digest != digest:
-                raise Refused(wire.CONFLICT, f"request {request_id} was sent with another body")
+                raise Refused(
+                    wire.CONFLICT,
+                    f"request {request_id} was sent with another body before. "
+                    "Give each new request its own id.",
+                )
             return at_revision(previous.reply, previous.revision)
         session.check_state(expected, identity.chain)
         if expected is not None:
@@ -423,7 +431,7 @@ class ResourceServer(Part[ResourceSession]):
             self._forget(rollout_id)
 
     async def _inventory(self, incarnation: int) -> list[str]:
-        """Return the rollouts with a session of this or an earlier trainer incarnation."""
+        """Return the rollouts that have a session, up to trainer start number `incarnation`."""
         sessions = self._sessions.entries.items()
         return [name for name, session in sessions if session.run.incarnation <= incarnation]
 
@@ -489,8 +497,8 @@ class ResourceServer(Part[ResourceSession]):
         self._recovery_cache.by_rollout.pop(rollout_id, None)
         self._states.try_drop(rollout_id)
 
-    # At the start of a pause, include left-out sessions again unless they still hang.
     def begin(self) -> None:
+        """At the start of a pause, include left-out sessions again unless they still hang."""
         self._frozen = False
         for rollout_id, call in list(self._left_out.items()):
             # A call that one save stopped waiting for does not delay the next (H8).
@@ -498,8 +506,8 @@ class ResourceServer(Part[ResourceSession]):
                 del self._left_out[rollout_id]
                 self._leave_out(rollout_id, left_out=False)
 
-    # Let no more calls begin until the pause ends.
     def freeze(self) -> None:
+        """Let no more calls begin until the pause ends."""
         self._frozen = True
 
     def blockers(self) -> list[str]:
@@ -514,8 +522,8 @@ class ResourceServer(Part[ResourceSession]):
         session = self._sessions.entries.get(rollout_id)
         return session is not None and session.start_over_reason(self.mode) is None
 
-    # Stop waiting for calls in flight, and leave their sessions out unless state is shared.
     def give_up(self) -> None:
+        """Stop waiting for calls in flight, and leave their sessions out unless state is shared."""
         if self._shared:
             return  # a call affects the shared state, so no session can be left out
         for rollout_id in self._calls.in_flight:
@@ -528,8 +536,8 @@ class ResourceServer(Part[ResourceSession]):
             session.left_out = left_out
             self._sessions.mark_dirty(rollout_id)
 
-    # Return the sessions to save. Raises Refused if a failed call spoiled shared state.
     def export(self, _: wire.Commit) -> PartExport:
+        """Return the sessions to save. Raises Refused if a failed call spoiled shared state."""
         if self._shared:
             torn = [name for name, session in self._sessions.entries.items() if session.uncertain]
             if torn:
@@ -543,8 +551,8 @@ class ResourceServer(Part[ResourceSession]):
         self._part.refresh_changed()
         return self._part.export()
 
-    # Refresh what is saved of each idle session before a pause, yielding after each one.
     def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
+        """Refresh what is saved of each idle session before a pause, yielding after each one."""
         yield from self._part.refresh_all(self._is_idle)
 
     def ahead(self, _: wire.Precopy) -> PartExport:
@@ -557,12 +565,12 @@ class ResourceServer(Part[ResourceSession]):
         alone = self.isolation != "shared" and not self._calls_without_rollout
         return alone and name in self._sessions.entries and name not in self._calls.in_flight
 
-    # Read and validate this server's snapshot files, and return sessions and a report.
     def check(self, read: Read) -> tuple[dict[str, ResourceSession], wire.Report]:
+        """Read and validate this server's snapshot files, and return sessions and a report."""
         return saved.read_and_check(read)
 
     def activate(self, incarnation: int) -> None:
-        """Replace the live sessions with the staged ones.
+        """Replace the live sessions with those that a restore has loaded.
 
         This may be repeated if a codec raised, because an import replaces the session. If a call of
         an older run is still running, only its own rollout waits for it (see `_undo`).
@@ -588,8 +596,8 @@ class ResourceServer(Part[ResourceSession]):
         self._staged, self._left_out = {}, {}
         self._calls.end_runs()
 
-    # Let the next snapshot reuse the restored sessions' lines, and return their versions.
     def share(self, _: str, restored: Mapping[str, ResourceSession]) -> Mapping[str, Any]:
+        """Let the next snapshot reuse the restored sessions' lines, and return their versions."""
         return self._part.share(restored)
 
     def _undo(self, rollout_id: str) -> None:
@@ -601,6 +609,6 @@ class ResourceServer(Part[ResourceSession]):
         else:
             self._sessions.drop(rollout_id)
 
-    # Return the number of rollouts that have a session here.
     def live_runs(self) -> int:
+        """Return the number of rollouts that have a session here."""
         return len(self._sessions.entries)

@@ -85,7 +85,7 @@ class RecordedResponse:
 
 @define(eq=False)
 class ResourceSession:
-    """The session of one lineage of a rollout.
+    """A rollout's session in a tool, since the rollout last started from its prompt.
 
     Attributes:
         uncertain: Whether a mutation raised or was interrupted, which leaves the state unknown.
@@ -123,7 +123,7 @@ class ResourceSession:
             self.answers.popitem(last=False)
 
     def forget_responses(self, revision: int) -> None:
-        """Drop the responses up to this revision, which the caller will not request again."""
+        """Drop the responses up to change number `revision`, which will not be requested again."""
         for request_id in [k for k, v in self.answers.items() if v.revision <= revision]:
             del self.answers[request_id]
 
@@ -184,7 +184,7 @@ class _SavedSession:
 
 
 class SessionsPart(ExportCache):
-    """Builds a resource server's part of a snapshot.
+    """Builds what a resource server saves: the tool session of each rollout.
 
     Args:
         shared: Whether sessions share their state, so that none can be left out.
@@ -393,7 +393,12 @@ class CodecAdapter:
         except Exception as error:
             if self.isolation != "per_session":
                 raise
-            log.warning("drop_session(%r): %s: %s", rollout_id, type(error).__name__, error)
+            log.warning(
+                "drop_session(%r): %s: %s. The codec failed, so the session may be left behind.",
+                rollout_id,
+                type(error).__name__,
+                error,
+            )
 
     def try_import(self, rollout_id: str, state: Any) -> bool:
         """Import a session, and return whether that succeeded.

@@ -42,7 +42,7 @@ class CallSender:
     async def call_model(self, entry: Entry, request: httpx.Request) -> tuple[Outcome, str | None]:
         """Send a model call, and return its outcome and the key under which its tokens are stored.
 
-        The call waits while the gate is closed. Retries are safe, because the policy server
+        The call waits while the server is paused. Retries are safe, because the policy server
         recognizes calls by their number.
         """
         try:
@@ -198,7 +198,7 @@ class CallSender:
         self._gate.wake_drain()
 
     async def _wait_at_gate(self, entry: Entry, condition: Callable[[], bool]) -> None:
-        """Wait until the condition holds, and count the call as parked meanwhile."""
+        """Wait until the condition holds. Meanwhile the call counts as paused, so saves proceed."""
         if not condition():
             self._move(entry, GATE)
             self._run.pause_clock_if_parked()
@@ -233,7 +233,10 @@ def replace_headers(
 
 
 def request_id(lineage: int, entry: Entry) -> str:
-    """Return a tool call's idempotency key, which is the same in all runs of a history."""
+    """Return a tool call's idempotency key, which stays the same after a restore.
+
+    `lineage` is the number of the run in which the rollout last started from its prompt.
+    """
     return f"{lineage}.{entry.number}"
 
 

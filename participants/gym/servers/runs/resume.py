@@ -50,7 +50,12 @@ def expected_state(request: wire.RunRequest, state: RolloutState | None) -> Save
     """
     if request.expect == "fresh":
         if request.lineage != request.attempt_index:
-            raise Refused(wire.BAD_REQUEST, "A fresh run's lineage must equal its attempt_index.")
+            raise Refused(
+                wire.BAD_REQUEST,
+                "A fresh run's lineage must equal its attempt_index. The lineage is the run in "
+                "which the rollout last started from its prompt. "
+                f"Got {request.lineage} and {request.attempt_index}.",
+            )
         return None
     if request.expect == "continuation" and isinstance(state, SavedRun):
         last = state.journal.last_call()
@@ -91,7 +96,7 @@ def recovered_state(
 
 
 def _matches_request(found: SavedRun | RetainedResult, request: wire.RunRequest) -> bool:
-    """Return whether the state belongs to the history that the request continues."""
+    """Return whether the request may use this state, as the rollout has not started over since."""
     if isinstance(found, RetainedResult):
         return found.run.attempt_index >= request.lineage
     return (found.lineage, found.task_digest) == (request.lineage, digest_of(request.task))

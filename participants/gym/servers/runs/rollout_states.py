@@ -27,7 +27,7 @@ RESULT = 0  # a call number for the loop's result, which waits at the gate like 
 
 
 class ServerRun:
-    """One live run of a rollout, with its journal and the place of each call in flight.
+    """One live run of a rollout, with its journal of calls and what each open call waits for.
 
     Args:
         mark_dirty: Called with the rollout id whenever the run's state may have changed.

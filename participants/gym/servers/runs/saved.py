@@ -145,7 +145,7 @@ class AgentPart(ExportCache):
         return _version(run), record
 
     def _journal_line(self, name: str, journal: Record, number: int) -> bytes:
-        """Serialize increment `number` of a rollout's journal as one line."""
+        """Serialize piece `number` of a rollout's journal as one JSON line."""
         return journal_line(self._runs[name], journal, number)
 
     def export(self) -> PartExport:

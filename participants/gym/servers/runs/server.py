@@ -103,8 +103,8 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             loopback_only=NO_RUN_TOKEN if run_token is None else "",
         )  # fmt: skip
 
-    # Describe this server to the trainer, including the servers that it calls.
     def capabilities(self) -> wire.Capabilities:
+        """Describe this server to the trainer, including the servers that it calls."""
         calls = tuple(sorted(self._router.urls))
         return self.gate.capabilities(self.mode, self.isolation, calls=calls)
 
@@ -168,7 +168,10 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         check_rollout_id(request.rollout_id)
         if request.attempt_index < 0 or not 0 <= request.lineage <= request.attempt_index:
             raise Refused(
-                wire.BAD_REQUEST, "The request's lineage must be between 0 and its attempt_index."
+                wire.BAD_REQUEST,
+                "The request's lineage must be between 0 and its attempt_index. The lineage is "
+                "the run in which the rollout last started from its prompt. "
+                f"Got {request.lineage} and {request.attempt_index}.",
             )
         recovers = request.expect == "recovery"
         written = await self._write_ahead.read(request) if recovers and self._write_ahead else None
@@ -347,7 +350,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         return self.gate.status()
 
     async def _inventory(self, incarnation: int) -> list[str]:
-        """Return the rollouts in memory or in journal files, up to this trainer incarnation."""
+        """Return the rollouts in memory or on disk, up to trainer start number `incarnation`."""
         written = await self._write_ahead.rollouts(incarnation) if self._write_ahead else []
         current = self._rollouts.entries.items()
         return [
@@ -371,16 +374,15 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     # -- Part ----------------------------------------------------------------------------------
 
-    # Called when no more calls may begin.
     def freeze(self) -> None:
-        pass  # runs park by themselves once the gate is closed
+        """Do nothing, because runs stop making calls by themselves once the server is paused."""
 
-    # Refresh what is saved of each idle rollout before a pause, yielding after each one.
     def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
+        """Refresh what is saved of each idle rollout before a pause, yielding after each one."""
         yield from self._part.refresh_all(self._is_idle)
 
-    # Return the state to write before the pause, which skips busy rollouts.
     def ahead(self, _: wire.Precopy) -> PartExport:
+        """Return the state to write before the pause, which skips busy rollouts."""
         self._part.refresh_changed(self._is_idle)
         return evolve(self._part.export(), is_idle=self._is_idle)
 
@@ -391,8 +393,8 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         """
         return rollout_id in self._rollouts.entries
 
-    # Cancel all runs, and replace the live rollouts with the restored ones.
     def activate(self, incarnation: int) -> None:
+        """Cancel all runs, and replace the live rollouts with the restored ones."""
         for run in self._runs():
             run.cancel(wire.STALE_ATTEMPT, "a snapshot was restored")
         self._oldest_incarnation = incarnation
@@ -406,12 +408,12 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         )
         self._staged = {}
 
-    # Let the next snapshot reuse a restored file's lines, and return their versions.
     def share(self, file: str, restored: Mapping[str, RolloutState]) -> Mapping[str, Any]:
+        """Let the next snapshot reuse a restored file's lines, and return their versions."""
         return self._part.share(file, restored)
 
-    # Return the number of runs that have not ended.
     def live_runs(self) -> int:
+        """Return the number of runs that have not ended."""
         return sum(not run.over for run in self._runs())
 
     def _runs(self) -> list[ServerRun]:
@@ -420,7 +422,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
 
 def _next_run(state: SavedRun | RetainedResult, incarnation: int) -> SavedRun | RetainedResult:
-    """Renumber a staged rollout, so that run n of the snapshot continues as run n+1 (R3)."""
+    """Renumber a restored rollout, so that run n of the snapshot continues as run n+1 (R3)."""
     attempt_index = state.run.attempt_index + 1
     if isinstance(state, SavedRun):  # updated in place, because thousands are activated at once
         state.run = wire.RunId(incarnation, attempt_index)

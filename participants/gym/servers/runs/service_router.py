@@ -20,7 +20,7 @@ NOTIFY_DELAY_S, NOTIFY_TIMEOUT_S = 0.1, 30.0
 
 
 class ServiceRouter:
-    """The servers that loops may call.
+    """Routes agent loops' calls to the right replica of each service.
 
     A loop calls a service. The call goes to the rollout's home replica (`placement.home`), unless
     that one is lost.
@@ -85,7 +85,7 @@ class ServiceRouter:
     def server_for(self, service: str, rollout_id: str) -> str:
         """Return the replica of this service that handles the rollout.
 
-        A rollout that had to move stays on its new replica, even after its home is back.
+        A rollout that had to move stays on its new replica, even after its original one is back.
         """
         replicas = self.services[service]
         if len(replicas) == 1:
@@ -152,7 +152,7 @@ class ServiceRouter:
         self._displaced.pop(rollout_id, None)
 
     def reset_routes(self) -> None:
-        """Route every rollout to its home replica again, after a restore."""
+        """Route every rollout to its default replica again, after a restore."""
         self._lost, self._displaced = frozenset(), {}
 
     def url_for(self, service: str, rollout_id: str, route: bytes) -> httpx.URL:

@@ -49,7 +49,10 @@ def _append_lines(root: Path, rollout_id: str, run: RunId, lines: bytes, *, firs
 
 
 def _read_previous_lines(root: Path, rollout_id: str, run: RunId, lineage: int) -> list[bytes]:
-    """Return the complete lines of the latest earlier run of this history that has any."""
+    """Return the complete lines in the journal file of the latest earlier run that has any.
+
+    Runs before number `lineage`, in which the rollout last started from its prompt, are ignored.
+    """
     with contextlib.suppress(FileNotFoundError):
         place = _folder_parts(rollout_id, run.incarnation)
         with durable.closing(durable.open_below(root, place)) as folder:
@@ -62,7 +65,7 @@ def _read_previous_lines(root: Path, rollout_id: str, run: RunId, lineage: int) 
 
 
 def _list_rollouts(root: Path, incarnation: int) -> list[str]:
-    """Return the ids of rollouts with journal files of this or an earlier incarnation."""
+    """Return the rollouts with journal files from trainer start number `incarnation` or earlier."""
     found = list[str]()
     with contextlib.suppress(OSError):  # Other replicas remove folders meanwhile.
         for name in durable.names_in(root / FOLDER):
@@ -74,13 +77,13 @@ def _list_rollouts(root: Path, incarnation: int) -> list[str]:
 
 
 def _remove_rollouts(root: Path, rollouts: Iterable[tuple[str, int]]) -> None:
-    """Remove the files of these (rollout id, incarnation) pairs."""
+    """Remove the journal files of these (rollout id, trainer start number) pairs."""
     for rollout in rollouts:
         tree.remove_tree(root.joinpath(*_folder_parts(*rollout)))
 
 
 def _remove_older(root: Path, incarnation: int) -> None:
-    """Remove the files of earlier incarnations, ignoring errors since all replicas race here."""
+    """Remove earlier trainers' journal files, ignoring errors since all replicas race here."""
     with contextlib.suppress(OSError):
         for name in durable.names_in(root / FOLDER):
             if name.isdecimal() and int(name) < incarnation:
@@ -145,7 +148,7 @@ class WriteAhead:
                     await done.wait()
 
     async def read(self, request: wire.RunRequest) -> SavedRun | None:
-        """Return what an earlier run of this history wrote, or None if nothing can be read."""
+        """Return the journal that the rollout's earlier run wrote, or None if none can be read."""
         try:
             return await to_daemon(self._read, request)
         except (OSError, ValueError) as error:
@@ -163,16 +166,16 @@ class WriteAhead:
         return read_runs(lambda _: map(json.loads, lines)).get(name)
 
     async def rollouts(self, incarnation: int) -> list[str]:
-        """Return the rollouts that have files of this incarnation or an earlier one."""
+        """Return the rollouts with files from trainer start number `incarnation` or earlier."""
         return await to_daemon(_list_rollouts, self._root, incarnation)
 
     def forget(self, rollouts: Sequence[tuple[str, int]]) -> None:
-        """Remove the files of ended rollouts, given as (rollout id, incarnation) pairs."""
+        """Remove the files of ended rollouts, given as (rollout id, trainer start number) pairs."""
         self._to_remove += rollouts
         self._start_flushing()
 
     def remove_older_than(self, incarnation: int) -> None:
-        """Remove the files of earlier incarnations."""
+        """Remove the journal files from before trainer start number `incarnation`."""
         self._incarnation = max(incarnation, self._incarnation)
         self._start_flushing()
 
