@@ -41,6 +41,8 @@ class HasRow(Protocol):
 
 
 class _Sequence(NamedTuple):
+    """One token sequence of a batch, with the index and reward of its training row."""
+
     tokens: dict[str, Array]
     length: int
     prompt_length: int
@@ -56,7 +58,7 @@ def padded_batch(
     length: int | None = None,
     need_logprobs: bool = True,
 ) -> dict[str, Array]:
-    """Return the `trajectories` of these rows as arrays with one line for each sequence.
+    """Return these rows' token sequences (`trajectories`) as padded arrays, one line for each.
 
     Args:
         rows: Training rows, or the rollouts of a `Job`.

@@ -49,7 +49,11 @@ class CleanupOwner(Protocol):
     def change(
         self, kind: str, incarnation: int
     ) -> AbstractAsyncContextManager[MutationPermit | None]:
-        """Return a context for one ledger change. It yields None if a restore has made it stale."""
+        """Return a context in which to change the rollout records while no snapshot is taken.
+
+        It yields None if a restore has happened since the caller read `incarnation`, a number that
+        grows at each start or restore. `kind` labels the change.
+        """
 
 
 class AckOutbox:
@@ -78,7 +82,7 @@ class AckOutbox:
         return len(self._rl.ledger.unacknowledged())
 
     async def flush_while_open(self) -> None:
-        """Flush if dispatch is open, and stop as soon as it closes."""
+        """Send pending acknowledgements, but only while no save or restore blocks sending."""
         if not self._rl.gate.closed:
             await self._rl.gate.while_open(self.flush(SEND_TIMEOUT_S))
 

@@ -165,8 +165,9 @@ class RlController:
     ) -> None:
         if (servers is not None and not servers) or group_size < 1 or max_start_overs < 0:
             raise ValueError(
-                "RlController needs at least one agent server, a group_size of at least 1, "
-                "and a max_start_overs of at least 0."
+                "RlController needs at least one agent server, a group_size of at least 1, and a "
+                f"max_start_overs of at least 0. Got servers={servers!r}, group_size={group_size} "
+                f"and max_start_overs={max_start_overs}."
             )
         if not 0 <= max_masked < group_size:
             raise ValueError(
@@ -227,7 +228,7 @@ class RlController:
         return f"p{number}"
 
     async def send(self, rollout_id: str) -> RunRequest | None:
-        """Wait until dispatch is open, then mark the run as sent and return its request.
+        """Wait until sending is allowed, then mark the run as sent and return its request.
 
         Returns:
             None if the rollout should no longer be sent.
@@ -247,8 +248,7 @@ class RlController:
     async def candidates(self, entry: LedgerEntry) -> Sequence[str]:
         """Return the agent servers that may take the rollout's next run, best first.
 
-        Servers that were declared lost are passed over if the best one is among them and another is
-        left.
+        If the best server was declared lost, all lost servers are omitted, unless that leaves none.
         """
         servers = candidates(entry, await self.agents(), self._route, self.loader)
         if servers[0] not in self.avoided:
@@ -326,7 +326,7 @@ class RlController:
         arrived yet. The same run never aborts two saves in a row (L13).
 
         Args:
-            runs: The rollouts that Gym's part accounts for.
+            runs: The rollouts that the Gym servers saved or reported as left out.
 
         Raises:
             Unavailable: Such a run is missing.
@@ -354,7 +354,7 @@ class RlController:
         return self._request(entry) if entry is not None and entry.state == "dispatched" else None
 
     async def finish(self, request: RunRequest, reply: RunReply) -> bool:
-        """Store a run's training row, queue its acknowledgement, and clear its capture rows.
+        """Store a run's training row, queue its acknowledgement, and delete its per-call rows.
 
         Returns:
             False if the run is stale.
@@ -369,7 +369,7 @@ class RlController:
         return await self._seal(request, reply)
 
     async def mask(self, request: RunRequest, reply: RunReply) -> bool:
-        """Finish a run that an outage ended, with a placeholder row (W51).
+        """Store a row without reward or tokens for a run whose sandbox or server failed (W51).
 
         Returns:
             False if the run is stale, or its group already has `max_masked` masked members.
@@ -379,7 +379,8 @@ class RlController:
         """
         if not reply.is_outage:
             raise ValueError(
-                f"Cannot mask {reply.rollout_id}. Its end {reply.end!r} is not an outage."
+                f"Cannot mask {reply.rollout_id}. Its end {reply.end!r} is not an outage. Only a "
+                "run that a sandbox or server failure ended can be masked."
             )
         async with self._masking:
             entry = self.in_flight(request)
@@ -506,7 +507,7 @@ class RlController:
             await self._clear(permit)
 
     def _note_drop(self, prompt: int, reason: str) -> None:
-        """Let a subclass record a drop. It is called once per group, inside the mutation."""
+        """Let a subclass record a dropped group, once, before a snapshot can see the drop."""
 
     # -- training ------------------------------------------------------------------------------
 
@@ -561,8 +562,8 @@ class RlController:
     async def commit(self, step: int, write_anchor: Callable[[], Awaitable[object]]) -> None:
         """Write the trainer's checkpoint, and mark all claimed steps up to `step` as trained.
 
-        Their rows are then deleted, along with the capture rows of abandoned calls. If
-        `write_anchor` or the data plane raises, the error propagates and the steps stay claimed.
+        Their rows are then deleted, along with the token rows of abandoned calls. If `write_anchor`
+        or the data plane raises, the error propagates and the steps stay claimed.
 
         Args:
             step: The checkpoint's step.
@@ -635,8 +636,8 @@ class RlController:
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
         """Archive the history of a run that has ended, if `keep_rollouts` is set.
 
-        Call it before `finish`, which clears the capture rows. A failure only logs a warning, and
-        does not affect the rollout.
+        Call it before `finish`, which deletes the token rows of the run's model calls. A failure
+        only logs a warning, and does not affect the rollout.
         """
         if self._archive is None or (entry := self.in_flight(request)) is None:
             return
@@ -758,12 +759,12 @@ class RlController:
 
     # -- RlState -------------------------------------------------------------------------------
 
-    # Stop sending rollouts and other requests to the servers until `open_dispatch`.
     def stop_dispatch(self) -> None:
+        """Stop sending rollouts and other requests to the servers until `open_dispatch`."""
         self.gate.close()
 
-    # Resume sending, except to the servers in `unavailable`, and report what a restore lost.
     def open_dispatch(self, unavailable: frozenset[str]) -> None:
+        """Resume sending, except to the `unavailable` servers, and report what a restore lost."""
         if self._replaced is not None:
             self.recoveries.clear()  # Run numbers repeat after a restore.
         self._replaced = None
@@ -771,12 +772,12 @@ class RlController:
         self.gate.open(unavailable)
         self.bell.notify()
 
-    # Acknowledge stored results for at most `limit_s` seconds, and return how many remain.
     async def flush_acks(self, limit_s: float) -> int:
+        """Acknowledge stored results for at most `limit_s` seconds, and return how many remain."""
         return await self.outbox.flush(limit_s)
 
-    # Return a copy of the controller's state for a snapshot.
     def state(self) -> RlCut:
+        """Return a copy of the controller's state for a snapshot."""
         counts = self.conservation()
         position = self.loader.state_dict()
         late_steps = self._anchors.late_steps(self.replay)
@@ -791,8 +792,8 @@ class RlController:
             train=tuple(entry.row_key for entry in finished if entry.needs_row),
         )
 
-    # Replace the state with saved records, and return what becomes of each rollout.
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
+        """Replace the state with saved records, and return what becomes of each rollout."""
         saved = (
             ControllerState.read(state)
             if state is not None
@@ -830,21 +831,21 @@ class RlController:
 
     # -- Watched -------------------------------------------------------------------------------
 
-    # Return a value that changes when there is something new to save, or None if unknown.
     def changes(self) -> object:
+        """Return a value that changes when there is something new to save, or None if unknown."""
         if self._turns is None:
             return None if self.ledger.sent() else self.barrier.mutations
         return self.barrier.mutations, self._turns()
 
     # -- ChecksAnchors ---------------------------------------------------------------------------
 
-    # Note a new snapshot's trainer checkpoint, and warn if its step is not the committed one.
     def anchor_saved(self, anchor: Anchor | None) -> None:
+        """Note a new snapshot's trainer checkpoint, and warn unless it is of the committed step."""
         self._anchors.observe(anchor, self.replay)
         self._anchors.warn_of_mismatch(self.replay, self.ledger.totals)
 
-    # Note the trainer checkpoint that the restored snapshot belongs to.
     def anchor_restored(self, anchor: Anchor | None) -> None:
+        """Note the trainer checkpoint that the restored snapshot belongs to."""
         self._anchors.observe(anchor, self.replay)
 
     # -- costs ---------------------------------------------------------------------------------
@@ -902,14 +903,14 @@ class RlController:
 
     @asynccontextmanager
     async def change(self, kind: str, incarnation: int) -> AsyncIterator[MutationPermit | None]:
-        """Enter a barrier mutation like `mutation`, unless a restore has made the change stale.
+        """Keep snapshots out of the block like `mutation`, and detect an intervening restore.
 
         It yields None instead of a `MutationPermit` if a restore has replaced the state since the
         change was requested. The caller must then change nothing (R3).
 
         Args:
             kind: The mutation's label, which the ledger checks.
-            incarnation: The incarnation in which the change was requested.
+            incarnation: `self.incarnation` when the change was requested. A restore raises it.
         """
         async with self.mutation(kind) as permit:
             yield permit if incarnation == self.incarnation else None
@@ -917,7 +918,7 @@ class RlController:
     async def tend(self) -> None:
         """Acknowledge stored results, and delete the rows and server state of ended rollouts.
 
-        It does nothing while dispatch is stopped.
+        It does nothing while a save or restore has stopped the sending of rollouts.
         """
         await self.outbox.flush_while_open()
         if self.ledger.uncleared() and not self.gate.closed:
@@ -958,8 +959,8 @@ class RlController:
     async def _clear(self, permit: MutationPermit) -> None:
         """Delete the rows that are no longer needed. After a failure, the next call retries them.
 
-        Nothing is deleted while dispatch is stopped. Gym's part may name these rows, and the
-        snapshot must contain every row that it names.
+        Nothing is deleted during a save or restore. The servers' saved state may name these rows,
+        and the snapshot must contain every row that it names.
         """
         if self.gate.closed:
             return

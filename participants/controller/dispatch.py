@@ -98,7 +98,7 @@ class DispatchGate:
             await self._notifier.next_event().wait()
 
     async def while_open(self, work: Coroutine[Any, Any, object]) -> None:
-        """Run `work`, but cancel it when dispatch stops, because Gym must not change then (S4)."""
+        """Run `work`, but cancel it if the gate closes, as servers must not change then (S4)."""
         working, stopped = asyncio.create_task(work), asyncio.create_task(self.wait_closed())
         try:
             await asyncio.wait({working, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -132,17 +132,17 @@ class GymCalls(Protocol):
 
 
 class RecoveryCalls(Protocol):
-    """Optional actor methods for recovery from lost servers. A substitute may omit them."""
+    """Optional `GymCoordinator` methods for recovery from lost servers."""
 
     async def recover(self) -> Outlook:
-        """Check the servers' health, and have the remaining ones load what lost ones had saved."""
+        """Check the servers' health, and load lost servers' saved state into their replicas."""
 
     async def outlook(self) -> Outlook:
         """Return what is known about the servers' health, without making any request."""
 
 
 class CleanupCalls(Protocol):
-    """Optional actor methods for cleanup. Without them, a missed `retire` leaks server state."""
+    """Optional `GymCoordinator` methods that find and delete server state of ended rollouts."""
 
     async def inventory(self, timeout_s: float, incarnation: int) -> dict[str, tuple[str, ...]]:
         """Return the ids of the rollouts that each server has state for, by server name."""

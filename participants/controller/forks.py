@@ -14,11 +14,15 @@ from quiesce.participants.histories.forking import ForkPoint
 
 @frozen
 class _SavedCount:
+    """The snapshot record that counts the groups forked so far."""
+
     groups: int
 
 
 @frozen
 class _SavedFork:
+    """The snapshot record of one forked group, and of where it branches from its parent."""
+
     group: str
     point: ForkPoint
 

@@ -45,7 +45,7 @@ _GROUP_STATE_NAMES = {"dispatched": "in_flight", "sealed": "buffered"}
 
 @frozen(kw_only=True)
 class LedgerEntry:
-    """The ledger entry of one rollout in a group.
+    """The controller's record of one rollout: its state, current run and stored rows.
 
     Attributes:
         generation: Its index in the group.
@@ -100,7 +100,7 @@ class LedgerEntry:
 
     @property
     def settled(self) -> bool:
-        """Whether it is over, with nothing left to acknowledge or clear."""
+        """Whether the rollout is over, with no result to acknowledge and no rows to delete."""
         return self.is_closed and not (self.ack_owed or self.row_key or self.rows)
 
     def next_run(self, expect: Expect, call: str | None = None) -> LedgerEntry:
@@ -130,13 +130,13 @@ class LedgerEntry:
 
 
 class MutationPermit:
-    """A token that proves that a barrier mutation is running. It expires with the mutation."""
+    """Permission to change the ledger, valid only in one block that keeps snapshots out."""
 
     def __init__(self, kind: str) -> None:
         self.kind, self._open = kind, True
 
     def close(self) -> None:
-        """Mark the mutation as ended, so that `check` fails from now on."""
+        """Expire the permit, so that `check` fails from now on."""
         self._open = False
 
     def check(self, *kinds: str) -> None:
@@ -216,7 +216,7 @@ class RolloutLedger:
         return tuple(self._entries[rollout_id] for rollout_id in self._groups.get(group, ()))
 
     def unsent(self) -> Iterator[str]:
-        """Yield the rollouts to send in order of arrival, first those that Gym is waiting for."""
+        """Yield the ids of unsent rollouts in order of arrival, those with a history first."""
         yield from self._expected
         yield from self._fresh
 
@@ -299,7 +299,7 @@ class RolloutLedger:
     ) -> None:
         """Mark the rollout as finished, once its training row is in the data plane.
 
-        `result` and `row` are digests. `rows` are the keys of the capture rows to clear.
+        `result` and `row` are digests. `rows` are the keys of the per-call token rows to delete.
         """
         permit.check("finish")
         before = self._entries[rollout_id]
@@ -316,7 +316,7 @@ class RolloutLedger:
         )
 
     def mask(self, permit: MutationPermit, rollout_id: str) -> None:
-        """Record that an outage left this finished rollout's row without reward or tokens."""
+        """Record that a sandbox or server failure left this rollout without reward or tokens."""
         permit.check("finish")
         self._put(evolve(self._entries[rollout_id], reason=MASKED))
 
@@ -331,8 +331,8 @@ class RolloutLedger:
     ) -> None:
         """Discard the rollout's history, so that its next run starts from the prompt.
 
-        Gym refers to the capture rows in `rows` until that run arrives, so they are cleared only
-        after it has ended.
+        Gym refers to the per-call token rows in `rows` until that run arrives, so they are cleared
+        only after it has ended.
         """
         permit.check("start_over")
         self._change(
@@ -358,7 +358,7 @@ class RolloutLedger:
         step: int,
         rows: Mapping[str, tuple[str, ...]],
     ) -> None:
-        """Mark a committed step's groups as trained. `rows` has the capture rows to clear."""
+        """Mark a committed step's groups as trained. `rows` names per-call rows to delete."""
         permit.check("optimizer_commit")
         # The step can be an earlier one, if it claimed groups after a restore whose anchor already
         # covered its number (R12).
@@ -375,7 +375,7 @@ class RolloutLedger:
     def drop(
         self, permit: MutationPermit, group: str, reason: str, rows: Mapping[str, tuple[str, ...]]
     ) -> None:
-        """Mark a group as dropped. `rows` has the capture rows to clear, by rollout."""
+        """Mark a group as dropped. `rows` names the per-call token rows to delete, by rollout."""
         permit.check("drop")
         _require(group in self._groups, f"Cannot drop group {group}, which is not in the ledger.")
         for entry in self.group(group):

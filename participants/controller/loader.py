@@ -154,7 +154,10 @@ class ListLoader:
         if_other: IfOther = "raise",
     ) -> None:
         if len(tasks) == 0 or (epochs is not None and epochs < 1):
-            raise ValueError("ListLoader needs at least one task and one epoch")
+            raise ValueError(
+                f"ListLoader needs at least one task and one epoch, but got {len(tasks)} tasks "
+                f"and epochs={epochs}"
+            )
         if not isinstance(name, str | None):
             raise ValueError(f"The name of a ListLoader must be a string, not {name!r}.")
         if if_other not in get_args(IfOther):
@@ -163,17 +166,18 @@ class ListLoader:
         columns = column_digests(tasks) if name is None else {}
         self._position = ListPosition(len(tasks), name=name, columns=columns)
 
-    # How many prompts have been drawn, over all epochs and restores.
     @property
     def drawn(self) -> int:
+        """How many prompts have been drawn, over all epochs and restores."""
         return self._position.drawn
 
     @property
     def exhausted(self) -> bool:
+        """Whether the next `draw` would return None."""
         return self._position.ended and not self._position.spare
 
-    # Return the index of the next prompt, or None if there are no more.
     def draw(self) -> int | None:
+        """Return the index of the next prompt, or None if there are no more."""
         position = self._position
         if position.spare:
             self._position = evolve(position, drawn=position.drawn + 1, spare=position.spare[1:])
@@ -189,21 +193,24 @@ class ListLoader:
         )
         return position.next
 
-    # Have this prompt drawn again before any new one.
     def put_back(self, index: int) -> None:
+        """Have this prompt drawn again before any new one."""
         self.task(index)
         self._position = evolve(self._position, spare=(*self._position.spare, int(index)))
 
     def task(self, index: int) -> dict[str, Any]:
+        """Return a shallow copy of the task at this index, or raise ValueError if there is none."""
         if not 0 <= index < self._position.length:
-            raise ValueError(f"prompt {index} is not in a list of {self._position.length}")
+            raise ValueError(f"prompt {index} is not in a list of {self._position.length} tasks")
         return dict(self._tasks[index])
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the loader's position as JSON data."""
         state: dict[str, Any] = strict.write(self._position)
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the position from `state_dict`, applying `if_other` if the data set differs."""
         position = ListPosition.read(state)
         if difference := self._difference(position):
             _log.warning(

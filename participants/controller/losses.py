@@ -21,12 +21,16 @@ _log = logger("quiesce.controller")
 
 @frozen
 class WorkDone:
+    """An amount of rollout work, in model calls (turns) and tokens."""
+
     turns: int
     tokens: int
 
 
 @frozen
 class _Staged:
+    """What a restore will discard, remembered until the restore takes effect."""
+
     loaded: Loaded
     live_turns: int
     steps: dict[int, WorkDone]
@@ -73,7 +77,8 @@ class RestoreLosses:
         if staged.steps:
             _log.warning(
                 "The restore discarded the rows of steps %s (%d turns). The anchor says that the "
-                "checkpoint contains them, although the trainer had not committed them.",
+                "checkpoint contains them, although the trainer had not committed them. Check "
+                "the step number in the Anchor that describes the checkpoint.",
                 *(sorted(staged.steps), sum(work.turns for work in staged.steps.values())),
             )
 

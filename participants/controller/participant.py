@@ -73,12 +73,12 @@ class Controller(Participant):
         if unchanged and not attempt.independent:
             raise Skip(SkipReason.NOTHING_CHANGED)
 
-    # Before the save pauses anything, wait for rollouts that are moving off a lost server.
     async def precopy(self, attempt: Attempt) -> None:
+        """Before the save pauses anything, wait for rollouts that are moving off a lost server."""
         await self._until_recovered(attempt, attempt.remaining_s() / 2)
 
-    # Stop sending rollouts, and acknowledge the results that are already stored.
     async def pause(self, attempt: Attempt) -> None:
+        """Stop sending rollouts, and acknowledge the results that are already stored."""
         if not isinstance(attempt, Pause):  # The servers' precopy may have found a loss.
             await self._until_recovered(attempt, min(SETTLE_S, attempt.remaining_s() / 2))
         self.rl.stop_dispatch()
@@ -104,8 +104,8 @@ class Controller(Participant):
             self.rl.check_recovered(runs.keys() - unsaved.keys())
         return unsaved
 
-    # Write the controller's state into the snapshot, and return its summary for the manifest.
     async def cut(self, attempt: Attempt) -> Facts:
+        """Write the controller's state into the snapshot, and return a summary for the manifest."""
         unsaved = await self._unsaved(attempt)
         if isinstance(self.rl, ChecksAnchors):
             self.rl.anchor_saved(attempt.anchor)
@@ -125,8 +125,8 @@ class Controller(Participant):
     async def resume(self, attempt: Attempt | Restore) -> None:
         """Resume sending rollouts, except to servers that have not confirmed that they resumed.
 
-        Those servers get no work until they are open again. After a restore, this makes the pump
-        send each unfinished rollout as its next run.
+        Those servers get no work until they are open again. After a restore, this makes
+        `RolloutPump` send each unfinished rollout as its next run.
         """
         if isinstance(attempt, Restore) and isinstance(self.rl, RlController):
             self.rl.rollbacks = attempt.facts.get("gym", {}).get("_rollbacks", ())
@@ -144,8 +144,8 @@ class Controller(Participant):
         if restore.snapshot is None:
             await self._load(None, Found(incarnation=restore.fence.incarnation))
 
-    # Load the controller's saved state, and return what becomes of each rollout.
     async def restore(self, restore: Restore) -> Facts:
+        """Load the controller's saved state, and return what becomes of each rollout."""
         snapshot = restore.snapshot
         assert snapshot is not None, "restore is not called in a start from nothing"
         found = Found(
@@ -172,7 +172,7 @@ class Controller(Participant):
     async def rollback(self, restore: Restore) -> None:  # noqa: ARG002
         """Put back the state from before the restore.
 
-        Dispatch stays closed, because the trainer decides what follows a failed restore (R2).
+        No rollouts are sent yet, because the trainer decides what follows a failed restore (R2).
         """
         if self._before is not None:
             await self.rl.load(self._before, None)
@@ -226,7 +226,7 @@ def check_index(facts: Facts, found: Facts) -> None:
 
 
 def _write(part: PartWriter, records: Records, index: Mapping[str, Any]) -> None:
-    """Write each list of records, and then the index, into the controller's part."""
+    """Write each list of records, and then their index, into the snapshot."""
     for name, lines in records.items():
         write = part.records(name)
         for line in lines:

@@ -80,7 +80,10 @@ class RolloutPump:
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
         if min(concurrency, max_open_groups, send_attempts) < 1:
-            raise ValueError("concurrency, max_open_groups and send_attempts must be at least 1")
+            raise ValueError(
+                "concurrency, max_open_groups and send_attempts must be at least 1, but are "
+                f"{concurrency}, {max_open_groups} and {send_attempts}"
+            )
         self.rl, self.concurrency, self.max_open_groups = rl, concurrency, max_open_groups
         self._attempts, self._delay_s, self._sleep = send_attempts, retry_delay_s, sleep
         self._running: dict[str, asyncio.Task[None]] = {}
@@ -185,7 +188,7 @@ class RolloutPump:
                 self._running[rollout_id] = tasks.create_task(self._run_rollout(rollout_id))
 
     def _may_draw(self) -> bool:
-        """Return whether dispatch is open and the limits allow drawing another prompt."""
+        """Return whether rollouts may be sent now, and the limits allow another prompt."""
         if self.rl.gate.closed or self.rl.loader.exhausted or self._bad_tasks >= MAX_BAD_TASKS:
             return False
         return self.rl.open_groups < self.max_open_groups

@@ -83,7 +83,10 @@ class Recoveries:
         self._pending.clear()
 
     def _count(self, rollout_id: str, continued: Collection[str]) -> None:
-        """Count each run that continued, under the cause that first interrupted the rollout."""
+        """Count a recovery for each resubmitted run whose key is in `continued`.
+
+        Each is counted under the cause that first interrupted the rollout.
+        """
         stalled: list[tuple[int, str]] = []
         for run, cause in self._pending.pop(rollout_id, ()):
             stalled.append((run, cause))

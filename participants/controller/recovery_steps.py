@@ -114,9 +114,10 @@ class RecoverySteps:
                 rl.recoveries.resubmitted(name, entry.attempt_index + 1, reason)
 
     async def start_over(self, request: wire.RunRequest, reason: str) -> None:
-        """Start the rollout over, without counting it if its server is unreachable (L1).
+        """Restart the rollout from its prompt.
 
-        An uncounted start-over counts towards `MAX_RECOVERIES` instead.
+        This counts towards `max_start_overs`. If the rollout's server is unreachable, it counts
+        towards `MAX_RECOVERIES` instead, until that limit is reached (L1).
         """
         if (entry := self._rl.in_flight(request)) is None:
             return
@@ -179,7 +180,10 @@ class RecoverySteps:
 
 
 class Outages:
-    """Masks a rollout after an outage if its group allows that, and otherwise starts it over.
+    """Handles rollouts that a failure of a sandbox, tool or model server (an outage) has ended.
+
+    Such a rollout gets a row without reward or tokens if its group allows that, and otherwise
+    starts over.
 
     Args:
         rl: The controller.

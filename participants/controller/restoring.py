@@ -52,7 +52,7 @@ RESTORED = "restored"  # A restore has replaced the state since the operation be
 
 @frozen
 class GymPart:
-    """What the Gym servers staged, by rollout, as reported by the Gym participant's `restore`.
+    """The rollouts that the Gym servers have loaded from a snapshot, or report as missing.
 
     Attributes:
         continuations: The agent server, run number and last model call of each unfinished rollout.
@@ -88,8 +88,9 @@ def _entry_after_restore(
 ) -> LedgerEntry:
     """Return the entry after the restore, either finished or set up for its next run.
 
-    `expect` says what that run starts from. `capture` and `train` are the keys of the rows that
-    exist. The caller must already have undone the claims of steps after the anchor (R6).
+    The result's `expect` says what that run starts from. `capture` and `train` are the keys of the
+    existing per-call token rows and training rows. The caller must already have undone the claims
+    of steps after the trainer's checkpoint (R6).
     """
     name, part = entry.rollout_id, gym.saved_run(entry.rollout_id)
     if entry.needs_row and entry.row_key not in train:
@@ -129,6 +130,7 @@ def _describe_decision(before: LedgerEntry, after: LedgerEntry) -> str:
 
 
 def _describe_outcome(before: LedgerEntry, after: LedgerEntry) -> str:
+    """Describe a rollout's fate, given its records before and after the restore."""
     if after.state == "dropped":
         as_named = before.state == "dropped" or after.reason == OTHER_PROMPTS
         return f"dropped, {after.reason if as_named else 'its group started over too often'}"
@@ -213,7 +215,7 @@ def resolve(
     Args:
         saved: The saved state. Its training queue and forks are changed in place.
         found: What the other participants restored.
-        capture: The keys of the capture rows that exist.
+        capture: The keys of the per-call token rows that exist.
         train: The keys of the training rows that exist.
         servers: The current agent servers.
         max_start_overs: The number of start-overs beyond which a rollout's group is dropped.

@@ -45,7 +45,8 @@ async def put_row(
 ) -> str:
     """Build and store a rollout's training row, and return the row's digest.
 
-    After an outage, the row has no reward and no tokens (W51). `more` holds additional columns.
+    After a failure of a sandbox or server, the row has no reward and no tokens (W51). `more` holds
+    additional columns.
 
     Raises:
         Refused: A capture row is missing. The code is `rows_missing`.
@@ -70,7 +71,7 @@ async def put_row(
 
 
 def _call_assemble(assemble: Assemble, calls: list[PackedRow], reply: RunReply) -> dict[str, Any]:
-    """Call `assemble`, with plain rows unless it is marked as accepting packed ones."""
+    """Build a training row with `assemble`, passing lists unless it accepts compact arrays."""
     if not any(assemble is assembler for assembler in PACKED_ASSEMBLERS):
         return cast("dict[str, Any]", to_builtins(assemble(list(map(unpack_row, calls)), reply)))
     row = assemble(calls, reply)

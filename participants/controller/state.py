@@ -105,7 +105,7 @@ class RlState(Protocol):
         """
 
     def state(self) -> RlCut:
-        """Return a copy of the state. It is called under the data-plane barrier.
+        """Return a copy of the state for a snapshot. All writers are blocked during the call.
 
         Raises:
             InvariantError: The state is inconsistent.
@@ -140,7 +140,7 @@ class Watched(Protocol):
 
 @runtime_checkable
 class ChecksAnchors(Protocol):
-    """An optional extension of `RlState` that compares step numbers with anchors (R12)."""
+    """An optional extension of `RlState` that checks steps against trainer checkpoints (R12)."""
 
     def anchor_saved(self, anchor: Anchor | None) -> None:
         """Record which trainer checkpoint a new snapshot belongs to, just before `state`."""
@@ -164,5 +164,5 @@ class AwaitsRecovery(Protocol):
         """Raise `Unavailable` if the snapshot lacks a run that is moving off a lost server.
 
         Args:
-            runs: The rollouts that Gym's part accounts for.
+            runs: The rollouts that the Gym servers saved or reported as left out.
         """

@@ -132,10 +132,12 @@ class StepLoader:
         return dict(self._tasks[index])
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the loader's position as JSON data."""
         state: dict[str, Any] = strict.write(self._position)
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the position from `state_dict`. The tasks must then be set again."""
         self._position = strict.read(StepPosition, state, "the loader's position")
         self._tasks, self._to_draw = {}, []
 
@@ -294,8 +296,8 @@ class StepRollouts:
     async def saved(self, step: int) -> None:
         """Report that the trainer's checkpoint of this step is on disk, and drop the rows up to it.
 
-        Call it inside `Engine.exclusive`, and set the anchor to the same step before that block
-        ends.
+        Call it inside `Engine.exclusive`, and set the anchor (the checkpoint that snapshots belong
+        to) to the same step before that block ends.
         """
         await self.rl.commit(step, partial(asyncio.sleep, 0))  # The checkpoint is already written.
         self._loader.forget(step)

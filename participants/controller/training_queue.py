@@ -39,7 +39,7 @@ class TrainingQueue:
         return self.claims.get(str(step))
 
     def add(self, group: str) -> None:
-        """Queue a group whose rollouts are all sealed."""
+        """Queue a group whose rollouts have all finished and stored their training rows."""
         if group in self.buffered:
             raise InvariantError(f"Group {group} is already in the training queue.")
         self.buffered += (group,)
@@ -78,7 +78,7 @@ class TrainingQueue:
         """Clear all claims, and requeue first the groups of steps after the checkpoint (R6).
 
         Returns:
-            The groups of the steps that the anchor contains, and the requeued groups.
+            The groups of the steps that the checkpoint contains, and the requeued groups.
         """
         claims = sorted((int(step), groups) for step, groups in self.claims.items())
         trained = tuple(group for step, groups in claims if step <= anchor_step for group in groups)
@@ -104,9 +104,9 @@ class AnchorCheck:
             self._anchor, self._claimed_before = anchor, frozenset(queue.claims)
 
     def late_steps(self, queue: TrainingQueue) -> tuple[int, ...]:
-        """Return the steps that claimed their rows after the anchor's checkpoint was written.
+        """Return the steps that the trainer's checkpoint should contain by number, but cannot.
 
-        Only steps that the anchor's number covers are included. The checkpoint cannot contain them.
+        These steps claimed their rows only after the checkpoint was written.
         """
         if self._anchor is None:
             return ()
@@ -123,9 +123,9 @@ class AnchorCheck:
         step, committed = self._anchor.step, totals.trained_step
         if step < committed:
             _log.warning(
-                "This snapshot cannot be restored. Its anchor is step %d, but the rows up to step "
-                "%d have been committed and deleted. Commit and set the anchor in the same "
-                "engine.exclusive() block. %s.",
+                "This snapshot cannot be restored. Its anchor (the trainer's checkpoint) is step "
+                "%d, but the rows up to step %d have been committed and deleted. Commit and set "
+                "the anchor in the same engine.exclusive() block. %s.",
                 *(step, committed, SAME_NUMBER),
             )
         elif not self._warned and (step > committed or self.late_steps(queue)):

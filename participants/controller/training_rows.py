@@ -107,7 +107,7 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     with one item for each call.
 
     Args:
-        calls: The capture rows of the rollout's history.
+        calls: The token ids and logprobs of the rollout, as one row for each model call.
         reply: The end of its last run.
 
     Raises:
@@ -167,7 +167,7 @@ def with_rolled_back(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
 
     Args:
         row: A training row.
-        rollbacks: The incarnation of each restore, and the version of its checkpoint.
+        rollbacks: Each restore's number (incarnation), and its checkpoint's weights version.
     """
     versions = row.get("policy_version")
     if not isinstance(versions, list | array) or "choice_lengths" not in row:

@@ -60,7 +60,11 @@ def _generations_of(row: Row) -> Iterator[CapturedChoice]:
     prompt_counts = row.get("prompt_counts", [1] * turns)
     lengths = row["choice_lengths"]
     if (sum(choice_counts), sum(prompt_counts)) != (len(lengths), len(row["prompt_lengths"])):
-        raise ValueError("the numbers of prompts and choices do not match the model calls")
+        raise ValueError(
+            "the numbers of prompts and choices do not match the model calls. The row has "
+            f"{len(row['prompt_lengths'])} prompts and {len(lengths)} choices, but its calls "
+            f"account for {sum(prompt_counts)} and {sum(choice_counts)}"
+        )
     missing = [text.split() for text in json.loads(row.get("missing", "[]")) or [""] * turns]
     prompt_ids, generated = _token_columns(row)
     prompts = _split(_slices(prompt_ids, row["prompt_lengths"]), prompt_counts)
@@ -136,7 +140,10 @@ def _split(values: Sequence[T], lengths: Sequence[int]) -> list[list[T]]:
 def _slices(values: Sequence[T], lengths: Sequence[int]) -> list[Sequence[T]]:
     """Split the values into slices of these lengths. Raise ValueError if they do not add up."""
     if sum(lengths) != len(values):
-        raise ValueError(f"a column has {len(values)} values where {sum(lengths)} are expected")
+        raise ValueError(
+            f"a column has {len(values)} values where {sum(lengths)} are expected from the row's "
+            "length and count columns"
+        )
     return [values[start:stop] for start, stop in pairwise(accumulate(lengths, initial=0))]
 
 

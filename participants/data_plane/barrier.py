@@ -24,7 +24,7 @@ Task = asyncio.Task[Any]
 
 @frozen
 class CutTimes:
-    """Measurements of one cut.
+    """How long one snapshot waited for writers, and how long it blocked them.
 
     Attributes:
         waited_s: How long it waited for running mutations.
@@ -38,7 +38,7 @@ class CutTimes:
 
 
 class AsyncBarrier:
-    """A `Barrier` for asyncio, which admits either many mutations or one cut.
+    """An asyncio `Barrier`: a lock for many writers (mutations) or one snapshot (a cut).
 
     A cut waits for running mutations, and new mutations wait for the cut. All mutations that waited
     enter before the next cut, so neither side starves. A nested mutation in the same task joins the
@@ -82,7 +82,10 @@ class AsyncBarrier:
             yield
             return
         if self._cut is not None and task is self._cut.task:
-            raise InvariantError(f"Starting the mutation {kind!r} inside a cut would deadlock.")
+            raise InvariantError(
+                f"Starting the mutation {kind!r} inside a cut would deadlock. This task is "
+                "blocking writers for a snapshot. Make the change after its cut() block."
+            )
         await self._enter()
         self._kinds[task] = kind
         self._mutations += 1
@@ -94,17 +97,23 @@ class AsyncBarrier:
 
     @asynccontextmanager
     async def cut(self) -> AsyncIterator[None]:
-        """Keep mutations out of the block. Add your own timeout, because a mutation may hang.
+        """Block all writers during the `with` block. Add a timeout, because a writer may hang.
 
         Raises:
             InvariantError: Another cut is waiting or running, or this task is inside a mutation.
         """
         task = _current_task()
         if self._cut is not None:
-            raise InvariantError("Cannot start a cut while another cut is waiting or running.")
+            raise InvariantError(
+                "Cannot start a cut while another cut is waiting or running. Only one snapshot "
+                "at a time can block writers."
+            )
         if task in self._kinds:
             kind = self._kinds[task]
-            raise InvariantError(f"Starting a cut inside mutation {kind!r} would deadlock.")
+            raise InvariantError(
+                f"Starting a cut inside mutation {kind!r} would deadlock. A snapshot waits for "
+                "all writers, so leave the mutation() block before saving."
+            )
         self._cut = cut = _Cut(task)
         requested, entered = self._clock(), None
         try:
@@ -146,7 +155,7 @@ class AsyncBarrier:
 
 @define
 class _Cut:
-    """A cut that is waiting or running. `delayed` counts the mutations that wait for it."""
+    """A snapshot that holds or awaits the lock. `delayed` counts the writers that it blocks."""
 
     task: Task
     delayed: int = 0

@@ -14,12 +14,16 @@ from quiesce.participants.data_plane.tokens import TOKEN_TYPE, Chunk, ChunkSpan,
 
 
 class _Numbers(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """The saved form of an array of numbers, as `_encode_numbers` writes it."""
+
     type: Literal["i", "q", "d"]
     planes: list[int]
     data: bytes
 
 
 class _Chunk(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """The saved form of a block of token ids that rows share."""
+
     id: str
     parent: str | None
     start: int

@@ -27,6 +27,8 @@ from quiesce.participants.data_plane.tokens import PrefixTree
 
 @frozen
 class _Stored:
+    """A row and its metadata tag."""
+
     row: PackedRow
     tag: dict[str, Any] | None  # None until the row is committed
 
@@ -43,7 +45,7 @@ class _Partition(dict[str, _Stored]):
         self.versions: dict[str, object] = {}
 
     def put(self, key: str, entry: _Stored) -> None:
-        """Store a row, and give it a new version unless it has no tag and so is uncommitted."""
+        """Store a row. If it has a tag, which marks it as committed, give it a new version."""
         self[key], self.versions[key] = entry, object()
         if entry.tag is None:
             del self.versions[key]
@@ -82,20 +84,22 @@ class MemoryDataPlane:
 
     # -- DataPlane -----------------------------------------------------------------------------
 
-    # Store the token row of one model call.
     async def put(self, key: str, row: Row) -> None:
+        """Store the token row of one model call."""
         await self.put_rows(CAPTURE, {key: row}, {})
 
     async def put_rows(self, partition: str, rows: Mapping[str, Row], tag: Tag) -> None:
+        """Validate these rows, and store a copy of each with `tag` as its metadata."""
         for key, row in rows.items():
             check_row(key, row)
         await self._put(partition, rows, tag)
 
     async def get_rows(self, partition: str, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
+        """Return copies of these rows by key. Raise KeyError if one is missing."""
         return {key: unpack_row(row) for key, row in (await self._get(partition, keys)).items()}
 
-    # Return the committed keys, each with a copy of its tag.
     async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
+        """Return the committed keys, each with a copy of its tag."""
         stored = await self._begin_call(partition)
         return {
             key: copy.deepcopy(entry.tag) if entry.tag else {}
@@ -103,14 +107,15 @@ class MemoryDataPlane:
             if entry.tag is not None
         }
 
-    # Return the keys of the rows whose writer died before committing them.
     async def half_born(self, partition: str) -> list[str]:
+        """Return the keys of the rows whose writer died before committing them."""
         stored = await self._begin_call(partition)
         return (
             [] if len(stored) == len(stored.versions) else sorted(stored.keys() - stored.versions)
         )
 
     async def clear(self, partition: str, keys: Iterable[str]) -> None:
+        """Delete these rows. A missing key is ignored."""
         stored = await self._begin_call(partition)
         for key in keys:
             stored.delete(key)
@@ -118,17 +123,17 @@ class MemoryDataPlane:
     # -- PackedPlane ---------------------------------------------------------------------------
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:  # noqa: ARG002
-        """Store one model call's token row like `put`, but in quiesce's packed form."""
+        """Store one model call's token row like `put`, but accept compact arrays for lists."""
         await self.put_packed(CAPTURE, {key: row}, {})
 
     async def put_packed(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
-        """Store rows like `put_rows`, but in quiesce's packed form."""
+        """Store rows like `put_rows`, but accept compact arrays in place of lists."""
         for key, row in rows.items():
             check_packed(key, row)
         await self._put(partition, rows, tag)
 
     async def get_packed(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
-        """Return rows like `get_rows`, but packed and not copied. Do not modify them."""
+        """Return rows like `get_rows`, but with compact arrays and uncopied. Do not modify them."""
         return await self._get(partition, keys)
 
     async def row_versions(self, partition: str) -> Mapping[str, Hashable]:
@@ -143,7 +148,10 @@ class MemoryDataPlane:
             stored.put(key, _Stored(pack_row(row, self._tokens), mark))
         if self._lose_tag:
             self._lose_tag = False
-            raise OSError(f"the writer of {sorted(rows)} in {partition!r} died before the tag")
+            raise OSError(
+                f"the writer of {sorted(rows)} in {partition!r} died before the tag that commits "
+                "them was written (simulated by lose_next_tag)"
+            )
 
     async def _get(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
         """Return the stored rows, not copies. Raise KeyError if one is missing or uncommitted."""

@@ -51,14 +51,17 @@ class SharedPrefix(NamedTuple):
 
 
 class PackedSink(Protocol):
-    """A `CaptureSink` that also takes packed rows."""
+    """A `CaptureSink` that also takes packed rows, which have compact arrays in place of lists."""
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        """Store one model call's token row. It has the full prompt, so `base` is only a hint."""
+        """Store one model call's token row, which has the full prompt.
+
+        `base` is an optional hint that names an earlier call whose tokens the prompt begins with.
+        """
 
 
 class PackedPlane(PackedSink, Protocol):
-    """A `DataPlane` that also takes and returns packed rows."""
+    """A `DataPlane` that also handles packed rows, which have compact arrays in place of lists."""
 
     async def put_packed(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
         """Store packed rows, like `put_rows`."""
@@ -97,7 +100,7 @@ async def put_capture(
 async def put_packed(
     plane: DataPlane, partition: str, rows: Mapping[str, PackedRow], tag: Tag
 ) -> None:
-    """Store packed rows, converting them to plain lists if the plane needs that."""
+    """Store rows that have compact arrays, converting those to lists if the store needs that."""
     if supports_packed(plane, "put_packed"):
         await cast("PackedPlane", plane).put_packed(partition, rows, tag)
     else:
@@ -105,7 +108,7 @@ async def put_packed(
 
 
 async def get_packed(plane: DataPlane, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
-    """Return rows by key, packed if the plane supports that and otherwise plain."""
+    """Return rows by key, with compact arrays if the store supports them, or else with lists."""
     if supports_packed(plane, "get_packed"):
         return await cast("PackedPlane", plane).get_packed(partition, keys)
     return dict(await plane.get_rows(partition, keys))
@@ -118,22 +121,22 @@ def chunks_of(row: PackedRow) -> list[Chunk]:
 
 
 def check_packed(key: str, row: PackedRow) -> None:
-    """Validate a row like `check_row`, but also accept packed values."""
+    """Validate a row like `check_row`, but also accept compact arrays in place of lists."""
     check_columns(key, row, _VALID_TYPES)
 
 
 def unpack_row(row: PackedRow) -> dict[str, Any]:
-    """Return a copy of the row that has lists in place of its packed values."""
+    """Return a copy of the row that has lists in place of its compact arrays."""
     return {name: unpack(value) for name, value in row.items()}
 
 
 def unpack(value: Any) -> Any:
-    """Return a packed column as a list, and a copy of any other value."""
+    """Return a compact array as a list, and a copy of any other value."""
     return value.tolist() if isinstance(value, PACKED_TYPES) else _copied(value)
 
 
 def pack_row(row: Row, tree: PrefixTree) -> dict[str, Any]:
-    """Return a packed copy of a plain or packed row, which shares token ids through `tree`."""
+    """Return a copy of the row with compact arrays, sharing token prefixes through `tree`."""
     packed = with_packed_lists(row)
     tree.adopt(chunks_of(packed))
     return packed | _shared_tokens(packed, tree)
@@ -195,7 +198,9 @@ def _copied(value: Any) -> Any:
 
 
 def _shared_tokens(row: PackedRow, tree: PrefixTree) -> dict[str, TokenSpans]:
-    """Return the token columns as spans, or nothing if they are not arrays of token ids.
+    """Add the row's token ids to `tree`, and return those columns as references into it.
+
+    The result is empty if the prompt is not an array of token ids.
 
     Each choice is stored after its prompt, because that is how the next prompt repeats it. Pairing
     a choice with the wrong prompt only wastes space.

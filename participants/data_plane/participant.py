@@ -154,9 +154,10 @@ class DataPlanePart(Participant):
     async def cut(self, attempt: Attempt) -> Facts:
         """Write the rows, and check that those which other participants refer to exist.
 
-        Every training row that the ledger names must exist, because the trainer's next step needs
-        it too. An unfinished rollout that lacks a capture row is left out (S13). Sealed rollouts
-        are exempt, because their capture rows are cleared before Gym forgets their results.
+        Every training row that the controller names must exist, because the trainer's next step
+        needs it too. An unfinished rollout that lacks a model call's token row is left out of the
+        snapshot (S13). Finished rollouts are exempt, because their token rows are cleared before
+        Gym forgets their results.
 
         Raises:
             Refused: A training row is missing (`row_missing`), or rows changed while they were
@@ -202,14 +203,15 @@ class DataPlanePart(Participant):
     async def restore(self, restore: Restore) -> Facts:
         """Replace the rows in the plane with those of the snapshot.
 
-        The existing rows are backed up until a rollback is no longer possible (R9). Gym is already
-        fenced, so it writes no more of them (R4).
+        The existing rows are backed up until a rollback is no longer possible (R9). The Gym servers
+        are already paused, so they write no more rows (R4).
         """
         listing = await self._list()
         if present := len(listing):
             _log.warning(
-                "The data plane already holds %d rows. They are backed up, and will be deleted "
-                "once the restore succeeds.",
+                "The data plane already holds %d rows. The snapshot's rows replace them. A "
+                "temporary backup puts them back if the restore fails, and is deleted once it "
+                "succeeds.",
                 present,
             )
             self._backup = await self._back_up(restore, listing)
@@ -227,8 +229,8 @@ class DataPlanePart(Participant):
             "_capture": list(listing.capture),
         }
 
-    # Adopt the rows that another process loaded for this restore, so a rollback deletes them.
     async def take_over(self, restore: Restore) -> None:
+        """Adopt the rows that another process restored, so that a rollback here deletes them."""
         self._loading = restore.fence
 
     async def reconcile(self, restore: Restore) -> None:
@@ -296,7 +298,7 @@ class DataPlanePart(Participant):
         listing: Listing,
         read: Callable[[str, Iterable[str]], AsyncIterator[Mapping[str, Any]]],
     ) -> int:
-        """Write the rows and chunks that are not saved yet. Return how many rows were stale."""
+        """Write the unsaved rows and their token ids. Return how many rows needed writing."""
         restored, self._restored = self._restored, {}
         references, due = self._references, 0
         for partition in PARTITIONS:
@@ -502,7 +504,7 @@ def has_rows(train: Iterable[str], capture: Iterable[str]) -> dict[str, list[str
 def _write_chunks(
     part: PartWriter, chunks: Mapping[str, Chunk], restored: Mapping[str, RestoredRecords]
 ) -> None:
-    """Write the token chunks that the part does not have yet."""
+    """Write the shared blocks of token ids that the snapshot does not have yet."""
     # A chunk's id is a digest of its content, so it needs no version.
     stale, write = part.keyed(TOKENS, dict.fromkeys(chunks), restored.get(TOKENS))
     for chunk_id in stale:

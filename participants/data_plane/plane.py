@@ -28,14 +28,14 @@ Tag = Mapping[str, Any]
 
 
 class CaptureSink(Protocol):
-    """Where a policy server puts its token-capture rows."""
+    """A store for the token ids and logprobs of model calls, with one row for each call."""
 
     async def put(self, key: str, row: Row) -> None:
         """Store one model call's token row. It must be readable by the time this returns."""
 
 
 class Barrier(Protocol):
-    """Admits either many changes to the data plane or one cut. `AsyncBarrier` implements it."""
+    """A lock for many writers (mutations) or one snapshot (a cut), such as `AsyncBarrier`."""
 
     def mutation(self, kind: str) -> AbstractAsyncContextManager[None]:
         """Return a context for one change, during which no snapshot is taken. `kind` labels it."""
@@ -49,7 +49,7 @@ class Barrier(Protocol):
 
 
 class DataPlane(CaptureSink, Protocol):
-    """Stores rows by partition and key. A row counts as committed only once it has its tag.
+    """Stores rows by partition and key. A row is committed once it has its tag (metadata).
 
     Every method raises OSError or TimeoutError if I/O fails.
     """

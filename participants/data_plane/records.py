@@ -65,7 +65,7 @@ class TypedRecord(RowRecord):
 
 
 class SavedRows:
-    """Reads the rows of a saved part. Its methods raise `SnapshotRejected` for invalid files."""
+    """Reads the rows in a snapshot. Its methods raise `SnapshotRejected` for invalid files."""
 
     def __init__(self, saved: SavedPart, snapshot: str) -> None:
         self.saved, self._snapshot = saved, snapshot
@@ -103,7 +103,7 @@ class SavedRows:
 
     @cached_property
     def _chunks(self) -> dict[str, Chunk]:
-        """The part's token chunks by id. Reading them also fills `chunk_locations`."""
+        """The saved blocks of token ids, by id. Reading them also fills `chunk_locations`."""
 
         def records() -> Iterator[Any]:
             """Yield each saved chunk, and note where it is stored."""
@@ -191,7 +191,7 @@ def read_saved(kind: type[T], data: Any, what: str, snapshot: str) -> T:
 
 
 class ChunkReferences:
-    """Counts the references of saved rows to chunks, so that a save need not visit all rows.
+    """Counts rows' references to blocks of token ids (chunks), so a save need not scan all rows.
 
     Attributes:
         chunks: The chunks that rows refer to, and their ancestors, by id.

@@ -17,7 +17,7 @@ TOKEN_BYTES = 4
 
 
 class Chunk:
-    """Immutable tokens that follow the first `start` tokens of their parent's sequence.
+    """An immutable block of token ids that follows the first `start` of its parent's sequence.
 
     A chunk's sequence is those tokens, and then its own. It lives as long as a span or another
     chunk refers to it, so rows can be deleted in any order.
@@ -85,7 +85,9 @@ class TokenSpans(Sequence[int]):
         import numpy as np
 
         if copy is False:
-            raise ValueError("Token spans cannot become an array without a copy.")
+            raise ValueError(
+                "Token spans cannot become an array without a copy. Do not pass copy=False."
+            )
         return np.frombuffer(self.tobytes(), TOKEN_TYPE).astype(dtype or "int64")
 
     def __len__(self) -> int:
@@ -137,7 +139,7 @@ class TokenSpans(Sequence[int]):
 
 
 class PrefixTree:
-    """Finds the chunks that a new sequence can share. It holds only weak references to them.
+    """Finds the blocks of token ids (chunks) that a new sequence can share. It holds them weakly.
 
     Threads may use it at the same time. At worst they store a sequence twice.
     """

@@ -57,7 +57,8 @@ class RolloutArchive:
     async def keep(self, history: History, incarnation: int) -> None:
         """Append the history, or log a warning if that fails.
 
-        While a write hangs, further calls return at once.
+        `incarnation` numbers the trainer's start or restore. While a write hangs, further calls
+        return at once.
         """
         try:
             await self._write(partial(self._segments.append, history, incarnation))
@@ -119,7 +120,11 @@ class _Segments:
         self._complete_bytes = 0  # the current file's size up to the end of its last complete line
 
     def append(self, history: History, incarnation: int) -> None:
-        """Write the history as one line, in a new file if the size or incarnation requires it."""
+        """Write the history as one line.
+
+        A new file begins when the current one is full, or `incarnation` shows that the trainer has
+        restarted or restored.
+        """
         line = encode_line(history, incarnation)
         if incarnation != self._incarnation or self._complete_bytes >= self._segment_bytes:
             self._incarnation, self._number, self._complete_bytes = incarnation, self._number + 1, 0

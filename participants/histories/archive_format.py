@@ -39,6 +39,8 @@ Depth = Literal["figures", "journal", "rows"]
 
 
 class _Row(msgspec.Struct):
+    """The archived token row of one model call."""
+
     key: str
     columns: dict[str, Any]
     prompt: Patch = ()  # Version 1 has the prompt's ids here, as a patch of their JSON text.
@@ -46,6 +48,8 @@ class _Row(msgspec.Struct):
 
 
 class _Figures(msgspec.Struct):
+    """The summary fields of an archived rollout."""
+
     rollout_id: str
     incarnation: int
     run: int
@@ -58,12 +62,16 @@ class _Figures(msgspec.Struct):
 
 
 class _WithJournal(_Figures, kw_only=True):
+    """An archived rollout's summary and recorded calls."""
+
     journal: dict[str, Any] | None
     reply_prompts: list[Patch]
     sessions: dict[str, dict[str, Any]] = {}
 
 
 class _WithRows(_WithJournal, kw_only=True):
+    """An archived rollout's summary, recorded calls and token rows."""
+
     rows: list[_Row]
     chunks: list[Any] = []
 
@@ -101,7 +109,7 @@ def encode_line(history: History, incarnation: int) -> bytes:
 
 
 def decode_head(line: bytes) -> Head:
-    """Read the rollout id, incarnation and run number from an archive file's JSON line.
+    """Read only the fields that identify the run from an archive file's JSON line.
 
     Raises ValueError if the line is invalid.
     """
@@ -139,7 +147,9 @@ def _decoded(line: bytes, kind: type[_Figures]) -> _Figures:
             return msgspec.json.decode(line, type=kind)  # it skips what `kind` does not have
     record = jsontext.loads(line)
     if not isinstance(record, dict) or "version" not in record:
-        raise ValueError("the line is not an archived rollout")
+        raise ValueError(
+            "the line is not an archived rollout, which is a JSON object with a 'version' key"
+        )
     if (version := record["version"]) not in READABLE_VERSIONS:
         raise ValueError(f"it has version {version!r:.20}, and this release reads up to {VERSION}")
     return msgspec.convert(record, kind)

@@ -44,7 +44,7 @@ NO_REQUESTS = (
 
 
 class Call(TypedDict):
-    """A recorded call that is not a turn.
+    """A recorded call other than a model call that generated a reply, such as a tool call.
 
     Calls of the kind "model" are those that failed, are open, or generated nothing. They have
     `messages` instead of a `request`, unless the same call was made again later.

@@ -19,7 +19,7 @@ State = Literal[
 
 
 class Head(NamedTuple):
-    """Identifies a run. `incarnation` is that of the controller that tracked it."""
+    """Identifies a run. `incarnation` numbers the trainer's start or restore in which it ran."""
 
     rollout_id: str
     incarnation: int
@@ -51,7 +51,7 @@ class StoredHistory:
 
     @property
     def head(self) -> Head:
-        """The rollout id, incarnation and run number that identify this run."""
+        """What identifies this run: rollout id, number of the trainer's start, and run number."""
         return Head(self.history.rollout_id, self.incarnation, self.history.run)
 
     @property

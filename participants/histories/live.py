@@ -28,7 +28,7 @@ class Forks(Protocol):
         """Fetch the state of a rollout's tool sessions, by service."""
 
     async def offer(self, request: RunRequest, timeout_s: float) -> None:
-        """Announce a fork to its tool servers, with its parent's sessions."""
+        """Send a fork's tool servers the parent's session states, which the fork starts from."""
 
 
 async def fetch_history(gym: Forks, plane: DataPlane, rollout_id: str) -> History:

@@ -23,7 +23,7 @@ _GENERATED_IDS = ("token_ids", "tokens", "response_ids", "output_ids")
 
 
 def with_json_replies(journal: Record) -> Record:
-    """Return the journal with JSON in place of its pickled replies. No code of theirs runs."""
+    """Return the journal with its pickled replies as JSON, without running any pickled code."""
     entries = (_readable(entry, pickled) for entry, pickled in pickles_in(journal))
     return evolve(journal, entries=tuple(entries))
 

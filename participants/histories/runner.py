@@ -148,7 +148,7 @@ class Runner:
         return home(rollout_id, replicas)
 
     async def _clean_up(self, rollout_id: str, reply: RunReply | None) -> None:
-        """Retire the rollout on the servers, and delete its capture rows.
+        """Tell the servers to forget the rollout, and delete its per-call token rows.
 
         A server that misses the message only retains a session for longer.
         """

@@ -73,7 +73,12 @@ class LostCallTracker:
         if step != self._checkpoint:
             self._checkpoint, self._begun_since_checkpoint, self._discarded = step, set(), {}
         if counts := _call_counts(discarded):
-            log.info("Discarding %d restored rollouts that step %d contains.", len(counts), step)
+            log.info(
+                "Discarding %d restored rollouts that step %d contains. The trainer's checkpoint "
+                "already includes them.",
+                len(counts),
+                step,
+            )
             self._discarded |= counts
 
     def consumed(self, step: int, groups: Iterable[str]) -> None:

@@ -23,7 +23,7 @@ ROLLOUT_TIMEOUT_S = 300.0
 
 @frozen
 class Schedule:
-    """The trainer's progress at a snapshot, from which the catch-up is planned.
+    """The trainer's progress at a snapshot, which says what it must repeat after a restore.
 
     Attributes:
         consumed: The step that consumed each group.
@@ -50,7 +50,10 @@ def group_of(name: str) -> str:
 
 
 class CatchUp:
-    """Tracks what remains of a schedule, and abandons it after `timeout_s` without progress."""
+    """Returns restored rollouts in their saved order while the trainer repeats lost steps.
+
+    This period is the catch-up. It is abandoned after `timeout_s` without progress.
+    """
 
     def __init__(self, schedule: Schedule, timeout_s: float) -> None:
         self.consumed, self.last_step = dict(schedule.consumed), schedule.step

@@ -20,7 +20,7 @@ from quiesce.participants.rollouts.session_state import SessionStates
 
 
 def exported(history: LocalHistory, **fields: Any) -> History:
-    """Convert a local rollout's history to a public `History`, which also gets `fields`."""
+    """Convert a local rollout's history to a public `History`, with `fields` as extra arguments."""
     labels = {key: history.labels.get(key, Label()) for key in history.calls}
     return History(
         rollout_id=history.name, run=history.restores, journal=history.journal,
@@ -47,7 +47,7 @@ def forked(parent: History, turn: int | None, empty: LocalHistory) -> LocalHisto
     """Return the history with which a fork begins: all that ended before the parent's next turn.
 
     Raises:
-        ValueError: The parent has no such turn, or was read without its labels.
+        ValueError: The parent has no such turn, or was read without its policy versions.
         Refused: The parent cannot be forked.
     """
     check_forkable(parent, "local")

@@ -59,7 +59,7 @@ class HistoryStore:
         self._take((), Schedule(sets_versions=False))
 
     def _take(self, histories: Iterable[LocalHistory], schedule: Schedule) -> None:
-        """Replace all state with these restored histories and their schedule."""
+        """Replace all state with these restored histories and the trainer's saved progress."""
         self._histories = {history.name: history for history in histories}
         self._is_untouched = True  # nothing has changed since the restore
         self._has_unlogged_failure = False
@@ -80,9 +80,9 @@ class HistoryStore:
         self._note_rollouts([history.name])
 
     def _schedule(self) -> Schedule:
-        """Return the schedule to save.
+        """Return the trainer's progress to save: the groups used, and the order of rollouts.
 
-        A group with a failed rollout may behave differently next time, so the catch-up does not
+        A group with a failed rollout may behave differently next time, so a restored job does not
         wait for it (E7).
         """
         catch_up = self._catch_up
@@ -148,7 +148,10 @@ class HistoryStore:
     # -- policy versions -----------------------------------------------------------------------
 
     def _set_version(self, version: int) -> None:
-        """Set the policy version, and relabel the calls that it rolls back or overlaps.
+        """Set the version of the model's weights, and correct the versions of recorded calls.
+
+        Restored calls from newer weights are marked as rolled back. Calls in flight during the
+        change get an unknown version.
 
         A trainer that has begun to repeat steps is already past its checkpoint's version, so that
         version decides which calls were rolled back (E14).
@@ -165,7 +168,7 @@ class HistoryStore:
             self._policy.note_step(self._saved_step)
 
     def _mark_rollback(self, checkpoint_version: int) -> None:
-        """Mark the restored calls that are newer than this version, once per restore."""
+        """Mark restored calls from weights newer than the checkpoint's as rolled back, once."""
         if self._policy.is_rollback_pending:
             self._policy.is_rollback_pending = False
             for history in list(self._histories.values()):
@@ -173,7 +176,7 @@ class HistoryStore:
                     self._put(marked)
 
     def _with_unknown_versions(self, history: LocalHistory) -> LocalHistory:
-        """Return the history with an unknown version for calls that overlap the pause (E13)."""
+        """Return the history with an unknown weights version for calls that span a pause (E13)."""
         if not self._overlapping:
             return history
         return history.labelled(
@@ -219,7 +222,7 @@ class HistoryStore:
         """Report that the trainer's checkpoint of this step is complete.
 
         The groups consumed up to this step are dropped. Call it inside `Engine.exclusive`, and set
-        the anchor there too (E8).
+        the anchor (the checkpoint that snapshots belong to) there too (E8).
 
         Args:
             step: The checkpoint's step, numbered as in `consumed`.
@@ -309,7 +312,11 @@ class HistoryStore:
         return exported(self._with_final_labels(name), finished=name in self._finished)
 
     def _with_final_labels(self, name: str) -> LocalHistory:
-        """Return a history whose labels reflect the current pause and the last restore."""
+        """Return a rollout's history with each call's weights version brought up to date.
+
+        A call that spans the current pause gets an unknown version, and one whose weights the last
+        restore lost is marked as rolled back.
+        """
         history = self._with_unknown_versions(self._histories[name])
         if self._policy.is_rollback_pending:
             history = with_rollback(history, self._policy.of_checkpoint(self._saved_step))
@@ -341,14 +348,20 @@ class HistoryStore:
 
     # -- called by `play`, with the changes since its last call --------------------------------
 
-    # Return the settings that a run needs.
     async def run_options(self) -> RunOptions:
+        """Return the settings for recording and replaying a rollout.
+
+        This is for `play`, not for the trainer.
+        """
         return self._run_options
 
-    # Archive a run that has ended with this result or error.
     async def archive_run(
         self, name: str, changes: Sequence[Change], result: Any, error: str | None
     ) -> None:
+        """Archive a run that has ended with this result or error, if archiving is on.
+
+        This is for `play`, not for the trainer.
+        """
         await self.add(name, changes)
         if self._rollout_archive is not None and name in self._histories:
             ended = exported(
@@ -356,9 +369,12 @@ class HistoryStore:
             )
             await self._rollout_archive.keep(ended, self._incarnation)
 
-    # Register a starting rollout, and return its saved history. If it has none, it begins with
-    # `empty`, which for a fork has the shared turns.
     async def begin(self, empty: LocalHistory) -> LocalHistory:
+        """Register a starting rollout, and return its saved history, or else `empty`.
+
+        For a fork, `empty` has the turns shared with the parent. This is for `play`, not for the
+        trainer.
+        """
         name = empty.name
         if name in self._playing or name in self._finished:
             raise ValueError(
@@ -387,8 +403,11 @@ class HistoryStore:
             self._note_schedule()
         return self._histories[name]
 
-    # Apply a rollout's new replies and session states to its history.
     async def add(self, name: str, changes: Sequence[Change]) -> None:
+        """Apply a rollout's new replies and session states to its history.
+
+        This is for `play`, not for the trainer.
+        """
         self._events.update(change.event for change in changes if isinstance(change, Counted))
         if changes and name in self._histories:  # it may have been forgotten meanwhile
             self._put(self._histories[name].after(changes))
@@ -425,28 +444,42 @@ class HistoryStore:
             raise
         return True
 
-    # Wait until neither a pause nor the catch-up after a restore blocks this rollout.
     async def until_open(self, name: str) -> None:
+        """Wait until this rollout may make new calls.
+
+        A pause blocks it, and so may a trainer that is repeating steps after a restore. This is for
+        `play`, not for the trainer.
+        """
         if self._catch_up.holds(name):
             await self._catch_up.over.wait()
         await self._open.wait()
 
-    # Apply the changes, mark the call as no longer in flight, and wait for the log.
     async def answered(self, name: str, changes: Sequence[Change], call: str = "") -> None:
+        """Apply the changes, mark the call as ended, and wait for the write-ahead log.
+
+        This is for `play`, not for the trainer.
+        """
         await self.add(name, changes)
         self._count(name, call, -1)
         await self._until_logged()
 
-    # Empty the history of a rollout whose replay did not match it.
     async def start_over(self, name: str, changes: Sequence[Change], reason: str = "") -> None:
+        """Empty the history of a rollout whose replay did not match it.
+
+        This is for `play`, not for the trainer.
+        """
         await self.add(name, changes)
         self._events["started_over"] += 1
         if name in self._histories:
             self.lost_calls.started_over(self._histories[name], "replay_mismatch")
             self._put(self._histories[name].emptied(reason))
 
-    # Mark a rollout as finished, once it is its turn. `returned` lists its answered calls.
     async def end(self, name: str, changes: Sequence[Change], returned: Sequence[str] = ()) -> None:
+        """Mark a rollout as finished. After a restore, first wait for its place in the order.
+
+        `returned` has the keys of its calls that got a reply. This is for `play`, not for the
+        trainer.
+        """
         await self.add(name, changes)
         await self._catch_up.until_due(name)
         if name in self._histories and name in self._playing:

@@ -69,6 +69,8 @@ class _Part:
 
 @frozen
 class _PickledCalls:
+    """The replies in an older format's record, each as a full pickle."""
+
     calls: Mapping[str, bytes] = field(factory=dict)
 
 

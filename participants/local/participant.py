@@ -83,8 +83,20 @@ class LocalRollouts(HistoryStore, Participant):
         self._log_access: LogAccess | None = None  # set if there may be log files to delete
         self._is_released, self._stored = True, records.StoredHistories()
 
-    # Just after a restore, first switch to the state that the log has for this checkpoint.
     def saved(self, step: int) -> None:
+        """Report that the trainer's checkpoint of this step is complete.
+
+        The groups consumed up to this step are dropped. Call it inside `Engine.exclusive`, and set
+        the anchor (the checkpoint that snapshots belong to) there too. Just after a restore, it
+        first switches to the state that the write-ahead log has for this checkpoint (E8).
+
+        Args:
+            step: The checkpoint's step, numbered as in `consumed`.
+
+        Raises:
+            ValueError: `step` is not an int, or is earlier than the checkpoint that the rollouts
+                belong to.
+        """
         later, self._later = self._later, None
         if later is not None and self._is_untouched and type(step) is int:
             cuts = [cut for cut in later.cuts if cut.schedule.saved_step <= step]
@@ -98,6 +110,11 @@ class LocalRollouts(HistoryStore, Participant):
         return self._later.cuts[-1].schedule.saved_step if self._later else None
 
     async def begin(self, empty: LocalHistory) -> LocalHistory:
+        """Register a starting rollout, and return its saved history, or else `empty`.
+
+        It warns if `write_ahead` is set but no log is open. This is for `play`, not for the
+        trainer.
+        """
         if self._writes_ahead and self._log is None:
             warn_once(
                 "write_ahead=True has no effect, so a crash loses all turns since the snapshot",
@@ -105,14 +122,14 @@ class LocalRollouts(HistoryStore, Participant):
             )
         return await super().begin(empty)
 
-    # Block new recorded calls for a pause. A save blocks nothing.
     async def prepare(self, attempt: Attempt) -> None:
+        """Block new recorded calls if the trainer is pausing. A save blocks nothing."""
         self._is_released = False
         if isinstance(attempt, Pause):
             self._open.clear()
 
-    # For a pause, wait for the recorded calls in flight, or only note them with "freeze".
     async def drain(self, attempt: Attempt) -> None:
+        """For a pause, wait for the recorded calls in flight. In "freeze" mode, only note them."""
         if not isinstance(attempt, Pause):
             return
         if attempt.generations == "freeze":
@@ -129,13 +146,13 @@ class LocalRollouts(HistoryStore, Participant):
             self._answered.clear()
             await self._answered.wait()
 
-    # Label later calls with the pause's policy version.
     async def new_weights(self, pause: Pause) -> None:
+        """Label later calls with the pause's policy version."""
         assert pause.policy_version is not None, "the engine calls this hook with a version"
         self._set_version(pause.policy_version)
 
-    # Write all histories and the schedule into the snapshot, and start a new log file.
     async def cut(self, attempt: Attempt) -> Facts:
+        """Save all histories and the trainer's progress, and start a new write-ahead log file."""
         histories, schedule = dict(self._histories), self._schedule()
         position = {LOG_POSITION: self._log.rotate(attempt.fence).hex()} if self._log else {}
         self._later = None
@@ -145,8 +162,8 @@ class LocalRollouts(HistoryStore, Participant):
         sizes = {"rollouts": len(histories), "finished": len(schedule.finished)}
         return sizes | self.counts() | position
 
-    # Count the snapshot's calls as saved, and delete the log files that it replaces.
     async def after_publish(self, attempt: Attempt) -> None:
+        """Count the snapshot's calls as saved, and delete the log files that it replaces."""
         self.lost_calls.published()
         if not self._is_released:
             warn_once(
@@ -158,8 +175,8 @@ class LocalRollouts(HistoryStore, Participant):
             await self._until_logged()  # a write in flight may still create an older file
             await to_daemon(write_ahead.remove_older, self._log_access.root, attempt.fence)
 
-    # Apply the state that a restore has read, if any, and admit recorded calls again.
     async def resume(self, attempt: Attempt | Restore) -> None:
+        """Apply the state that a restore has read, if any, and admit recorded calls again."""
         if isinstance(attempt, Restore) and self._staged is not None:
             staged, self._staged = self._staged, None
             self._activate(staged, has_snapshot=attempt.snapshot is not None)
@@ -195,8 +212,8 @@ class LocalRollouts(HistoryStore, Participant):
             self._log = LogWriter(recovered.access, recovered.fence, cut.position, self._entry)
             self._logged = {history.name: history for history in cut.histories}
 
-    # Block recorded calls for a restore. Refuse if a rollout is running.
     async def fence(self, restore: Restore) -> None:
+        """Block recorded calls for a restore. Refuse if a rollout is running."""
         if self._playing:
             detail = f"Rollout {min(self._playing)} is running. Restore before the first play()."
             raise Refused("playing", detail)
@@ -205,27 +222,28 @@ class LocalRollouts(HistoryStore, Participant):
         if restore.snapshot is None:  # the engine then skips `restore`, but there may be a log
             await self.restore(restore)
 
-    # Read the snapshot and the log. Nothing is applied until `resume`.
     async def restore(self, restore: Restore) -> Facts:
+        """Read the snapshot and the write-ahead log. Nothing is applied until `resume`."""
         self._staged = await restore.in_thread(partial(_recover, restore))
         return {"rollouts": len(self._staged.cuts[0].histories)}
 
-    # Block recorded calls for a restore that another process began.
     async def take_over(self, restore: Restore) -> None:
+        """Block recorded calls for a restore that another process began."""
         await self.fence(restore)
 
-    # Read the snapshot if this process has not done so yet.
     async def reconcile(self, restore: Restore) -> None:
+        """Read the snapshot if this process has not done so yet."""
         if self._staged is None:  # the restore was staged in another process (R8)
             await self.restore(restore)
 
-    # Discard what `restore` has read, and admit recorded calls again.
     async def rollback(self, restore: Restore) -> None:  # noqa: ARG002
+        """Discard what `restore` has read, and admit recorded calls again."""
         self._staged = None
         self._open.set()
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
+        """Count a snapshot's rollouts, replies and sessions, and list the steps to repeat."""
         stored, schedule = _read(saved)
         histories = stored.histories.values()
         return {

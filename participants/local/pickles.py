@@ -20,6 +20,8 @@ _MAX_COMPARED = 10_000_000  # objects
 
 
 class _Pickler(pickle.Pickler):
+    """A pickler that stores the objects in `outside` by name, instead of copying them."""
+
     def __init__(self, file: io.BytesIO, outside: Named, seen: list[Any]) -> None:
         super().__init__(file, protocol=5)
         self._names, self._seen = {id(obj): name for name, obj in outside.items()}, seen
@@ -39,6 +41,8 @@ class _Pickler(pickle.Pickler):
 
 
 class _Unpickler(pickle.Unpickler):
+    """An unpickler that resolves names to the live objects in `outside`."""
+
     def __init__(self, data: bytes, outside: Named) -> None:
         super().__init__(io.BytesIO(data))
         self._outside = outside

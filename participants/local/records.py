@@ -91,6 +91,8 @@ class _Part:
 
 @frozen
 class _StoredPart:
+    """The stored form of one numbered increment of a history."""
+
     number: int
     history: dict[str, Any]
 
@@ -159,7 +161,7 @@ def _parts_in(saved: SavedPart, file: str) -> list[tuple[_StoredPart, Any]]:
 
 
 def read(saved: SavedPart) -> tuple[StoredHistories, Schedule]:
-    """Read a snapshot's part without unpickling anything.
+    """Read a snapshot's histories and the trainer's progress, without unpickling anything.
 
     Raises:
         ValueError: A record is invalid or missing.

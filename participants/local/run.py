@@ -271,13 +271,15 @@ class SessionCall:
 
 @frozen
 class _SessionReply:
+    """The pickled result or exception of an environment's call, and when the call ended."""
+
     pickled: bytes
     raised: bool
     ended_ms: int
 
 
 class LiveSession:
-    """Replays and records the calls of one session during a run.
+    """Replays and records the calls to one environment instance (a session) during a run.
 
     A saved call is skipped only if the state that it left is restored and verified. Otherwise it is
     made again, and must return the saved reply (E9, E11).
@@ -418,7 +420,7 @@ class LiveSession:
         return len(self._begun) - 1
 
     def place_of_new_call(self, number: int) -> str:
-        """Return a name for a begun call that is the same in every run, or "" for a saved call."""
+        """Return an id for call `number` that is stable across runs, or "" for a saved call."""
         is_saved = number in self._expected
         return "" if is_saved else f"{self.name}:{self._calls + number - len(self._expected)}"
 
@@ -449,9 +451,9 @@ class LiveSession:
             self._distrust(f"a method changes its argument {name!r}")
 
     def reset(self) -> bool:
-        """Reset the holder before starting over, since it may have been created outside the loop.
+        """Reset the environment before starting over, as the loop may not create a new one.
 
-        Return whether the holder is known to be as it was before its first call.
+        Return whether the environment is known to be as it was before its first call.
         """
         if not self.is_used:
             return True

@@ -218,6 +218,8 @@ class _Arguments:
 
 @frozen
 class _Method:
+    """An environment's method that `checkpointed` records and replays."""
+
     name: str
     signature: inspect.Signature
     options: _Options

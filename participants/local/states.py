@@ -170,7 +170,7 @@ class Export:
 
 
 class StateExporter:
-    """Pickles, restores and verifies the state of one session.
+    """Pickles, restores and verifies the state of one environment instance (a session).
 
     Args:
         holder: The object or dict that holds the state.

@@ -38,7 +38,7 @@ class Provenance:
 
 
 class PolicyVersions:
-    """The policy versions that the trainer has set.
+    """The version numbers that the trainer has given to the model's weights.
 
     Attributes:
         current: The version with which a call that begins now is labelled.

@@ -87,6 +87,8 @@ class LogFile:
 
 @frozen(order=True)
 class _Listed:
+    """A log file on disk, with its sort key and the log position at which it starts."""
+
     order: tuple[int, int]
     start: bytes
     name: str
@@ -96,7 +98,7 @@ def read(access: LogAccess, position: bytes, since: Fence | None) -> Iterator[tu
     """Yield the payload of each intact record after `position`, and the position after it.
 
     Args:
-        since: The fence of the restored snapshot. Older files are ignored.
+        since: The sequence id of the restored snapshot. Older files are ignored.
     """
     oldest = max((access.first_incarnation, 0), (0, 0) if since is None else _order(since))
     files = [file for file in _listed(access.root) if file.order >= oldest]
@@ -206,7 +208,7 @@ def replay(access: LogAccess, start: Cut, since: Fence | None) -> list[Cut]:
 
 
 class _State:
-    """The histories and schedule that result from applying log entries to a cut."""
+    """The histories and trainer progress that result from applying log entries to a snapshot."""
 
     def __init__(self, start: Cut) -> None:
         self._histories = {history.name: history for history in start.histories}

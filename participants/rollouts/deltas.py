@@ -68,7 +68,10 @@ class Patcher:
         return text
 
     def _remember(self, number: int, text: str, patch: Patch) -> None:
-        """Store a text as a base, replacing one that it mostly repeats, or the shortest if full."""
+        """Remember a text, so that later texts can be encoded as deltas to it.
+
+        It replaces an earlier text that it mostly repeats, or the shortest if the cache is full.
+        """
         bases, base = self._bases, int(patch[0])
         if base and 4 * (len(text) - _new_chars(patch)) >= 3 * len(bases[base]):
             del bases[base]
@@ -397,14 +400,14 @@ def with_excerpts(patch: Patch, replies: Iterable[tuple[int, Reply]]) -> Request
 
 
 def without_excerpts(patch: RequestPatch) -> Patch:
-    """Replace excerpts with their text. Raise `ValueError` if one is not valid UTF-8."""
+    """Expand a delta's references to replies into text. Raise `ValueError` for invalid UTF-8."""
     return tuple([item.read().decode() if isinstance(item, Excerpt) else item for item in patch])
 
 
 def _spliced(
     text: bytes, repeats: Iterable[RepeatedRange], origins: Sequence[tuple[int, Reply, int]]
 ) -> Iterator[Piece]:
-    """Yield the text as pieces, with an excerpt in place of each repeat.
+    """Yield the text as pieces, with a reference in place of each range that repeats a reply.
 
     Args:
         origins: For each source, the call's number, the reply, and the source's offset in it.

@@ -38,10 +38,13 @@ class _StandIn:
         self.members[key] = value
 
     def append(self, item: Any) -> None:
+        """Collect an item that the unpickler adds to a list-like object."""
         self.items.append(item)
 
 
 class _Unpickler(pickle.Unpickler):
+    """An unpickler that builds placeholders instead of instances."""
+
     def find_class(self, _module: str, name: str) -> Any:
         """Return a harmless placeholder class, so that unpickling imports and runs no code."""
         return type("StandIn", (_StandIn,), {"name": name})
@@ -60,6 +63,8 @@ def json_of_pickle(data: bytes) -> Any:
 
 
 class _Converter:
+    """Converts unpickled values and placeholders to JSON data of limited size."""
+
     def __init__(self, max_values: int) -> None:
         self._values_left, self._enclosing = max_values, list[int]()
 

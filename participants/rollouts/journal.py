@@ -413,7 +413,13 @@ class Journal:
         row: str | None = None,
         revision: int | None = None,
     ) -> None:
-        """Record a call's outcome. If it already has one, update only its revision."""
+        """Record a call's reply or failure. If it already has one, update only `revision`.
+
+        Args:
+            attempt_index: The number of the run that received the outcome.
+            row: The key under which a model call's tokens are stored.
+            revision: The version of the tool's session after the call.
+        """
         current = self.entry(entry.number)
         if current.outcome is None:
             if isinstance(outcome, Reply):
@@ -523,10 +529,11 @@ class Journal:
         return _last_own_turn(later or before)
 
     def after(self) -> str | None:
-        """Return the call id of the last turn that no model call in flight precedes.
+        """Return the id of the last finished model call before the first one still in flight.
 
-        The policy server may forget replies up to that call, and responds with `lineage_lost` if it
-        does not know the call. Return None if there is no such turn, or a fork inherited it.
+        The policy server may forget replies up to that call, and responds with the error
+        `lineage_lost` if it does not know the call. Return None if there is no such turn, or a fork
+        inherited it.
         """
         last = _last_own_turn(self._finished()[0])
         return None if last is None else last.call

@@ -42,7 +42,7 @@ class RequestDelta:
 
 
 class ProgramJournal(Journal):
-    """The journal of a program.
+    """The recorded model calls and shell commands of a command-line agent.
 
     Unlike an agent loop, a program need not repeat its calls in order, so `RecordedHistory` looks
     them up. The constructor raises ValueError if the record's requests do not fit together.

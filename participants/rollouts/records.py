@@ -56,7 +56,7 @@ def encode_journal(record: Record) -> dict[str, Any]:
 
 
 def _entry_record(entry: Entry, entries: Sequence[Entry]) -> dict[str, Any]:
-    """Serialize an entry without its default values. Its excerpts may refer to `entries`."""
+    """Serialize a recorded call without default values. It may quote replies in `entries`."""
     record: dict[str, Any] = {
         "server": entry.server,
         "method": entry.method,
@@ -81,7 +81,7 @@ def _entry_record(entry: Entry, entries: Sequence[Entry]) -> dict[str, Any]:
 
 
 def _outcome_record(outcome: Reply | Failure, entries: Sequence[Entry]) -> dict[str, Any]:
-    """Serialize a reply or failure. A reply's excerpts may refer to `entries`."""
+    """Serialize a reply or failure. A reply may quote byte ranges of replies in `entries`."""
     if isinstance(outcome, Failure):
         return {"error": outcome.kind, "message": outcome.message}
     record: dict[str, Any] = {"status": outcome.status, "headers": outcome.headers}
@@ -144,7 +144,7 @@ def decode_journal(
 
 
 class _Outcomes:
-    """The outcomes of a part of a journal, with their excerpts resolved."""
+    """The decoded replies and failures of a journal's calls, which other records may quote."""
 
     def __init__(self, earlier: Sequence[Entry], entries: Mapping[int, _Entry]) -> None:
         self._earlier, self._built = earlier, dict[int, Reply | Failure]()
@@ -189,11 +189,14 @@ class _Outcome(Struct, gc=False):
     pieces: list[str | _Range] | None = None
 
     def build(self, outcomes: _Outcomes) -> Reply | Failure:
-        """Build the `Reply` or `Failure`, resolving excerpts against `outcomes`."""
+        """Build the `Reply` or `Failure`, taking quoted ranges of other replies from `outcomes`."""
         if self.error is not None and self.message is not None:
             return Failure(self.error, self.message)
         if self.status is None or self.headers is None:
-            raise ValueError("an outcome is neither a reply nor a failure")
+            raise ValueError(
+                "an outcome is neither a reply nor a failure. A recorded call's outcome needs a "
+                "status and headers, or an error and a message"
+            )
         if self.body is not None:
             return Reply(self.status, self.headers, self.body.encode())
         if self.body_base64 is not None:
@@ -205,7 +208,7 @@ class _Outcome(Struct, gc=False):
                 for piece in self.pieces
             )
             return PatchedReply(self.status, self.headers, pieces)
-        raise ValueError("a reply has no body")
+        raise ValueError("a reply has no body in its saved record")
 
 
 class _Entry(Struct, gc=False):
@@ -227,7 +230,7 @@ class _Entry(Struct, gc=False):
     times_ms: tuple[int, ...] = ()
 
     def build(self, number: int, outcomes: _Outcomes) -> Entry:
-        """Build the `Entry`, resolving its outcome and excerpts against `outcomes`."""
+        """Build the `Entry`, taking its outcome and any replies that it quotes from `outcomes`."""
         route = without_credentials(self.route)  # earlier releases stored credentials
         request = [
             outcomes.excerpt(*item) if isinstance(item, tuple) else item for item in self.request

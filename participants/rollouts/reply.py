@@ -70,14 +70,14 @@ def parse_unsigned(text: str) -> int | None:
 
 
 def body_digest(body: bytes) -> str:
-    """Return the digest of a request body, ignoring the identity fields."""
+    """Return the digest of a request body, ignoring its rollout id and run number."""
     if may_name_the_run(body):
         body = _without_identity(body)
     return hashlib.sha256(body).hexdigest()
 
 
 def may_name_the_run(body: bytes, start: int = 0) -> bool:
-    """Return whether the name of an identity field is in `body[start:]`."""
+    """Return whether `body[start:]` has the field name of the rollout id or the run number."""
     return any(body.find(name.encode(), start) >= 0 for name in IDENTITY_FIELDS)
 
 

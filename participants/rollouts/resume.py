@@ -54,5 +54,5 @@ class ResumePlan:
 
 
 def _revisions(journal: Journal) -> dict[str, int]:
-    """Return the revision of each server whose session the journal has changed."""
+    """Return the version of each tool session that the recorded calls changed, by server."""
     return {server: revision for server, revision in journal.revisions.items() if revision}

@@ -63,6 +63,8 @@ class ByHost(httpx.AsyncBaseTransport):
 
 
 class _Body(httpx.AsyncByteStream):
+    """A response body that streams the chunks that an ASGI app sends."""
+
     def __init__(self, messages: asyncio.Queue[Any], work: asyncio.Task[None]) -> None:
         self._messages, self._work = messages, work
 

@@ -43,7 +43,7 @@ GROUP, NAME = "check", "check/0"
 
 
 class RunFailed(Exception):
-    pass
+    """A run in a forked process raised, timed out or died."""
 
 
 @frozen
@@ -180,7 +180,7 @@ def in_fork(function: Callable[[], T], limit_s: float) -> T:
             raise RunFailed(f"it did not end within {limit_s:g} s")
         answer: T | RunFailed = receiving.recv()
     except EOFError:
-        raise RunFailed("its process ended") from None
+        raise RunFailed("its process ended before it reported a result") from None
     finally:
         for kill in (os.killpg, os.kill):
             with suppress(ProcessLookupError):

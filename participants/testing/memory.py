@@ -112,19 +112,19 @@ class MemoryParticipant(Participant):
         self._faults.setdefault(hook, []).extend(faults)
 
     def work(self, item: str) -> bool:
-        """Append an item as a rollout would. Return False, and change nothing, if it is held."""
+        """Append an item as a rollout would. While paused, change nothing and return False."""
         if self.phase not in (hold.OPEN, hold.CLOSING):
             return False
         self.items.append(item)
         return True
 
     def move(self, item: str) -> None:
-        """Append an item despite the hold, so that the save in progress must abort."""
+        """Append an item despite the pause, so that the save in progress must abort."""
         self.items.append(item)
         self._moved = True
 
     def crash(self) -> None:
-        """Simulate a restart of the process, which loses the hold, the fence and staged state."""
+        """Simulate a restart of the process, which forgets its items and any save or restore."""
         self._cancel_lease()
         self.__init__(  # type: ignore[misc]
             self.name,
@@ -135,7 +135,7 @@ class MemoryParticipant(Participant):
 
     @property
     def phase(self) -> str:
-        """The current state of its hold, such as open or held."""
+        """The current state of the pause state machine, such as open (running) or held (paused)."""
         return self._machine.state
 
     @property
@@ -143,14 +143,14 @@ class MemoryParticipant(Participant):
         """Whether a save or restore has paused it, or is pausing it."""
         return self.phase != hold.OPEN
 
-    # Return the names of the hooks that were called, in order.
     def hooks(self) -> list[str]:
+        """Return the names of the hooks that were called, in order."""
         return [hook for hook, _ in self.log]
 
     # -- save ----------------------------------------------------------------------------------
 
-    # Begin to pause, and start the timer that ends the pause unless it is renewed.
     async def prepare(self, attempt: Attempt) -> None:
+        """Begin to pause, and start the timer that ends the pause unless it is renewed."""
         async with _Call(self, "prepare"):
             self._admit(attempt.fence)
             if self.phase == hold.OPEN:
@@ -158,15 +158,15 @@ class MemoryParticipant(Participant):
             self._moved = False
             self._restart_lease(attempt.lease_s)
 
-    # Finish pausing, so that `work` is rejected from now on.
     async def drain(self, attempt: Attempt) -> None:
+        """Finish pausing, so that `work` is rejected from now on."""
         async with _Call(self, "drain"):
             self._expect(attempt.fence, hold.CLOSING, hold.HELD)
             if self.phase == hold.CLOSING:
                 self._machine.fire(hold.QUIET)
 
-    # Write the items into the snapshot.
     async def commit(self, attempt: Attempt) -> Mapping[str, int]:
+        """Write the items into the snapshot."""
         async with _Call(self, "commit"):
             self._expect(attempt.fence, hold.HELD, hold.COMMITTED)
             async with attempt.part() as part:
@@ -178,16 +178,18 @@ class MemoryParticipant(Participant):
                 self._machine.fire(hold.COMMIT)
             return {"items": len(self.items)}
 
-    # Restart the timer that ends the pause, or refuse if the items changed during it.
     async def renew(self, attempt: Attempt | Restore) -> None:
+        """Restart the timer that ends the pause, or refuse if the items changed during it."""
         async with _Call(self, "renew"):
             self._expect(attempt.fence, *(set(hold.HOLD.states) - {hold.OPEN}))
             if self._moved:
-                raise Refused("moved", f"{self.name} changed under the hold")
+                raise Refused(
+                    "moved", f"{self.name} changed under the hold, while it should have been paused"
+                )
             self._restart_lease(attempt.lease_s)
 
-    # End the pause. After a restore, first replace the items with the restored ones.
     async def resume(self, attempt: Attempt | Restore) -> None:
+        """End the pause. After a restore, first replace the items with the restored ones."""
         async with _Call(self, "resume"):
             self._close(attempt.fence)
             if isinstance(attempt, Restore):
@@ -196,8 +198,8 @@ class MemoryParticipant(Participant):
 
     # -- restore -------------------------------------------------------------------------------
 
-    # Pause for a restore, and reject the messages of older attempts from now on.
     async def fence(self, restore: Restore) -> None:
+        """Pause for a restore, and reject the messages of older attempts from now on."""
         async with _Call(self, "fence"):
             self._admit(restore.fence)
             if self.phase == hold.OPEN:
@@ -206,8 +208,8 @@ class MemoryParticipant(Participant):
             self._moved = False
             self._restart_lease(restore.lease_s)
 
-    # Read the saved items into `staged`. They take effect in `resume`.
     async def restore(self, restore: Restore) -> Mapping[str, int]:
+        """Read the saved items into `staged`. They take effect in `resume`."""
         async with _Call(self, "restore"):
             self._expect(restore.fence, hold.FENCED, hold.STAGED)
             self.staged = [record["item"] for record in restore.saved().records("items")]
@@ -215,14 +217,15 @@ class MemoryParticipant(Participant):
                 self._machine.fire(hold.STAGE)
             return {"items": len(self.staged)}
 
-    # Discard the items that `restore` read, and end the pause.
     async def rollback(self, restore: Restore) -> None:
+        """Discard the items that `restore` read, and end the pause."""
         async with _Call(self, "rollback"):
             self._close(restore.fence)
             self._release(hold.ROLLBACK)
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
+        """Return the number of items in a snapshot."""
         return {"items": sum(1 for _ in saved.records("items"))}
 
     # -- rules ---------------------------------------------------------------------------------
@@ -233,17 +236,29 @@ class MemoryParticipant(Participant):
         A message of a newer one first ends the current pause (H1).
         """
         if _order(fence) <= _order(self.closed_fence):
-            raise Refused("stale_fence", f"{self.name} has closed {self.closed_fence}")
+            raise Refused(
+                "stale_fence",
+                f"{self.name} has closed {self.closed_fence}, and refuses {fence}, which is not a "
+                "newer save or restore",
+            )
         if self.active_fence is not None and fence != self.active_fence:
             if _order(fence) < _order(self.active_fence):
-                raise Refused("stale_fence", f"{self.name} is held by {self.active_fence}")
+                raise Refused(
+                    "stale_fence",
+                    f"{self.name} is held by {self.active_fence}, and refuses the older save or "
+                    f"restore {fence}",
+                )
             self._release(hold.NEWER)
         self.active_fence = fence
 
     def _expect(self, fence: Fence, *phases: str) -> None:
-        """Raise `Refused` unless this fence is the active one and the phase is one of these."""
+        """Raise `Refused` unless `fence` identifies the current save or restore, in `phases`."""
         if fence != self.active_fence or self.phase not in phases:
-            raise Refused("invalid_phase", f"{self.name} is {self.phase} for {self.active_fence}")
+            raise Refused(
+                "invalid_phase",
+                f"{self.name} is {self.phase} for {self.active_fence}, but this call needs one of "
+                f"the phases {phases} for {fence}",
+            )
 
     def _close(self, fence: Fence) -> None:
         """Mark the save or restore that `fence` numbers as ended, so its late messages are refused.
@@ -253,21 +268,29 @@ class MemoryParticipant(Participant):
         """
         newest = max(self.closed_fence, self.active_fence or self.closed_fence, key=_order)
         if _order(fence) < _order(newest):
-            raise Refused("stale_fence", f"{self.name} knows {newest}")
+            raise Refused(
+                "stale_fence",
+                f"{self.name} knows {newest}, so the older save or restore {fence} cannot resume "
+                "it",
+            )
         if self.active_fence is not None and fence != self.active_fence:
             self._release(hold.NEWER)
         self.closed_fence = fence
 
     def _activate(self, restore: Restore) -> None:
-        """Apply the staged state. Refuse if an expired lease or a restart has lost it (R1)."""
+        """Apply the items that `restore` read. Refuse if a timeout or restart lost them (R1)."""
         if restore.snapshot is None or self._activated_by == restore.fence:
             return
         if self.staged is None:
-            raise Refused("not_staged", f"{self.name} has nothing of {restore.fence} to activate")
+            raise Refused(
+                "not_staged",
+                f"{self.name} has nothing of {restore.fence} to activate. The snapshot was never "
+                "read, or a timeout or restart has discarded its items",
+            )
         self.items, self._activated_by = self.staged, restore.fence
 
     def _release(self, event: str) -> None:
-        """End the hold and drop any staged state."""
+        """End the pause, and discard restored items that were not applied."""
         self._machine.fire(event if self.phase != hold.OPEN else hold.RESUME)
         self.staged, self.active_fence = None, None
         self._cancel_lease()
@@ -278,7 +301,7 @@ class MemoryParticipant(Participant):
         self._lease = asyncio.get_running_loop().call_later(lease_s, self._expire)
 
     def _expire(self) -> None:
-        """End the hold and drop any staged state, because the lease has expired (H3)."""
+        """End a pause that was not renewed in time, and discard unapplied restored items (H3)."""
         if self.active_fence is not None:
             self.closed_fence = self.active_fence
             self._release(hold.LAPSE)
@@ -327,5 +350,5 @@ class _Call:
 
 
 def _order(fence: Fence) -> tuple[int, int]:
-    """Return a key that sorts fences from oldest to newest."""
+    """Return a key that sorts the ids of saves and restores from oldest to newest."""
     return fence.incarnation, fence.sequence

@@ -55,7 +55,7 @@ class SingleRolloutTrainer:
         return asyncio.create_task(self._agent.run(request))
 
     async def commit(self, closing: wire.Prepare) -> Reports:
-        """Pause the servers and publish a snapshot under this fence. The servers stay paused."""
+        """Pause the servers with the request `closing`, and save them. They stay paused."""
         fence = closing.fence
         await self.actor.prepare_checkpoint(closing)
         await self.actor.drain(wire.Drain(fence=fence, **TIMED))
@@ -66,7 +66,7 @@ class SingleRolloutTrainer:
         return saved
 
     async def restore(self, saved: Reports, fence: Fence = SAVED) -> None:
-        """Restore all servers from the snapshot saved under `fence`, and resume them."""
+        """Restore all servers from the snapshot that `fence` identifies, and resume them."""
         files = tuple(file for report in saved.values() for file in report.files)
         await self.actor.fence(wire.FenceOff(fence=RESTORED, lease_s=60.0, **TIMED))
         stage = wire.Stage(

@@ -225,6 +225,8 @@ class _CheckedRun(SingleRolloutTrainer):
 
 @define
 class _Check:
+    """The implementation of `check_program`."""
+
     command: Command
     task: dict[str, Any]
     options: dict[str, Any]
@@ -292,7 +294,7 @@ class _Check:
 
 
 def _passing_result(number: int, run: _CheckedRun) -> RestoreResult:
-    """Return the verdict for a restored run that showed no difference."""
+    """Classify a restored run that showed no difference as "exact" or "started over"."""
     counts = run.server.counts
     if counts["by_handoff"]:
         return RestoreResult(number, EXACT, BY_HANDOFF)

@@ -67,7 +67,9 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             heapq.heappop(timers)._scheduled = False
         if not ready and not self._stopping:  # type: ignore[attr-defined]
             if not timers:
-                raise Deadlock("every task waits and no timer is set")
+                raise Deadlock(
+                    "every task waits and no timer is set, so the event loop can never continue"
+                )
             self._advance(timers[0]._when)
         # asyncio fires timers early by up to its clock resolution. This clock would then never
         # reach their deadline, and two tasks that check the time could keep waking each other.

@@ -108,7 +108,9 @@ async def schema(partition: str) -> dict[str, dict[str, Any]]:
 
 
 async def plain_columns(partition: str, only: KeyLookup | None = None) -> dict[int, list[str]]:
-    """Return the columns other than `PACKED`, by the index of each row that has any.
+    """Return the names of each row's ordinary columns, by row index, for rows that have any.
+
+    The column `PACKED`, which holds an entire encoded row, does not count.
 
     With `only`, other rows may be left out.
     """

@@ -34,7 +34,7 @@ os.register_at_fork(after_in_child=_random.seed)
 
 
 class RowCell(NamedTuple):
-    """A packed row, as it is stored.
+    """An entire row as one TransferQueue value, with references to shared blocks of token ids.
 
     Attributes:
         version: A name that is unique to the put that wrote it.
@@ -85,7 +85,7 @@ class RowCell(NamedTuple):
 
 
 class ChunkCell(NamedTuple):
-    """A chunk, as it is stored.
+    """A shared block of token ids (a chunk), as TransferQueue stores it.
 
     Attributes:
         ancestors: The keys of its parent and of some further ancestors. A reader fetches those
@@ -104,13 +104,13 @@ def encode(cell: RowCell | ChunkCell) -> bytes:
 
 
 def decode(data: bytes) -> tuple[Any, ...]:
-    """Return the cell's fields, of which the first is its key."""
+    """Unpickle the fields of a stored row or block of token ids. The first is its key."""
     fields: tuple[Any, ...] = pickle.loads(data)
     return fields
 
 
 def build_chunks(cells: Iterable[ChunkCell], chunks: MutableMapping[str, Chunk]) -> None:
-    """Add these chunks to `chunks` by key, except those that lack an ancestor."""
+    """Rebuild stored blocks of token ids into `chunks` by key, unless an ancestor is missing."""
     for key, ancestors, start, data in sorted(cells, key=lambda cell: cell.start):
         if not ancestors or ancestors[0] in chunks:
             chunks[key] = Chunk(chunks[ancestors[0]] if ancestors else None, start, data)
@@ -122,7 +122,10 @@ def unique_name() -> str:
 
 
 def chunk_key(parent_key: str) -> str:
-    """Return `<name>.<parent's name>`, so that a listing of the keys shows the whole tree."""
+    """Return a new key for a block of token ids, as `<name>.<parent's name>`.
+
+    A listing of the keys then shows the whole tree of blocks.
+    """
     return f"{unique_name()}.{name_of(parent_key)}"
 
 

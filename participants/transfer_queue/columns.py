@@ -67,7 +67,7 @@ _INT64 = range(-(2**63), 2**63)
 
 @frozen
 class RowGroup:
-    """Rows of one shape.
+    """Rows that have the same column names and types.
 
     Attributes:
         fields: A TensorDict with one row per key, or None if no column has content.
@@ -201,7 +201,10 @@ def pack_batch(keys: Sequence[str], batch: TensorDict, kinds: dict[str, str]) ->
     `kinds` has each column's dtype so far, and new columns are added to it.
     """
     if batch.batch_size[:1] != (len(keys),):
-        raise ValueError(f"{len(keys)} keys for a batch of size {tuple(batch.batch_size)}")
+        raise ValueError(
+            f"{len(keys)} keys for a batch of size {tuple(batch.batch_size)}. Pass one key for "
+            "each row."
+        )
     columns = {str(name): cells_of(batch.get(name)) for name in batch.keys()}  # noqa: SIM118
     return pack(
         {key: {name: cells[i] for name, cells in columns.items()} for i, key in enumerate(keys)},
@@ -396,7 +399,10 @@ def _obvious_type(value: Any) -> str | None:
 
 
 def _numbers(cell: torch.Tensor) -> Any:
-    """Return a long vector as the smallest array that holds it, and any other tensor as lists."""
+    """Convert a tensor to a compact `array` if it is 1-D and large enough, or else to lists.
+
+    An array needs at least `MIN_PACKED` items, of a dtype other than bool or `UNREADABLE`.
+    """
     if cell.dim() != 1 or len(cell) < MIN_PACKED or cell.dtype in (torch.bool, *UNREADABLE):
         return cell.tolist()
     code = "d" if cell.is_floating_point() else TOKEN_TYPE
@@ -406,7 +412,10 @@ def _numbers(cell: torch.Tensor) -> Any:
 
 
 def _type(kind: str) -> str:
-    """Return the type that all rows of a column must share. A scalar tensor counts as an object."""
+    """Reduce a type label such as "int32[4]" to the dtype that a column's rows must share.
+
+    A scalar tensor counts as an object.
+    """
     return OBJECT if kind.endswith("()") else kind.partition("[")[0]
 
 

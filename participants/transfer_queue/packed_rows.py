@@ -49,7 +49,7 @@ TaggedRows = Mapping[str, tuple[Tag, PackedRow]]
 
 @define(eq=False)
 class WitnessRow:
-    """A committed row that refers to a chunk. No sweep deletes the chunk while that row exists."""
+    """A committed row that uses a block of token ids, and so keeps that block from deletion."""
 
     partition: str
     key: str
@@ -219,6 +219,8 @@ def _reachable(chunk_keys: list[str], rows: Mapping[str, Mapping[str, Tag]]) -> 
 
 @frozen(eq=False)
 class _Put:
+    """A queued write of rows, with the future on which its caller waits."""
+
     partition: str
     rows: TaggedRows
     base_key: str | None
@@ -226,7 +228,7 @@ class _Put:
 
 
 class PackedRows:
-    """The packed rows of one plane.
+    """Stores each row in TransferQueue as one value, sharing blocks of token ids (chunks).
 
     Attributes:
         unreadable: The versions of rows whose chunks other code deleted, bypassing the plane.
@@ -289,7 +291,7 @@ class PackedRows:
         return found, rows
 
     async def clear(self, partition: str, keys: list[str]) -> None:
-        """Clear rows of any kind."""
+        """Delete these rows, whether they are stored as one value or as ordinary columns."""
         client = tq.get_client()
         meta = await client.async_kv_retrieve_meta(keys, partition, create=False)
         self.released += sum(len(cells.references(tag)) for tag in meta.custom_meta)
@@ -298,7 +300,7 @@ class PackedRows:
 
     @property
     def is_sweep_due(self) -> bool:
-        """Whether enough rows were cleared that a sweep adds only a constant cost to each."""
+        """Whether enough rows were deleted to make a scan for unused token chunks worthwhile."""
         return self.released >= max(MIN_SWEPT, self._chunks_after_sweep // 2)
 
     async def sweep(self) -> None:

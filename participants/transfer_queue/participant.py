@@ -61,7 +61,7 @@ RowReader = Callable[[str, Iterable[str]], AsyncIterator[Mapping[str, Any]]]
 
 
 class _OnTransferQueue(DataPlanePart):
-    """The base of both participants. It preserves rows as stored, whichever code wrote them."""
+    """The base of `TransferQueue` and `TransferQueueRows`. It saves any writer's rows as stored."""
 
     plane: TransferQueuePlane
     way_to_empty = RESTART_ADVICE
@@ -69,7 +69,7 @@ class _OnTransferQueue(DataPlanePart):
     async def preflight(self, attempt: Attempt) -> None:  # noqa: ARG002
         """Skip the save if a TransferQueue process is dead.
 
-        Otherwise all participants would stay paused until the cut times out.
+        Otherwise all participants would stay paused until the save times out.
         """
         if dead := await self.plane.gone():
             raise Skip(SkipReason.DATA_PLANE, _describe_dead_processes(dead))
@@ -148,8 +148,8 @@ class TransferQueue(_OnTransferQueue):
         """Delete unused tokens, which the checkpoint would otherwise include."""
         await self.plane.sweep()
 
-    # Return the TransferQueue settings that must be the same at a restore.
     async def describe(self) -> Mapping[str, Any]:
+        """Return the TransferQueue settings that must be the same at a restore."""
         return asdict(self.plane.topology)
 
     async def _list(self) -> Listing:
@@ -157,15 +157,15 @@ class TransferQueue(_OnTransferQueue):
         return await self.plane.listing()
 
     async def _write(self, attempt: Attempt, part: PartWriter, listing: Listing) -> None:
-        """Save TransferQueue's own checkpoint into the part, with a document that describes it."""
+        """Save TransferQueue's own checkpoint into the snapshot, with a file that describes it."""
         # The path is absolute because the actors have their own working directories.
         folder = part.path.absolute() / CHECKPOINT
         await self._fail_if_process_dies(attempt.in_thread(partial(_save, folder)))
         part.document(DOCUMENT, write(contents_of(self.plane.topology, listing)))
         await attempt.in_thread(part.adopt)
 
-    # Check that the saved configuration matches this queue's, then load the checkpoint.
     async def restore(self, restore: Restore) -> Facts:
+        """Check that the saved configuration matches this queue's, then load the checkpoint."""
         self._check_topology(read_contents(restore.saved(), snapshot_id(restore)).topology)
         return await super().restore(restore)
 
@@ -214,7 +214,7 @@ class TransferQueue(_OnTransferQueue):
             await asyncio.wait({task})
 
     def _check_topology(self, saved: Topology) -> None:
-        """Raise `Refused` unless this TransferQueue can load a checkpoint of this topology."""
+        """Raise `Refused` unless this TransferQueue can load a checkpoint with these settings."""
         if self._load_incomplete:
             raise _restart_needed("An earlier load of a checkpoint did not finish")
         ours, theirs = asdict(self.plane.topology), asdict(saved)
@@ -229,7 +229,7 @@ class TransferQueue(_OnTransferQueue):
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
-        """Return the row counts and the topology of a saved part, without unpickling anything."""
+        """Return a snapshot's row counts and TransferQueue settings, without unpickling."""
         return inspect(saved)
 
 
@@ -298,9 +298,10 @@ class TransferQueueRows(_OnTransferQueue):
         partition: str,
         keys: Iterable[str],
     ) -> AsyncIterator[Mapping[str, Any]]:
-        """Yield rows from `read`, and invalidate the version of any that differs from its checksum.
+        """Yield rows from `read`, and mark any that differs from its checksum to be saved again.
 
-        A row may change after its checksum was taken, and change back before the cut.
+        A row may change after its checksum was taken, and change back before the save blocks
+        writers.
         """
         checksums = self._checksums[partition]
         async for rows in read(partition, keys):
@@ -379,7 +380,7 @@ def _checksums(tags: Mapping[str, Tag], rows: Mapping[str, Stored | PackedRow]) 
 def _split_packed_and_plain(
     records: Sequence[RowRecord], *, may_pack: bool
 ) -> tuple[TaggedRows, dict[str, tuple[Tag, Stored]]]:
-    """Return the rows to pack, and those that get plain columns."""
+    """Split saved rows into those to store as one encoded value, and as ordinary columns."""
     packed, plain = dict[str, tuple[Tag, PackedRow]](), dict[str, tuple[Tag, Stored]]()
     for record in records:
         if may_pack and not isinstance(record, TypedRecord):
@@ -408,7 +409,7 @@ def _save(folder: Path) -> None:
     """Write TransferQueue's checkpoint into the folder, or raise OSError."""
     if not folder.parent.is_dir():  # TransferQueue would create it again.
         raise FileNotFoundError(
-            f"Cannot write into {folder.parent}. The save has ended, and removed it."
+            f"Cannot write into {folder.parent}. The save has ended, and removed that folder."
         )
     try:
         tq.save_checkpoint(folder)

@@ -92,8 +92,8 @@ class TransferQueuePlane:
 
     # -- DataPlane -----------------------------------------------------------------------------
 
-    # Store the token row of one model call.
     async def put(self, key: str, row: Row) -> None:
+        """Store the token row of one model call."""
         check_row(key, row)
         if supports_packed(self, "put_capture"):
             await self.put_capture(key, row, None)
@@ -101,6 +101,7 @@ class TransferQueuePlane:
             await self.put_rows(CAPTURE, {key: row}, {})
 
     async def put_rows(self, partition: str, rows: Mapping[str, Row], tag: Tag) -> None:
+        """Validate these rows, and store them as ordinary columns with `tag` as their metadata."""
         for key, row in rows.items():
             check_row(key, row)
         await self._put_plain(partition, {key: (tag, row) for key, row in rows.items()})
@@ -120,24 +121,25 @@ class TransferQueuePlane:
             ValueError: The sizes differ, or a column has a different dtype than in earlier rows.
         """
         if len(tags) != len(keys):
-            raise ValueError(f"{len(tags)} tags for {len(keys)} keys")
+            raise ValueError(f"{len(tags)} tags for {len(keys)} keys. Pass one tag for each key.")
         groups = columns.pack_batch(keys, batch, self._kinds.setdefault(partition, {}))
         await self._put(partition, groups, tags, keys)
 
     async def get_rows(self, partition: str, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
+        """Return these rows by key, as plain data. Raise KeyError if one is missing."""
         return {key: unpack_row(row) for key, row in (await self._rows(partition, keys)).items()}
 
-    # Return the committed keys, each with its tag.
     async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
+        """Return the committed keys, each with its tag."""
         tags = (await self.listing(partition)).tags.get(partition, {})
         return {key: dict(tag) for key, tag in tags.items()}
 
-    # Return the keys of the rows that are uncommitted or unreadable.
     async def half_born(self, partition: str) -> list[str]:
+        """Return the keys of the rows that are uncommitted or unreadable."""
         return [*(await self.listing(partition)).half_born.get(partition, ())]
 
-    # Delete these rows, and the unused token chunks once enough have piled up.
     async def clear(self, partition: str, keys: Iterable[str]) -> None:
+        """Delete these rows, and the unused token chunks once enough have piled up."""
         for batch in batches(keys):
             await self._call("clear rows", self._packed.clear(partition, batch))
         if self._packed.is_sweep_due:
@@ -156,15 +158,15 @@ class TransferQueuePlane:
     # -- packed rows ---------------------------------------------------------------------------
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        """Store one model call's token row like `put`, but in quiesce's packed form."""
+        """Store one model call's token row like `put`, but accept compact arrays for lists."""
         await self._put_checked(CAPTURE, {key: row}, {}, base.key if base else None)
 
     async def put_packed(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
-        """Store rows like `put_rows`, but accept quiesce's packed form."""
+        """Store rows like `put_rows`, but accept compact arrays in place of lists."""
         await self._put_checked(partition, rows, tag, None)
 
     async def get_packed(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
-        """Return rows like `get_rows`, except that lists of numbers may be packed."""
+        """Return rows like `get_rows`, except that lists of numbers may be compact arrays."""
         return await self._rows(partition, keys)
 
     async def sweep(self) -> None:
@@ -172,7 +174,7 @@ class TransferQueuePlane:
         await self._call("delete unused tokens", self._packed.sweep())
 
     def packs(self, partition: str) -> bool:
-        """Return whether `put_packed` keeps the rows of this partition packed."""
+        """Return whether `put_packed` stores each row of this partition as one encoded value."""
         return partition == CAPTURE or (partition == TRAIN and self.pack_training_rows)
 
     # -- rows as they are, and their servers ---------------------------------------------------
@@ -318,7 +320,7 @@ class TransferQueuePlane:
             await self._put_plain(partition, put)
 
     async def _put_packed(self, partition: str, rows: TaggedRows, base_key: str | None) -> None:
-        """Store rows packed, except those whose keys already have plain columns."""
+        """Store each row as one encoded value, unless its key already has ordinary columns."""
         for batch in batches(rows):
             put = self._packed.put(partition, {key: rows[key] for key in batch}, base_key)
             if refused := await self._call("put rows", put):

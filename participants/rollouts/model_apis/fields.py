@@ -16,7 +16,7 @@ TEXTS = ("content", "text", "parts")
 def output(places: Iterable[Any], text: Any) -> Output:
     """Collect one generation's tokens from the objects of a reply, under any known name.
 
-    Logprobs whose number matches the ids are preferred to others.
+    If there are several lists of logprobs, one with an item for each token id is preferred.
 
     Args:
         places: The objects to search, in order of preference.

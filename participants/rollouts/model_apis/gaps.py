@@ -20,7 +20,10 @@ HINT = (
 
 
 def has_gaps(reply: Any, headers: Mapping[str, str]) -> bool:
-    """Return whether a chat or completions reply may omit tokens. Fold a stream first."""
+    """Return whether a chat or completions reply may omit some of the generated tokens.
+
+    For a stream, merge its events into one reply first.
+    """
     top, streamed = mapping(reply), "event-stream" in headers.get("content-type", "")
     choices = mappings(top.get("choices"))
     if generated := mapping(top.get("timings")).get("predicted_n"):  # llama.cpp; counts one choice

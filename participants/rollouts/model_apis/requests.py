@@ -20,7 +20,7 @@ _MODEL_ITEM_TYPES = ("function_call", "custom_tool_call", "local_shell_call", "r
 
 @frozen
 class Request:
-    """A program's model request.
+    """A command-line agent's model request, whose items are its messages and tool calls.
 
     Attributes:
         items: Its messages.

@@ -21,8 +21,9 @@ class BarrierConformance:
         """Return a new barrier."""
         raise NotImplementedError
 
-    # Run `main` on a new barrier within a time limit, and check that it is left unlocked.
     def run(self, main: Callable[[Barrier], Awaitable[None]]) -> None:
+        """Run `main` on a new barrier within a time limit, and check that it is left unlocked."""
+
         async def run_test() -> None:
             """Run the test on a new barrier, and check that it is left unlocked."""
             async with asyncio.timeout(LIMIT_S):

@@ -227,7 +227,7 @@ class Bench:
         return await self.plugin.is_held(self.participant)
 
     async def assert_running(self, number: int) -> None:
-        """Assert that the participant is not held, and that work changes its state."""
+        """Assert that the participant is not paused, and that work changes its state."""
         rules.RELEASED.must(not await self.is_held())
         before = await self.observe()
         try:
@@ -243,7 +243,7 @@ class Bench:
         rule.must(got == wanted, rules.describe_difference(got, wanted))
 
     async def becomes_free(self) -> bool:
-        """Wait for up to about ten leases, and return whether the hold has ended."""
+        """Return whether the participant's pause ends within about ten times its timeout."""
         for _ in range(POLLS):
             if not await self.is_held():
                 return True
@@ -251,7 +251,7 @@ class Bench:
         return False
 
     async def work_while_paused(self, number: int) -> asyncio.Task[None]:
-        """Start some work, and give it time to change the state if the hold does not block it."""
+        """Start some work, and give it time to change the state if the pause fails to block it."""
 
         async def attempted() -> None:
             """Do the work, ignoring a refusal by the paused participant."""
@@ -266,7 +266,7 @@ class Bench:
 
 
 class Benches:
-    """Creates successive benches on one snapshot root, and closes them."""
+    """Creates and closes a test's engines and participants, which share one snapshot folder."""
 
     def __init__(self, plugin: ConformanceBase, *, on_disk: bool) -> None:
         self._plugin = plugin

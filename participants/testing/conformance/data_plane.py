@@ -39,8 +39,9 @@ class CaptureSinkConformance:
         """Return every row that another process would see now, by key."""
         raise NotImplementedError
 
-    # Run `main` on a new sink, within a time limit.
     def run(self, main: Callable[[Any], Awaitable[None]]) -> None:
+        """Run `main` on a new sink, within a time limit."""
+
         async def run_test() -> None:
             """Run the test on a new sink, within the time limit."""
             async with asyncio.timeout(LIMIT_S):

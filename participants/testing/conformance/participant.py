@@ -230,9 +230,9 @@ class Conformance(ConformanceBase):
 
     @on_bench
     async def test_work_that_came_as_it_closed_is_in_the_snapshot(self, benches: Benches) -> None:
-        """Check that work that arrives as the hold begins is saved, or waits for the release.
+        """Check that work that arrives as the pause begins is saved, or waits for its end.
 
-        A participant that copies its state before it is held misses some of that work.
+        A participant that copies its state before it is paused misses some of that work.
         """
         skip_because(self.no_hold)
         bench = await benches.start()
@@ -767,7 +767,7 @@ async def _work_repeatedly(bench: Bench) -> None:
 
 
 async def _assert_work_finishes(bench: Bench, tasks: list[asyncio.Task[None]]) -> None:
-    """Assert that work that waited for the release finishes."""
+    """Assert that the work that the pause blocked finishes afterwards."""
     for task in tasks:
         _, waiting = await asyncio.wait({task}, timeout=bench.plugin.limit_s / 2)
         for stuck in waiting:

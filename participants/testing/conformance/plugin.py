@@ -75,12 +75,13 @@ class ConformanceBase:
     async def work(self, one: Any, number: int) -> None:
         """Change the participant's state as a rollout would, differently for each number.
 
-        While it is held, wait for the release, raise `Refused`, or return without a change.
+        While the participant is paused, wait for it to resume, raise `Refused`, or return without a
+        change.
         """
         raise NotImplementedError
 
     async def observe(self, one: Any) -> Any:
-        """Return everything that a restore must bring back, as a value to compare, even if held."""
+        """Return all that a restore must bring back, as a value to compare, even while paused."""
         raise NotImplementedError
 
     async def is_held(self, one: Any) -> bool:  # noqa: ARG002

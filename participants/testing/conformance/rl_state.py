@@ -43,8 +43,9 @@ class RlStateConformance:
         """Return the `found` argument for `load`, which says what other participants restored."""
         return FOUND
 
-    # Run `main` on a new `RlState`, within a time limit.
     def run(self, main: Callable[[Any], Awaitable[None]]) -> None:
+        """Run `main` on a new `RlState`, within a time limit."""
+
         async def run_test() -> None:
             """Run the test on a new `RlState`, within the time limit."""
             async with asyncio.timeout(LIMIT_S):

@@ -233,7 +233,9 @@ class ServerConformance:
 
     def serve(self, root: Path) -> AbstractContextManager[str]:
         """Return a context manager that runs a new server with this root, and yields its URL."""
-        raise NotImplementedError("start your server, and yield its URL")
+        raise NotImplementedError(
+            "start your server, and yield its URL, in your subclass's serve()"
+        )
 
     def work(self, http: httpx.Client) -> None:
         """Give the server some state to save, if it keeps any.
@@ -247,9 +249,9 @@ class ServerConformance:
         names = hold.MESSAGES if self.every_message else in_first_release
         return {name: hold.MESSAGES[name] for name in names}
 
-    # Start a server on a new root, give it some state, and yield a client for it.
     @contextmanager
     def driven(self, root: Path) -> Iterator[Served]:
+        """Start a server on a new root, give it some state, and yield a client for it."""
         root.mkdir()
         headers = {"authorization": f"Bearer {self.token}"}
         with (
@@ -259,9 +261,9 @@ class ServerConformance:
             self.work(http)
             yield Served(http, root)
 
-    # Give each test a client for a newly started server.
     @pytest.fixture
     def served(self, tmp_path: Path) -> Iterator[Served]:
+        """Give each test a client for a newly started server."""
         with self.driven(tmp_path / "root") as served:
             yield served
 

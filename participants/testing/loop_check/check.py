@@ -260,7 +260,7 @@ class DeterministicMixin(RunAwareMixin):
 
 
 class DeterministicLoop(DeterministicMixin, asyncio.SelectorEventLoop):
-    pass
+    """An event loop on which runs have a fixed seed, clock and order of thread events."""
 
 
 # -- the check -------------------------------------------------------------------------------------
@@ -350,7 +350,7 @@ class ServerSet(SingleRolloutTrainer):
         await self._apps.aclose()
 
     async def save(self, model: ScriptedModel) -> Reports:
-        """Save during a model call, which gets its response once the agent server has closed."""
+        """Save during a model call, which is answered once the agent server has begun to pause."""
         closing = wire.Prepare(fence=SAVED, lease_s=60.0, straggler="start_over", **TIMED)
         # Close first, so that the loop's concurrent work gets no further than in an uninterrupted
         # run.

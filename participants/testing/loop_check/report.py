@@ -16,7 +16,7 @@ Verdict = Literal["exact", "started over", "wrong"]
 
 @frozen
 class RestoreResult:
-    """The verdict of one save and restore.
+    """The outcome of one tested save and restore: "exact", "started over" or "wrong".
 
     Attributes:
         turn: How many times the model had responded when the loop was saved.

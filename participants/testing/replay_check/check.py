@@ -94,7 +94,7 @@ async def replay(history: History, loop: Agent, *, limit_s: float = LIMIT_S) -> 
 
 
 async def _replay_loop(history: History, loop: Loop | AgentServer, limit_s: float) -> Verdict:
-    """Replay an agent loop's history on a server that sends nothing, and return the verdict."""
+    """Replay an agent loop's history without sending any call, and report whether it matched."""
     verdict = Verdict(rollout_id=history.rollout_id, outcome=GOES_ON, turns=history.turns)
     server = ReplayServer(history, loop)
     end = await server.replay(limit_s)
@@ -152,7 +152,7 @@ def _skip_reason(history: History, kinds: Collection[Kind]) -> tuple[str, str] |
 
 
 def _verdict_for_stop(verdict: Verdict, history: History, stop: Stop, limit_s: float) -> Verdict:
-    """Fill in the verdict for a replay that was stopped before the loop's end."""
+    """Complete the check's result with why the replay was stopped before the loop's end."""
     if stop.outcome == GOES_ON:
         return verdict
     verdict = verdict_at(history, stop.outcome, stop.matched_calls, where=stop.where)
@@ -170,7 +170,7 @@ def _verdict_for_stop(verdict: Verdict, history: History, stop: Stop, limit_s: f
 
 
 def _verdict_for_reply(verdict: Verdict, history: History, reply: RunReply) -> Verdict:
-    """Fill in the verdict for a loop that ended, comparing its result with any saved one."""
+    """Complete the check's result for a loop that ended, comparing with any saved ending."""
     if not history.finished:
         return verdict
     if (reply.result, reply.error) == (history.result, history.error):
@@ -181,7 +181,7 @@ def _verdict_for_reply(verdict: Verdict, history: History, reply: RunReply) -> V
 
 
 def _verdict_for_error(history: History, error: BaseException, end: Stop | RunReply) -> Verdict:
-    """Return the verdict for a loop that raised.
+    """Return the check's result for a loop that raised during the replay.
 
     `kept_turns` is None, because after going back the loop would get the same responses and raise
     again.

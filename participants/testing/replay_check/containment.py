@@ -27,7 +27,7 @@ _STILL_RUNNING: list[Callable[[], bool]] = []
 
 
 class Stopped(asyncio.CancelledError):
-    """Unwinds a loop whose verdict is known. `except Exception` does not catch it."""
+    """Unwinds an agent loop once its replay check is decided. `except Exception` misses it."""
 
 
 class DryScheduler(Scheduler):

@@ -47,12 +47,14 @@ POLL_S = 0.01
 
 
 class _Ending(NamedTuple):
+    """What an agent loop returned or raised."""
+
     result: Any = None
     error: Exception | None = None
 
 
 class _JobTrackingLoop(asyncio.SelectorEventLoop):
-    """Knows the jobs in executors. One that outlived the run would make its calls for real."""
+    """An event loop that tracks thread jobs, so none outlives a replay and makes real calls."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -99,7 +101,7 @@ class _DryRun(LocalRun):
         raise asyncio.CancelledError
 
     def note_going_back(self, _: str) -> None:
-        pass
+        """Do nothing, because a check reports a divergence in its result and not in the log."""
 
 
 async def replay(history: History, loop: LocalLoop, limit_s: float) -> Verdict:
@@ -165,7 +167,7 @@ async def _run_and_record_ending(run: _DryRun, loop: Callable[[], Awaitable[Any]
 
 
 def _verdict(history: History, run: _DryRun, limit_s: float) -> Verdict:
-    """Return the verdict for a finished dry run, by comparing it with the saved history."""
+    """Compare a finished dry run with the saved history, and return the check's result."""
     if run.rerun:
         hint = f"A restore makes them again, with their effects, because {run.rerun}."
         return skipped(history, "its environment's calls cannot be skipped", hint)
@@ -218,7 +220,7 @@ def _explain_missed_call(history: History, entry: Entry, stopped_at: list[Act]) 
 
 
 def _verdict_for_ending(history: History, run: _DryRun) -> Verdict:
-    """Return the verdict for a loop that has made all saved calls."""
+    """Return the replay check's result for a loop that has made all saved calls."""
     verdict = Verdict(rollout_id=history.rollout_id, outcome=GOES_ON, turns=history.turns)
     if run.ending is None:
         if not history.finished or history.error:  # a call that ended the loop is not saved (E1)

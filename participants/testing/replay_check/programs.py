@@ -40,7 +40,7 @@ _NO_MODEL = {"object": "list", "data": [], "input_tokens": 1}
 
 
 class _DryAttempt(ProgramAttempt):
-    """Ends where a restore would put the saved files back."""
+    """A trial start of a command-line agent, which stops once it has replayed its saved calls."""
 
     @property
     def first_state(self) -> None:

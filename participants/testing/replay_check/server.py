@@ -169,6 +169,8 @@ class NoCalls(OutgoingCalls):
 
 
 class ReplayTransport(JournalTransport):
+    """An HTTP transport that answers an agent loop from its recorded calls, and sends nothing."""
+
     _run: ReplayRun
 
     def __init__(self, run: ReplayRun, gate: ServerGate, router: ServiceRouter) -> None:

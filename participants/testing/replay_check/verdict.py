@@ -89,13 +89,13 @@ class Verdict:
 
 
 def skipped(history: History, reason: str, hint: str) -> Verdict:
-    """Return the verdict for a history that cannot be replayed."""
+    """Return the check's result for a history that cannot be replayed."""
     name, turns = history.rollout_id, history.turns
     return Verdict(rollout_id=name, outcome=SKIPPED, turns=turns, cause=reason, hint=hint)
 
 
 def verdict_at(history: History, outcome: Outcome, matched: int, **details: Any) -> Verdict:
-    """Return the verdict for a replay that went wrong after the history's first `matched` calls.
+    """Return the check's result for a replay that went wrong after `matched` matching calls.
 
     A turn begins with its model call.
     """
