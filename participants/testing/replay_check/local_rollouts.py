@@ -60,7 +60,9 @@ class _JobTrackingLoop(asyncio.SelectorEventLoop):
         super().__init__()
         self._jobs = list[Future[Any]]()
 
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
+    def run_in_executor(  # type: ignore[override]
+        self, executor: Any, func: Callable[..., Any], *args: Any
+    ) -> Any:
         """Run the function in a thread, and remember the job if it uses the caller's executor."""
         if executor is None:
             return super().run_in_executor(None, func, *args)
