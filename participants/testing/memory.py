@@ -183,9 +183,7 @@ class MemoryParticipant(Participant):
         async with _Call(self, "renew"):
             self._expect(attempt.fence, *(set(hold.HOLD.states) - {hold.OPEN}))
             if self._moved:
-                raise Refused(
-                    "moved", f"{self.name} changed under the hold, while it should have been paused"
-                )
+                raise Refused("moved", f"{self.name} changed under the hold")
             self._restart_lease(attempt.lease_s)
 
     async def resume(self, attempt: Attempt | Restore) -> None:
@@ -236,29 +234,17 @@ class MemoryParticipant(Participant):
         A message of a newer one first ends the current pause (H1).
         """
         if _order(fence) <= _order(self.closed_fence):
-            raise Refused(
-                "stale_fence",
-                f"{self.name} has closed {self.closed_fence}, and refuses {fence}, which is not a "
-                "newer save or restore",
-            )
+            raise Refused("stale_fence", f"{self.name} has closed {self.closed_fence}")
         if self.active_fence is not None and fence != self.active_fence:
             if _order(fence) < _order(self.active_fence):
-                raise Refused(
-                    "stale_fence",
-                    f"{self.name} is held by {self.active_fence}, and refuses the older save or "
-                    f"restore {fence}",
-                )
+                raise Refused("stale_fence", f"{self.name} is held by {self.active_fence}")
             self._release(hold.NEWER)
         self.active_fence = fence
 
     def _expect(self, fence: Fence, *phases: str) -> None:
         """Raise `Refused` unless `fence` identifies the current save or restore, in `phases`."""
         if fence != self.active_fence or self.phase not in phases:
-            raise Refused(
-                "invalid_phase",
-                f"{self.name} is {self.phase} for {self.active_fence}, but this call needs one of "
-                f"the phases {phases} for {fence}",
-            )
+            raise Refused("invalid_phase", f"{self.name} is {self.phase} for {self.active_fence}")
 
     def _close(self, fence: Fence) -> None:
         """Mark the save or restore that `fence` numbers as ended, so its late messages are refused.
@@ -268,11 +254,7 @@ class MemoryParticipant(Participant):
         """
         newest = max(self.closed_fence, self.active_fence or self.closed_fence, key=_order)
         if _order(fence) < _order(newest):
-            raise Refused(
-                "stale_fence",
-                f"{self.name} knows {newest}, so the older save or restore {fence} cannot resume "
-                "it",
-            )
+            raise Refused("stale_fence", f"{self.name} knows {newest}")
         if self.active_fence is not None and fence != self.active_fence:
             self._release(hold.NEWER)
         self.closed_fence = fence
@@ -282,11 +264,7 @@ class MemoryParticipant(Participant):
         if restore.snapshot is None or self._activated_by == restore.fence:
             return
         if self.staged is None:
-            raise Refused(
-                "not_staged",
-                f"{self.name} has nothing of {restore.fence} to activate. The snapshot was never "
-                "read, or a timeout or restart has discarded its items",
-            )
+            raise Refused("not_staged", f"{self.name} has nothing of {restore.fence} to activate")
         self.items, self._activated_by = self.staged, restore.fence
 
     def _release(self, event: str) -> None:
