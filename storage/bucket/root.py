@@ -338,19 +338,20 @@ class BucketRoot(Root):
             why = f"not what the manifest says, in {self.bucket.name}/{source}"
             raise SnapshotRejected(manifest.id, entry.path, why)
 
-    def upload(self, draft: FolderDraft) -> set[str]:
-        """Upload the draft's new files, and return their object names to pass to `uploaded`."""
+    def upload(self, draft: FolderDraft, done: set[str]) -> None:
+        """Upload the draft's new files, and add the name of each complete object to `done`."""
         wanted = {_data_name(draft.fence.incarnation, entry): entry for entry in draft.files}
         new = wanted.keys() - self._uploaded
-        run_parallel([partial(self._upload, draft, name, wanted[name]) for name in sorted(new)])
+        run_parallel(
+            [partial(self._upload, draft, name, wanted[name], done) for name in sorted(new)]
+        )
         durable.crash_point("uploaded")
-        return new
 
     def uploaded(self, new: set[str]) -> None:
         """Remember that these objects exist, so that later snapshots can share them."""
         self._uploaded |= new
 
-    def _upload(self, draft: FolderDraft, name: str, entry: FileEntry) -> None:
+    def _upload(self, draft: FolderDraft, name: str, entry: FileEntry, done: set[str]) -> None:
         """Upload one file as the object `name`. Any error marks the draft as failed."""
         try:
             self.bucket.upload(name, entry.size_bytes, self._content(draft, entry))
@@ -358,6 +359,7 @@ class BucketRoot(Root):
             # This also stops the other uploads.
             draft.fail(f"uploading {entry.path} ended with {error!r}")
             raise
+        done.add(name)
 
     def _content(self, draft: FolderDraft, entry: FileEntry) -> Iterator[bytes]:
         """Yield a draft file's bytes. Raises OSError for a wrong digest or a failed draft."""

@@ -125,13 +125,15 @@ class BucketStore(FolderStore):
             OSError: Sealing or an upload failed. The draft can then only be discarded.
         """
         await super().seal(draft, body)
-        own = self._checked_draft(draft)
+        own, done = self._checked_draft(draft), set[str]()
         try:
-            new = await self._executor.run_concurrently("upload", partial(self._root.upload, own))
+            await self._executor.run_concurrently("upload", partial(self._root.upload, own, done))
         except BaseException as error:
             own.fail(f"uploading ended with {error!r}")
             raise
-        self._root.uploaded(new)
+        finally:
+            # An upload that ends later is not counted, because a sweep may delete its object.
+            self._root.uploaded(done)
 
     def _take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
         """Continue another process's restore, downloading its snapshot if it is not here."""

@@ -162,6 +162,35 @@ async def test_what_snapshots_share_is_uploaded_once(objects: Objects, tmp_path:
     await store.close()
 
 
+async def test_a_failed_save_keeps_the_uploads_that_it_finished(objects, tmp_path, monkeypatch):
+    sizes, first_is_done, upload = [], threading.Event(), bucket.Bucket.upload
+
+    def fail_the_second_once(self, name, size_bytes, content):
+        if size_bytes > 2 and size_bytes not in sizes:
+            first_is_done.wait()
+            sizes.append(size_bytes)
+            raise ConnectionResetError
+        upload(self, name, size_bytes, content)
+        sizes.append(size_bytes)
+        first_is_done.set()
+
+    async def new_draft():
+        draft = await store.begin(await store.fence())
+        async with draft.part("tq") as part:
+            part.document("first", 1)
+            part.document("second", 22)
+        return draft
+
+    store = await started(objects, tmp_path / "one")
+    monkeypatch.setattr(bucket.Bucket, "upload", fail_the_second_once)
+    with pytest.raises(ConnectionResetError):
+        await store.seal(failed := await new_draft(), body())
+    await store.discard(failed)
+    await store.seal(await new_draft(), body())
+    assert (sizes, len(names(objects, "data"))) == ([2, 3, 3], 2)
+    await store.close()
+
+
 def test_a_large_file_goes_in_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bucket, "PIECE_BYTES", 10_000)
     turns = {f"p{number}": number for number in range(200)}  # 200 kB
