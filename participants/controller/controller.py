@@ -85,6 +85,7 @@ from quiesce.participants.data_plane.packed import (
 )
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane
 from quiesce.participants.error_log import ThrottledLog
+from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.placement import home, service_of
@@ -125,7 +126,7 @@ class RlController:
     Args:
         plane: The data plane for capture rows and training rows.
         barrier: The barrier that the engine also has.
-        gym: A `GymCoordinator` that reaches the servers.
+        gym: A `GymCoordinator` that reaches the servers, or its Ray handle.
         loader: Supplies the prompts.
         servers: The agent servers, by default all that `gym` has. The members of a group are spread
             over them in turn.
@@ -176,7 +177,8 @@ class RlController:
             )
         if max_outages < 0:
             raise ValueError(f"max_outages is {max_outages!r}. It must be 0 or more.")
-        self.plane, self.barrier, self.gym, self.loader = plane, barrier, gym, loader
+        self.plane, self.barrier, self.loader = plane, barrier, loader
+        self.gym: GymCalls = as_local_actor(gym)
         self._servers, self._turns = tuple(servers or ()), turns
         self.max_start_overs = max_start_overs
         self._initial_position = loader.state_dict()  # the position for a start without a snapshot
@@ -939,8 +941,12 @@ class RlController:
     async def agents(self) -> Sequence[str]:
         """Return the agent servers that rollouts are sent to."""
         if not self._servers:
-            self._servers = tuple(await self.gym.agents())
+            await self.refresh_agents()
         return self._servers
+
+    async def refresh_agents(self) -> None:
+        """Spread new rollouts over all agent servers that the coordinator has now."""
+        self._servers = tuple(await self.gym.agents())
 
     def _replace(self, saved: ControllerState) -> None:
         """Replace the state. If the new one is inconsistent, raise ValueError and keep the old."""

@@ -145,7 +145,8 @@ class Runner:
         if len(set(map(service_of, replicas))) != 1:
             agents = ", ".join(sorted(set(map(service_of, servers))))
             raise ValueError(f"agent is {self._agent!r}, but the Runner needs one of {agents}.")
-        return home(rollout_id, replicas)
+        lost = (await self._gym.outlook()).lost if hasattr(self._gym, "outlook") else frozenset()
+        return home(rollout_id, {*replicas} - lost)
 
     async def _clean_up(self, rollout_id: str, reply: RunReply | None) -> None:
         """Tell the servers to forget the rollout, and delete its per-call token rows.

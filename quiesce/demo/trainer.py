@@ -363,7 +363,7 @@ class Trainer:
         self.rl = RlController(
             plane.plane,
             self.barrier,
-            as_local_actor(plane.actor),
+            plane.actor,
             ListLoader(prompts),
             group_size=GENERATIONS,
             keep_rollouts=spec.places.snapshots / KEPT_ROLLOUTS,

@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
+from quiesce import AsyncBarrier
+from quiesce.controller import ListLoader, MemoryDataPlane, RlController
 from quiesce.fsm.ports.outcome import NotReleased, Refused, Unavailable
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.client.actor import start_actor
 from quiesce.participants.gym.client.client import GymServer
-from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
 from tests.gym_support import (
@@ -125,7 +126,9 @@ def test_a_rollout_runs_through_a_handle(ray: Any, gym: Served) -> None:
     )
 
     async def main() -> None:
-        reply = await as_local_actor(handle).run_rollout("a1", request)
+        rl = RlController(MemoryDataPlane(), AsyncBarrier(), handle, ListLoader([{}]), group_size=1)
+        assert "a1" in await rl.agents()
+        reply = await rl.gym.run_rollout("a1", request)
         assert reply.result == {"reward": 1.0}
 
     run(main)
