@@ -27,12 +27,19 @@ _VALUES = (
 )
 
 
+class _Script(NamedTuple):
+    """The user's main script. Its source travels with it, because other hosts lack the file."""
+
+    path: str
+    source: bytes
+
+
 class _Address(NamedTuple):
     """Where another process can import an object from."""
 
     module: str  # for the main script, its package
     name: str
-    script: str | None = None
+    script: _Script | None = None
 
 
 class Serializer:
@@ -146,12 +153,13 @@ class _Unpickler(pickle.Unpickler):
         module, name, script = pid
         names = self.names_in(script, module) if script else vars(importlib.import_module(module))
         if name not in names:
+            source = script.path if script else module
             raise ImportError(
-                f"Importing {script or module} does not define {name}. Create it at the top level."
+                f"Importing {source} does not define {name}. Create it at the top level."
             )
         return names[name]
 
-    def names_in(self, script: str, package: str) -> dict[str, Any]:
+    def names_in(self, script: _Script, package: str) -> dict[str, Any]:
         """Return the top-level names of the user's script, running it on first use."""
         return _run_script(script, package)
 
@@ -159,7 +167,7 @@ class _Unpickler(pickle.Unpickler):
 class _Trial(_Unpickler):
     """An unpickler for trial loads in the sending process, where the script must not run again."""
 
-    def names_in(self, script: str, package: str) -> dict[str, Any]:  # noqa: ARG002
+    def names_in(self, script: _Script, package: str) -> dict[str, Any]:  # noqa: ARG002
         """Return the top-level names of the main script that is already running."""
         return vars(sys.modules[MAIN])
 
@@ -185,24 +193,25 @@ def _top_level_objects() -> dict[int, _Address]:
     return addresses
 
 
-def _guarded_script() -> str | None:
-    """Return the path of the main script, if importing it would not start the job again."""
+def _guarded_script() -> _Script | None:
+    """Return the main script, if importing it would not start the job again."""
     path = getattr(sys.modules[MAIN], "__file__", None)
     try:
-        statements = ast.parse(Path(path).read_bytes()).body if path else []
+        script = _Script(path, Path(path).read_bytes()) if path else None
+        statements = ast.parse(script.source).body if script else []
     except (OSError, SyntaxError, ValueError):
         return None
     conditions = (
         ast.unparse(statement.test) for statement in statements if isinstance(statement, ast.If)
     )
-    return path if f"__name__ == '{MAIN}'" in conditions else None
+    return script if f"__name__ == '{MAIN}'" in conditions else None
 
 
 @functools.cache
-def _run_script(path: str, package: str) -> dict[str, Any]:
+def _run_script(script: _Script, package: str) -> dict[str, Any]:
     """Run a script once as the module `__mp_main__`, and return its globals."""
     # multiprocessing runs scripts under the same name.
     module = sys.modules["__mp_main__"] = types.ModuleType("__mp_main__")
-    module.__file__, module.__package__ = path, package or None
-    exec(compile(Path(path).read_bytes(), path, "exec"), vars(module))
+    module.__file__, module.__package__ = script.path, package or None
+    exec(compile(script.source, script.path, "exec"), vars(module))
     return vars(module)
