@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -22,6 +23,7 @@ from quiesce.fsm.ports.secrets import bearer
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.client import topology
 from quiesce.participants.gym.client.client import (
+    FileTransfer,
     GymClient,
     GymServer,
     Timing,
@@ -107,6 +109,7 @@ class GymCoordinator:
         retry_pauses_s: The delays between retries of a control request.
         lost_after_s: How long a replica may be unreachable before it is declared lost, and the
             other replicas take its rollouts.
+        transfer: Copies snapshot files to and from the servers. `Job` passes one on a cluster.
     """
 
     def __init__(
@@ -118,9 +121,12 @@ class GymCoordinator:
         transport: httpx.AsyncBaseTransport | None = None,
         retry_pauses_s: tuple[float, ...] | None = None,
         lost_after_s: float = LOST_AFTER_S,
+        transfer: FileTransfer | None = None,
     ) -> None:
         pauses = {} if retry_pauses_s is None else {"retry_pauses_s": retry_pauses_s}
-        client = GymClient(servers, token, run_token=run_token, transport=transport, **pauses)
+        client = GymClient(
+            servers, token, run_token=run_token, transport=transport, transfer=transfer, **pauses
+        )
         self._client, self._liveness = client, Liveness(client, lost_after_s)
         self._retire_queue = RetireQueue(client, self._liveness)
         self._health = HealthChecker(client, self._liveness)
@@ -135,7 +141,8 @@ class GymCoordinator:
         self._captures = set[str]()  # the servers that supported `capture` at the last prepare
         # the servers that have yet to report their files
         self._captured: dict[Fence, set[str]] = {}
-        self._receivers = {name: DeltaReceiver() for name in self._client.servers}
+        self._draft = ""  # the unpublished folder of the last commit
+        self._receivers = defaultdict[str, DeltaReceiver](DeltaReceiver)
         self._index = TrackedDict[wire.Continuation]()  # the continuations of all agents
         self._senders = {
             policy.name: DeltaSender({"continuations": self._index})
@@ -271,6 +278,14 @@ class GymCoordinator:
         )
         self._captured = {message.fence: self._captures & reports.keys()}
         self._failover.writers = {name: report.instance for name, report in reports.items()}
+        self._draft = message.folder
+        return await self._fetch_files(reports)
+
+    async def _fetch_files(self, reports: Reports) -> Reports:
+        """Return the reports, once the files that they list are in the trainer's root."""
+        if self._client.transfer is not None:
+            files = {name: report.files for name, report in reports.items()}
+            await self._client.transfer.fetch(self._draft, files)
         return reports
 
     async def sync_checkpoint(self, message: wire.Control) -> Reports:
@@ -279,12 +294,13 @@ class GymCoordinator:
         Call this after `capture_checkpoint`. Each report lists the server's files.
         """
         operate, servers = self._client.operate, self._client.servers
-        return await gather_or_cancel(
+        reports = await gather_or_cancel(
             {
                 name: operate("sync", servers[name], message)
                 for name in self._captured[message.fence]
             }
         )
+        return await self._fetch_files(reports)
 
     async def resume_checkpoint(self, message: wire.Release) -> tuple[Timing, ...]:
         """Resume every server that was asked to pause, even if some of them fail (S6).
@@ -771,6 +787,25 @@ class GymCoordinator:
         """Continue without these servers until they restart. Unknown names are ignored."""
         await self._failover.leave([name for name in names if name in self._client.servers])
 
+    async def add_agents(self, servers: Sequence[GymServer], timeout_s: float) -> None:
+        """Add running agent servers, or take back restarted ones that were handed over.
+
+        Call it inside `Engine.exclusive`, and then call the controller's `refresh_agents`. A server
+        that does not respond within `timeout_s` is treated like any other that is unreachable.
+
+        Raises:
+            ValueError: One is not an agent server, or listens on a Unix socket.
+        """
+        if any(server.kind != "agent" or server.socket for server in servers):
+            raise ValueError("Only agent servers with a URL can be added while a job runs.")
+        self._client.add(servers)
+        self._liveness.update_services()
+        names, left_s = {server.name for server in servers}, _countdown(timeout_s)
+        await self._liveness.ping(names, timeout_s)
+        # This also tells the new servers which replicas they must not call.
+        while names & (await self.recover()).lost and left_s():  # noqa: ASYNC110
+            await asyncio.sleep(UP_PAUSE_S)
+
     # -- forks (specs/branch.md) -----------------------------------------------------------------
 
     async def lookup(self, rollout_id: str, timeout_s: float) -> branching.Copy:
@@ -864,8 +899,7 @@ class GymCoordinator:
 
     async def after_update(self, message: wire.Control) -> list[str]:
         """Have the prefix caches reset, and return a description of each one that was not (U11)."""
-        refusals = await self._post_optional("policy", weights.AFTER_UPDATE, message)
-        return [refusal.detail for refusal in refusals]
+        return await self._failover.reset_caches(message)
 
     async def stop_clocks(self, message: wire.Control) -> None:
         """Stop the clocks of agent loops that wait for a paused model, to avoid timeouts (U7)."""
@@ -874,15 +908,19 @@ class GymCoordinator:
 
     async def freeze_models(self, message: wire.Control) -> dict[str, wire.Report]:
         """Pause the model servers mid-generation, until their policy servers resume (U6)."""
-        return await self._post_to_policies(weights.FREEZE, message)
+        policies = self._liveness.of("policy", message.fence)
+        return await self._post_to_all(policies, weights.FREEZE, message)
 
     async def set_policy_version(self, message: weights.NewWeights) -> dict[str, wire.Report]:
         """Have the policy servers label new model calls with this version (U8)."""
-        return await self._post_to_policies(weights.POLICY_VERSION, message)
+        # One that was declared lost during the pause learns it with its next request (U9).
+        return await self._post_to_all(self._liveness.of("policy"), weights.POLICY_VERSION, message)
 
-    async def _post_to_policies(self, route: str, message: wire.Control) -> dict[str, wire.Report]:
-        """POST a message to all policy servers, even if some fail, and return their reports."""
-        post, policies = self._client.post_for_report, self._liveness.of("policy", message.fence)
+    async def _post_to_all(
+        self, policies: Iterable[GymServer], route: str, message: wire.Control
+    ) -> dict[str, wire.Report]:
+        """POST a message to these policy servers, even if some fail, and return their reports."""
+        post = self._client.post_for_report
         return await gather_all(
             {policy.name: post(policy, route, message, message.timeout_s) for policy in policies}
         )

@@ -10,18 +10,19 @@ import asyncio
 import heapq
 import json
 import os
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import httpx
 from attrs import define, field, frozen
 
 from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.secrets import bearer, redacted_url
-from quiesce.fsm.ports.store import Fence
+from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import ConnectionPool, MinimalClient
 from quiesce.participants.gym.client.urls import base_url
@@ -29,6 +30,7 @@ from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.storage.format.jsontext import loads
 
+log = logger("quiesce.gym")
 T = TypeVar("T")
 
 SHOWN = 8  # only the slowest servers of each operation are reported, since there may be a thousand
@@ -168,6 +170,16 @@ class GymServer:
         return f"{self.kind} server {self.name!r} ({redacted_url(self.url)})"
 
 
+class FileTransfer(Protocol):
+    """Copies snapshot files for servers that lack the trainer's root. It raises `Refused`."""
+
+    async def fetch(self, draft: str, files: Mapping[str, Sequence[FileEntry]]) -> None:
+        """Copy the files that each server wrote into the trainer's unpublished snapshot."""
+
+    async def send(self, server: str, snapshot: str, files: Sequence[FileEntry]) -> None:
+        """Copy files of a published snapshot into a server's own root."""
+
+
 class GymClient:
     """Makes HTTP requests to a list of servers.
 
@@ -175,6 +187,7 @@ class GymClient:
         token: The bearer token of the control routes, or None if they need none.
         run_token: The bearer token of POST /run.
         transport: A transport in place of the network, for tests. It must tolerate being closed.
+        transfer: Sends a server the snapshot files that a message tells it to read.
 
     Attributes:
         on_response: Called with a server's name and instance id when it responds to a control
@@ -192,7 +205,9 @@ class GymClient:
         run_token: str | None = None,
         transport: httpx.AsyncBaseTransport | None = None,
         retry_pauses_s: tuple[float, ...] = RETRY_PAUSES_S,
+        transfer: FileTransfer | None = None,
     ) -> None:
+        self.transfer = transfer
         self.servers = {server.name: server for server in _check_servers(servers)}
         self.timings = Timings()
         self.on_response: Callable[[str, str], None] = lambda _server, _instance: None
@@ -210,6 +225,13 @@ class GymClient:
             transport or ConnectionPool(sockets=sockets, keep_idle=True), control
         )
         self._runs = MinimalClient(transport or ConnectionPool(sockets=sockets), runs)
+
+    def add(self, servers: Iterable[GymServer]) -> None:
+        """Add the servers whose names are new. Raises ValueError for an invalid name."""
+        new = (server for server in servers if server.name not in self.servers)
+        self.servers = {
+            server.name: server for server in _check_servers([*self.servers.values(), *new])
+        }
 
     def of(self, kind: wire.Kind) -> tuple[GymServer, ...]:
         """Return the servers of this kind."""
@@ -251,6 +273,8 @@ class GymClient:
         self, server: GymServer, route: str, message: Any, kind: type[T], timeout_s: float
     ) -> T:
         """POST a control message, and parse the response as `kind`."""
+        if isinstance(message, wire.Stage | recovery.Recall):
+            await self._send_files(server, message)
         body = await offload_if_long(message, lambda: _encoded(strict.write(message)))
         response = await self._request(server, "POST", route, body, timeout_s)
         return await offload_if_long(response.content, lambda: _read(kind, response, server, route))
@@ -283,6 +307,17 @@ class GymClient:
         return reply
 
     # -- sending -------------------------------------------------------------------------------
+
+    async def _send_files(self, server: GymServer, message: wire.Stage | recovery.Recall) -> None:
+        """Copy the snapshot files that a message names to a server without the trainer's root."""
+        if self.transfer is None or not message.snapshot:
+            return
+        try:
+            await self.transfer.send(server.name, message.snapshot, message.files)
+        except Refused as refusal:
+            if isinstance(message, wire.Stage) or isinstance(refusal, Unavailable):
+                raise
+            log.warning("%s", refusal.detail)  # It must still learn which servers are lost (L3).
 
     async def _request(
         self, server: GymServer, method: str, route: str, body: bytes | None, timeout_s: float

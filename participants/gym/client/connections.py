@@ -13,6 +13,7 @@ import math
 import select
 import ssl
 import time
+import weakref
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import partial
@@ -318,6 +319,7 @@ class ConnectionPool(httpx.AsyncBaseTransport):
         self._sockets = {_origin(httpx.URL(url)): path for url, path in (sockets or {}).items()}
         self._idle: dict[_Origin, _Idle] = defaultdict(deque)
         self._responded = set[_Origin]()
+        self._connections = weakref.WeakSet[Http1Connection]()
         self._closed = False
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
@@ -348,8 +350,16 @@ class ConnectionPool(httpx.AsyncBaseTransport):
             while idle:
                 await idle.pop()[1].aclose()
 
+    async def abort(self) -> None:
+        """Close all connections, so that the calls in flight fail as if their server had died."""
+        self._closed = True
+        for connection in list(self._connections):
+            await connection.aclose()
+
     def _new_connection(self, origin: _Origin) -> httpx.AsyncBaseTransport:
-        return Http1Connection(tls.client_context, self._sockets.get(origin), self._retries)
+        connection = Http1Connection(tls.client_context, self._sockets.get(origin), self._retries)
+        self._connections.add(connection)
+        return connection
 
     async def _return_to_pool(self, idle: _Idle, connection: httpx.AsyncBaseTransport) -> None:
         """Return a connection to the pool, and close those that are surplus or idle too long."""

@@ -19,9 +19,10 @@ from quiesce.participants.gym.client.client import (
     GymServer,
     cancel_all,
     gather_or_cancel,
+    gather_refusals,
 )
 from quiesce.participants.gym.client.health import HealthChecker, Liveness
-from quiesce.participants.gym.protocol import placement, recovery, wire
+from quiesce.participants.gym.protocol import placement, recovery, weights, wire
 
 log = logger("quiesce.gym")
 
@@ -47,6 +48,7 @@ class Failover:
         self._newest = recovery.Recall(incarnation=0)
         self._sent_recalls: dict[str, _SentRecall] = {}
         self.writers: dict[str, str] = {}  # the process that wrote each part of the last commit
+        self._missed_updates: dict[str, wire.Control] = {}  # by policy server that is lost
         self._recall_tasks: dict[str, asyncio.Task[None]] = {}
         # This is held while sending recalls, but not while waiting for a probe.
         self._recall_lock = asyncio.Lock()
@@ -218,9 +220,45 @@ class Failover:
 
     async def _readmit(self, server: GymServer) -> None:
         """Clear a lost server that responds again, and let it take new rollouts."""
-        if await self._clear_server(server):
+        if await self._clear_server(server) and await self._reset_stale_caches(server):
             self._liveness.lost.discard(server.name)
             log.warning("%s responds again, and takes new rollouts.", server.name)
+
+    async def reset_caches(self, message: wire.Control) -> list[str]:
+        """Have the policy servers reset their models' prefix caches, and describe each failure.
+
+        One that is declared lost does so before it takes rollouts again (U11).
+        """
+        calls, route = {}, weights.AFTER_UPDATE
+        for policy in self._client.of("policy"):
+            if policy.name in self._liveness.lost:
+                self._missed_updates[policy.name] = message
+            else:
+                calls[policy.name] = self._client.post_for_report(
+                    policy, route, message, message.timeout_s
+                )
+        refusals = (await gather_refusals(calls)).values()
+        return [refusal.detail for refusal in refusals if refusal.code != wire.NO_ROUTE]
+
+    async def _reset_stale_caches(self, server: GymServer) -> bool:
+        """Repeat a cache reset that a server has missed. Return False if it is unreachable."""
+        while (missed := self._missed_updates.get(server.name)) is not None:
+            message = evolve(missed, timeout_s=self._every_s)
+            try:
+                await self._client.post_for_report(
+                    server, weights.AFTER_UPDATE, message, self._every_s
+                )
+            except Unavailable:
+                return False
+            except Refused as refusal:
+                if refusal.code != wire.NO_ROUTE:
+                    log.warning(
+                        "%s missed a weight update, and its model server may still use the prefix "
+                        "cache of the old weights: %s", server.name, refusal.detail,
+                    )  # fmt: skip
+            if self._missed_updates[server.name] is missed:  # No other update came meanwhile.
+                del self._missed_updates[server.name]
+        return True
 
     async def _clear_server(self, server: GymServer) -> bool:
         """Have a server drop its state, which has moved, and return whether it did (L7)."""

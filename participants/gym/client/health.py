@@ -48,8 +48,7 @@ class Liveness:
         if not lost_after_s > 0:
             raise ValueError(f"lost_after_s must be a positive number of seconds: {lost_after_s!r}")
         self._client, self.lost_after_s, self.runs = client, lost_after_s, CallCanceller()
-        self.services = placement.services(client.servers)
-        self.replicas = {name for names in self.services.values() if names[1:] for name in names}
+        self.update_services()
         self.lost, self.without_state, self.ever_lost = set[str](), set[str](), set[str]()
         self.losses, self.loss_count = False, 0
         # The /run requests, which are sent again if the server restarts.
@@ -66,6 +65,11 @@ class Liveness:
         self._probes: dict[asyncio.Task[None], str] = {}
         self._members: tuple[Fence | None, dict[str, GymServer]] = None, {}
         client.on_response = self._record_response
+
+    def update_services(self) -> None:
+        """Group the client's servers by service. Call it again after servers were added."""
+        self.services = placement.services(self._client.servers)
+        self.replicas = {name for names in self.services.values() if names[1:] for name in names}
 
     def present(self) -> dict[str, GymServer]:
         """Return the servers that are not declared lost, by name."""

@@ -107,6 +107,7 @@ class ServerGate:
 
     Attributes:
         root: The snapshot root as this server sees it.
+        has_private_root: Whether that is a folder of its own, which lacks most snapshots.
         moved: Whether the part changed while the server had to be quiet.
         weights: The newest state of the weights that this server has received.
         on_weights: Called with the previous and the new state when `weights` changes.
@@ -131,6 +132,7 @@ class ServerGate:
         self._blockers_changed = asyncio.Event()  # set when the blockers may have changed
         self._instance = uuid4().hex  # lets the trainer detect a restart
         self.root = root_path(root)
+        self.has_private_root = False
         self._responses: dict[str, _RecordedOperation] = {}  # by event of HOLD
         self._straggler_deadline_s = math.inf
         place = placement.part_folder(part.kind, placement.check_server(part.name))
@@ -138,6 +140,10 @@ class ServerGate:
         self._syncing: dict[Fence, Syncing] = {}  # the background write of the last capture
         self._staged_lines: dict[str, SavedLines] = {}
         self._writing: asyncio.Task[wire.Report] | None = None
+
+    def use_private_root(self) -> None:
+        """Declare that the trainer does not see `root`, and has files copied to and from it."""
+        self.has_private_root = self._writer.creates_drafts = True
 
     def capabilities(
         self,
@@ -264,7 +270,8 @@ class ServerGate:
 
     async def check_root(self, message: wire.Control) -> wire.Report:
         """Raise unless this server can write to the same snapshot folder as the trainer."""
-        await run_disk_io(check_root, self.root, message.fence)
+        if not self.has_private_root:
+            await run_disk_io(check_root, self.root, message.fence)
         return self._report()
 
     def status(self) -> wire.Report:

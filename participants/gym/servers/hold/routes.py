@@ -85,7 +85,7 @@ class ControlPlane:
     ) -> None:
         self._app, self._describe, self.loopback_only = app, describe, loopback_only
         self._admission, self.has_token, self.private = Admission(token), token is not None, False
-        self._gate = gate
+        self.gate = gate
         self._guarded = SameOrigin(self._serve)
         self.routes = {
             **_checkpoint_routes(gate),
@@ -111,7 +111,7 @@ class ControlPlane:
         if not (self.has_token or self.private):
             raise Refused(wire.NO_ROUTE, NO_TOKEN)
         self._admission.check(request, NO_TOKEN)
-        self._gate.receive_context(request.headers)
+        self.gate.receive_context(request.headers)
         path, method = request.scope["path"], request.method
         if (method, path) == ("GET", wire.CAPABILITIES):
             return json_response(strict.write(self._describe()))

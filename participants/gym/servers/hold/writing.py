@@ -8,6 +8,7 @@ still saved.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -31,7 +32,7 @@ from quiesce.participants.gym.servers.hold.part import (
     run_disk_io,
 )
 from quiesce.storage.disk import durable
-from quiesce.storage.disk.tree import run_parallel
+from quiesce.storage.disk.tree import remove_tree, run_parallel
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import line
 from quiesce.storage.parts.log import SMALL_BYTES, RecordBatch, SegmentedRecords, SegmentWriter
@@ -59,6 +60,8 @@ class Writer:
     ) -> None:
         self._root, self._place, self._part = root, place, part
         self._small_bytes = small_bytes
+        self.creates_drafts = False  # In a shared root, only the trainer creates them (F5.4).
+        self._last_draft: str | None = None
         self._sender: DeltaSender | None = None  # tracks what the trainer already knows
         self._logs: dict[str, SegmentedRecords] = {}
         self._dirty: dict[str, Changes] = {}  # by file, the keys that changed since it was written
@@ -321,6 +324,8 @@ class Writer:
     ) -> tuple[FileEntry, ...]:
         """Write the server's files into a snapshot folder, and return their entries."""
         target = PartFolder(root, folder, self._place)
+        if self.creates_drafts:
+            self._create_draft(root, folder)
         if target.sealed:
             raise Refused(wire.CONFLICT, f"{folder}: {names.SEALED}")
         with target as part:
@@ -337,6 +342,14 @@ class Writer:
                         write(_line(row, name))
         self._forget_small(root)
         return part.files
+
+    def _create_draft(self, root: Path, folder: str) -> None:
+        """Create a save's folder, after deleting what this server wrote for the previous save."""
+        previous, self._last_draft = self._last_draft, folder
+        if previous is not None:  # Aborted saves would otherwise fill the disk.
+            with contextlib.suppress(OSError):
+                remove_tree(root / previous / self._place)
+        durable.close(durable.open_below(root, (folder,), make_from=0))
 
     def _forget_small(self, _: Path) -> None:
         """Forget what was written of small snapshot files, since each save rewrites them."""

@@ -301,6 +301,9 @@ class Freezer:
 
     async def _resume_if_marked(self) -> None:
         """Resume the model servers if a marker file says an earlier process paused them."""
+        if self._gate.has_private_root:  # That process may have left its marker on another node.
+            await self._resume_all()
+            return
         with contextlib.suppress(OSError):
             if await to_daemon(durable.exists, self._marker):
                 log.warning("Resuming %s, which an earlier process left paused.", self._names)

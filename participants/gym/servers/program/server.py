@@ -398,7 +398,8 @@ class ProgramServer(RunServer[ProgramRun]):
 
     def begin(self) -> None:
         """At the start of a pause, stop counting active time and delete unused sandbox states."""
-        self._state_collector.sweep_soon()
+        if not self.gate.has_private_root:  # It would not see which states snapshots still name.
+            self._state_collector.sweep_soon()
         self._hold_stopwatches(held=True)
         if self._holding is None or self._holding.done():
             self._holding = asyncio.create_task(self._release_stopwatches())

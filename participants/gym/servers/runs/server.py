@@ -108,6 +108,13 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         calls = tuple(sorted(self._router.urls))
         return self.gate.capabilities(self.mode, self.isolation, calls=calls)
 
+    def trust_addresses(self) -> None:
+        """Make runs wait for an unreachable server even if it has never responded (L1).
+
+        By default such a call fails in the agent, because the server's URL may be wrong.
+        """
+        self._router.reached.update(self._router.services)
+
     @abstractmethod
     def _new_run(self, request: wire.RunRequest, plan: ResumePlan, saved: SavedRun | None) -> R:
         """Create a run that follows the plan, or raise Refused if this server cannot.
