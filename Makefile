@@ -63,7 +63,7 @@ clean: ## Remove environments, builds and caches
 
 # Suites. Where all cases take long, each commit tries some, and SAMPLE=all tries all of them.
 
-NO_OTHER_SUITE := not slow and not frameworks and not crashes and not install and not programs and not hosts
+NO_OTHER_SUITE := not slow and not frameworks and not crashes and not install and not programs and not hosts and not cluster
 
 test: $(TEST_ENV)/test ## Run the fast tests of every package; ARGS="-n 0" in one process
 	$(TEST_ENV)/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --tmpfs \
@@ -80,7 +80,7 @@ test-all: export SAMPLE = all
 test-all: ## Run every case of every suite except test-vllm, which takes hours
 	$(MAKE) --no-print-directory test test-integration test-faults test-http-faults test-agents \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
-		test-model-servers test-weight-updates test-hosts soak
+		test-model-servers test-weight-updates test-hosts test-cluster soak
 	$(MAKE) --no-print-directory test-programs HARNESSES=all
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7
 
@@ -102,6 +102,9 @@ test-simulation: .venv/test ## Simulate whole jobs with random operations and fa
 
 test-hosts: .venv/test ## Test a job on network namespaces; needs root
 	$(BIN)/pytest -n 2 tests/hosts $(ARGS)
+
+test-cluster: .venv-cluster/ready ## Test a job on Ray nodes with private disks; needs root
+	.venv-cluster/bin/pytest tests/cluster_jobs $(ARGS)
 
 mutants: .venv/test ## Remove each safeguard, and expect its test to fail
 	$(BIN)/python -m tests.mutants $(ARGS)

@@ -78,6 +78,7 @@ nav:
       - Run rollouts:
           - guide/job.md
           - guide/run.md
+          - guide/cluster.md
           - guide/agents.md
           - guide/environments.md
           - guide/programs.md

@@ -47,6 +47,7 @@ from quiesce.fsm.ports.participant import Attempt, Elsewhere, Participant, Pause
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.pause_steps import ActivePause
+from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError, Preempted
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
@@ -87,6 +88,7 @@ __all__ = [
     "Preempted",
     "Preemption",
     "QuiesceError",
+    "RayCluster",
     "Refused",
     "Restore",
     "RestoreFailed",

@@ -27,8 +27,9 @@ from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import TaskLog, line_of
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.runtime import Runtime, config_of, default_notices, saving
+from quiesce.jobs.runtime import Runtime, config_of, default_notices
 from quiesce.storage.folder.store import FolderStore
 
 log = logger("quiesce.run")
@@ -149,12 +150,15 @@ class BatchRun:
         *,
         concurrency: int,
         workers: int = 1,
+        cluster: RayCluster | None = None,
         pass_reward: float = 1.0,
         retry_failed: bool = False,
     ) -> None:
         self._tasks, self._settings = tasks, settings
         self._concurrency, self._retry_failed = concurrency, retry_failed
-        self._runtime = Runtime(FolderStore(folder), settings.specs(workers), config_of(None))
+        self._runtime = Runtime(
+            FolderStore(folder), settings.specs(workers), config_of(None), cluster
+        )
         self.folder: Path = self._runtime.root
         self.summary = BatchSummary(settings.samples, pass_reward)
         self.costs: dict[str, float] = {}
@@ -219,7 +223,7 @@ class BatchRun:
             await scanning
             scan.report()
 
-        async with saving(engine, default_notices()), asyncio.TaskGroup() as group:
+        async with self._runtime.running(engine, default_notices()), asyncio.TaskGroup() as group:
             scanned = group.create_task(finish_scan())
             progress = group.create_task(_show_progress(self.summary, scan))
             await collector.collect(results, self._concurrency)

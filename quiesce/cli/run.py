@@ -29,6 +29,7 @@ from quiesce.cli.command import (
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import QuiesceError, SnapshotRejected
+from quiesce.jobs.cluster.settings import cluster_of
 from quiesce.jobs.errors import Preempted
 
 if TYPE_CHECKING:
@@ -101,6 +102,7 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
         help="a function that takes longer has failed; a program is ended and checked",
     )  # fmt: skip
     add("--workers", type=at_least(1), default=1, metavar="N", help="processes that run agents")
+    add("--ray", metavar="ADDRESS", help="run them on a Ray cluster: auto, or the head's HOST:PORT")
     add(
         "--pass-reward", type=float, default=1.0, metavar="R",
         help="the least reward that passes, for pass@k (default: 1)",
@@ -138,7 +140,7 @@ def _run(args: argparse.Namespace) -> int:
             run = BatchRun(
                 tasks, args.out, settings, workers=args.workers, pass_reward=args.pass_reward,
                 concurrency=args.concurrency or (32 if settings.agent else 4),
-                retry_failed=retry_failed,
+                retry_failed=retry_failed, cluster=cluster_of(args.ray),
             )  # fmt: skip
             try:
                 if stopped := _play(run):

@@ -103,6 +103,10 @@ class BlockingJob:
         """Take a snapshot now. See `Job.save`."""
         return self.call(self._job.save)
 
+    def resize(self, workers: int) -> None:
+        """Change the number of agent workers of a job on a cluster. See `Job.resize`."""
+        self.call(lambda: self._job.resize(workers))
+
     def evaluate(self, tasks: Iterable[Task], *, samples: int = 1) -> list[Group]:
         """Play rollouts that belong to no step. See `Job.evaluate`.
 

@@ -24,13 +24,15 @@ from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.jobs.agents import Agent
+from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.controllers import Steps
 from quiesce.jobs.results import Group, Rollout
-from quiesce.jobs.runtime import Runtime, config_of, default_notices, saving
+from quiesce.jobs.runtime import Runtime, config_of, default_notices
 from quiesce.jobs.servers import server_specs
 from quiesce.jobs.side_rollouts import SideRollouts, saved_history
 from quiesce.jobs.stream import Stream, StreamController, VersionedLoader
 from quiesce.jobs.tools import Tools
+from quiesce.jobs.weights import paused_for_weights, set_policy_version
 from quiesce.participants.controller.loader import IfOther
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.histories.archive import FOLDER
@@ -77,6 +79,8 @@ class Job:
             the job chooses, and `job.step` tells you which one to load.
         concurrency: The maximum number of training rollouts that play at once.
         workers: How many processes run agents.
+        cluster: "ray" runs the servers on the Ray cluster of this node. The head's address, or a
+            `RayCluster` with more options, works too. By default they run on this machine.
         api_key: The key to send to the model server with calls that have none of their own.
         max_start_overs: How many times a rollout may fail before its group is dropped.
         max_masked: How many rollouts a group may lack after outages. By default they are repeated.
@@ -108,6 +112,7 @@ class Job:
         step: int | None = None,
         concurrency: int = 256,
         workers: int = 1,
+        cluster: RayCluster | str | None = None,
         api_key: str | None = None,
         max_start_overs: int = 4,
         max_masked: int = 0,
@@ -130,7 +135,13 @@ class Job:
             workers=_at_least(1, "workers", workers),
             agent_options=agent_options, policy_options=policy_options,
         )  # fmt: skip
-        self._runtime = Runtime(self._store, specs, config_of(config))
+        cluster = cluster_of(cluster)
+        if cluster and not cluster.shared_folder and agent_options.get("write_ahead"):
+            raise ValueError(
+                "write_ahead needs a folder that all nodes have. Turn it off, or pass "
+                "cluster=RayCluster(shared_folder=True)."
+            )
+        self._runtime = Runtime(self._store, specs, config_of(config), cluster)
         self._loader = None if tasks is None else VersionedLoader(tasks, epochs, if_other)
         self._limits = {"max_start_overs": max_start_overs, "max_masked": max_masked}
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
@@ -241,14 +252,13 @@ class Job:
             step: The step of the weights, if you play the next step while you train.
             generations: "finish" waits for model calls in flight. "freeze" pauses them, and needs
                 `policy_options={"pause_routes": ...}`.
-            timeout_s: How long rollouts get to stop.
+            timeout_s: How long rollouts get to stop, including any wait for a server that restarts.
 
         Raises:
             PauseFailed: The rollouts could not be held, and the block has not run.
         """
         running, version = self._check_running(), self._trained_step(step)
-        pause = running.engine.paused("weights", generations=generations, timeout_s=timeout_s)
-        async with pause as active:
+        async with paused_for_weights(running.engine, generations, timeout_s) as active:
             self._is_updating = True
             try:
                 yield active
@@ -259,7 +269,7 @@ class Job:
                 raise
             finally:
                 self._is_updating = False
-            await active.set_policy_version(version)
+            await set_policy_version(running.engine, self._runtime.gym, active, version)
             self._version = version
             if isinstance(running.source, Stream):
                 running.source.set_version(version)
@@ -293,6 +303,23 @@ class Job:
         async with self.engine.exclusive("save") as outcomes:
             pass
         return outcomes[0]
+
+    async def resize(self, workers: int) -> None:
+        """Change the number of agent workers of a job on a cluster, while rollouts keep playing.
+
+        New workers go to the nodes with the fewest servers, and get rollouts that start afterwards.
+        A worker that is removed first hands its rollouts over to the others.
+
+        Raises:
+            ValueError: The job is not on a cluster, or no healthy worker would be left.
+            JobError: The new workers could not start. The job continues without them.
+        """
+        running = self._check_running()
+        _check_not_paused("resize")
+        try:
+            await self._runtime.resize(running.engine, _at_least(1, "workers", workers))
+        finally:
+            await running.source.rl.refresh_agents()
 
     async def evaluate(self, tasks: Iterable[Task], *, samples: int = 1) -> list[Group]:
         """Play rollouts that belong to no step, and return a group of them for each task.
@@ -384,7 +411,7 @@ class Job:
             )
             side_rollouts = SideRollouts(runner, self._concurrency, source.rl.rollbacks)
             stack.push_async_callback(side_rollouts.stop)
-            async with saving(
+            async with runtime.running(
                 engine, default_notices() if self._notices is None else self._notices
             ):
                 self._running = _Running(engine, source, runner, side_rollouts)

@@ -16,9 +16,10 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import httpx
 from attrs import frozen
@@ -26,11 +27,19 @@ from attrs import frozen
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.servers import TRAINER, JobServers, ServerContext, ServerSpec, redirected
+from quiesce.jobs.servers import (
+    TRAINER,
+    JobServers,
+    ServerContext,
+    ServerSpec,
+    placeholder_url,
+    redirected,
+)
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.connections import ConnectionPool
+from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.http.listening import UNIX, serving
 from quiesce.participants.gym.servers.policy.sink import receiver
 
@@ -44,13 +53,21 @@ _ORIGIN = "http://server"
 
 @frozen
 class UnixSockets:
-    """The `Network` of a job on one machine."""
+    """The `ServerNetwork` of a job on one machine."""
 
     folder: Path
 
     def path_of(self, server: str) -> str:
         """Return the path of the named server's Unix socket."""
         return str(self.folder / hashlib.sha256(server.encode()).hexdigest()[:16])
+
+    def runs_here(self, server: str) -> bool:  # noqa: ARG002
+        """Return True, because the servers of a job on one machine never move."""
+        return True
+
+    def listener_of(self, server: str, app: App) -> tuple[App, str, int]:
+        """Return the app unchanged, and its socket as the host."""
+        return app, UNIX + self.path_of(server), 0
 
     def transport_to(self, server: str) -> httpx.AsyncBaseTransport:
         """Return a transport that sends every request to the named server's socket."""
@@ -84,35 +101,30 @@ async def local_servers(
         sockets, token = UnixSockets(Path(folder)), secrets.token_hex(32)
         listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
         await stack.enter_async_context(listener)
-        supervisor = _SupervisorProcess(specs, ServerContext(root, sockets, token))
+        supervisor = SupervisorProcess(specs, ServerContext(root, sockets, token))
         stack.push_async_callback(supervisor.stop)
         servers = [
-            GymServer(spec.kind, spec.name, _url_of(spec.name), sockets.path_of(spec.name))
+            GymServer(spec.kind, spec.name, placeholder_url(spec.name), sockets.path_of(spec.name))
             for spec in specs
         ]
         gym = GymCoordinator(servers, token, run_token=token)
         stack.push_async_callback(gym.close)
-        yield JobServers(gym, partial(supervisor.start, gym))
+        yield JobServers(gym, partial(supervisor.start, partial(gym.until_up, START_TIMEOUT_S)))
 
 
-def _url_of(server: str) -> str:
-    """Return a placeholder URL for a server that is reached through a Unix socket."""
-    return f"http://{server.replace('/', '.replica')}"
-
-
-class _SupervisorProcess:
-    """The trainer's handle on the supervisor process, which it restarts if that is killed."""
+class SupervisorProcess:
+    """A handle on the supervisor process, which it restarts if that is killed."""
 
     def __init__(self, specs: Sequence[ServerSpec], context: ServerContext) -> None:
         self._launch_message = pickle.dumps((sys.path, sys.argv, list(specs), context))
         self._process: subprocess.Popen[bytes] | None = None
         self._watching: asyncio.Task[None] | None = None
 
-    async def start(self, gym: GymCoordinator) -> None:
-        """Start the supervisor, and wait until all servers are up. Raises JobError."""
+    async def start(self, until_up: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start the supervisor, and wait for `until_up`. Raises JobError if a server fails."""
         await self._spawn()
         report = asyncio.create_task(self._wait_for_exit())
-        all_up = asyncio.create_task(gym.until_up(START_TIMEOUT_S))
+        all_up = asyncio.create_task(until_up())
         try:
             await asyncio.wait([report, all_up], return_when=asyncio.FIRST_COMPLETED)
             if report.done():

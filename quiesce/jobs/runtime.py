@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from quiesce._engine.engine import Engine
-from quiesce._engine.preemption import Notice, Signal
+from quiesce._engine.preemption import Notice, Signal, ray_drain
 from quiesce.fsm.ports.config import EngineConfig
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import Store
+from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import Preempted
 from quiesce.jobs.local_launcher import local_servers
-from quiesce.jobs.servers import ServerSpec
+from quiesce.jobs.servers import JobServers, ServerSpec
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.gym.client.client import cancel_all
 from quiesce.participants.gym.participant import Gym
+
+if TYPE_CHECKING:
+    from quiesce.jobs.cluster.launcher import RayServers
 
 DEFAULTS = {
     "snapshot_attempt_interval_s": "auto",
@@ -44,16 +52,27 @@ def config_of(config: EngineConfig | Mapping[str, Any] | None) -> EngineConfig:
 class Runtime:
     """The servers, the data plane and the engine of a job. Use it with `async with`."""
 
-    def __init__(self, store: Store, specs: Sequence[ServerSpec], config: EngineConfig) -> None:
+    def __init__(
+        self,
+        store: Store,
+        specs: Sequence[ServerSpec],
+        config: EngineConfig,
+        cluster: RayCluster | None = None,
+    ) -> None:
         if not isinstance(root := getattr(store, "root", None), Path):
             raise ValueError(f"A job needs a folder, or a store that has one, not {store!r:.80}.")
         self.root, self.plane, self.barrier = root, MemoryDataPlane(), AsyncBarrier()
         self._store, self._specs, self._config = store, specs, config
         self._stack = contextlib.AsyncExitStack()
+        self._on_ray = None if cluster is None else _ray_servers(cluster, specs, root)
 
     async def __aenter__(self) -> Self:
         """Prepare the servers without starting them. They are stopped on exit."""
-        launcher = local_servers(self._specs, self.root, self.plane)
+        launcher: contextlib.AbstractAsyncContextManager[JobServers | RayServers] = (
+            local_servers(self._specs, self.root, self.plane)
+            if self._on_ray is None
+            else self._on_ray.connected(self.plane)
+        )
         self._servers = await self._stack.enter_async_context(launcher)
         self.gym = self._servers.gym
         return self
@@ -82,6 +101,38 @@ class Runtime:
     async def start_servers(self) -> None:
         await self._servers.start()
 
+    async def resize(self, engine: Engine, workers: int) -> None:
+        """Change the number of agent servers. Raises ValueError unless they are on a cluster."""
+        if self._on_ray is None:
+            raise ValueError(
+                "Only a job on a cluster can be resized. Restart this one with other `workers`."
+            )
+        await self._on_ray.resize(engine, workers)
+
+    @contextlib.asynccontextmanager
+    async def running(self, engine: Engine, notices: Sequence[Notice]) -> AsyncIterator[None]:
+        """Keep saving while the block runs. On a cluster, also react to nodes that drain.
+
+        Raises:
+            Preempted: A notice has come, or the trainer's own node drains.
+        """
+        on_ray = self._on_ray
+        async with _saving(engine, [*notices, await to_daemon(ray_drain)] if on_ray else notices):
+            tasks = [asyncio.create_task(on_ray.vacate_draining_nodes(engine))] if on_ray else []
+            try:
+                yield
+            finally:
+                await cancel_all(tasks)
+
+
+def _ray_servers(cluster: RayCluster, specs: Sequence[ServerSpec], root: Path) -> RayServers:
+    """Return the launcher for a cluster. It is imported only now, because Ray is optional."""
+    try:
+        from quiesce.jobs.cluster.launcher import RayServers
+    except ModuleNotFoundError as error:
+        raise missing_extra("A job on a cluster", "cluster", error) from error
+    return RayServers(cluster, specs, root)
+
 
 def default_notices() -> list[Notice]:
     """Return a SIGTERM notice in the main thread, and none in others, which cannot catch it."""
@@ -89,7 +140,7 @@ def default_notices() -> list[Notice]:
 
 
 @contextlib.asynccontextmanager
-async def saving(engine: Engine, notices: Sequence[Notice]) -> AsyncIterator[None]:
+async def _saving(engine: Engine, notices: Sequence[Notice]) -> AsyncIterator[None]:
     """Save on a timer, on a notice, and when the block ends in any way.
 
     Raises:

@@ -1,6 +1,6 @@
 """Which servers a job needs, and how each is built in the process that serves it.
 
-Nothing here knows where servers run. A launcher chooses that, and describes it as a `Network`.
+Nothing here knows where servers run. A launcher chooses that, and passes a `ServerNetwork`.
 Policy servers reach the model through `HostedApi`, which handles API keys and rate limits.
 """
 
@@ -29,6 +29,7 @@ from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.gym.servers.agent.server import AgentServer
+from quiesce.participants.gym.servers.hold.routes import ControlPlane
 from quiesce.participants.gym.servers.http.asgi import App, encoded
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.policy.sink import HttpSink
@@ -48,6 +49,7 @@ _OVERLOADED = (503, 529)
 TRAINER = "trainer"  # the name under which servers reach the trainer
 # A trainer that blocks its event loop should delay model calls, and not fail them.
 SINK_TIMEOUT_S = 3600.0
+_REPLICA = ".replica"
 
 
 class HostedApi(httpx.AsyncBaseTransport):
@@ -147,8 +149,18 @@ async def _without_key(response: httpx.Response, request: httpx.Request) -> http
     return httpx.Response(response.status_code, headers=headers, content=content)
 
 
-class Network(Protocol):
-    """How the processes of a job reach each other. It must be picklable."""
+class ServerNetwork(Protocol):
+    """Where one host's servers listen, and how they reach the others. It must be picklable."""
+
+    @property
+    def folder(self) -> Path:
+        """A private folder on that host, to be deleted when the job is gone."""
+
+    def runs_here(self, server: str) -> bool:
+        """Return whether this server should be running on that host now."""
+
+    def listener_of(self, server: str, app: App) -> tuple[App, str, int]:
+        """Return the app to serve for this server, and the host and port to serve it on."""
 
     def transport_to(self, server: str) -> httpx.AsyncBaseTransport:
         """Return a transport that delivers every request to this server, whatever its URL is."""
@@ -156,11 +168,16 @@ class Network(Protocol):
 
 @frozen
 class ServerContext:
-    """What a server learns from its launcher."""
+    """What a server learns from its launcher.
+
+    Attributes:
+        has_private_root: Whether `root` is on the server's own disk, instead of the trainer's.
+    """
 
     root: Path
-    network: Network
+    network: ServerNetwork
     token: str = field(repr=False)
+    has_private_root: bool = False
 
 
 @frozen
@@ -180,8 +197,21 @@ class ServerSpec:
 
     def build(self, context: ServerContext) -> App:
         """Unpickle the server's builder, and return the ASGI app that it builds."""
-        build: Callable[[str, ServerContext], App] = loads(self.builder)
-        return build(self.name, context)
+        build: Callable[[str, ServerContext], ControlPlane] = loads(self.builder)
+        app = build(self.name, context)
+        if context.has_private_root:
+            app.gate.use_private_root()
+        return app
+
+
+def placeholder_url(server: str) -> str:
+    """Return the URL that stands for a server, whose real address only its transport knows."""
+    return f"http://{server.replace('/', _REPLICA)}"
+
+
+def server_at(url: httpx.URL) -> str:
+    """Return the name of the server whose `placeholder_url` this is."""
+    return "/".join(url.host.rsplit(_REPLICA, 1))
 
 
 @frozen
@@ -291,7 +321,7 @@ class _Policy:
     api_key: str | None = field(repr=False)
     options: Mapping[str, Any]
 
-    def __call__(self, name: str, context: ServerContext) -> App:
+    def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named policy server."""
         sink = HttpSink(
             f"http://{TRAINER}",
@@ -311,7 +341,7 @@ class _Resource:
 
     tool: Tool
 
-    def __call__(self, name: str, context: ServerContext) -> App:
+    def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named resource server, which hosts the tool."""
         tool = self.tool
         return ResourceServer(
@@ -333,7 +363,7 @@ class _Agent:
     options: Mapping[str, Any]
     timeout_s: float | None
 
-    def __call__(self, name: str, context: ServerContext) -> App:
+    def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named agent server, or program server for a command."""
         transports = {server: context.network.transport_to(server) for server in self.urls}
         for server, url in self.urls.items():
@@ -343,9 +373,13 @@ class _Agent:
             "servers": self.urls, "root": context.root, "token": context.token,
             "run_token": context.token, "inner": transports, **self.options,
         }  # fmt: skip
-        if isinstance(self.agent, CommandAgent):
-            return ProgramServer(name, **common, **program_options(self.agent)).app
-        return AgentServer(name, loop_of(self.agent, self.timeout_s), **common).app
+        agent_server = (
+            ProgramServer(name, **common, **program_options(self.agent))
+            if isinstance(self.agent, CommandAgent)
+            else AgentServer(name, loop_of(self.agent, self.timeout_s), **common)
+        )
+        agent_server.trust_addresses()
+        return agent_server.app
 
 
 class _WithoutPrefix(httpx.AsyncBaseTransport):

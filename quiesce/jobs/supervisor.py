@@ -1,7 +1,8 @@
 """The process that runs the servers of a job on one machine.
 
 It forks each server, restarts one that dies, and ends them and all their descendants when the
-trainer closes its channel or dies. It runs no code of the user, so nothing can block it.
+trainer closes its channel or dies. It runs no code of the user, so nothing can block it. On a
+cluster, each relay has a supervisor, and takes the place of the trainer here.
 """
 
 from __future__ import annotations
@@ -24,9 +25,7 @@ from typing import NoReturn
 from attrs import define
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.jobs.local_launcher import UnixSockets
 from quiesce.jobs.servers import ServerContext, ServerSpec
-from quiesce.participants.gym.servers.http.listening import UNIX
 from quiesce.participants.gym.servers.serve import serve
 
 log = logger("quiesce.job")
@@ -55,8 +54,7 @@ class ServerSupervisor:
     def __init__(
         self, channel: socket.socket, specs: list[ServerSpec], context: ServerContext
     ) -> None:
-        assert isinstance(context.network, UnixSockets)
-        self._channel, self._context, self._sockets = channel, context, context.network
+        self._channel, self._context, self._network = channel, context, context.network
         self._servers = [_Server(spec) for spec in specs]
         self._all_were_up = False
 
@@ -68,7 +66,7 @@ class ServerSupervisor:
         finally:
             self._stop_all()
             if os.getppid() != trainer_pid:
-                shutil.rmtree(self._sockets.folder, ignore_errors=True)
+                shutil.rmtree(self._network.folder, ignore_errors=True)
 
     def _channel_is_open(self) -> bool:
         """Poll the trainer's connection, and note its message that all servers are up."""
@@ -81,9 +79,11 @@ class ServerSupervisor:
         return False
 
     def _keep_running(self) -> bool:
-        """Start the servers that are due. Return False if one has died before the job began."""
+        """Start and stop servers as needed. Return False if one has died before the job began."""
         now_s = time.monotonic()
         for server, code in self._reap():
+            if not self._network.runs_here(server.spec.name):
+                continue
             ending = f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
             if not self._all_were_up:
                 if code != os.EX_CONFIG:
@@ -94,7 +94,10 @@ class ServerSupervisor:
             server.start_at_s = now_s + server.backoff_s
             log.warning("The server %s %s. Restarting it.", server.spec.name, ending)
         for server in self._servers:
-            if server.pid is None and server.start_at_s <= now_s:
+            if not self._network.runs_here(server.spec.name):
+                if server.pid is not None:
+                    _kill(server.pid, STOP)
+            elif server.pid is None and server.start_at_s <= now_s:
                 server.start_at_s, supervisor_pid = now_s, os.getpid()
                 server.pid = os.fork() or self._serve(server.spec, supervisor_pid)
         return True
@@ -153,7 +156,7 @@ class ServerSupervisor:
             os._exit(code)
 
     def _build_and_serve(self, spec: ServerSpec) -> int:
-        """Build the server's app, serve it on its Unix socket, and return the exit code."""
+        """Build the server's app, serve it, and return the exit code."""
         try:
             app = spec.build(self._context)
         except Exception as error:
@@ -166,7 +169,7 @@ class ServerSupervisor:
             # A parsed reply has three lists or dicts for each token, and leaves no cycles. At
             # Python's threshold, every reply would set off a collection.
             gc.set_threshold(POLICY_GC_THRESHOLD)
-        serve(app, UNIX + self._sockets.path_of(spec.name), stop_signal=STOP)
+        serve(*self._network.listener_of(spec.name, app), stop_signal=STOP)
         return 0
 
 

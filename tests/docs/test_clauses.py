@@ -13,7 +13,7 @@ from tests.mutants.safeguards import SAFEGUARDS
 STATED = [clause for found in clauses.by_spec().values() for clause in found]
 FOLDERS = ("fsm", "participants", "storage", "quiesce", "tests", "specs", "docs")
 # At most two digits, unlike a linter's codes (F401), and no URL escape (%A0).
-CITATION = r"(?<![\w%])[ABEFHLRSTUW][1-9][0-9]?(?:\.[0-9]+)?\b"
+CITATION = r"(?<![\w%])[ABCEFHLRSTUW][1-9][0-9]?(?:\.[0-9]+)?\b"
 
 
 def dangling(pattern: str, targets: set[str]) -> list[str]:

@@ -76,6 +76,44 @@ async def test_an_error_of_the_trainer_is_raised_as_it_is_after_a_last_save(mode
     assert (model.repeated, notes.items) == (set(), ["a note"])
 
 
+async def test_a_weight_update_waits_for_a_policy_server_that_restarts(model, tmp_path):
+    def kill_policy_server():
+        """Keep it down for longer than a control request is retried."""
+        [pid] = [pid for pid, name in descendants(os.getpid()).items() if name == "policy/0"]
+        os.kill(supervisor := processes()[pid][0], signal.SIGSTOP)
+        os.kill(pid, signal.SIGKILL)
+        asyncio.get_running_loop().call_later(2, os.kill, supervisor, signal.SIGCONT)
+
+    async with Job(tmp_path, **options(model.url, config={})) as job:
+        await job.play(1, tasks_of(1))
+        kill_policy_server()
+        async with job.new_weights():
+            kill_policy_server()
+        groups = await job.play(2, tasks_of(2))
+    assert results(groups) == undisturbed(tasks_of(2))
+    assert {v for group in groups for one in group for v in one.row["policy_version"]} == {1}
+
+
+async def test_a_policy_server_that_missed_an_update_resets_its_cache_when_back(model, tmp_path):
+    with Model().running() as other:
+        given = options(
+            model.url,
+            model=[model.url, other.url],
+            policy_options={"pause_routes": "vllm"},
+            config={},
+        )
+        async with Job(tmp_path, **given) as job:
+            await job.engine.hand_over("policy/1")
+            async with job.new_weights():
+                pass
+            assert model.cache_resets > other.cache_resets == 0
+            pids = {name: pid for pid, name in descendants(os.getpid()).items()}
+            os.kill(pids["policy/1"], signal.SIGKILL)
+            while (await job._runtime.gym.recover()).lost:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            assert other.cache_resets == 1
+
+
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("victim", ["agent/0", "policy/0", "localhost-9/0", "the supervisor"])
 async def test_a_server_that_dies_is_restarted(model, tmp_path, victim):

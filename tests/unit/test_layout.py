@@ -22,6 +22,7 @@ PLACES = {
         "participants/transfer_queue",
         "participants/gym/client",
         "quiesce/demo",
+        "quiesce/jobs/cluster",
         "quiesce/_engine/preemption",
     ),
     "starlette": (SERVERS, "participants/testing", "quiesce/demo", "quiesce/jobs"),

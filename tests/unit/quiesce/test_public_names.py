@@ -14,7 +14,8 @@ PUBLIC = {
     "quiesce": (
         "AbortReason Aborted Anchor AsyncBarrier Attempt BlockingEngine Cause Config Elsewhere "
         "Engine Fault FolderStore InvariantError MemoryParticipant MemoryStore NotReleased "
-        "Participant QuiesceError Refused Restore RestoreFailed RestoreToken Restored SaveOutcome "
+        "Participant QuiesceError RayCluster Refused "
+        "Restore RestoreFailed RestoreToken Restored SaveOutcome "
         "Saved SavedPart Skip SkipReason Skipped SnapshotRejected TooManyFailures "
         "Unavailable Unresolved Unresponsive "
         "ActivePause BlockingPause NotPaused Pause PauseFailed Paused "

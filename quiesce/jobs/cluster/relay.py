@@ -1,0 +1,188 @@
+"""The relay: a Ray actor that runs some servers of a job on its node, and transfers their files."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import shutil
+import socket
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import ray
+from attrs import field, frozen
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.store import FileEntry
+from quiesce.jobs.cluster.network import NodeNetwork, ServerAddress
+from quiesce.jobs.errors import JobError
+from quiesce.jobs.local_launcher import SupervisorProcess
+from quiesce.jobs.servers import ServerContext, ServerSpec
+from quiesce.participants.gym.client import tls
+from quiesce.participants.gym.client.failover import READ_TIMEOUT_S
+from quiesce.participants.sandbox.port import SandboxError
+from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
+from quiesce.storage.format import names
+from quiesce.storage.parts.transfer import ByteRange, FileCache
+
+POLL_S = 0.05
+
+
+@frozen
+class RelaySettings:
+    """What all relays of a job are told. It has secrets, so it is only sent as a call's argument.
+
+    Attributes:
+        shared_root: The trainer's root if the nodes have it too, and otherwise None.
+        argv: The trainer's command line, which its script may parse when a worker imports it.
+    """
+
+    token: str = field(repr=False)
+    scratch: str | None
+    shared_root: Path | None
+    environment: Mapping[str, str] = field(repr=False)
+    argv: Sequence[str] = field(repr=False)
+
+
+class Relay:
+    """Runs servers under a supervisor process, and sends and receives their snapshot files.
+
+    The trainer calls `open`, `set_addresses` and `start`, in that order.
+    """
+
+    def __init__(self) -> None:
+        self._stack = contextlib.AsyncExitStack()
+        self._table_version = -1
+        self._in_use_until_s: dict[str, float] = {}  # by received snapshot
+        self._failures = asyncio.Queue[OSError]()
+
+    async def open(
+        self, relay_id: str, specs: Sequence[ServerSpec], settings: RelaySettings
+    ) -> tuple[str, dict[str, ServerAddress]]:
+        """Reserve a folder and ports. Return the id of this node, and the servers' addresses."""
+        os.environ.update(settings.environment)
+        sys.argv[:] = settings.argv
+        folder = await to_daemon(_claim_folder, settings.scratch, relay_id)
+        self._stack.push_async_callback(to_daemon, folder.remove)
+        self._root = folder.path / "root"
+        self._root.mkdir(0o700)
+        self._cache = FileCache(self._root, relay_id)
+        self._network = NodeNetwork(folder.path, relay_id, settings.token)
+        context = ServerContext(
+            settings.shared_root or self._root, self._network, settings.token,
+            has_private_root=settings.shared_root is None,
+        )  # fmt: skip
+        self._supervisor = SupervisorProcess(specs, context)
+        self._stack.push_async_callback(self._supervisor.stop)
+        self._host = ray.util.get_node_ip_address()
+        self._ports = {spec.name: self._reserve_port() for spec in specs}
+        origin = f"{'http' if tls.server_context() is None else 'https'}://{self._host}"
+        return ray.get_runtime_context().get_node_id(), {
+            name: ServerAddress(relay_id, f"{origin}:{port}") for name, port in self._ports.items()
+        }
+
+    def _reserve_port(self) -> int:
+        """Bind a free port without listening, so that it stays free while its server restarts."""
+        reservation = self._stack.enter_context(socket.socket())
+        reservation.bind((self._host, 0))
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        return int(reservation.getsockname()[1])
+
+    async def set_addresses(self, version: int, addresses: Mapping[str, ServerAddress]) -> None:
+        """Give the servers this table of addresses, unless they have a newer one."""
+        if version > self._table_version:
+            self._table_version = version
+            try:
+                self._network.write_addresses(addresses)
+            except OSError as error:
+                self._failures.put_nowait(error)
+
+    async def start(self) -> None:
+        """Start the servers, and return when all listen. Raises JobError if one cannot start."""
+        await self._supervisor.start(self._until_listening)
+
+    async def _until_listening(self) -> None:
+        """Wait until each server that should run here accepts connections."""
+        for name, port in self._ports.items():
+            while self._table_version < 0 or self._network.runs_here(name):
+                with socket.socket() as probe:
+                    if probe.connect_ex((self._host, port)) == 0:
+                        break
+                await asyncio.sleep(POLL_S)
+
+    async def wait_for_failure(self) -> None:
+        """Raise when this relay must be replaced. If it dies, Ray fails this call."""
+        raise await self._failures.get()
+
+    async def stop(self) -> None:
+        """Stop the servers, and delete their files."""
+        await self._stack.aclose()
+
+    # -- from the servers to the trainer -------------------------------------------------------
+
+    async def offer(
+        self, draft: str, files: Sequence[FileEntry], ranges: Sequence[ByteRange]
+    ) -> list[bytes]:
+        """Retain a save's files in place of earlier saves', and return these ranges of them."""
+
+        def work() -> list[bytes]:
+            self._cache.add_from(draft, files)
+            self._cache.retain(files)
+            self._remove_unused_folders(draft)
+            return self._cache.read(draft, ranges)
+
+        return await to_daemon(work)
+
+    async def read(self, draft: str, ranges: Sequence[ByteRange]) -> list[bytes]:
+        """Return further ranges of a save's files."""
+        return await to_daemon(self._cache.read, draft, ranges)
+
+    # -- from the trainer to the servers -------------------------------------------------------
+
+    async def receive(
+        self,
+        snapshot: str,
+        files: Sequence[FileEntry],
+        ranges: Sequence[ByteRange],
+        pieces: Sequence[bytes],
+    ) -> list[ByteRange]:
+        """Store pieces of a snapshot's files, and return the ranges to send next.
+
+        If none are left, the files are in place for the servers to read.
+        """
+
+        def work() -> list[ByteRange]:
+            self._cache.store(ranges, pieces)
+            if not (missing := self._cache.missing(files)):
+                self._in_use_until_s[snapshot] = time.monotonic() + READ_TIMEOUT_S
+                (self._root / snapshot).mkdir(0o700, exist_ok=True)
+                self._cache.link_into(snapshot, files)
+            return missing
+
+        return await to_daemon(work)
+
+    def _remove_unused_folders(self, draft: str) -> None:
+        """Delete the drafts before this one, and the snapshots that no server can be reading."""
+        for name in os.listdir(self._root):
+            is_older = names.is_draft(name) and (len(name), name) < (len(draft), draft)
+            if is_older or self._in_use_until_s.get(name, math.inf) < time.monotonic():
+                shutil.rmtree(self._root / name, ignore_errors=True)
+
+
+def _claim_folder(parent: str | None, name: str) -> LockedFolder:
+    """Create a private folder on this node, after deleting those that killed relays have left."""
+    scratch = Scratch(parent, "relays")
+    try:
+        for abandoned in scratch.abandoned():
+            with contextlib.suppress(SandboxError):
+                abandoned.remove()
+        return scratch.claim(name)
+    except (OSError, SandboxError) as error:
+        raise JobError(
+            f"Cannot use {scratch.path} on {socket.gethostname()} ({error}). Choose another "
+            "folder with RayCluster(scratch=...)."
+        ) from None

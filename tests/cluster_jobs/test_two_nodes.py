@@ -1,0 +1,188 @@
+"""Jobs on a head and a worker node, with snapshots on the trainer's disk only."""
+
+import json
+import signal
+import subprocess
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.cluster_jobs.nodes import GCS_PORT, Trainer
+from tests.jobs.agents import TOOL
+from tests.jobs.model import wait_until
+from tests.jobs.support import expected, tasks_of
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+
+TASKS = tasks_of(1, 4, turns=4)
+RESULTS = [expected(task, generation) for task in TASKS for generation in range(2)]
+RELAY = "ray::Relay"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def worker(cluster):
+    cluster.start(2)
+    return cluster.nodes[1]
+
+
+@pytest.fixture
+def start(cluster, model, tmp_path):
+    """Start trainers on one folder. No server may outlive them."""
+    trainers = []
+
+    def start(options="workers=2"):
+        trainers.append(Trainer(cluster, tmp_path.name, model, options))
+        return trainers[-1]
+
+    yield start
+    for trainer in trainers:
+        trainer.finish()
+    wait_until(lambda: not cluster.servers())
+
+
+def play_two_turns(trainer, model):
+    model.holds = lambda _, turn: turn >= 2
+    trainer.call(f"play({TASKS})")
+    wait_until(lambda: trainer.call("save()") == [2] * len(RESULTS))
+
+
+def play_the_rest(trainer, model):
+    model.release()
+    assert [sample["result"] for sample in trainer.call("played()")] == RESULTS
+    assert not [turn for _, turn in model.repeated if turn < 2]
+
+
+def test_the_job_outlives_all_its_actors_in_a_step_and_in_a_weight_update(cluster, model, start):
+    play_two_turns(trainer := start(), model)
+    for node in cluster.nodes:
+        node.signal(RELAY, signal.SIGKILL)
+    play_the_rest(trainer, model)
+
+    cluster.node_of("policy/0").signal(RELAY, signal.SIGKILL)
+    assert trainer.call("update_weights()") == "paused"
+    cluster.node_of("policy/1").signal(RELAY, signal.SIGKILL)
+    trainer.call("")
+    trainer.call(f"play({tasks_of(2, 4)})")
+    assert {v for sample in trainer.call("played()") for v in sample["policy_version"]} == {1}
+    assert trainer.finish() == 0
+    assert not list(trainer.root.glob(".transfer/*"))
+
+
+def test_replaced_servers_that_keep_running_change_no_result(cluster, model, start):
+    extra = cluster.add_node()
+    play_two_turns(trainer := start("workers=3"), model)
+    others, servers = cluster.nodes[:2], cluster.servers()
+    # Stopped, Ray's processes cannot end this node's servers, which still reach all others.
+    for name in ("raylet", RELAY):
+        extra.signal(name, signal.SIGSTOP)
+    wait_until(lambda: {name for node in others for name in node.servers()} == servers)
+    play_the_rest(trainer, model)
+    assert extra.servers()
+    extra.power_off()
+    cluster.nodes.remove(extra)
+
+
+def test_workers_are_removed_and_added_while_rollouts_play(cluster, model, start):
+    def agents():
+        return {name for name in cluster.servers() if name.startswith("agent/")}
+
+    play_two_turns(trainer := start(), model)
+    trainer.call("job.resize(1)")
+    wait_until(lambda: agents() == {"agent/0"})
+    short = tasks_of(9, 8, turns=1)
+    evaluated = trainer.call(f"evaluate({short})")
+    assert [sample["result"] for sample in evaluated] == [expected(task, 0) for task in short]
+    trainer.call("job.resize(3)")
+    play_the_rest(trainer, model)
+
+    play_two_turns(trainer, model)
+    placed = trainer.call("[it.server for it in job._running.source.rl.ledger.entries()][-8:]")
+    assert set(placed) == agents() == {"agent/0", "agent/1", "agent/2"}
+
+
+def test_every_port_needs_the_token_which_is_in_no_command_line_or_file(cluster, model, start):
+    play_two_turns(trainer := start(), model)
+    token = trainer.call("job._runtime._on_ray._settings.token").encode()
+    urls = trainer.call("[it.url for it in job._runtime._on_ray._addresses.values()]")
+    with httpx.Client(timeout=None, trust_env=False) as client:
+        assert [client.post(f"{url}/add").status_code for url in urls] == [401] * 6
+    for node in cluster.nodes:
+        files = [f"/proc/{pid}/{it}" for pid in node.processes() for it in ("cmdline", "environ")]
+        search = ["grep", "-rlsF", "-f", "-", *files, f"{node.disk}/", node.log]
+        assert not subprocess.run(search, input=token, capture_output=True, check=False).stdout
+
+
+def test_quiesce_run_continues_after_a_kill(cluster, model, worker):
+    folder = cluster.project("batch")
+    (folder / "tasks.jsonl").write_text("".join(f"{json.dumps(task)}\n" for task in TASKS))
+    command = (
+        f"quiesce run tasks.jsonl --agent agents:add_up --tool {TOOL}=agents:counter -n 2 "
+        f"--out run --model {model.url} --workers 2 --ray {cluster.head.address}:{GCS_PORT}"
+    ).split()
+    model.holds = lambda _, turn: turn >= 2
+    cluster.head.run(*command, cwd="batch")
+    wait_until(lambda: len(model.held) == len(RESULTS))
+    for _ in range(2):  # The first of these saves may have begun earlier.
+        before = set(folder.glob("run/snapshot_*"))
+        wait_until(lambda before=before: set(folder.glob("run/snapshot_*")) - before)
+    assert worker.servers()
+    cluster.head.signal("quiesce", signal.SIGKILL)
+    wait_until(lambda: not (cluster.servers() or model.held))
+
+    model.release()
+    assert cluster.head.run(*command, cwd="batch").wait() == 0, cluster.head.log.read_text()
+    lines = map(json.loads, (folder / "run/results.jsonl").read_text().splitlines())
+    assert sorted(line["reward"] for line in lines) == sorted(it["reward"] for it in RESULTS)
+    assert not model.repeated
+    assert not list(worker.disk.glob("quiesce-relays-*/*"))
+
+
+def test_a_program_gets_its_large_file_back_without_a_shared_folder(model, start, tmp_path):
+    (tmp_path / "agent.py").write_text(Path(__file__).with_name("program.py").read_text())
+    agent = f"'python3 agent.py {{name}}', image='{tmp_path}', check='sha256sum -c sum'"
+    options = f"agent=quiesce.CommandAgent({agent}), tools=None, group_size=1"
+    model.holds = lambda _, turn: turn >= 2
+    (trainer := start(options)).call(f"play({TASKS[:1]})")
+    wait_until(lambda: trainer.call("save()") == [2])
+    assert trainer.finish() == 0
+    assert max(file.stat().st_size for file in trainer.root.rglob("contents*")) > 40_000_000
+
+    wait_until(lambda: not model.held)
+    model.release()
+    (trainer := start(options)).call(f"play({TASKS[:1]})")
+    [sample] = trainer.call("played()")
+    assert (sample["reward"], sample["result"]["code"]) == (1.0, 0)
+    assert not model.repeated
+
+
+def test_servers_can_write_to_a_shared_folder_instead(model, start, tmp_path, worker):
+    cluster = "quiesce.RayCluster(shared_folder=True, cpus_per_worker=0.5)"
+    options = "agent_options={'write_ahead': True}, config={'snapshot_attempt_interval_s': 1e4}"
+    model.holds = lambda _, turn: turn >= 2
+    trainer = start(f"folder='{tmp_path}', cluster={cluster}, workers=2, {options}")
+    trainer.call(f"play({TASKS})")
+    wait_until(lambda: len(model.held) == len(RESULTS))
+    worker.signal(RELAY, signal.SIGKILL)
+    play_the_rest(trainer, model)
+    assert list(tmp_path.glob("snapshot_*/gym/agent/agent/1/*"))
+    assert not (tmp_path / ".transfer").exists()
+
+
+def test_a_module_that_the_nodes_lack_is_named_at_the_start(cluster, start):
+    assert start("agent='nowhere:agent'").wait() == 1
+    error = cluster.head.log.read_text().rpartition("JobError")[2]
+    assert "nowhere" in error
+    assert "runtime_env" in error
+
+
+def test_a_drain_of_the_trainers_node_ends_the_job_with_a_snapshot(cluster, model, start):
+    """This test comes last, because it takes the head away."""
+    model.holds = lambda _, turn: turn >= 2
+    trainer = start("workers=2, config={'snapshot_attempt_interval_s': 1e4}")
+    trainer.call(f"play({TASKS})")
+    wait_until(lambda: len(model.held) == len(RESULTS))
+    trainer.send(f"drain({cluster.head.address!r})")
+    assert trainer.wait() != 0
+    journals = [file.read_text() for file in trainer.root.glob("snapshot_*/gym/**/journals.jsonl")]
+    assert "".join(journals).count("\n") == len(RESULTS)

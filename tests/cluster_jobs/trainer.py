@@ -1,0 +1,91 @@
+"""A trainer that evaluates each line of its input: python trainer.py MODEL OPTIONS.
+
+Only the head has this script and the module `agents`.
+"""
+
+import asyncio
+import inspect
+import json
+import sys
+import threading
+import time
+
+import agents
+import ray
+
+import quiesce
+from quiesce.fsm.ports.daemons import to_daemon
+
+MODEL = sys.argv[1]
+UNPICKLABLE = threading.Lock()  # so workers have to import this script
+HISTORY_COLUMNS = ("incarnation", "restored_at", "recovered_at")
+
+
+async def agent(task):
+    assert not UNPICKLABLE.locked()
+    return await agents.add_up(task, model=f"{MODEL}/v1")
+
+
+def samples(groups):
+    """Return all that a trainer gets, except for the columns that tell of restores."""
+    return [
+        {name: value for name, value in rollout.row.items() if name not in HISTORY_COLUMNS}
+        | {"result": rollout.result}
+        for group in groups
+        for rollout in group
+    ]
+
+
+class Commands:
+    def __init__(self, job, output):
+        self.job, self._output = job, output
+
+    def reply(self, value):
+        print(json.dumps(value, default=repr), file=self._output, flush=True)
+
+    def play(self, tasks):
+        self._playing = asyncio.create_task(self.job.play(self.job.step + 1, tasks))
+
+    async def played(self):
+        return samples(await self._playing)
+
+    async def evaluate(self, tasks):
+        return samples(await self.job.evaluate(tasks))
+
+    async def save(self):
+        """Save until a snapshot has every rollout, and return their turns."""
+        while True:
+            outcome = await self.job.save()
+            if isinstance(outcome, quiesce.Saved) and not outcome.left_out:
+                return [it.turns for it in quiesce.rollouts.read("run") if not it.finished]
+            await asyncio.sleep(0.5)
+
+    async def update_weights(self):
+        """Reply inside the pause, and end it at the next line of input."""
+        async with self.job.new_weights():
+            self.reply("paused")
+            await to_daemon(sys.stdin.readline)
+
+    def drain(self, address):
+        """Drain a node with the request that Ray's autoscaler and `ray drain-node` send."""
+        [node] = [it["NodeID"] for it in ray.nodes() if it["NodeManagerAddress"] == address]
+        gcs, preemption = ray._private.worker.global_worker.gcs_client, 2
+        return gcs.drain_node(node, preemption, "a test", int(time.time() + 600) * 1000)[0]
+
+
+async def main():
+    output, sys.stdout = sys.stdout, sys.stderr  # Ray prints the logs of its workers.
+    options = {
+        "folder": "run", "agent": agent, "model": MODEL, "tools": {agents.TOOL: agents.counter},
+        "group_size": 2, "cluster": "ray", "policy_options": {"reset_cache": False},
+    }  # fmt: skip
+    async with quiesce.Job(**options | eval(f"dict({sys.argv[2]})")) as job:
+        commands = Commands(job, output)
+        names = {name: getattr(commands, name) for name in dir(commands)}
+        while line := await to_daemon(sys.stdin.readline):
+            value = eval(line, names)
+            commands.reply(await value if inspect.isawaitable(value) else value)
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

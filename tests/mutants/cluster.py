@@ -1,0 +1,35 @@
+"""Safeguards of a job on a cluster."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+NETWORK = "quiesce/jobs/cluster/network.py"
+TRANSFER = "storage/parts/transfer.py"
+OF_NETWORK = "tests/unit/quiesce/jobs/cluster/test_network.py"
+OF_TRANSFER = "tests/unit/storage/parts/test_transfer.py"
+
+# fmt: off
+ROWS = (
+    Safeguard(NETWORK, ".abort()", ".aclose()",
+              "C1: a call to a server that has moved does not hang",
+              f"{OF_NETWORK}::test_a_call_in_flight_fails_when_its_server_leaves_the_table"),
+    Safeguard(NETWORK, "not hmac.compare_digest(token, self._token.encode())", "False",
+              "C2: every route needs the job's token",
+              f"{OF_NETWORK}::test_a_request_without_the_token_is_refused"),
+    Safeguard(NETWORK, "sender not in self._relays or ", "",
+              "C2: the servers of a replaced relay are locked out",
+              f"{OF_NETWORK}::test_a_replaced_relay_gets_a_connection_error"),
+    Safeguard(NETWORK, "if HEADER in response.headers:", "if False:",
+              "C2: an agent never receives a refusal as its tool's reply",
+              f"{OF_NETWORK}::test_a_server_that_has_taken_anothers_port_refuses_its_calls"),
+    Safeguard(TRANSFER, "download.digest.hexdigest() != name", "False",
+              "C3: a copied file has the digest that its writer reported",
+              f"{OF_TRANSFER}::test_a_damaged_file_is_refused_and_not_retained"),
+    Safeguard("quiesce/jobs/weights.py", "if now_s() >= end_s:", "if True:",
+              "C4: a weight update waits for a policy server that restarts",
+              "tests/jobs/test_job.py::test_a_weight_update_waits_for_a_policy_server_that_restarts"),
+    Safeguard("participants/gym/client/failover.py", " and await self._reset_stale_caches(server)", "",
+              "U11: a policy server that missed an update resets its caches before it is used",
+              "tests/jobs/test_job.py::test_a_policy_server_that_missed_an_update_resets_its_cache_when_back"),
+)
