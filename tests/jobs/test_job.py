@@ -11,6 +11,7 @@ import pytest
 
 from quiesce import BlockingJob, Job, JobError, MemoryParticipant, Refused, Saved, Tool
 from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.jobs.supervisor import STOP
 from tests.jobs import agents
 from tests.jobs.model import Model, served, until
 from tests.jobs.support import descendants, expected, options, processes, saved_turns, tasks_of
@@ -18,6 +19,11 @@ from tests.jobs.support import descendants, expected, options, processes, saved_
 
 def results(groups):
     return [[rollout.result for rollout in group] for group in groups]
+
+
+def pid_of(server):
+    [pid] = [pid for pid, name in descendants(os.getpid()).items() if name == server]
+    return pid
 
 
 def undisturbed(tasks, size=2):
@@ -76,10 +82,22 @@ async def test_an_error_of_the_trainer_is_raised_as_it_is_after_a_last_save(mode
     assert (model.repeated, notes.items) == (set(), ["a note"])
 
 
+async def test_a_server_that_is_told_to_stop_sends_no_error_to_an_agent(model, tmp_path):
+    model.holds = lambda prompt, turn: turn == 2
+    async with Job(tmp_path, **options(model.url, config={})) as job:
+        playing = asyncio.create_task(job.play(1, tasks_of(1)))
+        await until(lambda: len(model.held) == 4)
+        os.kill(pid := pid_of("policy/0"), STOP)
+        await until(lambda: pid not in processes())
+        model.release()
+        assert results(await playing) == undisturbed(tasks_of(1))
+        assert job.costs["start_overs"] == 0
+
+
 async def test_a_weight_update_waits_for_a_policy_server_that_restarts(model, tmp_path):
     def kill_policy_server():
         """Keep it down for longer than a control request is retried."""
-        [pid] = [pid for pid, name in descendants(os.getpid()).items() if name == "policy/0"]
+        pid = pid_of("policy/0")
         os.kill(supervisor := processes()[pid][0], signal.SIGSTOP)
         os.kill(pid, signal.SIGKILL)
         asyncio.get_running_loop().call_later(2, os.kill, supervisor, signal.SIGCONT)
@@ -107,8 +125,7 @@ async def test_a_policy_server_that_missed_an_update_resets_its_cache_when_back(
             async with job.new_weights():
                 pass
             assert model.cache_resets > other.cache_resets == 0
-            pids = {name: pid for pid, name in descendants(os.getpid()).items()}
-            os.kill(pids["policy/1"], signal.SIGKILL)
+            os.kill(pid_of("policy/1"), signal.SIGKILL)
             while (await job._runtime.gym.recover()).lost:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
             assert other.cache_resets == 1

@@ -94,5 +94,18 @@ def _stop_at(number: int, server: Any) -> None:
         logging.disable()  # every request in flight would log its cancellation
         server.config.timeout_graceful_shutdown, server.should_exit = 0, True
 
-    server.capture_signals = contextlib.nullcontext
+    async def shutdown(sockets: Any = None) -> None:
+        _disconnect(server)
+        await type(server).shutdown(server, sockets)
+
+    server.capture_signals, server.shutdown = contextlib.nullcontext, shutdown
     signal.signal(number, stop)
+
+
+def _disconnect(server: Any) -> None:
+    """Close all connections of the uvicorn server, as its death would.
+
+    It would otherwise answer unfinished requests with 500, which an agent takes for a real reply.
+    """
+    for connection in list(server.server_state.connections):
+        connection.transport.abort()
