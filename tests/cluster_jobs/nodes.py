@@ -20,6 +20,8 @@ from tests.jobs.support import descendants
 DISK = "/srv"  # where each node mounts its own tmpfs
 BIN = Path(sys.executable).parent
 S3_PORT, GCS_PORT = 9000, 6379
+RELAY = "ray::Relay"  # the name of its process
+USER_FILES = ("tests/cluster_jobs/trainer.py", "tests/jobs/agents.py", "benchmarks/workload.py")
 CLONE_NEWNET = 0x40000000
 
 
@@ -86,6 +88,7 @@ class Cluster:
             "PATH": f"{BIN}:{os.environ['PATH']}",
             "PYTHONUNBUFFERED": "1",
             "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "1",
+            "RAY_worker_niceness": "0",
             "RAY_raylet_start_wait_time_s": "300",
             "RAY_health_check_period_ms": "1000",
             "RAY_health_check_timeout_ms": "4000",
@@ -132,8 +135,8 @@ class Cluster:
     def project(self, name):
         """Put the user's code into a folder that only the head has, and return that folder."""
         (folder := self.head.disk / name).mkdir(exist_ok=True)
-        for file in ("jobs/agents.py", "cluster_jobs/trainer.py"):
-            shutil.copy(REPOSITORY / "tests" / file, folder)
+        for file in USER_FILES:
+            shutil.copy(REPOSITORY / file, folder)
         return folder
 
 

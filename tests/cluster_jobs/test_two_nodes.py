@@ -8,7 +8,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.cluster_jobs.nodes import GCS_PORT, Trainer
+from tests.cluster_jobs.nodes import GCS_PORT, RELAY, Trainer
 from tests.jobs.agents import TOOL
 from tests.jobs.model import wait_until
 from tests.jobs.support import expected, tasks_of
@@ -17,7 +17,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
 TASKS = tasks_of(1, 4, turns=4)
 RESULTS = [expected(task, generation) for task in TASKS for generation in range(2)]
-RELAY = "ray::Relay"
 
 
 @pytest.fixture(scope="module", autouse=True)

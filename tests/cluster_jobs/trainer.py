@@ -1,17 +1,19 @@
 """A trainer that evaluates each line of its input: python trainer.py MODEL OPTIONS.
 
-Only the head has this script and the module `agents`.
+Only the head has this script and the modules `agents` and `workload`.
 """
 
 import asyncio
 import inspect
 import json
+import signal
 import sys
 import threading
 import time
 
 import agents
 import ray
+import workload
 
 import quiesce
 from quiesce.fsm.ports.daemons import to_daemon
@@ -48,6 +50,13 @@ class Commands:
 
     async def played(self):
         return samples(await self._playing)
+
+    async def checksums(self):
+        rollouts = [rollout for group in await self._playing for rollout in group]
+        return [workload.checksum_of(it.trajectories, it.reward) for it in rollouts]
+
+    def crash(self):
+        signal.raise_signal(signal.SIGKILL)
 
     async def evaluate(self, tasks):
         return samples(await self.job.evaluate(tasks))
