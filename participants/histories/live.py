@@ -32,10 +32,10 @@ class Forks(Protocol):
 
 
 async def fetch_history(gym: Forks, plane: DataPlane, rollout_id: str) -> History:
-    """Fetch a rollout's history, with packed rows, while the rollout keeps running.
+    """Fetch a running rollout's history, leaving its token records in their packed form.
 
-    The sessions are fetched first, because a session that is behind the journal can catch up, while
-    one that is ahead is useless.
+    Tool session states are fetched before the journal of calls. A state that is older than the
+    journal can be updated by repeating calls, while a newer one cannot be undone.
 
     Raises:
         Refused: No server has this rollout. The code is `unknown_rollout`.
@@ -57,7 +57,7 @@ def with_plain_rows(history: History) -> History:
 
 
 async def existing_rows(plane: DataPlane, keys: Iterable[str]) -> dict[str, Row]:
-    """Fetch the token records of these model calls, skipping batches that were deleted."""
+    """Fetch model calls' token records by key, skipping any batch with a missing key."""
     rows: dict[str, Row] = {}
     for some in batches(list(keys)):
         with contextlib.suppress(KeyError):

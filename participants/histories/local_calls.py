@@ -43,7 +43,11 @@ def _readable(entry: Entry, pickled: bytes | None) -> Entry:
 
 
 def _as_model_reply(value: Any) -> Any:
-    """Convert a text or an object with generated ids to a reply of SGLang's /generate."""
+    """Make a recorded result readable as a model reply, in the format of SGLang's /generate.
+
+    This converts a string, or an object with generated token ids. Model API replies and all other
+    values are returned unchanged.
+    """
     if isinstance(value, str):
         return {"text": value}
     if mapping(value).keys() & {"choices", "output", "content", "meta_info"}:

@@ -64,7 +64,7 @@ class Runner:
         """Run one rollout of this task to its end, and return its history.
 
         Raises:
-            Refused: The run ended with neither a result nor an error of its own.
+            Refused: The run was ended before the agent returned a result or raised an error.
         """
         return await self._play(self._request(f"r{secrets.token_hex(5)}", task, None), {})
 
@@ -139,19 +139,26 @@ class Runner:
         return with_plain_rows(history)
 
     async def _server_for(self, rollout_id: str) -> str:
-        """Pick the agent replica for a rollout. Raises ValueError unless one agent matches."""
+        """Return the name of the agent server replica that should run this rollout.
+
+        Raises ValueError if the Runner's `agent` is unknown, or is None and the job does not have
+        exactly one agent.
+        """
         servers = await self._gym.agents()
         replicas = [name for name in servers if self._agent in (None, service_of(name))]
         if len(set(map(service_of, replicas))) != 1:
             agents = ", ".join(sorted(set(map(service_of, servers))))
-            raise ValueError(f"agent is {self._agent!r}, but the Runner needs one of {agents}.")
+            raise ValueError(
+                f"Cannot run a rollout with agent={self._agent!r}. Set the Runner's `agent` to "
+                f"one of {agents}."
+            )
         lost = (await self._gym.outlook()).lost if hasattr(self._gym, "outlook") else frozenset()
         return home(rollout_id, {*replicas} - lost)
 
     async def _clean_up(self, rollout_id: str, reply: RunReply | None) -> None:
-        """Tell the servers to forget the rollout, and delete its per-call token rows.
+        """Tell the servers to forget the rollout, and delete its model calls' token records.
 
-        A server that misses the message only retains a session for longer.
+        A refusal is ignored, because the server then merely keeps the tool session for longer.
         """
         with contextlib.suppress(Refused):
             await self._gym.retire([rollout_id], TIMEOUT_S, self.incarnation)

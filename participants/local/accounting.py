@@ -69,12 +69,16 @@ class LostCallTracker:
     # -- the trainer ---------------------------------------------------------------------------
 
     def checkpointed(self, step: int, discarded: Iterable[LocalHistory]) -> None:
-        """Note a checkpoint, and the restored but unplayed histories that it discards."""
+        """Note that the trainer has saved its checkpoint of `step`.
+
+        `discarded` has the restored rollouts that are dropped without being resumed, because the
+        checkpoint was already trained on them.
+        """
         if step != self._checkpoint:
             self._checkpoint, self._begun_since_checkpoint, self._discarded = step, set(), {}
         if counts := _call_counts(discarded):
             log.info(
-                "Discarding %d restored rollouts that step %d contains. The trainer's checkpoint "
+                "Discarding %d restored rollouts because the trainer's checkpoint of step %d "
                 "already includes them.",
                 len(counts),
                 step,
@@ -82,7 +86,10 @@ class LostCallTracker:
             self._discarded |= counts
 
     def consumed(self, step: int, groups: Iterable[str]) -> None:
-        """Warn if a step that is already checkpointed trains on groups that began later."""
+        """Note that `step` trained on these groups, and warn if the step number looks too low.
+
+        A group that began after a checkpoint cannot belong to a step that the checkpoint covers.
+        """
         covered = self._checkpoint is not None and step <= self._checkpoint
         if covered and not self._begun_since_checkpoint.isdisjoint(groups):
             self._warn_once(

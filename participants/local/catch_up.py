@@ -104,9 +104,9 @@ class CatchUp:
         self.release([name for name in names if group_of(name) in groups])
 
     def reached(self, step: int) -> None:
-        """Note that the trainer has this step's weights, and release the groups consumed so far.
+        """Note that the trainer is at `step`, and stop waiting for the groups used up to it.
 
-        Past the last saved step there is nothing to repeat, so all finished rollouts are released.
+        Past the last saved step there is nothing to repeat, so all finished rollouts may return.
         """
         self.release_groups({group for group, at in self.consumed.items() if at <= step})
         if step > self.last_step:
@@ -117,7 +117,10 @@ class CatchUp:
         return self.consumed.get(group_of(name), inf)
 
     def _next_due_rollout(self) -> str | None:
-        """Return the next finished rollout, if the trainer has repeated the steps before it."""
+        """Return the name of the finished rollout that the trainer should receive next.
+
+        Return None if none is left, or if the trainer must first repeat an earlier step.
+        """
         head = next(iter(self.finished), None)
         return head if head is not None and self._step_of(head) <= self._step else None
 

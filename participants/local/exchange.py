@@ -44,7 +44,9 @@ def readable_result(result: Any) -> Any:
 
 
 def forked(parent: History, turn: int | None, empty: LocalHistory) -> LocalHistory:
-    """Return the history with which a fork begins: all that ended before the parent's next turn.
+    """Return a fork's initial history: the parent's calls before its turn `turn + 1`.
+
+    If `turn` is None, all calls are copied. `empty` supplies the fork's name and task.
 
     Raises:
         ValueError: The parent has no such turn, or was read without its policy versions.

@@ -29,11 +29,11 @@ def recorded_entry(number: int, key: str, reply: Reply | None) -> Entry:
 
 
 def session_entry(number: int, session: str, signature: str, arguments: str, reply: Reply) -> Entry:
-    """Return the journal entry of a session's call.
+    """Return the journal entry for one method call on an environment instance (a session).
 
     Args:
         signature: The method, a colon, and the digest of its JSON arguments.
-        arguments: The digest of its arguments that are data but not JSON, or "".
+        arguments: The digest of the other data arguments, which have no JSON form, or "".
     """
     method = signature.partition(":")[0]
     return Entry(number, session, CALL, method, f"{signature} {arguments}".rstrip(), outcome=reply)
@@ -157,9 +157,10 @@ class LocalHistory:
         return evolve(self, labels={**self.labels, **labels})
 
     def before_call(self, key: str, label: Label) -> LocalHistory:
-        """Return a copy that has the policy version (`label`) of a call that is about to be made.
+        """Return a copy of the history that is ready for the call `key` to be made.
 
-        Any reply that was saved earlier for this call is dropped.
+        The copy stores `label`, the call's policy version, and no longer replays any earlier reply
+        to that call.
         """
         return self.after([Abandoned(frozenset([key]))]).labelled({key: label})
 
@@ -216,8 +217,8 @@ _NONE = SessionStates()
 def _appended(journal: Record, entries: Iterable[Entry]) -> Record:
     """Return the journal with these entries at its end.
 
-    The run numbers its entries itself. If a number is not the next one, as after a lost message,
-    the entry's request may be a patch of one that is missing, so it is left out.
+    If an entry's number is out of sequence, as after a lost message, the entry is renumbered. Its
+    request body is then dropped, because the body may be a delta to a missing request.
     """
     added = [
         entry if entry.number == number else evolve(entry, number=number, request=())
@@ -229,7 +230,8 @@ def _appended(journal: Record, entries: Iterable[Entry]) -> Record:
 def _abandoning(journal: Record, numbers: Collection[int]) -> Record:
     """Return the journal with the calls of these numbers marked as not to be replayed.
 
-    A call of `recorded` keeps its reply, because later replies may be stored as deltas to it.
+    Environment calls lose their replies. Calls made through `recorded()` keep theirs, because later
+    replies may be stored as deltas to them.
     """
     entries = (
         evolve(e, abandoned=True, no_turn=bool(e.call), outcome=e.outcome if e.call else None)

@@ -150,11 +150,11 @@ class HistoryStore:
     def _set_version(self, version: int) -> None:
         """Set the version of the model's weights, and correct the versions of recorded calls.
 
-        Restored calls from newer weights are marked as rolled back. Calls in flight during the
-        change get an unknown version.
+        Restored calls from newer weights are marked as rolled back, meaning that the restore lost
+        those weights. Calls in flight during the change get an unknown version.
 
-        A trainer that has begun to repeat steps is already past its checkpoint's version, so that
-        version decides which calls were rolled back (E14).
+        If the trainer is already repeating steps, `version` may be newer than its checkpoint's.
+        Calls are then compared with the older of the two versions (E14).
         """
         if self._is_repeating:
             self._mark_rollback(min(version, self._policy.of_checkpoint(self._saved_step)))
@@ -221,8 +221,9 @@ class HistoryStore:
     def saved(self, step: int) -> None:
         """Report that the trainer's checkpoint of this step is complete.
 
-        The groups consumed up to this step are dropped. Call it inside `Engine.exclusive`, and set
-        the anchor (the checkpoint that snapshots belong to) there too (E8).
+        The groups consumed up to this step are dropped. Call this method and set the anchor (the
+        checkpoint that snapshots belong to) in one `Engine.exclusive` block, so that no snapshot is
+        taken between the two (E8).
 
         Args:
             step: The checkpoint's step, numbered as in `consumed`.
@@ -252,7 +253,8 @@ class HistoryStore:
         self._catch_up.reached(step)
         if self._played and step > self._catch_up.last_step and self._unclaimed:
             log.info(
-                "dropping %d restored rollouts that the trainer has not played again, such as %s",
+                "dropping %d restored rollouts that the trainer has not played again, such as %s. "
+                "They start from their prompts if they are played later.",
                 len(self._unclaimed),
                 min(self._unclaimed),
             )
@@ -314,8 +316,8 @@ class HistoryStore:
     def _with_final_labels(self, name: str) -> LocalHistory:
         """Return a rollout's history with each call's weights version brought up to date.
 
-        A call that spans the current pause gets an unknown version, and one whose weights the last
-        restore lost is marked as rolled back.
+        A call in flight during the current pause gets an unknown version. A call made with weights
+        newer than the restored checkpoint is marked as rolled back.
         """
         history = self._with_unknown_versions(self._histories[name])
         if self._policy.is_rollback_pending:
@@ -455,9 +457,10 @@ class HistoryStore:
         await self._open.wait()
 
     async def answered(self, name: str, changes: Sequence[Change], call: str = "") -> None:
-        """Apply the changes, mark the call as ended, and wait for the write-ahead log.
+        """Note that the recorded call with the key `call` has ended in the rollout `name`.
 
-        This is for `play`, not for the trainer.
+        Add `changes` to the rollout's history, and wait for the write-ahead log. This method is for
+        `play`, not for the trainer.
         """
         await self.add(name, changes)
         self._count(name, call, -1)
@@ -475,10 +478,10 @@ class HistoryStore:
             self._put(self._histories[name].emptied(reason))
 
     async def end(self, name: str, changes: Sequence[Change], returned: Sequence[str] = ()) -> None:
-        """Mark a rollout as finished. After a restore, first wait for its place in the order.
+        """Add a rollout's last `changes` to its history, and mark the rollout as finished.
 
-        `returned` has the keys of its calls that got a reply. This is for `play`, not for the
-        trainer.
+        After a restore, wait so that rollouts finish in their saved order. `returned` has the keys
+        of the calls that got a reply. This method is for `play`, not for the trainer.
         """
         await self.add(name, changes)
         await self._catch_up.until_due(name)

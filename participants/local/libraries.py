@@ -82,8 +82,8 @@ def is_library(obj: Any) -> bool:
 def is_constant(value: Any) -> bool:
     """Return whether a value can be treated as immutable.
 
-    A value that hashes by content does not change, and the other accepted kinds are pickled by
-    name.
+    That holds for None and for values that hash by content. It also holds for classes, functions
+    and loggers, which are pickled by name.
     """
     kind: Any = type(value)
     by_value = kind.__hash__ not in (None, object.__hash__)

@@ -141,7 +141,10 @@ class _Usage:
     def _use_foreign(
         self, value: Any, module: str, name: list[str], access: Access, user: FunctionType
     ) -> None:
-        """Note a use of another package, whose code is not analysed."""
+        """Note that the function `user` uses `value` from another package, which is not analysed.
+
+        `name` is the dotted name in the function's code, and `module` is where `value` is defined.
+        """
         if inspect.ismodule(value) and name[1:] and name[1] in vars(value):
             is_known = libraries.is_library(value) or libraries.is_within(
                 module, libraries.EXTERNAL
@@ -153,7 +156,10 @@ class _Usage:
         self._use_module(".".join([module, *own, *name[1:]]), access)
 
     def _use_module(self, dotted: str, access: Access) -> None:
-        """Record a dotted name if it seeds a random generator or reads from another process."""
+        """Note the use of a library name, such as `random.seed`, if it implies unsaved state.
+
+        Such names seed a random generator, or belong to a library that talks to other processes.
+        """
         if dotted.rpartition(".")[2] in _SEEDING:
             self.seeds.add(dotted)
         elif access == "read" and libraries.is_within(dotted, libraries.EXTERNAL):
@@ -286,7 +292,11 @@ class OutsideState:
         return self._reason or next((f"it names {path}, which changes" for path in written), "")
 
     def find_possible_change(self, paths: Iterable[str]) -> str:
-        """Describe outside state that may have changed, for a state saved without watching it."""
+        """Describe a variable, file or other outside state that might have changed, or return "".
+
+        Use this for a saved state that was not checked for such changes when it was saved. `paths`
+        has the files and folders that the environment refers to.
+        """
         for variable in self._digests:
             if variable in self._assigned or not libraries.is_constant(variable.value()):
                 return f"it reads {variable.name!r}, which is outside of the session"
@@ -295,9 +305,10 @@ class OutsideState:
     def _watch(
         self, kind: type, methods: tuple[str, ...] | None, codec: tuple[str, ...]
     ) -> set[str]:
-        """Watch what these methods use, and return the instance attributes that they read.
+        """Watch the outside state that `methods` (None for all) of the class `kind` use.
 
-        Whatever the `codec` methods read is exempt, because it ends up in the pickle.
+        Return the instance attributes that they read. `codec` names pickling methods, such as
+        `__getstate__`. What those read is not watched, because it ends up in the pickle.
         """
         try:
             usage, saved = _usage_of(kind, methods), _usage_of(kind, codec)
@@ -329,7 +340,7 @@ def _fingerprint(variable: Variable) -> Fingerprint:
 def _is_random_generator(value: Any) -> bool:
     """Return whether a value is a random generator, whose state need not be watched.
 
-    Unless it is seeded, a shared generator's draws are as valid after a restore as before.
+    Unless the environment seeds the generator, other random numbers after a restore do no harm.
     """
     return isinstance(value, random.Random) or libraries.module_of(value).startswith("numpy.random")
 

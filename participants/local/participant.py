@@ -86,9 +86,12 @@ class LocalRollouts(HistoryStore, Participant):
     def saved(self, step: int) -> None:
         """Report that the trainer's checkpoint of this step is complete.
 
-        The groups consumed up to this step are dropped. Call it inside `Engine.exclusive`, and set
-        the anchor (the checkpoint that snapshots belong to) there too. Just after a restore, it
-        first switches to the state that the write-ahead log has for this checkpoint (E8).
+        The groups consumed up to this step are dropped. Call this method and set the anchor (the
+        checkpoint that snapshots belong to) in one `Engine.exclusive` block, so that no snapshot is
+        taken between the two.
+
+        Just after a restore, the rollouts are first replaced with those that the write-ahead log
+        has for this checkpoint (E8).
 
         Args:
             step: The checkpoint's step, numbered as in `consumed`.
@@ -129,7 +132,11 @@ class LocalRollouts(HistoryStore, Participant):
             self._open.clear()
 
     async def drain(self, attempt: Attempt) -> None:
-        """For a pause, wait for the recorded calls in flight. In "freeze" mode, only note them."""
+        """If the trainer is pausing, wait for the recorded calls in flight to finish.
+
+        With `generations="freeze"`, warn and remember the calls instead, because the weights may
+        change while they run.
+        """
         if not isinstance(attempt, Pause):
             return
         if attempt.generations == "freeze":
@@ -213,7 +220,7 @@ class LocalRollouts(HistoryStore, Participant):
             self._logged = {history.name: history for history in cut.histories}
 
     async def fence(self, restore: Restore) -> None:
-        """Block recorded calls for a restore. Refuse if a rollout is running."""
+        """Block recorded calls as a restore begins. Raise `Refused` if a rollout is running."""
         if self._playing:
             detail = f"Rollout {min(self._playing)} is running. Restore before the first play()."
             raise Refused("playing", detail)

@@ -72,7 +72,10 @@ def loads(data: bytes, outside: Named) -> Any:
 
 
 def are_equal(first: Any, second: Any, outside: Named) -> bool:
-    """Compare by content, whatever `__eq__` and pickling hooks the classes have."""
+    """Compare two values by content, whatever `__eq__` and pickling hooks their classes have.
+
+    The objects in `outside` are compared by their names in that mapping instead.
+    """
     first_print, second_print = (
         Fingerprint(value, outside, _MAX_COMPARED) for value in (first, second)
     )
@@ -104,11 +107,17 @@ class Holder:
         return type(self.target).__qualname__
 
     def outside(self) -> Named:
-        """Return the objects that pickles refer to by name: the holder and its left-out parts."""
+        """Return the objects that a pickle must refer to by name instead of copying.
+
+        They are the state's own object, under the name "", and its attributes in `leave_out`.
+        """
         return {"": self.target, **self.left_out()}
 
     def export(self, seen: list[Any] | None = None) -> bytes:
-        """Pickle the state, or raise a `ValueError` naming the attribute that cannot be pickled."""
+        """Pickle the state, or raise a `ValueError` naming the attribute that cannot be pickled.
+
+        The instances in the pickle are appended to `seen`.
+        """
         state, outside = None, self.outside()
         try:
             state = self._state()
@@ -150,7 +159,9 @@ class Holder:
         return {name: parts[name] for name in self.leave_out if name in parts}
 
     def unsaved_parts(self) -> Any:
-        """Return what `export` may omit besides `leave_out`, or None if it omits nothing.
+        """Return the attributes that the pickle might silently omit, or None if there are none.
+
+        Attributes that the user excluded with `leave_out` do not count.
 
         Raises:
             ValueError: The class has C-level fields, so this cannot be determined.

@@ -82,13 +82,15 @@ class ActiveRun:
         elif (owner := OWNERS[id(holder)][1]) is not self:
             raise ValueError(
                 f"{owner.name} and {self.name} use the same {type(holder).__qualname__}. Create "
-                "one per rollout, or name a rollout's state with `checkpointed(session=...)`."
+                "one per rollout, or pass `checkpointed(session=...)` a function that returns "
+                "each rollout's own state."
             )
 
     def check_first_call(self, session: LiveSession, method: str) -> None:
-        """Fail the run if a session may have state from the previous run, unless `reset` is first.
+        """Raise `StartOver` if a restarted rollout reuses an environment that was not reset.
 
-        By gymnasium's convention, `reset` discards the state of an earlier episode (E11).
+        `method` is the first one called on the environment. "reset" is accepted, because by
+        gymnasium's convention it discards the state of an earlier episode (E11).
         """
         if method != "reset" and any(session.holder.target is used for used in self._not_reset):
             self.run.diverge(
@@ -207,14 +209,15 @@ async def play(
     If the loop does not match its saved history, it is called a second time to start over.
 
     Args:
-        rollouts: A `LocalRollouts` of this event loop, or the handle of a Ray actor that is one.
+        rollouts: A `LocalRollouts` of this event loop, or the handle of one run as a Ray actor.
         group: The name of the prompt. It must be unique in the job and the same after a restart.
         member: The number of this rollout in its group.
         loop: The agent loop. Its `recorded` calls and `checkpointed` environments are saved.
         task: JSON that identifies the task. A history that was saved for another task is dropped.
-        parent: Makes this rollout a fork of that one, whose first turns it replays. Get it from
-            `LocalRollouts.history`, or from `quiesce.rollouts.read` with `forkable=True`. It is
-            unpickled, and it is ignored if this rollout has saved calls of its own.
+        parent: The history to fork: this rollout first replays its turns. Get the history from
+            `LocalRollouts.history`, or from `quiesce.rollouts.read` with `forkable=True`. Pass only
+            a history that you trust, because it is unpickled. `parent` is ignored if this rollout
+            has saved calls of its own.
         turn: How many of the parent's turns the fork shares. The default is all of them.
 
     Returns:
@@ -229,7 +232,7 @@ async def play(
     if not isinstance(group, str) or type(member) is not int:
         raise ValueError(f"group must be a str and member an int, not {group!r} and {member!r}")
     if not hasattr(rollouts, "until_open"):
-        raise ValueError(f"{rollouts!r} is neither a LocalRollouts nor a Ray actor that is one")
+        raise ValueError(f"{rollouts!r} is neither a LocalRollouts nor a Ray actor handle of one")
     if not callable(loop):
         raise ValueError("loop must be a function: write `lambda: agent_loop(...)`")
     if parent is None and turn is not None:
@@ -352,8 +355,8 @@ async def _call_until_accepted(
             run.changes.append(Counted("calls_repeated"))
         await asyncio.sleep(REPEAT_DELAY_S)
     raise RuntimeError(
-        f"`repeat_if` has rejected {1 + MAX_REPEATS} replies to one recorded call. Check that the "
-        "model server is not paused or shutting down"
+        f"`repeat_if` has rejected {1 + MAX_REPEATS} replies to one recorded call, so the call "
+        "fails. Check that the model server is not paused or shutting down"
     )
 
 

@@ -119,9 +119,9 @@ class StoredHistories:
         part.document(SCHEDULE, strict.write(schedule))
 
     def _divided(self, history: LocalHistory) -> list[_Part]:
-        """Split a history into the increments that are already saved, and one with what is new.
+        """Return the parts in which to store a history: those already saved, then any additions.
 
-        A history that does not extend the saved one becomes a single increment.
+        A history that does not extend the saved one is returned whole, as a single part.
         """
         if parts := self._parts.get(history.name):
             if (before := self.histories[history.name]) is history:
@@ -155,7 +155,7 @@ def _parts_in(saved: SavedPart, file: str) -> list[tuple[_StoredPart, Any]]:
     counts = Counter[str]()
     for part, _ in located:
         if part.number != counts[name := name_in(part.history)]:
-            raise ValueError(f"part {counts[name]} of {name} is missing or repeated")
+            raise ValueError(f"saved part {counts[name]} of rollout {name} is missing or repeated")
         counts[name] += 1
     return located
 

@@ -58,7 +58,10 @@ class Outcome:
         return self.value
 
     def pickled(self, outside: Named) -> bytes:
-        """Return the pickle, or raise `ValueError` if loading it would change the result (E9)."""
+        """Pickle the outcome, or raise `ValueError` if the pickle omits part of the result (E9).
+
+        The objects in `outside` are stored by name instead of being copied.
+        """
         seen: list[Any] = []
         data = pickles.dumps((self.value, self.raised), outside, seen)
         kinds = () if self.raised else set(map(type, seen))
@@ -148,7 +151,9 @@ class LocalRun:
         return outcome
 
     def before_real_call(self, server: str, name: str, request: bytes, *, rerun: str) -> None:
-        """Do nothing before a call that is really made. A replay check overrides this to stop it.
+        """Do nothing. This hook runs before each call that is made instead of being replayed.
+
+        The tool that tests replays overrides the hook to prevent such calls.
 
         Args:
             name: The key of a recorded call, or the method of a session.
@@ -202,7 +207,10 @@ class LocalRun:
         return self._requests.patch(number, recorded_body(request))
 
     def outcome(self, reply: bytes, outside: Named) -> Outcome:
-        """Unpickle a saved outcome, and start the rollout over if that fails."""
+        """Unpickle a call's saved result or exception, and start the rollout over if that fails.
+
+        `outside` has the live objects that the pickle refers to by name.
+        """
         try:
             outcome = Outcome(*pickles.loads(reply, outside))
         except Exception as error:  # noqa: BLE001  user classes may raise anything
@@ -211,13 +219,17 @@ class LocalRun:
         return outcome
 
     def open_session(self, state: StateExporter, origin: str) -> None:
-        """Start tracking a session, which `origin` distinguishes from others of its class."""
+        """Start recording and replaying the calls to one environment instance (a session).
+
+        `origin` is a digest of its constructor arguments and the calls that preceded it, by which
+        its saved calls are found after a restore.
+        """
         name = self.numbered(f"{state.holder.kind}:{origin}")
         calls, states = self._unopened.pop(name, []), self.history.states.get(name, SessionStates())
         self.sessions[id(state.holder.target)] = LiveSession(self, name, state, calls, states)
 
     def note_going_back(self, why: str) -> None:
-        """Log and journal that the replay has diverged, and continues from where it is."""
+        """Log and record that the rollout continues from its last call that matched the history."""
         saved_turns = self.history.call_count
         turns = saved_turns - len(self.unused)
         log.info(
@@ -231,7 +243,7 @@ class LocalRun:
         return [entry for entry in entries if not entry.abandoned and entry.number not in self.used]
 
     def drop_unused(self) -> None:
-        """Remove the saved calls that the finished loop did not make, as they are no part of it."""
+        """Once the agent loop has finished, drop the saved calls that it did not make again."""
         self.changes.extend(Truncated(name, 0) for name in self._unopened)
         for session in list(self.sessions.values()):
             if not session.is_used and session.name in self.history.states:
@@ -315,7 +327,7 @@ class LiveSession:
 
     @property
     def halfway(self) -> bool:
-        """Whether the session is partly replayed, so it must follow its saved calls (E4)."""
+        """Whether some of the saved calls have been replayed, and others still remain (E4)."""
         return bool(self._unreplayed and self._calls)
 
     def replayed(self, call: SessionCall) -> Outcome | None:
@@ -346,9 +358,9 @@ class LiveSession:
     def leave_saved_calls(self, why: str) -> None:
         """Handle an environment call that differs from the saved one, for the reason `why`.
 
-        If that is allowed, the remaining saved calls are dropped and the rollout continues from
-        here. Otherwise it starts over (E4, E20). The session has the state that the replayed calls
-        left, except between calls that overlapped.
+        With `if_diverged="go_back"`, drop the remaining saved calls and continue from the current
+        state. Otherwise, or partway through a set of concurrent calls, the rollout starts over (E4,
+        E20).
         """
         if not self._run.options.goes_back or self._export is not None or self._begun:
             self._run.diverge(why)
@@ -358,7 +370,10 @@ class LiveSession:
         self._run.note_going_back(why)
 
     def _replay(self, call: SessionCall, *, has_same_data: bool) -> Outcome | None:
-        """Return the next saved outcome, or None if the call must be made again for its state."""
+        """Return the next saved outcome, or None if the call must run again to rebuild the state.
+
+        `has_same_data` says whether the call's non-JSON arguments match the saved ones.
+        """
         entry = self._unreplayed.popleft()
         assert isinstance(entry.outcome, Reply), "only abandoned calls have no reply"
         self._last_reply = binary_deltas.decode(entry.outcome.body, self._last_reply)
@@ -381,10 +396,10 @@ class LiveSession:
         return None
 
     def _skip(self) -> Outcome:
-        """Return the next saved outcome without making the call, and restore the state after it.
+        """Return the next saved outcome without making the call, and load the state after the call.
 
-        Calls that overlapped share one state. It is verified before the first of them is skipped,
-        and loaded at the last.
+        For concurrent calls, only the state after all of them was saved. That state is verified at
+        the first of those calls, and loaded at the last.
         """
         saved, reply = self._states[0], None
         is_first, is_last = self._export is None, saved.calls == self._calls
@@ -420,15 +435,18 @@ class LiveSession:
         return len(self._begun) - 1
 
     def place_of_new_call(self, number: int) -> str:
-        """Return an id for call `number` that is stable across runs, or "" for a saved call."""
+        """Return "session:position" for a call, or "" if the call repeats a saved one.
+
+        `number` comes from `begin`. The result is stable across runs, so tests use it as a seed.
+        """
         is_saved = number in self._expected
         return "" if is_saved else f"{self.name}:{self._calls + number - len(self._expected)}"
 
     def record(self, number: int, outcome: Outcome) -> None:
-        """Record a call's outcome, and export the state if no other call is in flight (E3).
+        """Record a call's outcome, and save the state if no other call is in flight (E3).
 
-        A cancelled call never gets here, so no later state is exported. No saved reply would
-        account for that call's effects.
+        A cancelled call counts as in flight forever, so no later state is saved. Such a state could
+        contain effects of a call that is missing from the history.
         """
         if number in self._expected:
             self._compare(number, outcome)
@@ -446,7 +464,10 @@ class LiveSession:
             self._save(outcome.value if is_last else None)
 
     def note_changed_argument(self, name: str) -> None:
-        """Stop saving the state (unless declared complete), as a method mutated an argument."""
+        """Note that a method mutated its argument `name`, which skipping the call would not do.
+
+        A restore then makes the calls again, unless the user passed `complete=True`.
+        """
         if not self._state.is_declared_complete:
             self._distrust(f"a method changes its argument {name!r}")
 
@@ -475,7 +496,10 @@ class LiveSession:
             )
 
     def _save(self, last_reply: Any) -> None:
-        """Queue the calls finished since the last export, together with the state after them."""
+        """Queue the newly finished calls and the environment's state for the rollout's history.
+
+        `last_reply` is the last call's result, which may share objects with that state.
+        """
         calls = []
         for number, (call, began_ms) in enumerate(self._begun):
             if number not in self._expected:

@@ -136,8 +136,9 @@ class _Options:
     ) -> None:
         """Start recording an environment's calls and state in the running rollout.
 
-        `holder` has the state to save: the instance itself, or the object that `session` selects.
-        The constructor's arguments and the earlier calls identify it after a restore.
+        `holder` has the state to save: `instance`, or the object that the `session` option selects.
+        `outside` watches the globals and files in use. After a restore, the environment is
+        identified by `init_arguments` and the calls that preceded it.
         """
         active.claim(holder)
         names = ("__init__", *self.methods) if self.leave_out else ()
@@ -301,10 +302,10 @@ def _saving(function: Function, method: _Method) -> Function:
 
 
 def _claiming(init: Function, method: _Method) -> Function:
-    """Wrap `__init__` so that it opens a session for the new instance.
+    """Wrap an environment's `__init__` so that calls to each new instance are recorded.
 
-    The session is identified by its constructor arguments, so no other task or sibling gets it
-    (E4).
+    Saved calls are looked up by the constructor's arguments, so an instance never receives those of
+    an environment that was created with other arguments (E4).
     """
 
     @wraps(init)

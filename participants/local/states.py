@@ -46,15 +46,18 @@ def _pickle_shared_parts(holder: Holder) -> dict[str, bytes]:
 def _reconnect(
     holder: Holder, before: dict[str, Any], reply: Any, untouched: Collection[str]
 ) -> str:
-    """After a restore, put back the unchanged attributes that other code also refers to.
+    """After unpickling a state, make the environment share objects with other code again.
+
+    Unpickling replaces each attribute with a copy. Where other code still refers to the original
+    and the two are equal, the original is put back.
 
     Args:
         before: The attributes that the restore has replaced with copies.
-        reply: The call's reply. Attributes in it are skipped, since it gives the loop the copies.
+        reply: The call's result. Copies in it stay in place, as the agent loop receives them.
         untouched: Attributes that only the loop changes, such as its timings. They may differ.
 
     Returns:
-        The name of an attribute whose other owner now has an outdated object, or "".
+        The name of an attribute of which other code now holds an outdated version, or "".
     """
     after, in_reply = holder.parts(), _ids_within(reply)
     for name in _shared_names(before, after, holder.target):
@@ -102,7 +105,10 @@ def _fields(obj: Any) -> Iterable[Any]:
 
 
 def _shared_names(before: dict[str, Any], after: dict[str, Any], holder: object) -> list[str]:
-    """Return the replaced attributes to which something outside of the old state still refers."""
+    """Return the names of replaced attributes whose old values other code still refers to.
+
+    `before` and `after` are the attributes of `holder` before and after a state was loaded.
+    """
     replaced = [
         name
         for name in before
@@ -198,7 +204,7 @@ class StateExporter:
     def begin_calls(self) -> None:
         """Before an environment's calls, pickle the attributes that other code also refers to.
 
-        The next export compares them, to tell which ones the calls changed.
+        `export` pickles those attributes again, to find out which ones the calls changed.
         """
         if self._tracks_shared_parts:
             self._shared_parts = _pickle_shared_parts(self.holder)
@@ -212,7 +218,10 @@ class StateExporter:
                 self._first = evolve(self._first, fingerprint=self._fingerprint(seen))
 
     def reset(self) -> bool:
-        """Restore the state from before the first call, and return whether that was verified."""
+        """Put the environment back in its state from before the first call.
+
+        Return False if that fails, or if the result may differ from the original state.
+        """
         if self._first is None:
             return False
         try:
@@ -222,7 +231,10 @@ class StateExporter:
             return False
 
     def export(self, reply: Any) -> Export:
-        """Pickle the state, or raise `Untrusted` if it may be incomplete or cannot be pickled."""
+        """Pickle the state, or raise `Untrusted` if it may be incomplete or cannot be pickled.
+
+        `reply`, the last call's result, is included if it contains one of the mutable attributes.
+        """
         seen: list[Any] = []
         try:
             data, fingerprint = self.holder.export(seen), None
@@ -239,13 +251,13 @@ class StateExporter:
         return Export(data, fingerprint, has_reply, untouched)
 
     def restore(self, export: Export, *, only_verify: bool = False) -> Any:
-        """Load a state, and return the reply that was pickled with it, if any.
+        """Load a saved state into the environment, and return any call result pickled with it.
 
         Args:
             only_verify: Check the state, and then put the previous one back.
 
         Raises:
-            Untrusted: The result is not the state that was saved. The holder is left unchanged.
+            Untrusted: The loaded state may differ from the saved one. The load is undone.
         """
         holder, before = self.holder, self.holder.parts()
         undo = None
@@ -286,7 +298,11 @@ class StateExporter:
             raise Untrusted(f"{reason}, and the snapshot does not say whether that had changed")
 
     def _find_unwatched(self, outside: OutsideState, seen: list[Any]) -> str:
-        """Describe what a state saved without a fingerprint may have omitted, or return ""."""
+        """Describe an excluded attribute, global or file that may hold unsaved state, or return "".
+
+        This is for pickles that were saved without a digest to verify them against. `seen` has the
+        instances in the pickle.
+        """
         left_out = self.holder.left_out()
         for name in self.holder.leave_out:
             part = left_out.get(name, "" if name in self._parameters else None)
@@ -333,9 +349,10 @@ class StateExporter:
         return "".join(digests)
 
     def _needs_no_check(self, name: str, part: Any) -> bool:
-        """Return whether a left-out attribute is a scalar or stateless, and was never replaced.
+        """Return whether the unsaved attribute `name`, whose value is `part`, can be ignored.
 
-        The constructor makes an equivalent id or lock again after a restore.
+        It can if it is a scalar or stateless, like an id or a lock, and was never reassigned. The
+        constructor then creates an equivalent value after a restore.
         """
         has_no_state = type(part) in SCALARS or libraries.is_stateless(type(part))
         return has_no_state and name in self._first_left_out and part is self._first_left_out[name]

@@ -59,20 +59,20 @@ class PolicyVersions:
         self.current, self.is_set, self._is_confirmed = version, True, True
 
     def mark_unknown(self) -> None:
-        """Make the version unknown, unless the trainer has set one since the restore.
+        """Mark the weights version as unknown, unless the trainer has set one since the restore.
 
-        Call this when the trainer resumes from a checkpoint that the snapshot knows nothing about.
+        Call this when the trainer resumes from a step later than any in the restored snapshot.
         """
         if not self._is_confirmed:
             self.current, self.is_set = UNKNOWN_VERSION, self.is_set or None
 
     def note_step(self, step: int) -> None:
-        """Record the current version as this step's, if one was set since the restore."""
+        """Record that `step` has the current version, if one was set since the last restore."""
         if self._is_confirmed:
             self.by_step[step] = self.current
 
     def of_checkpoint(self, step: int) -> int:
-        """Return the version of a step's checkpoint, or an older one if it was not noted."""
+        """Return the weights version recorded for `step` or the nearest earlier step, or else 0."""
         return self.by_step.get(self._last_noted(step), 0)
 
     def forget_before(self, step: int) -> None:
@@ -81,7 +81,10 @@ class PolicyVersions:
         self.by_step = {at: version for at, version in self.by_step.items() if at >= oldest}
 
     def provenance(self, history: LocalHistory, calls: Sequence[str]) -> Provenance:
-        """Return the policy versions, rollback flags and restore points of these calls."""
+        """Return which weights answered each call, and where the rollout was restored.
+
+        `calls` has the keys of recorded calls in `history`.
+        """
         labels = [history.labels.get(call, Label()) for call in calls]
         return Provenance(
             tuple(label.policy_version if self.is_set else 0 for label in labels),

@@ -62,7 +62,10 @@ class LogFile:
         self._is_name_durable = False
 
     def frame(self, payload: bytes) -> bytes:
-        """Return the next record. Records must be written in the order of these calls."""
+        """Wrap a payload as a log record, adding its length and an HMAC.
+
+        Each HMAC covers the previous one, so records must be written in the order they were made.
+        """
         self.position = _position_after(self._access, self.position, payload)
         return len(payload).to_bytes(LENGTH_BYTES) + payload + self.position
 
@@ -95,7 +98,9 @@ class _Listed:
 
 
 def read(access: LogAccess, position: bytes, since: Fence | None) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the payload of each intact record after `position`, and the position after it.
+    """Yield (payload, new position) for each intact log record after `position`.
+
+    A position is the HMAC that ends a record. `access` has the log's location and HMAC key.
 
     Args:
         since: The sequence id of the restored snapshot. Older files are ignored.
@@ -189,9 +194,10 @@ class Cut:
 def replay(access: LogAccess, start: Cut, since: Fence | None) -> list[Cut]:
     """Apply the write-ahead log to the snapshot's state `start`, and return the states reached.
 
-    There is one for each trainer checkpoint: the last before the next checkpoint, or the log's end.
-    A checkpoint drops the rollouts that it contains, so a trainer that resumes from an earlier one
-    needs an earlier state (E18). Nothing is unpickled here.
+    The list has the state just before each new trainer checkpoint, and the state at the log's end.
+    A checkpoint drops the rollouts that it was trained on, so a trainer that resumes from an
+    earlier checkpoint needs an earlier state. Log files older than the snapshot `since` are
+    ignored, and nothing is unpickled (E18).
     """
     cuts, state, position = [], _State(start), start.position
     decode = msgspec.msgpack.Decoder(LogEntry).decode
@@ -307,7 +313,7 @@ class LogWriter:
 
     @property
     def is_current(self) -> bool:
-        """Whether a crash would lose no more than the turns that are waiting for the log."""
+        """Whether the log is open and keeping up, so that rollouts wait for their writes."""
         return self._file is not None and not self._is_lagging
 
     def changing(self) -> Unlogged:

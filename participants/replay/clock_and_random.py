@@ -53,9 +53,9 @@ class ClockAndRandom:
             self._random: Random | None = None
 
     def reads(self) -> Reads:
-        """Return how often the clock was read and when it jumped, so a replay can repeat that.
+        """Return the number of clock reads and the clock's forward jumps, for a later replay.
 
-        During a replay that has not made all saved reads yet, the saved values are returned.
+        While a replay is still short of the saved number of reads, return the saved record instead.
         """
         if self._read_count < self._saved.looks:
             return self._saved

@@ -48,7 +48,10 @@ def memory_use() -> MemoryUse:
 
 
 def _trim() -> None:
-    """Return freed pages from glibc to the OS, or they would count as used and raise the limit."""
+    """Make glibc return freed memory to the OS.
+
+    Otherwise that memory would count as used, and raise the threshold for the next collection.
+    """
     if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(ctypes.c_size_t(0))
 

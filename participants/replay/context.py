@@ -30,10 +30,10 @@ def current_run() -> Any:
 
 
 def calling_run() -> Any:
-    """Return the current run's scheduler like `current_run`, but also for a cancelled run.
+    """Return the scheduler of the run that the caller belongs to, even if that run is cancelled.
 
-    A loop may swallow its cancellation. It must not then reach a restored session as an
-    unidentified caller (R4).
+    An agent loop may catch its cancellation and keep calling tools. Those calls must still be
+    attributed to the cancelled run, or they could change a restored tool session (R4).
     """
     scheduler = CURRENT.get()
     return scheduler if scheduler is not None and scheduler.cancelled else current_run()

@@ -25,7 +25,7 @@ class BodyDigests:
 
         Args:
             expected: The recorded digest of a replayed call. If the plain hash matches it, the body
-                need not be searched for identity fields.
+                need not be searched for the rollout id and run number, which digests ignore.
         """
         if len(body) < 2 * BLOCK_BYTES:
             return body_digest(body)

@@ -46,7 +46,10 @@ class RunTask(asyncio.Task[Any]):
 
 
 def _unreplayable_io(name: str, what: str) -> Any:
-    """Wrap an event loop I/O method so that it still works, but marks its run as unsaveable."""
+    """Wrap the event loop's I/O method `name`, so that a rollout that calls it is not saved.
+
+    The method still works. `what` is a format string that describes the I/O in the warning.
+    """
 
     async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
         """Mark the calling run as unsaveable, then call the event loop's real I/O method."""
@@ -129,7 +132,7 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         return self.new_future(scheduler.next_number())
 
     def new_future(self, number: int) -> asyncio.Future[Any]:
-        """Create a future that belongs to a run."""
+        """Create a run's future. It hashes by `number`, so sets keep their order in a replay."""
         future = RunFuture(loop=self)
         future.number = number
         return future
@@ -198,8 +201,8 @@ class RunAwareMixin(asyncio.BaseEventLoop):
 def _run_thread_pool() -> ThreadPoolExecutor:
     """Return the thread pool for runs, which is separate from the event loop's small one.
 
-    A job occupies its thread while it waits for a reply or is parked. In the default pool that
-    would block other work, including writing the snapshot for which all runs are parked.
+    A function occupies its thread while it waits for a reply or for a snapshot to finish. In the
+    default pool that would block other work, including the writing of that same snapshot.
     """
     return ThreadPoolExecutor(MAX_THREADS, thread_name_prefix="quiesce-run")
 

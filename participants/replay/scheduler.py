@@ -318,9 +318,10 @@ class Scheduler(RunState):
             )
 
     def skip_missing_jobs(self) -> bool:
-        """Skip saved events of thread jobs that this run lacks, and return whether any were.
+        """Skip the next saved events if they are from thread work that the replay did not start.
 
-        A job can be missing because this process has already done its work and cached the result.
+        That happens when this process has cached the work's result. Return whether any event was
+        skipped.
         """
         before = self.journal.next_event()
         while (event := self.journal.next_event()) is not None:
@@ -362,7 +363,10 @@ class Scheduler(RunState):
         return None
 
     def _may_still_arrive(self, event: Event) -> bool:
-        """Return whether a saved event may yet arrive, and start the timeout for a wake-up."""
+        """Return whether the replay should keep waiting for this saved event.
+
+        For a wake-up (a callback scheduled from outside the run), also start a timeout.
+        """
         if event.kind == JOB_EVENT:
             return self.jobs.may_still_send(event.number)
         if event.kind == WAKE_UP and self._awaited is not event:
@@ -493,9 +497,10 @@ class Scheduler(RunState):
         return next(self._numbers)
 
     def admit_callback(self, callback: Any) -> bool:
-        """Note that a callback of this run is being scheduled, and return whether it may be.
+        """Return whether a callback of this run may go straight onto the event loop, and count it.
 
-        False means that code outside the run is scheduling it, so it must go through `wake_up`.
+        Return False, without counting, if code outside the run is scheduling the callback. The
+        caller must then pass the callback to `wake_up`, which records its order for a replay.
         """
         own = self.over or CURRENT.get() is self
         if not own and _is_cancelled(callback):  # a cancellation at shutdown must not wait

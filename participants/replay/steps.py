@@ -81,9 +81,10 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
 
 
 def _current_scheduler() -> Any:
-    """Return the current run's scheduler, or raise `CancelledError` if the run was superseded.
+    """Return the current run's scheduler, or raise `CancelledError` if a newer run replaced it.
 
-    A step in a `finally` block of a run that went back must not undo what its successor needs.
+    A run is replaced when its rollout goes back to an earlier turn. A `@step` function in the old
+    run's `finally` block must not then clean up what the new run needs.
     """
     scheduler = CURRENT.get()
     if scheduler is not None and scheduler.over and scheduler.superseded:

@@ -123,7 +123,10 @@ class ThreadJobs:
         return job if isinstance(job, ThreadJob) and self._jobs.get(job.number) is job else None
 
     def start(self, submit: Callable[[Any], Any], work: Callable[[], Any]) -> Any:
-        """Implement `run_in_executor` for the run, and return the future of the result."""
+        """Run `work` in a worker thread for `run_in_executor`, and return its result's future.
+
+        `submit` passes a function to the real executor, and returns a future.
+        """
         job = self._new(_function_name(work))
         outer = self._loop.new_future(job.number)
         in_run_context = functools.partial(copy_context().run, _run_as_job, job, work)
@@ -188,7 +191,10 @@ class ThreadJobs:
     def call_soon_threadsafe(
         self, callback: Any, args: tuple[Any, ...], send: Callable[..., Any]
     ) -> Any:
-        """Implement `call_soon_threadsafe` for the run's threads. The callback becomes an event."""
+        """Queue a worker thread's callback with the run's scheduler, which records its order.
+
+        `send` is the event loop's real `call_soon_threadsafe`.
+        """
         job, context = self.current(), copy_context()
         context.run(JOB.set, job)
         handle = asyncio.Handle(callback, args, self._loop, context)

@@ -61,7 +61,10 @@ class Patcher:
         """Decode a patch. Raise `ValueError` if its base is not in this series."""
         base, *pieces = patch
         if base and base not in self._bases:
-            raise ValueError(f"Request {number} is a delta to request {base!r}, which is missing.")
+            raise ValueError(
+                f"Cannot read recorded request {number}. It is a delta to request {base!r}, "
+                "which is missing."
+            )
         old, rest = self._bases.get(int(base), ""), iter(pieces)
         text = "".join(at if isinstance(at, str) else old[at : int(next(rest, at))] for at in rest)
         self._remember(number, text, patch)
@@ -99,7 +102,10 @@ def _pieces(old: str, offset: int, new: str, splits: int) -> Iterator[int | str]
 
 
 def _middle(old: str, offset: int, new: str, splits: int) -> Iterator[int | str]:
-    """Split both texts where the middle of `old` occurs in `new`, and patch each half."""
+    """Yield patch pieces that build `new` from `old`, splitting both at the middle text of `old`.
+
+    `offset` is where `old` begins in the complete earlier text. `splits` limits the recursion.
+    """
     at = len(old) // 2
     probe = old[at : at + PROBE_CHARS]
     found = new.find(probe) if splits and len(probe) == PROBE_CHARS else -1
@@ -159,14 +165,14 @@ def find_repeats(
 ) -> list[RepeatedRange]:
     """Return parts of `text` that are also in a source, in order and without overlaps.
 
-    It probes only a few places, so it finds what makes up much of the text and may miss the rest.
-    No repeat splits a character of UTF-8.
+    The search samples only a few offsets, so it finds large repeats and may miss small ones. No
+    repeat splits a UTF-8 character.
 
     Args:
         text: The new text.
         sources: The earlier texts.
         min_bytes: The size of the smallest repeat to return.
-        anchor: Bytes with which repeats tend to begin. Those are found however small their share.
+        anchor: Bytes with which repeats tend to begin. The search also looks where they occur.
     """
     found, gaps = list[RepeatedRange](), deque([(0, len(text))] if sources else [])
     while gaps and len(found) < MAX_REPEATS:
@@ -181,7 +187,10 @@ def find_repeats(
 
 
 def _probes(text: bytes, start: int, end: int, anchor: bytes) -> Iterator[int]:
-    """Yield the offsets in `text[start:end]` at which to look for a repeat of earlier text."""
+    """Yield the offsets in `text[start:end]` at which to look for a repeat of earlier text.
+
+    The first is where `anchor`, a typical beginning of a repeat, occurs, if it does.
+    """
     last = end - PROBE_CHARS
     if anchor and start <= (at := text.find(anchor, start, end)) <= last:
         yield at
@@ -193,7 +202,10 @@ def _probes(text: bytes, start: int, end: int, anchor: bytes) -> Iterator[int]:
 def _longest_repeat(
     text: bytes, sources: Sequence[bytes], start: int, at: int, end: int
 ) -> RepeatedRange:
-    """Return the longest repeat in `text[start:end]` around the probe at `at`; it may be empty."""
+    """Find the bytes at offset `at` of `text` in each source, and return the longest match.
+
+    A match is extended both ways within `text[start:end]`. Its size is 0 if nothing was found.
+    """
     probe, best = text[at : at + PROBE_CHARS], RepeatedRange(at, 0, 0, 0)
     for index, source in enumerate(sources):
         if (found := source.find(probe)) >= 0:
@@ -208,8 +220,8 @@ def _extended(
 ) -> tuple[int, int]:
     """Extend a short match of `text` and `source` both ways, and return its range in `text`.
 
-    The match is at `found` in `source`. `gap` is (lower limit, the match's offset, upper limit) in
-    `text`.
+    `gap` is (start, at, end). The match begins at `text[at]` and at `source[found]`, and may grow
+    within `text[start:end]`.
     """
     start, at, end = gap
     first = at - _match_length(
@@ -312,7 +324,8 @@ def _reply_pieces(reply: Reply) -> tuple[Piece, ...]:
 def _chunks(pieces: Sequence[Piece]) -> Iterator[bytes]:
     """Yield the bytes of a reply body that is stored as literals and ranges of older replies.
 
-    Following a reference yields b"", so that the number of chunks measures the work.
+    An empty chunk is yielded for each range that is looked up, so that a caller can count chunks to
+    estimate the cost of reading the body.
     """
     # A stack, because a chain of replies is as long as the conversation.
     stack = [(piece, 0, _piece_bytes(piece)) for piece in reversed(pieces)]
@@ -351,7 +364,10 @@ class ReplyPatcher:
         self._bases = [_Base(number, reply, reply.body, 0) for number, reply in long[-BASES:]]
 
     def patch(self, number: int, reply: Reply) -> Reply:
-        """Return an equal reply that stores only what is new in it, or else the reply itself."""
+        """Compress the reply to call `number`, replacing repeats of earlier replies by references.
+
+        The reply is returned unchanged if compression is not worthwhile.
+        """
         body, bases = reply.body, self._bases
         if len(body) < MIN_REPLY_BYTES:
             return reply
@@ -407,10 +423,10 @@ def without_excerpts(patch: RequestPatch) -> Patch:
 def _spliced(
     text: bytes, repeats: Iterable[RepeatedRange], origins: Sequence[tuple[int, Reply, int]]
 ) -> Iterator[Piece]:
-    """Yield the text as pieces, with a reference in place of each range that repeats a reply.
+    """Yield `text` as literal bytes, with an `Excerpt` of an earlier reply for each of `repeats`.
 
     Args:
-        origins: For each source, the call's number, the reply, and the source's offset in it.
+        origins: For each text that was searched, (call number, reply, its offset in that reply).
     """
     done = 0
     for at, size, source, start in repeats:

@@ -109,12 +109,18 @@ class Entry:
 
     @property
     def shared(self) -> bool:
-        """Whether a fork inherited this turn, so no policy server knows it by the fork's id."""
+        """Whether this model call was copied from the rollout that this one was forked from.
+
+        No policy server has a record of such a call under the fork's rollout id.
+        """
         return f"/{SHARED}" in (self.row or "")
 
     @property
     def supplied(self) -> bool:
-        """Whether the user supplied this reply for a fork, so it has no tokens and is no turn."""
+        """Whether the user wrote this reply for a fork, in place of calling the model.
+
+        Such a reply has no tokens, and does not count as a model turn.
+        """
         return self.no_turn and isinstance(self.outcome, Reply) and SUPPLIED in self.outcome.headers
 
     def is_kind(self, *kind: str) -> bool:
@@ -387,7 +393,10 @@ class Journal:
                 return
 
     def _claim(self, *kind: str) -> Entry:
-        """Consume the next saved entry, or raise `ReplayMismatch` if the call does not match it."""
+        """Consume the next saved entry, or raise `ReplayMismatch` if the new call differs from it.
+
+        `kind` is the new call's server, method, route and body digest.
+        """
         entry = self._entries[self.issued]
         if not entry.is_kind(*kind):
             server, method, route, digest = kind
@@ -467,7 +476,7 @@ class Journal:
         self.note_resumption("went_back")
 
     def _put(self, entry: Entry) -> None:
-        """Replace the entry with the same number, and note its session revision."""
+        """Replace the entry with the same number, and note its tool session's version, if any."""
         untrack(entry, entry.outcome)
         self._entries[entry.number - 1] = entry
         self.version = next(_VERSIONS)
@@ -482,7 +491,7 @@ class Journal:
 
     @property
     def seed(self) -> str:
-        """The random seed that applies after the events delivered so far (B5)."""
+        """The random seed now in effect: that of the last fork point passed, or the first (B5)."""
         passed = [fork.seed for fork in self.forks if fork.event <= self.delivered]
         return passed[-1] if passed else self.beginning.seed
 
@@ -515,7 +524,7 @@ class Journal:
         return before + later
 
     def is_inherited(self, number: int) -> bool:
-        """Return whether a fork's parent made this call, before the fork's first own turn."""
+        """Return whether this rollout is a fork and call `number` precedes its first new turn."""
         turns = sum(entry.committed or entry.supplied for entry in self._entries[:number])
         return bool(self.forks) and turns <= self.forks[-1].turns
 
@@ -524,16 +533,16 @@ class Journal:
         return tuple([entry.row for entry in self.committed() if entry.row is not None])
 
     def last_call(self) -> Entry | None:
-        """Return the last turn, or None if there is none or a fork inherited it."""
+        """Return the last finished model call, if any, unless a fork's parent made it."""
         before, later = self._finished()
         return _last_own_turn(later or before)
 
     def after(self) -> str | None:
         """Return the id of the last finished model call before the first one still in flight.
 
-        The policy server may forget replies up to that call, and responds with the error
-        `lineage_lost` if it does not know the call. Return None if there is no such turn, or a fork
-        inherited it.
+        The id tells the policy server (the model's proxy) which cached replies it may forget. If
+        that server does not know the id, it responds with the error `lineage_lost`. Return None if
+        there is no such call, or if it was copied from a fork's parent.
         """
         last = _last_own_turn(self._finished()[0])
         return None if last is None else last.call
@@ -541,12 +550,13 @@ class Journal:
     def row_key(self, call: str) -> str:
         """Return the key under which a finished model call's tokens are stored, or "" if none.
 
-        `call` is an id such as `call-3`, and must be one that `after` has returned.
+        `call` is an id such as `call-3`. It must come from `Journal.after()`, because only calls
+        before the first one in flight are searched.
         """
         return next(entry.row for entry in reversed(self._before) if entry.call == call) or ""
 
     def _finished(self) -> tuple[list[Entry], list[Entry]]:
-        """Return the turns before the first model call in flight, and the turns after it."""
+        """Return the finished model calls as two lists, split at the first one in flight."""
         for entry in self._entries[self._scanned :]:
             if entry.call is not None and entry.outcome is None and not entry.abandoned:
                 break
@@ -562,7 +572,10 @@ def _replies_of(entries: Iterable[Entry]) -> Iterator[tuple[int, Reply]]:
 
 
 def _last_own_turn(turns: list[Entry]) -> Entry | None:
-    """Return the last turn, unless a fork inherited it and so no policy server knows it."""
+    """Return the last of these model calls, or None if there is none or a fork's parent made it.
+
+    No policy server has a record of a parent's call under the fork's rollout id.
+    """
     return turns[-1] if turns and not turns[-1].shared else None
 
 
@@ -572,8 +585,8 @@ def _last_own_turn(turns: list[Entry]) -> Entry | None:
 def truncated(record: Record, issued: int, delivered: int) -> Record:
     """Return the journal truncated to its first `issued` calls and first `delivered` events.
 
-    The `abandoned` flags are cleared, because the replay abandons again any call that the loop had
-    abandoned by that point.
+    Calls lose their `abandoned` flag, which says that the agent loop stopped waiting for them. A
+    replay sets the flag again where it still applies.
     """
     reads = record.reads
     if delivered < len(record.events):
@@ -598,8 +611,8 @@ def truncated(record: Record, issued: int, delivered: int) -> Record:
 def rewound(record: Record, number: int) -> Record:
     """Return the journal as it was just before the loop received the reply to call `number`.
 
-    That call has no outcome in the result, and neither do later calls to the same server that the
-    loop had made by then. A replay therefore ends with the loop waiting for the reply.
+    The outcomes of that call and of later calls to the same server are removed. A replay of the
+    result therefore ends with the agent loop waiting for that reply.
     """
     keys = [event.key for event in record.events]
     if (REPLY, number) in keys:

@@ -98,7 +98,10 @@ class ReplyCodec:
         return pickled
 
     def remember(self, reply: PickleDelta, pickled: bytes, value: Any) -> None:
-        """Cache a reply as a possible base for later ones."""
+        """Cache a reply's complete pickle, so that later replies can be stored as deltas to it.
+
+        `reply` is the stored form. `value` is the unpickled object, used to group similar replies.
+        """
         if len(pickled) < MIN_BYTES:
             return
         recent, reply_id = self._recent[_kind(value)], reply.id()

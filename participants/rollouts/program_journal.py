@@ -81,7 +81,10 @@ class ProgramJournal(Journal):
         return entry
 
     def add_model_call(self, policy: str, request: Request, *, nested: bool) -> Entry:
-        """Add an entry for a new model call."""
+        """Add an entry for a new model call to the server named `policy`.
+
+        `nested` says that a shell command is running, and so may have sent the request.
+        """
         kept = len(request.items)
         while kept and request.prefixes[kept - 1] not in self._first:
             kept -= 1
@@ -105,7 +108,8 @@ class ProgramJournal(Journal):
     def _prefix(self, number: int, count: int) -> str:
         """Return the digest of the first `count` messages in the request of entry `number`.
 
-        Raises ValueError unless that entry is the one that added the last of them.
+        An entry stores only the messages that are new in it. Raise ValueError if message `count` is
+        not one of those.
         """
         if not number and not count:
             return ""
@@ -152,7 +156,7 @@ class ProgramJournal(Journal):
         return self._requests[number].tools
 
     def is_nested(self, number: int) -> bool:
-        """Return whether a shell command was running, and so may have made this call."""
+        """Return whether this model call came during a shell command, which may have sent it."""
         return self._requests[number].nested
 
     def head(self, number: int) -> dict[str, Any]:

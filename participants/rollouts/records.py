@@ -96,7 +96,10 @@ def _outcome_record(outcome: Reply | Failure, entries: Sequence[Entry]) -> dict[
 
 
 def _piece_record(piece: Piece, entries: Sequence[Entry]) -> str | _Range:
-    """Serialize a piece as a byte range of another reply if possible, and otherwise as text."""
+    """Serialize a fragment of a body, as text or as (call number, start, end).
+
+    The second form is for a fragment that refers to bytes of a reply that is still in `entries`.
+    """
     if isinstance(piece, bytes):
         return piece.decode()
     if piece.number <= len(entries) and entries[piece.number - 1].outcome is piece.reply:
@@ -230,7 +233,11 @@ class _Entry(Struct, gc=False):
     times_ms: tuple[int, ...] = ()
 
     def build(self, number: int, outcomes: _Outcomes) -> Entry:
-        """Build the `Entry`, taking its outcome and any replies that it quotes from `outcomes`."""
+        """Build the `Entry` of call `number`.
+
+        `outcomes` supplies the call's reply or failure, and the earlier replies that its stored
+        request refers to.
+        """
         route = without_credentials(self.route)  # earlier releases stored credentials
         request = [
             outcomes.excerpt(*item) if isinstance(item, tuple) else item for item in self.request

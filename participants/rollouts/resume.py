@@ -36,14 +36,20 @@ class ResumePlan:
 
     @classmethod
     def of_fork(cls, journal: Record, go_backs_left: int) -> ResumePlan:
-        """Return the plan of a new fork, which has none of the sessions that its journal used."""
+        """Return the plan for a new fork, whose tool sessions must be rebuilt first.
+
+        `go_backs_left` is how often a replay that diverges may still retry from an earlier turn.
+        """
         return cls(
             cause="forked", journal=journal, sessions="rebuild_first", is_fork=True,
             stale_sessions=frozenset(_revisions(Journal(journal))), go_backs_left=go_backs_left,
         )  # fmt: skip
 
     def going_back(self, diverged: Journal) -> ResumePlan:
-        """Return the plan that keeps only the calls and events that a replay has matched (B2)."""
+        """Return the plan for retrying a failed replay, up to the last point that matched.
+
+        `diverged` is that replay's journal. Its later calls and events are dropped (B2).
+        """
         matched = truncated(diverged.record(), diverged.issued, diverged.delivered)
         revisions = _revisions(Journal(matched))
         ahead = {name for name, last in _revisions(diverged).items() if last != revisions.get(name)}

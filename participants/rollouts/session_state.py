@@ -47,7 +47,7 @@ class SessionStates:
         return SessionStates(self.states[len(before.states) :], self.rerun)
 
     def up_to(self, calls: int) -> SessionStates:
-        """Return the states that the session's first `calls` calls left."""
+        """Return only the states that were saved after at most `calls` calls to the session."""
         return SessionStates(
             tuple(state for state in self.states if state.calls <= calls), self.rerun
         )

@@ -63,7 +63,10 @@ def as_list(value: str | Iterable[str]) -> list[str]:
 
 
 def inside_path(argument: str, path: object) -> str:
-    """Normalize a path in a sandbox. Raise ValueError unless it is absolute and below /."""
+    """Normalize a path in a sandbox. Raise ValueError if it is relative, or is / itself.
+
+    `argument` names the setting that the path came from, for the error message.
+    """
     normal = posixpath.normpath(str(path))
     if not normal.startswith("/") or not normal.strip("/"):
         raise ValueError(f"{argument}: {str(path)!r} must be an absolute path below /")
@@ -156,19 +159,20 @@ class _Program:
         return evolve(state, value={**state.value, "processes": expected})
 
     async def split(self, contents: Contents) -> tuple[State, State] | None:
-        """Split the last saved files into the program's own and the task's.
+        """Split the last saved state into (the program's folders, the task's folders).
 
-        Returns None if background processes are running, or a hard link joins the two.
+        Examples are the home folder and the workspace, respectively. Returns None if background
+        processes are running, or if a file is hard-linked into both sets of folders.
         """
         if self._processes.has_services:  # they would notice their files changing
             return None
         return await to_daemon(self._workspace.split, contents)
 
     async def put(self, state: State, contents: Contents) -> None:
-        """Reset the sandbox's files to a saved state.
+        """Reset the sandbox's files to a saved state, reading their bytes from `contents`.
 
-        Unless the state has only the task's files, first check that the processes match the saved
-        ones.
+        First check that the running processes match the saved ones. That check is skipped for a
+        state that has only the task's folders, such as the workspace.
         """
         if state.value.get("task_only"):
             await self._workspace.put_task(state, contents, await self._processes.running())
@@ -181,7 +185,10 @@ class _Program:
     async def _run(
         self, command: Sequence[str], env: Mapping[str, str], files: Mapping[str, str], runner: str
     ) -> Exit:
-        """Write `files` to the home folder, then run a command in the sandbox until it exits."""
+        """Write `files` to the home folder, then run a command in the sandbox until it exits.
+
+        `runner` is a name for the command's parent process, by which to find it later, or "".
+        """
         ended, output = await call_tool(
             self._opened.send, _RunResponse, operation="run", command=list(command), runner=runner,
             cwd=self._opened.layout.tops[0].path, env=dict(env), files=dict(files),
@@ -216,7 +223,10 @@ class ToolSandbox(ABC):
         """Destroy the sandbox, even if its `_open` failed or ran in a process that has died."""
 
     async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
-        """Create a sandbox, and start the program on the saved files or else on the image."""
+        """Create a sandbox with the files of `state`, and start the program in it.
+
+        `contents` has those files' bytes. If `state` is None, the image's initial files are used.
+        """
         if not self._swept:
             self._swept = True
             await self._remove_abandoned()
@@ -239,6 +249,8 @@ class ToolSandbox(ABC):
 
     async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
         """Split the last saved state into the program's folders and the task's folders (P20).
+
+        Examples are the home folder and the workspace, respectively.
 
         Returns:
             The program's state and the task's state. None if processes of the setup are running, or
@@ -286,7 +298,8 @@ class ToolSandbox(ABC):
                 await self._remove(claim)
             except Exception as error:  # noqa: BLE001  a provider may raise anything
                 log.warning(
-                    "Could not remove the sandbox %s, left by a server that died: %r",
+                    "Could not remove the sandbox %s, left by a server that died: %r. "
+                    "The job continues, but the sandbox may use resources until it is removed.",
                     claim.path,
                     error,
                 )

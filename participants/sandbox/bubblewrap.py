@@ -83,12 +83,16 @@ def prepare(
     """Prepare `folder` for one sandbox, and return its command line and its tracked folders.
 
     Args:
-        layers: The image of each saved folder, or None, by mount point. The workspace comes first.
+        layers: For each sandbox folder to save, the host folder with its initial files (its
+            image), or None to start empty. The workspace comes first.
         copy: The function that copies an image, or None to mount an overlay.
     """
     for seen in filter(None, [*layers.values(), *read_only]):
         if folder.resolve().is_relative_to(seen.resolve()):
-            raise SandboxError(f"programs would see each other in {seen}: move `scratch` out of it")
+            raise SandboxError(
+                f"programs would see each other in {seen}, which every sandbox can read. "
+                "Set `scratch`, where sandboxes keep their files, to a folder outside it."
+            )
     python = Path(sys.executable).resolve()
     mounts, tops = [*system_mounts(), *_generated_files(folder)], []
     for number, (place, image) in enumerate(layers.items()):

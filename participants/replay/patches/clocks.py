@@ -44,7 +44,10 @@ _collecting: set[int] = set()  # threads in which the garbage collector is runni
 
 
 def current_sources() -> ClockAndRandom | None:
-    """Return the calling code's clock and randomness, or None outside runs and logged requests."""
+    """Return the caller's replayable clock and randomness, or None if it gets the real ones.
+
+    They exist in an agent loop's run, and while a tool server handles a request that it records.
+    """
     owner = CURRENT.get() or SESSION.get()
     if owner is None or threading.get_ident() in _collecting:
         return None

@@ -75,13 +75,13 @@ class _GuardedTransport:
     library: Any
 
     async def handle_async_request(self, request: Any) -> Any:
-        """Forward a request, unless it is one that only the trainer may send."""
+        """Forward a request, but reject the trainer-only snapshot and run requests."""
         await request.aread()
         self._check(request)
         return await self.transport.handle_async_request(request)
 
     def handle_request(self, request: Any) -> Any:
-        """Forward a blocking request, unless it is one that only the trainer may send."""
+        """Forward a blocking request, but reject the trainer-only snapshot and run requests."""
         request.read()
         self._check(request)
         return self.transport.handle_request(request)
@@ -186,7 +186,7 @@ def install_responses() -> None:
 
 
 def _extract_cookies(real: Any) -> Any:
-    """Skip cookie extraction for a response without cookies, saving a fifth of a replayed call."""
+    """Skip cookie extraction if a response has none, so that replayed calls take 20% less time."""
 
     def extract_cookies(self: httpx.Cookies, response: httpx.Response) -> None:
         has_cookies = any(

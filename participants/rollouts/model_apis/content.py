@@ -85,7 +85,10 @@ def messages_of(item: Any) -> list[Message]:
 
 
 def joined(role: str, parts: list[Message], answers: Any = None) -> Message:
-    """Merge the parts' text, reasoning and tool calls into one message."""
+    """Merge the parts' text, reasoning and tool calls into one message.
+
+    For a tool's result, `answers` is the id of the tool call.
+    """
     text = "\n".join(part["text"] for part in parts if part["text"])
     reasoning = "\n".join(part["reasoning"] for part in parts if part["reasoning"])
     calls = (call for part in parts for call in part["tool_calls"])
@@ -160,9 +163,10 @@ def without_base64(text: str) -> str:
 
 
 def _named(run: re.Match[str]) -> str:
-    """Replace a long run of base64 with a placeholder.
+    """Return a placeholder for a long match of base64 characters.
 
-    A run with few distinct characters, such as a number, a gene or a model's repetition, is kept.
+    A match with few distinct characters is returned unchanged, because it is probably a number, a
+    DNA sequence or repetitive model output.
     """
     return f"[{len(run[0]):,} characters of base64]" if len(set(run[0])) > 48 else run[0]
 

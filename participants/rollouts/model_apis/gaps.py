@@ -40,9 +40,10 @@ def has_gaps(reply: Any, headers: Mapping[str, str]) -> bool:
 
 
 def _reported_tokens(choice: Mapping[str, Any], streamed: bool) -> int:
-    """Count the tokens that a choice accounts for.
+    """Count the tokens in a choice's logprobs.
 
-    llama.cpp's chat streams never include the end-of-text token. That is no gap, so it is counted.
+    Add one for the end-of-text token that llama.cpp's chat streams always omit, so that its absence
+    is not mistaken for lost tokens.
     """
     ended = choice.get("finish_reason") != "length"
     unreported = streamed and ended and not (choice.get("token_ids") or choice.get("text"))
@@ -50,7 +51,10 @@ def _reported_tokens(choice: Mapping[str, Any], streamed: bool) -> int:
 
 
 def _may_lack(choice: Mapping[str, Any], streamed: bool) -> bool:
-    """Return whether a choice has non-ASCII text or parsed output, which can hide tokens."""
+    """Return whether the server may have left tokens out of this choice's logprobs.
+
+    Some servers do so for non-ASCII characters, and for streamed tool calls or reasoning.
+    """
     tokens, message = fields.tokens_of(choice.get("logprobs")), mapping(choice.get("message"))
     text = fields.text(tokens, "token") + fields.text([message], "content")
     held_back = streamed and any(map(message.get, PARSED))

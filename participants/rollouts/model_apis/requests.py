@@ -74,7 +74,11 @@ class Request:
 
     @property
     def last_ids(self) -> set[str]:
-        """The ids that identify the last reply in its history: its tool calls' ids, or its own."""
+        """The tool call ids of the last model reply in this request's conversation.
+
+        A reply without tool calls is identified by its text. If the request contains no reply,
+        `previous_response_id` is used.
+        """
         keys = (_model_item_key(mapping(item)) for item in reversed(self.items))
         last = next(filter(None, keys), None) or self.body.get("previous_response_id")
         return {key for key in (last if isinstance(last, list) else [last]) if isinstance(key, str)}
@@ -143,9 +147,9 @@ def texts_in(value: Any) -> Iterator[str]:
 
 
 def adds_an_instruction(items: Sequence[Any]) -> bool:
-    """Return whether the program added text of its own after the last turn's results.
+    """Return whether the agent sent text besides tool results after the model's last reply.
 
-    Text that it also added after the previous turn does not count.
+    The same text as after the previous reply, such as a fixed reminder, does not count.
     """
     groups = [list(group) for _, group in groupby(map(mapping, items), _is_model_item)]
     turns = [_instructions(group) for group in groups[1:] if not _is_model_item(group[0])]
@@ -153,9 +157,9 @@ def adds_an_instruction(items: Sequence[Any]) -> bool:
 
 
 def _instructions(answers: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return the texts that follow a reply and are not tool results.
+    """Return the texts other than tool results in `answers`, the items after one model reply.
 
-    The first part after a reply always counts as its result, even if it is a user message.
+    The first message or block always counts as a tool result, even if it is a user message.
     """
     parts: list[Mapping[str, Any]] = []
     for item in answers:
@@ -175,7 +179,10 @@ def _is_model_item(item: Mapping[str, Any]) -> bool:
 
 
 def _model_item_key(item: Mapping[str, Any]) -> Any:
-    """Return what identifies an item of the model (ids, or else content), or None for others."""
+    """Return a key for an item that the model wrote: its tool call ids, or else its content.
+
+    Return None for other items, such as user messages and tool results.
+    """
     if not _is_model_item(item):
         return None
     calls = (*mappings(item.get("tool_calls")), *mappings(item.get("content")))

@@ -46,7 +46,8 @@ def response_to(
         complete = api.fold(pieces) if streams else pieces[0]
         if any(output.ids for output in api.outputs(complete)):
             raise ValueError(
-                f"{path} answers in token ids. Pass the complete reply as a dict, with your ids."
+                f"{path} answers in token ids, which cannot be derived from your text. "
+                "Pass the complete reply as a dict, with ids from your tokenizer."
             )
     if not streams:
         return httpx.Response(200, json=pieces[0])
