@@ -98,7 +98,8 @@ class WeightsLog:
     async def after_restore(self, restore: Restore) -> VersionHistory:
         """Return the history of weight versions that the restored snapshot recorded.
 
-        The current version is UNKNOWN_VERSION if the model servers' weights may have changed since.
+        If the model servers' weights may have changed after the snapshot was taken, the returned
+        history has UNKNOWN_VERSION as its current version.
         """
         history, self._root = VersionHistory.restored(restore), restore.root
         last = self._state if self._root is None else await to_daemon(_read, self._root)

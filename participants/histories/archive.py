@@ -139,8 +139,8 @@ class _Segments:
     def _open(self, name: str) -> int:
         """Open the file for appending, creating it and the archive folder if necessary.
 
-        As in a store, they get their permissions from the parent folder (F7). The parent is never
-        created, because it may be a volume that is not mounted.
+        Both inherit the permissions of the archive folder's parent, as snapshots do (F7). The
+        parent is never created, because it may be a volume that is not mounted.
         """
         if not durable.exists(self._folder):
             with contextlib.suppress(FileExistsError):

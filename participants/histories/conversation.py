@@ -379,7 +379,10 @@ def _route_without_query(entry: Entry) -> str:
 
 
 def _repeat(text: str, calls: Sequence[Call]) -> Repeat | None:
-    """Find the longest part of a message that repeats a call's result, or a string within it."""
+    """Find the longest part of the message `text` that was copied from one of `calls`.
+
+    The part may be a call's complete result, or one string inside a JSON result.
+    """
     if len(text) < SHORTEST_REPEAT:
         return None
     found, parsed = list[Repeat](), value_of(text)

@@ -171,10 +171,10 @@ def _next_model_call(journal: Record, turns: Sequence[Entry]) -> Entry | None:
 
 
 def _before_next_seed(journal: Record, issued: int) -> Record:
-    """Truncate the journal to `issued` calls, before the loop could draw the next call's seed.
+    """Keep the journal's first `issued` calls, so that a fork draws its own next sampling seed.
 
-    If the last of those calls has its response, or there are none, the trailing sleeps and thread
-    jobs are dropped too, because the loop may have drawn that seed by then.
+    If the last kept call has its response, or none is kept, also drop the trailing sleeps and
+    thread jobs. The parent may have drawn its seed before they ended, and the fork would repeat it.
     """
     keys = [event.key for event in journal.events]
     delivered = len(keys)
@@ -197,10 +197,10 @@ def _up_to(journal: Record, next_call: Entry | None) -> Record:
 def _replies(
     name: str, turn: int, journal: Record | None, actions: Sequence[Action | None]
 ) -> list[tuple[str, str] | None]:
-    """Build a model response (content type, body) for each action that a fork is given.
+    """Turn each action, a reply that the user chose for a fork, into (content type, body).
 
-    It answers the last call in `journal`. An action of None gives None, so that fork calls the
-    model. `name` and `turn` identify the parent in error messages.
+    Each stands in for the model's response to the last call in `journal`. An action of None gives
+    None, so that fork calls the model. `name` and `turn` identify the parent in error messages.
     """
     if all(action is None for action in actions):
         return [None] * len(actions)
@@ -236,5 +236,8 @@ def _inherited(entry: Entry, rollout_id: str) -> Entry:
 
 
 def _shared_key(key: str, rollout_id: str) -> str:
-    """Return the fork's key for a parent's row, such as `child/shared-3` for `parent-a1/call-3`."""
+    """Return the key under which the fork `rollout_id` stores its copy of a parent's token row.
+
+    For example, `parent-a1/call-3` becomes `child/shared-3`.
+    """
     return f"{rollout_id}/{SHARED}{key.rpartition('-')[2]}"

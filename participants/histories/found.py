@@ -70,6 +70,9 @@ def generated(*rows: Mapping[str, Any]) -> int | None:
 
 
 def names_of(head: Head) -> tuple[str, str, str]:
-    """Return the names for a run, shortest first, such as `p7_g2`, `p7_g2@1` and `p7_g2@3.1`."""
+    """Return a run's three names: `ROLLOUT`, `ROLLOUT@RUN` and `ROLLOUT@START.RUN`.
+
+    RUN is the run's number, and START the trainer's start number, as in `p7_g2@3.1`.
+    """
     rollout, incarnation, run = head
     return rollout, f"{rollout}@{run}", f"{rollout}@{incarnation}.{run}"

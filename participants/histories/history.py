@@ -68,7 +68,7 @@ class History:
 
     @property
     def turns(self) -> int:
-        """The number of finished model calls, including actions that were given to forks."""
+        """The number of finished model calls, including those whose reply a fork was handed."""
         return len(turns_of(self.journal))
 
     @property

@@ -233,7 +233,8 @@ def _is_framework(module: str) -> bool:
 def sessions_of(stock: type[Any]) -> Sessions | tuple[str, ...]:
     """Return how a server class's sessions are saved by default.
 
-    A third-party subclass may hold more state than its base class, so it counts as unlisted.
+    Only NeMo Gym's own classes have a known setting. Any other gets "restart_only", even a subclass
+    of a known one, because it may hold more state.
     """
     package, _, module = stock.__module__.partition(".")
     ours = package == "resources_servers" and module.endswith(".app")
@@ -264,9 +265,9 @@ class StateInventory:
 
     @contextlib.contextmanager
     def call(self) -> Iterator[None]:
-        """Wrap a call, and invalidate the cached walk over the server's state.
+        """Mark the cached scan of the server's state as stale before and after a request.
 
-        While no call begins or ends, as in a pause, one walk serves all sessions.
+        While no request begins or ends, as in a pause, all sessions are saved from one scan.
         """
         if self._at_start is None:  # only now, because the app's lifespan may load data
             self._refresh()
@@ -290,15 +291,18 @@ class StateInventory:
         }
 
     def forget_unless_held(self, session_id: str) -> None:
-        """Forget a session id that no known collection contains.
+        """Stop tracking a session id, unless one of the server's dictionaries or sets has it.
 
-        This is for sessions that belong to no rollout, which are never dropped.
+        Sessions outside rollouts are never dropped, so their ids would otherwise pile up.
         """
         if not any(_has(collection, session_id) for collection in self._keyed.values()):
             self.session_ids.discard(session_id)
 
     def unowned_changes(self) -> list[str]:
-        """Return the collections whose size changed other than by entries keyed by session id."""
+        """Return the server's collections that changed in a way that no session accounts for.
+
+        They have shrunk, or have gained entries that are not keyed by a session id.
+        """
         self._refresh()
         return self._unowned
 
@@ -330,7 +334,10 @@ class StateInventory:
             self._at_start = sizes
 
     def _classify(self, name: str, value: Any, growth: float) -> None:
-        """Classify a value whose size changed as a counter, unowned state or session state."""
+        """Note a value that changed by `growth`, unless it only gained entries for sessions.
+
+        A number is listed in `counters`, and anything else in `unowned_changes`.
+        """
         if not abs(growth) > 0:  # NaN counts as unchanged
             return
         if any(name.startswith((f"{outer}[", f"{outer}.")) for outer in self._unowned):
@@ -341,7 +348,7 @@ class StateInventory:
             self._unowned.append(name)
 
     def _by_session(self, collection: Keyed, added: int) -> bool:
-        """Return whether the newest keys are session ids. There may be too many to check all."""
+        """Return whether the `added` newest keys are session ids, checking at most MAX_ITEMS."""
         keys = reversed(collection) if isinstance(collection, dict) else collection
         return self.session_ids.issuperset(list(islice(keys, min(added, MAX_ITEMS))))
 

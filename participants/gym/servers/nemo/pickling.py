@@ -77,7 +77,7 @@ def pickled(values: dict[str, Any], server: Any) -> str:
             f"`{_path_to_fault(named, [server])}` cannot be pickled ({error}). Leave it out in "
             "`__getstate__` and recreate it in `__setstate__`. Or give "
             "`checkpointed_nemo_server` the names of the other dictionaries as `sessions`, "
-            '`sessions="replay"`, or a `codec`.'
+            'or pass `sessions="replay"` or a `codec`.'
         ) from error
 
 

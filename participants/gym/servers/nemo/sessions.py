@@ -175,13 +175,16 @@ class Dictionaries:
         self.inventory.session_ids.discard(session_id)
 
     def _refuse_unowned_changes(self) -> None:
-        """Raise ValueError if collections changed outside sessions. Warn if numbers did."""
+        """Raise ValueError if a collection changed in a way that no session accounts for.
+
+        Such a change would not be saved. A changed number, such as a counter, only gets a warning.
+        """
         if unowned := self.inventory.unowned_changes():
             names = "`, `".join(unowned)
             raise ValueError(
                 f"Cannot tell which session owns what changed in `{names}`. Keep it in a "
                 "dictionary by session id. Or give `checkpointed_nemo_server` the names of all "
-                'that must be saved as `sessions`, `sessions="replay"`, or a `codec`.'
+                'attributes to save as `sessions`, or pass `sessions="replay"` or a `codec`.'
             )
         self.inventory.warn_once(
             self.inventory.counters(),

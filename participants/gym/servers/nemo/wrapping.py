@@ -180,8 +180,9 @@ def checkpointed_nemo_server(
             ids instead of rollout ids.
         sink: Where a model server puts token-capture rows, instead of the address in the
             environment.
-        names: As for `serve`.
-        record_requests: For an agent, as for `AgentServer`.
+        names: The host names of proxies or web pages that may use the server, as for `serve`.
+        record_requests: Whether an agent records its task and request bodies, so that rollouts
+            can be read, replayed and forked.
 
     Raises:
         TypeError: `stock` is not a class.
@@ -290,11 +291,15 @@ def _wrapper_app(
     sink: CaptureSink | None,
     records: bool,
 ) -> App:
-    """Wrap a NeMo Gym server's app in quiesce's agent, policy or resource server, by kind."""
+    """Wrap a NeMo Gym server's app in quiesce's agent, policy or resource server, by kind.
+
+    `fastapi` is the FastAPI app that `app` belongs to. The keyword arguments come from
+    `checkpointed_nemo_server`: `session_mode` is `sessions`, and `records` is `record_requests`.
+    """
     if workers := (server.config.num_workers or 1) - 1:
         raise ValueError(
             f"{server.config.name} has num_workers={workers + 1}, but a snapshot would see only "
-            "one worker. Leave it out, and run more servers instead."
+            "one worker. Remove num_workers, and run more servers instead."
         )
     settings = NemoSettings.read()
     # Compare module names, because importing all three classes would add a second to startup.
@@ -317,7 +322,10 @@ def _wrapper_app(
 
 
 def _agent(server: Any, app: App, settings: NemoSettings, *, records: bool) -> App:
-    """Return an ASGI app that runs a NeMo Gym agent's /run as the loop of an `AgentServer`."""
+    """Return an ASGI app that runs a NeMo Gym agent's /run as the loop of an `AgentServer`.
+
+    `records` is passed to the `AgentServer` as `record_requests`.
+    """
     from nemo_gym.server_utils import get_global_aiohttp_client
 
     name = server.config.name

@@ -89,10 +89,10 @@ def version_columns(outputs: Sequence[Output], call: CallVersions) -> dict[str, 
 
 
 def _spans(output: Output, call: CallVersions) -> Iterator[tuple[int, int]]:
-    """Yield (version, length) for each span of a generation's tokens.
+    """Yield (weight version, token count) for each span of a generation's tokens.
 
-    Model servers call their weights "default" until a trainer numbers them, so a span whose name is
-    not a number gets its version from `call`.
+    The model server labels each span. If a label is not a number, such as "default", the version is
+    inferred from `call`, the versions at the call's start and end.
     """
     if not output.versions:
         yield call.certain, len(output.ids or ())
@@ -145,9 +145,10 @@ class Capture:
         return await offload_if(reply.is_long, read)
 
     def check(self, path: str, reply: ModelReply, row: PackedRow) -> None:
-        """Count a row, and warn once per API if it lacks tokens.
+        """Count a model call's row, and check that the row has token ids and logprobs.
 
-        Raises Refused(tokens_missing) instead if tokens are required.
+        If they are missing, warn once per API, or raise Refused(tokens_missing) if they are
+        required.
         """
         self.counts[ROWS] += 1
         if is_captured(row):

@@ -50,10 +50,10 @@ class _PromptCache:
         self._key, self._prompt, self._generated = key, row[PROMPT], row[GENERATED]
 
     def shared_with(self, key: str, row: PackedRow) -> SharedPrefix | None:
-        """Return the prefix that the prompt of `row` is known to share with the row `key`.
+        """Return how many leading prompt tokens `row` shares with the earlier row named `key`.
 
-        If `key` is not the latest row, as after a restore or a fork, the length is 0. The key still
-        tells the data plane where to look.
+        Only the latest row is cached. For any other, as after a restore or a fork, the result has
+        length 0, but still tells the store which row to compare with.
         """
         if key != self._key:
             return SharedPrefix(key, 0) if key else None
@@ -124,7 +124,7 @@ class CallLedger:
         self.recorded += 1
 
     def drop(self, call: LedgerCall) -> None:
-        """Remove a call that was not recorded, so that a repeat goes to the model again."""
+        """Remove a call whose tokens were not stored, so that a retry goes to the model again."""
         for number in [number for number, other in self.recent.items() if other is call]:
             del self.calls[number], self.recent[number]
 
@@ -144,9 +144,10 @@ class CallLedger:
                 del self.recent[number]
 
     def images_up_to(self, after: int | None, row: str) -> frozenset[str]:
-        """Return the ids of the images in the prompt of call `after`, which are already stored.
+        """Return the ids of the images that the previous call stored, to avoid storing them again.
 
-        The set is empty unless that call is known here, and its token row has the key `row`.
+        `after` is that call's number, and `row` the key of its token row. The set is empty unless
+        both match a call in this ledger.
         """
         call = None if after is None else self.calls.get(after)
         return call.image_ids if call is not None and call.row == row else frozenset()
@@ -204,7 +205,10 @@ class LedgerPart(ExportCache):
         self._index_lines = GrowingRecords(self._rows_of, _index_line)
 
     def _refresh(self, name: str) -> None:
-        """Update what is saved of a rollout. If its last turn is missing, it starts over."""
+        """Update which model calls of the rollout `name` the next snapshot saves.
+
+        If this server lacks the last call that the agent saved, mark the rollout to start over.
+        """
         ledger, line = self._ledgers.entries.get(name), self._index.entries.get(name)
         self._restarts.pop(name, None)
         if line is None or (ledger is None and line.last_committed_model_call_id is None):
@@ -214,9 +218,10 @@ class LedgerPart(ExportCache):
             self._restarts[name] = wire.Restart(name, wire.LINEAGE_LOST)
 
     def _select_calls(self, name: str, ledger: CallLedger | None, line: wire.Continuation) -> bool:
-        """Select for the snapshot a rollout's model calls, up to the last that its agent saved.
+        """Choose which model calls of the rollout `name` go into the snapshot.
 
-        `line` names that call. Return False if this server has not recorded it.
+        They end with the last call that the agent server saved, which `line` names. Return False if
+        this server has no record of that call.
         """
         if ledger is None:
             return False

@@ -122,7 +122,10 @@ class ModelServer:
         self.name = f"the model server {redacted_url(str(url))}"
 
     async def pause(self) -> None:
-        """Pause the server, and verify that if it can tell. Raises Refused(cannot_freeze)."""
+        """Pause the server, and check its pause status if it reports one.
+
+        Raises Refused(cannot_freeze).
+        """
         assert self._routes is not None
         if await self._is_router():
             raise Refused(CANNOT_FREEZE, f"{self.name} is a router: {LIST_WORKERS}")

@@ -88,10 +88,10 @@ class PromptParser:
         self._known: tuple[_Prompt, ...] = ()
 
     def shorten(self, text: bytes, places: PromptIdKeys) -> Shortened:
-        """Replace the arrays of prompt ids in `text` with placeholders.
+        """Replace the arrays of prompt ids in JSON `text` with placeholders, to parse it faster.
 
-        A quote that follows a letter closes a string, so an array after `key":` is never inside a
-        string. The result is therefore valid JSON if and only if `text` is.
+        `places` names the keys of those arrays. Only an array right after `key":` is replaced,
+        which cannot be inside a string. So the result is valid JSON if and only if `text` is.
         """
         pieces, arrays, done = list[bytes](), dict[str, "array[int]"](), 0
         for start, end in id_array_spans(text):

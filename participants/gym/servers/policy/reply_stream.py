@@ -29,8 +29,8 @@ class ReplyStream:
     def add(self, head: Reply, piece: bytes) -> None:
         """Append bytes of a streamed model reply, and wake the readers.
 
-        `head` has the status and headers, and only the first counts. A retry's bytes are sent too,
-        which keeps readers from timing out.
+        `head` has the status and headers, and is ignored after the first piece. If the model call
+        is retried, the new bytes are appended too, which keeps readers from timing out.
         """
         if piece:
             self.head = self.head or head
@@ -45,10 +45,11 @@ class ReplyStream:
         return self.head is None or self.correctable
 
     def finish(self, reply: Reply, row_header: tuple[str, str]) -> None:
-        """End the stream with the rest of the final reply, or with a correction if it differs.
+        """Send the part of `reply` that has not been streamed yet, and end the stream.
 
-        If it differs and readers accept no correction, the stream breaks. `row_header` is an
-        additional header that readers received with the head.
+        If `reply` contradicts what was streamed, as after a retry, append it as a replacement, or
+        break the stream if readers accept none. `row_header` names the call's token row, and has
+        already been sent with the other headers.
         """
         if self.head is not None:
             sent = b"".join(self._pieces)

@@ -141,8 +141,8 @@ def with_capture_fields(request: LoopRequest, wanted: Mapping[str, Any]) -> Mode
 def _merged(own: Any, wanted: Any) -> Any:
     """Merge the request fields `wanted` into the agent's `own`, whose values take precedence.
 
-    Even an invalid value is kept. A missing object is never created, because TGI samples without
-    `parameters` and decodes greedily with them.
+    Even an invalid value is kept. A nested object that the agent omitted is never added: adding
+    `parameters` would switch Hugging Face's TGI server from sampling to greedy decoding.
     """
     if isinstance(wanted, dict):
         if not isinstance(own, dict):
@@ -155,7 +155,10 @@ def _merged(own: Any, wanted: Any) -> Any:
 
 
 def _set_fields(request: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the names of the fields that are set, as `name:item` inside lists and objects."""
+    """Yield the names of the options that a request turns on.
+
+    For example, `{"stream": True, "include": ["usage"]}` gives `stream` and `include:usage`.
+    """
     for name, value in request.items():
         if isinstance(value, list):
             yield from (f"{name}:{item}" for item in value if isinstance(item, str))

@@ -86,7 +86,10 @@ class ModelReply:
         return not mapping(self.data).get("choices", True)
 
     def for_the_caller(self) -> Reply:
-        """Return the reply for the agent, with a header if it is a server error sent as 200."""
+        """Return the reply for the agent, marking a server failure that came with status 200.
+
+        The mark is the header `wire.MODEL_ERROR`.
+        """
         status = self.reply.status
         if self.error is None or not self.reply.good or caused_by_request(status, self.error):
             return self.reply
@@ -259,7 +262,8 @@ class _Events:
 def _error_text(failed: Any) -> str:
     """Return the error in a failed reply or event as JSON text, without the other fields.
 
-    Those may echo the request options that quiesce added, which would look like their rejection.
+    The other fields may echo request options that quiesce added. An error text that mentions those
+    options would be mistaken for a rejection of them.
     """
     inside = mapping(mapping(failed).get("response")) or mapping(failed)
     error = inside.get("error")

@@ -253,7 +253,10 @@ class PolicyServer(Part[CallLedger]):
         return ledger
 
     def _check_repeat(self, gate: GateView, call: LedgerCall, number: int, digest: str) -> None:
-        """Refuse a repeated call if its body differs, or while replies are being held."""
+        """Raise Refused if a retry's body differs from the original's, or a pause blocks replies.
+
+        `call` is the original, and `digest` is the hash of the retry.
+        """
         if call.digest != digest:
             raise Refused(
                 wire.CONFLICT,
@@ -265,7 +268,10 @@ class PolicyServer(Part[CallLedger]):
     def _add_previous_turn(
         self, caller: CallingRun, ledger: CallLedger, after: int | None, row: str
     ) -> None:
-        """Record the caller's previous model call, if another policy server has served it (L10)."""
+        """Record the caller's previous model call, if another policy server has served it (L10).
+
+        `after` is that call's number, and `row` is the key under which its tokens are stored.
+        """
         if after is not None and after not in ledger.calls:
             own = rf"{re.escape(caller.rollout_id)}(-a[0-9]+)?/{call_id(after)}"
             if re.fullmatch(own, row):
@@ -274,7 +280,10 @@ class PolicyServer(Part[CallLedger]):
     def _begin(
         self, caller: CallingRun, ledger: CallLedger, number: int, digest: str, after: int | None
     ) -> LedgerCall:
-        """Record a new model call. Raises Refused if the previous call, `after`, is unknown."""
+        """Add model call `number`, whose request hashes to `digest`, to the rollout's ledger.
+
+        `after` is the number of the previous call. Raises Refused if the ledger lacks that call.
+        """
         self._freezer.recover()
         older = self._ledgers.entries.get(caller.rollout_id)
         if older is not None and older is not ledger:
@@ -398,7 +407,11 @@ class PolicyServer(Part[CallLedger]):
         loop_request: LoopRequest,
         version: int,
     ) -> ModelReply:
-        """Get the model server's reply. Raises Refused rather than send after a weight update."""
+        """Send a call to the model server, and return the reply.
+
+        `version` is the weight version when the call began. If that has changed before a try, or an
+        update is in progress, raise Refused so that the caller sends the call again.
+        """
         gate, stream = self.gate.seen_by(caller.during_pause), call.stream
         if self._capture.required and not stream.correctable:
             # Do not stream to the caller, because the reply may still be refused.
@@ -450,7 +463,8 @@ class PolicyServer(Part[CallLedger]):
                     await self._upstream.until_outside_calls_end()
             except TimeoutError:
                 log.warning(
-                    "%s: the weight update begins although tools are still calling the model.",
+                    "%s: the weight update begins although tools are still calling the model. "
+                    "Those calls may be interrupted, or use the new weights.",
                     self.name,
                 )
         await self._updates.before_update()
@@ -461,7 +475,10 @@ class PolicyServer(Part[CallLedger]):
         return evolve(self.gate.status(), counts=dict(self._capture.counts))
 
     async def _new_weights(self, message: weights.NewWeights) -> wire.Report:
-        """Set the policy version, even if the pause has ended, as the weights did change (U8)."""
+        """Adopt the weight version that the trainer reports after an update (U8).
+
+        The message counts even if the update's pause has ended, because the weights have changed.
+        """
         current, fence = self.gate.fence or message.fence, message.fence
         if current.root != fence.root or current > fence:
             raise Refused(
@@ -487,7 +504,10 @@ class PolicyServer(Part[CallLedger]):
         return [name for name, ledger in ledgers if ledger.run.incarnation <= incarnation]
 
     async def _check_links(self, message: recovery.CheckLinks) -> recovery.Links:
-        """Report the store for token rows as unreachable if it accepts no waiting row in time."""
+        """Answer a health check: report whether the store for captured tokens is unreachable.
+
+        The store counts as unreachable if writes are pending and none succeeds within the timeout.
+        """
         is_stuck = await self._capture.is_stuck(message.timeout_s)
         return recovery.Links((recovery.DATA_PLANE,) if is_stuck else ())
 
@@ -528,8 +548,8 @@ class PolicyServer(Part[CallLedger]):
     def export(self, commit: wire.Precopy) -> PartExport:
         """Return the recorded model calls to save, for the rollouts that `commit` names.
 
-        Raises Refused(unknown_delta) if `commit` has only the changes to a list of rollouts that
-        this server lacks.
+        `commit` may list only the changes since an earlier message. Raises Refused(unknown_delta)
+        if this server does not have the earlier list.
         """
         self._update_continuations(commit)
         return self._export()
@@ -620,7 +640,7 @@ async def _await_reply(task: asyncio.Task[Reply]) -> Reply:
         await asyncio.wait([task])
     if task.cancelled():
         raise Refused(
-            wire.STALE_ATTEMPT, "the run of this call is over, so the model call was cancelled"
+            wire.STALE_ATTEMPT, "the rollout's run is over, so the model call was cancelled"
         )
     return task.result()
 

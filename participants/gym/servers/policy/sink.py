@@ -294,7 +294,10 @@ async def _put_binary(plane: CaptureSink, body: bytes) -> None:
 
 
 async def _capture_row(plane: CaptureSink, key: str) -> PackedRow:
-    """Return a stored row, or an empty one if it is missing or too costly to read back."""
+    """Read a token row from the store `plane`. Return {} if the row is missing.
+
+    A store without `get_packed` also gives {}, because reading from it would be too slow.
+    """
     if not supports_packed(plane, "get_packed"):
         return {}
     try:

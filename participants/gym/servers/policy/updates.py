@@ -88,7 +88,8 @@ class Updates:
     def current(self) -> int:
         """Return the version of the weights that the model servers generate with now.
 
-        It is UNKNOWN_VERSION if the trainer is updating them, but this server is no longer paused.
+        The result is UNKNOWN_VERSION if this server's pause ended before the trainer finished its
+        update, because the weights may then change at any moment.
         """
         state = self._gate.weights
         unheld = state is not None and state.paused and not self._gate.closed
@@ -130,12 +131,16 @@ class Updates:
         return self._gate.status()
 
     async def _after_update(self) -> None:
-        """Mark earlier models as outdated if one was added, and reset caches if configured."""
+        """After a weight update, check for new model names, and reset caches if configured.
+
+        If the update added a model, such as a LoRA adapter, the earlier ones are marked as
+        outdated.
+        """
         if self._models_before and (added := await self._model_names() - self._models_before):
             if not self._superseded:
                 log.warning(
                     "The weight update added the model %s. Calls that name an earlier model are "
-                    "labelled with version -1. To send every call to the newest one, pass "
+                    "labelled with version -1 (unknown). To send all calls to the newest one, pass "
                     "versioned_fields={'model': 'NAME-{version}'} to PolicyServer.", min(added),
                 )  # fmt: skip
             self._superseded = self._models_before
@@ -143,10 +148,10 @@ class Updates:
             await gather_all({str(n): s.reset_cache() for n, s in enumerate(self._servers)})
 
     async def _model_names(self) -> frozenset[str]:
-        """Return the ids of the models that the first model server lists.
+        """Return the model ids that the first model server lists, to detect newly added ones.
 
-        The set is empty if `versioned_fields` sets the model, since no call can then name an old
-        one.
+        Return an empty set if the `versioned_fields` option overrides each request's model, because
+        no call can then use an outdated model.
         """
         if "model" in self._fields:
             return frozenset()
@@ -237,7 +242,7 @@ class Freezer:
         if not self._can_freeze:
             raise Refused(
                 CANNOT_FREEZE,
-                f"it does not know how to pause {self._names}: start it with "
+                f"this policy server does not know how to pause {self._names}: start it with "
                 "pause_routes='vllm' or 'sglang', or pause with generations='finish'",
             )
         if not self._is_held(fence := message.fence):
@@ -290,7 +295,10 @@ class Freezer:
         await self._enqueue(partial(self._adjust, freeze))
 
     async def _adjust(self, freeze: _Freeze) -> None:
-        """Pause the model servers if the pause lasts and no evaluation runs, or resume them."""
+        """Pause or resume the model servers, whichever is needed now.
+
+        They must be paused while the policy server is, except during an evaluation's model calls.
+        """
         if self._is_held(freeze.fence) and not freeze.evaluations:
             if not self.frozen:
                 self.frozen = True  # set first, since a failed request may still pause them
@@ -336,13 +344,16 @@ class Freezer:
                 return
 
     async def _mark(self, change: Callable[[], None]) -> None:
-        """Run `change`, which writes or removes the marker file, and only log a failure."""
+        """Run `change`, which writes or removes the file that marks the model servers as paused.
+
+        An OSError is logged instead of raised.
+        """
         try:
             await to_daemon(change)
         except (FileExistsError, FileNotFoundError):
             pass
         except OSError as error:
             log.warning(
-                "Could not update %s (%s). If this policy server dies during a freeze, resume the "
+                "Could not update %s (%s). If this policy server dies during a pause, resume the "
                 "model servers yourself.", self._marker.name, error.strerror,
             )  # fmt: skip

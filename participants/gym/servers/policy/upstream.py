@@ -188,8 +188,9 @@ class Upstream:
     async def forward(self, request: Request, body: bytes) -> Response:
         """Forward a request that belongs to no rollout, streaming the response if it is a stream.
 
-        Such a caller may be a judge, so it does not get an aborted generation either (W53). Raises
-        Refused(upstream_unreachable) or Refused(generation_aborted).
+        An aborted generation is retried or reported as an error, because the caller may compute a
+        reward from the text (W53). Raises Refused(upstream_unreachable) or
+        Refused(generation_aborted).
         """
         api = api_of(request.scope["path"]) if generates(request.scope) else UNKNOWN
         if api is UNKNOWN:
@@ -216,7 +217,7 @@ class Upstream:
         )
 
     async def until_outside_calls_end(self) -> None:
-        """Wait until no call without a rollout has been generating for IDLE_S."""
+        """Wait until model calls outside rollouts, such as a tool's, have stopped for IDLE_S."""
         ended = 0
         while self._outside_calls or ended != self._outside_calls_ended:
             ended = self._outside_calls_ended
@@ -307,7 +308,7 @@ class Upstream:
         if model_reply.succeeded and accepted.record_success(level, refused=refused):
             log.warning(
                 "%s rejects the fields %s in some requests for %s. Requests with the same model "
-                "and options are now sent without them.",
+                "and options are now sent without them, so token ids or logprobs may be missing.",
                 self.name, ", ".join(sorted(levels[0].keys() - levels[level].keys())), api.name,
             )  # fmt: skip
         return model_reply
@@ -317,7 +318,8 @@ class Upstream:
     ) -> T:
         """Call `send`, and retry if the connection is lost. Raises the last httpx.RequestError.
 
-        The argument of `send` says whether to use a new connection.
+        The argument of `send` says whether to use a new connection. `may_repeat()` says whether a
+        retry is still safe.
         """
         tries = 1
         while True:

@@ -101,8 +101,9 @@ class ProgramAttempt:
     ) -> Outcome:
         """Answer a model call from the saved journal or from the model.
 
-        The gateway cancels this if the program disconnects. Raises ReplayMismatch, LimitReached, or
-        Refused if the rollout has to start over.
+        `target` is the URL's path and query, and `request` is the parsed `body`. The call is
+        cancelled if the program disconnects. Raises ReplayMismatch, LimitReached, or Refused if the
+        rollout has to start over.
         """
         self.commands.in_setup = False
         if unknown := self.saver.conversations.record_request(request):
@@ -128,9 +129,9 @@ class ProgramAttempt:
         return outcome
 
     def check_own_limits(self) -> None:
-        """Raise ReplayMismatch if the program exceeds a turn or time limit in its command (P16).
+        """Raise ReplayMismatch if a resumed program outlasts a limit on its command line (P16).
 
-        That can happen because a restore resets the program's own counters.
+        A restore resets the program's own turn counter and timer, so it would stop too late.
         """
         own, advice = self._own_limits, "which the restore has reset. Set the server's"
         if self._method == "handoff" and self.budget.turns > own.turns:
@@ -176,9 +177,10 @@ class ProgramAttempt:
         return None if entry is None else entry.outcome
 
     def _claim(self, request: Request) -> Entry | None:
-        """Return the saved call that answers a resumed program's request, or None to send it.
+        """Return the saved call that matches a resumed program's request, if there is one.
 
-        At a call that was in flight at the save, this also begins to restore the sandbox's files.
+        None means that the request must go to the model. Once the program reaches a call that was
+        in flight at the save, start the task that restores the sandbox's files.
         """
         entry = (self.recorded.replay if self._method == "replay" else self.recorded.hand_off)(
             request
@@ -194,7 +196,10 @@ class ProgramAttempt:
         return entry
 
     async def restore_turn_files(self, number: int) -> None:
-        """Restore the files as they were at this saved call, if they changed there (P20)."""
+        """In a replay, set the sandbox's files to their state at saved call `number` (P20).
+
+        Do nothing if no change to the files was saved for that call.
+        """
         async with self._files_lock:
             if self._steps is None or number <= self._step or number not in self._steps.states:
                 return

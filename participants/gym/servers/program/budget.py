@@ -157,8 +157,8 @@ class Budget:
     def is_overdue(self, *, runs_commands: bool) -> bool:
         """Return whether the program has used up its grace period after reaching a limit.
 
-        The period begins once the last turn's calls and commands have ended, however long they
-        take. If the limit is `max_active_s`, they do not extend it.
+        The period begins once no model call or shell command (`runs_commands`) is running. For the
+        time limit `max_active_s`, the period runs even while the program is busy.
         """
         active_s = self._run.stopwatch.active_s
         if self.time_left_s <= 0:

@@ -45,7 +45,7 @@ def filled(text: str, values: Mapping[str, Any], quote: Callable[[str], str] = s
         if found[2] not in values:
             raise ValueError(
                 f"the task has no {found[2]!r}{suggestion(found[2], values)}; there are "
-                f"{', '.join(values)}. Write {{{found[0]}}} for the text itself"
+                f"{', '.join(values)}. Write {{{found[0]}}} for literal braces"
             )
         value = values[found[2]]
         return quote(value if isinstance(value, str) else json.dumps(value))
@@ -77,7 +77,11 @@ class CommandLine:
         )
 
     def launch(self, name: str, task: Mapping[str, Any], url: str) -> Launch:
-        """Fill in the placeholders for one start. Raises ValueError if the task lacks a field."""
+        """Fill in the placeholders from `task`, to start the program in the sandbox `name`.
+
+        `url` is where the program sends its model calls. Raises ValueError if the task lacks a
+        field.
+        """
         values = {**task, "url": url}
 
         return Launch(

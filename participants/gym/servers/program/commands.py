@@ -87,7 +87,10 @@ class ShellCommands:
         return "unrecorded"
 
     async def record(self, digest: str, name: str, frames: AsyncIterator[bytes]) -> None:
-        """Journal a command, which runs until `frames` ends. `name` identifies it in the log."""
+        """Record a shell command and its output, which `frames` streams, in the journal.
+
+        `digest` identifies the command in a replay, and `name` in log messages.
+        """
         if self.in_setup and not self._live.is_set():
             async for _ in frames:  # the journal already contains the setup
                 pass
@@ -108,7 +111,7 @@ class ShellCommands:
 
     @property
     def has_room(self) -> bool:
-        """Whether more commands are accepted: the recorded output is below twice its limit."""
+        """Whether another command may be recorded. The hard cap is twice RUN_BYTES per run."""
         return self._remaining_bytes > -RUN_BYTES
 
 

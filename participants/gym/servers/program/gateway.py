@@ -97,8 +97,8 @@ class KeepAlive:
 def _start_s(headers: Mapping[str, str]) -> float:
     """Return the delay before the first keep-alive.
 
-    The later status 200 is sent, the fewer errors lose their own status. The OpenAI and Anthropic
-    SDKs announce their timeout in a header.
+    A keep-alive commits the response to status 200, which hides a later error's status. So wait up
+    to half of the client's timeout, which the OpenAI and Anthropic SDKs send in a header.
     """
     timeout = headers.get("x-stainless-read-timeout") or headers.get("x-stainless-timeout", "")
     timeout_s = parse_unsigned(timeout.partition(".")[0])
@@ -180,7 +180,7 @@ class SandboxGateway:
         task.add_done_callback(client.requests.discard)
         await asyncio.wait([task])
         if task.cancelled():
-            raise Refused(wire.STALE_ATTEMPT, "The program's run has ended.")
+            raise Refused(wire.STALE_ATTEMPT, "The program's run has ended. Request cancelled.")
         return task.result()
 
     async def _serve(
@@ -188,7 +188,8 @@ class SandboxGateway:
     ) -> Response:
         """Serve a sandboxed program's model call, or a request to record or replay a command.
 
-        A request that differs from the saved run never gets a response.
+        If a request differs from the saved run, the program is stopped. That request gets no
+        response, so that the program cannot act on one meanwhile.
         """
         try:
             if incoming.method == "POST" and path.startswith("/commands"):
@@ -301,7 +302,10 @@ def _parse_request(path: str, body: bytes) -> Request:
 
 
 async def _until_disconnect(incoming: Incoming, work: Awaitable[Any]) -> Any:
-    """Await `work`, and cancel it if the program disconnects, so that it is no turn (P4)."""
+    """Await the model call `work`, and cancel it if the program disconnects.
+
+    A reply that the program never receives must not count as a turn (P4).
+    """
     task, gone = asyncio.ensure_future(work), asyncio.ensure_future(incoming.receive())
     try:
         await asyncio.wait([task, gone], return_when=asyncio.FIRST_COMPLETED)

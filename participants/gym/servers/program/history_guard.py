@@ -79,9 +79,9 @@ class HistoryGuard:
     def hand_off(self) -> None:
         """Limit the conversation's length for a program that was resumed without a replay.
 
-        Such a program does not know the earlier messages, so it counts too few. If the saved run
-        shows that it acts at a certain number of messages, as by summarizing, it must do so again
-        before its history grows past that number.
+        Such a program has lost the earlier messages, so it underestimates the length and may
+        summarize too late. The limit is the message count at which the saved run summarized or left
+        its main conversation, if it did.
         """
         line = MainConversation(self._saved)
         self._max_items = line.summarized_at or math.inf
@@ -91,7 +91,8 @@ class HistoryGuard:
     def sent(self, request: Request, number: int) -> None:
         """Record that the program's request reached the model as journal entry `number`.
 
-        Later requests that extend it get that entry's messages as their beginning.
+        When a later request continues this conversation, its earlier messages are replaced by the
+        entry's, which are what the model saw.
         """
         count = self._longest_seen_prefix(request)
         if count and request.turns_after(count):
@@ -143,9 +144,9 @@ class HistoryGuard:
         )
 
     def _is_next_turn(self, request: Request, count: int) -> bool:
-        """Return whether the request is a conversation's newest one plus at most one more turn.
+        """Return whether the request adds at most one turn to a conversation's latest request.
 
-        `count` is the number of messages that it shares with that earlier request.
+        `count` is the number of messages that the two requests share.
         """
         end = request.prefixes[count - 1]
         is_newest = end in self._tips and request.head == self._seen[end].head
@@ -154,8 +155,9 @@ class HistoryGuard:
     def _was_sent(self, request: Request) -> bool:
         """Return whether the saved run sent the same request.
 
-        If the saved run sent it after leaving its original conversation, as for a sub-agent, the
-        resumed program has caught up. The length limit that applied until then is lifted.
+        The saved run may have left its main conversation, for example to start a sub-agent. A match
+        after that point shows that the resumed program did so too, so `_check_length` stops
+        requiring it.
         """
         number = self._saved.find(request)
         if number > self._detour_after:
@@ -163,22 +165,24 @@ class HistoryGuard:
         return number > 0
 
     def _check_length(self, request: Request, spliced: Request) -> None:
-        """Raise ReplayMismatch if the conversation is longer than the saved run would allow.
+        """Raise ReplayMismatch if a restarted program misses the point where it should summarize.
 
-        `spliced` is the program's `request` plus the earlier messages that it no longer knows.
+        That point is the message count at which the saved run summarized or left its conversation.
+        `spliced` is `request` plus the earlier messages that the program lost in the restart.
         """
         length, limit = len(spliced.items), min(self._max_items, self._detour_items)
         if length > len(request.items) and length > limit:
             raise ReplayMismatch(
                 f"the conversation has grown to {length} messages, but the restarted program "
                 f"knows of only {len(request.items)}. The saved run changed course at {limit} "
-                "messages (to summarize, for example), and this one would not"
+                "messages (to summarize, for example), and the restarted program would not"
             )
 
     def _quotes_noise(self, spliced: Request, count: int) -> bool:
-        """Return whether the request uses a word, such as an id, that changed in the replay.
+        """Return whether a request mentions an id or time that differs from the saved run's.
 
-        Only its system fields and the messages after the first `count` are searched.
+        `spliced` is the request with its first `count` messages replaced by the saved ones. Only
+        its system fields and later messages are searched.
         """
         text = "\n".join(texts_in([spliced.head, spliced.items[count:]]))
         words = set(_WORD.findall(text))
@@ -188,10 +192,10 @@ class HistoryGuard:
 
 
 def _differing_words(now: Any, then: Any) -> set[str] | None:
-    """Return the words of `now` that differ from `then`, if they are only noise such as ids.
+    """Return the words, such as ids or times, in which request `now` differs from `then`.
 
-    Each argument is a request's system fields and messages. Return None if the word counts differ,
-    or a differing word has no digit.
+    Each argument is a pair of system fields and messages. Return None if the difference is more
+    than such noise: the word counts differ, or a differing word has no digit.
     """
     ours, saved = list(_words(*now)), list(_words(*then))
     if len(ours) != len(saved):

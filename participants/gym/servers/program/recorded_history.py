@@ -74,8 +74,8 @@ class MainConversation:
     def _only_answers(self, number: int) -> bool:
         """Return whether call `number` adds only tool results to the main conversation.
 
-        A program that continues after a final answer, or adds an instruction of its own, has
-        entered a phase that a new start would not be in.
+        Return False if the program continues after a final answer, or adds an instruction of its
+        own. It is then in a later stage of its work, which a restarted process would not know of.
         """
         journal, reply = self._journal, self._reply(self.tip)
         if journal.tools(number) and reply is not None and not replies.calls_tools(reply):
@@ -108,9 +108,10 @@ def _system_prompt(head: dict[str, Any], items: Sequence[Any]) -> str:
 
 
 def _last_line(text: str) -> str:
-    """Return the last non-empty line, ignoring tags, which programs strip from a summary.
+    """Return a summary's last non-empty line, by which later requests that quote it are found.
 
-    For an empty text, return a null character, which no request quotes.
+    XML tags are ignored, because programs strip them. An empty text gives a null character, which
+    matches no request.
     """
     lines = [line.strip() for line in re.split(r"<[^<>]*>|\n", text)]
     return next(filter(None, reversed(lines)), "\0")
@@ -147,7 +148,8 @@ class RecordedHistory:
     def may_be_over(self) -> bool:
         """Whether the replay may be complete although some saved model calls were not repeated.
 
-        That is so if shell commands may have made them all, because commands do not run again.
+        A replay does not run shell commands again, so their model calls never arrive. The result is
+        True if every remaining call may have come from a command.
         """
         left = [entry.number for entry in self.left]
         return all(self._journal.is_nested(at) and at not in self._open_calls for at in left)
@@ -174,10 +176,10 @@ class RecordedHistory:
         return alike[0]
 
     def hand_off(self, request: Request) -> Entry | None:
-        """Return the saved call whose reply answers the first request of a restarted program (P7).
+        """Match a restarted program's first request to the call in flight at the save (P7).
 
-        It is the one call that was in flight at the save. Return None for a side request without
-        tools, such as for a title. Raises ReplayMismatch.
+        The program gets that call's reply, and so skips the earlier turns. Return None for an
+        unrelated request without tools, such as for a chat title. Raises ReplayMismatch.
         """
         [entry] = [entry for entry in self.left if entry.number in self._open_calls]
         journal, tools = self._journal, self._journal.tools(entry.number)

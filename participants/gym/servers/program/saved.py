@@ -49,10 +49,10 @@ class Splitting(Protocol):
     """A sandbox that can restore its home folder first, and its other files turn by turn."""
 
     async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
-        """Split the sandbox's last saved files into the home folder and the rest, or return None.
+        """Split the last saved files of the sandbox `name` into (home folder, other files).
 
-        None means that they cannot be split. A program can start on the first part, and `put`
-        restores the second.
+        `contents` stores the files' data. A program can start with the home folder alone, and the
+        sandbox's `put` adds the other files later. Return None if they cannot be split.
         """
 
 
@@ -324,7 +324,11 @@ def _check_save_point(saved: SavedRun, point: SavePoint | None) -> None:
 def _read_save_points(
     read: Read, new_contents: Callable[[], Contents] | None
 ) -> Iterator[tuple[str, SavePoint]]:
-    """Read and verify the saved points and files, and yield each rollout's id and save point."""
+    """Read and verify the saved points and files, and yield each rollout's id and save point.
+
+    `read(name)` yields the records of one snapshot file. `new_contents` creates a store for sandbox
+    files; without it they are only verified.
+    """
     contents = defaultdict[str, Contents](new_contents or Contents)
     digests = defaultdict[str, set[str]](set)
     for number, record in enumerate(read(CONTENTS), start=1):
@@ -351,7 +355,8 @@ def _read_save_points(
 def _save_point(place: _StoredSavePoint, digests: frozenset[str], contents: Contents) -> SavePoint:
     """Build a save point from its snapshot record `place` and its sandbox files' contents.
 
-    Snapshots do not record which of the `digests` belong to which turn, so each gets all of them.
+    `digests` are the hashes of those files. Snapshots do not record which turn needs which file, so
+    every turn is taken to need all of them.
     """
     state, steps = State(place.state, digests, place.external), None
     if place.steps is not None:

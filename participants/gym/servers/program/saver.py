@@ -49,7 +49,10 @@ class ConversationTracker:
         self._ends, self._replies = set[str](), 0
 
     def record_request(self, request: Request) -> int:
-        """Record a model request, and return how many replies in it bypassed quiesce."""
+        """Record a model request, and count the model replies in it that quiesce never served.
+
+        A count above 0 suggests that the program also calls a model directly.
+        """
         seen_lengths = [at for at, prefix in enumerate(request.prefixes, 1) if prefix in self._ends]
         self._ends.add(request.end)
         waiting = self.working.keys() & request.prefixes
@@ -102,10 +105,10 @@ class LostCalls:
         return next(self._sequence)
 
     def record_reply(self, request: Request, sequence: int) -> None:
-        """Record that model call number `sequence` got a reply, which shows that its path works.
+        """Record that model call number `sequence` got a reply, so its URL path is supported.
 
-        Earlier failures on that path then count as lost calls, and not as probes of an unknown
-        route.
+        Earlier errors on that path were excused as the program testing which APIs exist. They now
+        count as real failures.
         """
         self._last_answered = max(self._last_answered, sequence)
         self._working_paths.add(request.path)
@@ -115,10 +118,11 @@ class LostCalls:
                 del self._probes[end]
 
     def failed(self, request: Request, why: str, *, unsupported: bool = False) -> None:
-        """Record a failed call.
+        """Record that a model call failed for the reason `why`.
 
-        A call to an unsupported route that never works is a probe or a configuration error, and
-        does not count as lost (W50).
+        `unsupported` means that the model server does not seem to offer the route. Unless another
+        call there succeeds, that is taken for an API probe or a configuration error, not an outage
+        (W50).
         """
         if unsupported and request.path not in self._working_paths:
             self._probes[request.end] = request.path, why
@@ -126,14 +130,21 @@ class LostCalls:
             self._lost[request.end] = why
 
     def hung_up(self, request: Request, sequence: int, waited_s: float, *, held: bool) -> None:
-        """Record a disconnect. It is a failure if the call took long or was delayed by a pause."""
+        """Record that the program disconnected from model call number `sequence`.
+
+        If the call took long or a pause delayed it (`held`), the program probably timed out, so the
+        call counts as failed. Otherwise it counts as cancelled on purpose.
+        """
         if held or waited_s >= DELIBERATE_S:
             self.failed(request, f"it hung up after {waited_s:.0f} s. Raise its HTTP timeout")
         else:
             self._cancelled[request.end] = sequence
 
     def defer(self, request: Request, error: Reply) -> None:
-        """Store an error for the retry of its request, because status 200 was already sent."""
+        """Keep an error reply, to deliver it when the program retries the request.
+
+        The error cannot be delivered now, because a keep-alive has already sent status 200.
+        """
         self._deferred[request.end] = error
         self.failed(request, f"status {error.status} came after the response had begun")
 
@@ -201,7 +212,10 @@ class Saver:
             self._run.copying = asyncio.create_task(self._save())
 
     async def _save(self) -> None:
-        """Copy the sandbox into a save point, again if the journal changed. Log failures."""
+        """Copy the sandbox's files into a new save point, and log a failure instead of raising.
+
+        If a call or command begins or ends meanwhile, the copy is discarded and taken again.
+        """
         run, gate, counts = self._run, self.gate, self._context.counts
         version = None
         while version != run.journal.version and self._is_waiting_for_model():
@@ -267,11 +281,11 @@ class Saver:
         return None
 
     def _with_fallback(self, point: SavePoint) -> SavePoint:
-        """Return the save point with the methods (replay, handoff) that can resume from it.
+        """Return `point` with its usable resume methods, and older save points for the others.
 
-        A replay repeats the saved calls. A handoff gives a new process the saved files and
-        conversation. For each configured method that cannot, an older save point is attached as a
-        fallback.
+        "replay" repeats the saved calls. "handoff" gives a new process the saved files and
+        conversation. If a configured method cannot resume from `point`, the newest save point from
+        which it can is attached as a fallback.
         """
         self._main_conversation.update()
         can_hand_off = point.open_calls == (self._main_conversation.tip,)

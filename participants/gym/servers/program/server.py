@@ -346,7 +346,11 @@ class ProgramServer(RunServer[ProgramRun]):
     async def _start_program(
         self, attempt: ProgramAttempt, launch: Launch, contents: Contents
     ) -> Program:
-        """Start the program's sandbox. A failure with saved files raises ReplayMismatch."""
+        """Start the program in its sandbox, with the saved files in `contents` if it is resumed.
+
+        Raises SandboxError if a fresh start fails, and ReplayMismatch if a start from saved files
+        does.
+        """
         state = attempt.first_state
         try:
             program = await self._sandbox.start(launch, state, contents)
@@ -495,8 +499,8 @@ async def _wait_for_exit(attempt: ProgramAttempt, program: Program) -> Exit:
 def _ending_limit(attempt: ProgramAttempt, ended: Exit) -> Limit | None:
     """Return the limit that ended the program, if any.
 
-    A failure with no turns left counts as `max_turns`, because a program that has the same limit of
-    its own exits before the server refuses a call.
+    A non-zero exit with no turns left counts as `max_turns`. The program may enforce the same turn
+    limit itself, and then exits before this server has to refuse a call.
     """
     stopped_itself = ended.code != 0 and not attempt.budget.has_turns_left
     return attempt.budget.reached or ("max_turns" if stopped_itself else None)

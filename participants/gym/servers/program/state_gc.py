@@ -96,7 +96,10 @@ class StateCollector:
             )
 
     def _collect_notes(self, folder: Path) -> set[str]:
-        """Move dead servers' files that track sandbox states to `folder`; return all its names."""
+        """Move dead servers' tracking files into `folder`, and return all file names there.
+
+        Each tracking file names a saved sandbox state that must eventually be deleted.
+        """
         for claim in self._scratch.abandoned():
             for note in claim.path.iterdir():
                 note.replace(folder / note.name)

@@ -119,7 +119,7 @@ class RequestIdentity:
         )
 
     def on(self, session: ResourceSession) -> RequestIdentity:
-        """Return a copy that expects the session's current change count and history digest."""
+        """Return a copy of this identity that expects the state that `session` is in now."""
         return RequestIdentity(self.request_id, self.digest, session.revision, session.chain)
 
     def __str__(self) -> str:
@@ -131,7 +131,8 @@ def scope_with_unique_rollout(
 ) -> dict[str, Any]:
     """Return the ASGI scope, with a rollout header that is unique to this session.
 
-    The name changes with each history of the rollout, each restore (`generation`) and each rewind.
+    The header's value changes when the rollout starts over, is restored (`generation`) or is
+    rewound. The app then sees a new rollout, and does not reuse stale state.
     """
     name = f"{rollout_id}.{session.log.name}" + f".{generation}" * bool(generation)
     name += f".r{session.rewind}" * bool(session.rewind)

@@ -29,8 +29,9 @@ def is_handshake(body: bytes) -> bool:
 def rejecting_server_requests(app: App) -> App:
     """Wrap an app so that its MCP requests to the client get an error at once.
 
-    A tool may send its client a request while it works (sampling, elicitation, roots). The agent
-    loop would respond in the middle of a call, where nothing can be saved, so it never sees one.
+    A tool may send its client a request while it works (sampling, elicitation, roots). Such
+    requests are kept from the agent, because an exchange in the middle of a tool call cannot be
+    saved.
     """
 
     async def wrapper(scope: Any, receive: Any, send: Any) -> None:

@@ -95,7 +95,8 @@ class LoggedRequests(IncrementalHistory[LoggedRequest]):
     def of(cls, log: SavedLog, kept: tuple[int, int] = (0, 0)) -> LoggedRequests:
         """Build a session's request log from the form that a snapshot stores.
 
-        If `log` continues an earlier piece, `kept` counts the items that precede it.
+        A long log is stored in pieces. `kept` gives the lengths of the log's lists before the piece
+        `log`.
         """
         reads = {"": log.reads} if log.reads.looks else {}  # otherwise the reads are unchanged
         return cls(log.beginning, log.asked, reads=reads, kept=kept)
@@ -203,7 +204,10 @@ class RequestLog:
         return ClockAndRandom(self._beginning, "session", self._now, reads)
 
     def _now(self) -> tuple[int, int]:
-        """Return the request's arrival time plus the time since. In a test, no time passes."""
+        """Return the monotonic and wall-clock times that the app sees, in microseconds.
+
+        Both run on from the request's logged arrival time. In a test, they stay at that time.
+        """
         since_us = 0 if self._began_us is None else monotonic_ns() // 1000 - self._began_us
         return self._arrival.at_us + since_us, self._arrival.wall_us + since_us
 
@@ -261,7 +265,10 @@ def _log_entry(scope: Mapping[str, Any], body: bytes, at_us: int, wall_us: int) 
 
 
 def _scope(present: Mapping[str, Any], request: LoggedRequest) -> dict[str, Any]:
-    """Return the ASGI scope of a logged request, with the credentials of the live call."""
+    """Build the ASGI scope with which to replay a logged request.
+
+    The log has no credentials, so they come from `present`, the scope of the incoming call.
+    """
     live_headers = [
         pair for pair in present["headers"] if pair[0].decode("latin-1") in _LIVE_HEADERS
     ]
@@ -282,9 +289,10 @@ def _scope(present: Mapping[str, Any], request: LoggedRequest) -> dict[str, Any]
 
 
 def _is_as_before(reply: Reply, present: Mapping[str, Any], request: LoggedRequest) -> bool:
-    """Return whether the response equals the original, apart from the app's address (W38).
+    """Return whether a replayed request got the same response as it did originally (W38).
 
-    An app may know its address from its configuration, and that may have changed.
+    The app may have moved, so its own address in the body may differ. `present`, the ASGI scope of
+    the incoming call, gives the new address.
     """
     if _digest(reply) == request.answer:
         return True
@@ -294,7 +302,10 @@ def _is_as_before(reply: Reply, present: Mapping[str, Any], request: LoggedReque
 
 
 def _divergence_advice(present: Mapping[str, Any], request: LoggedRequest) -> str:
-    """Return the likely cause and remedy for a request whose replay got another response."""
+    """Return the likely cause and remedy for a request whose replay got another response.
+
+    `present` is the ASGI scope of the incoming call that triggered the replay.
+    """
     had = {name for name, value in request.headers if is_credential(name) and not value}
     if lost := had - {name.decode("latin-1") for name, _ in present["headers"]}:
         return f"Snapshots omit its credential {', '.join(lost)}. Send that with every call."

@@ -188,8 +188,8 @@ class ResourceServer(Part[ResourceSession]):
     async def _serve_other_call(self, scope: Any, receive: Any, send: Any) -> None:
         """Forward a call that belongs to no rollout.
 
-        It may come from a tool that needs it to finish a turn, so a pause delays it only if it may
-        change shared state (H7).
+        Another tool may need the response to finish its own call. So a pause blocks such calls only
+        if the sessions share their state, which any call could change (H7).
         """
         if self._shared:
             await self.gate.until(partial(self._admits_calls, self.gate))
@@ -202,7 +202,10 @@ class ResourceServer(Part[ResourceSession]):
             self.gate.wake_drain()
 
     def _admits_calls(self, gate: GateView) -> bool:
-        """Return whether a call may begin. In a pause it may until the agents have stopped (H7)."""
+        """Return whether a tool call may begin now.
+
+        Early in a pause, calls are still admitted until all agents have stopped (H7).
+        """
         return not (gate.drained or (gate.closed and self._frozen))
 
     # -- a rollout's call ----------------------------------------------------------------------
@@ -237,7 +240,11 @@ class ResourceServer(Part[ResourceSession]):
                     return await self._serve_exclusively(caller, request)
 
     async def _serve_exclusively(self, caller: CallingRun, request: ToolRequest) -> Response:
-        """Serve a call under its rollout's lock, and undo it if a restore ends its run."""
+        """Serve a tool call while the caller holds the rollout's lock.
+
+        If a restore happens during the call, reset the session to its saved state and raise
+        Refused.
+        """
         rollout_id, session = caller.rollout_id, self._session_for(caller)
         with self._recovery_cache.serving_call():
             try:
@@ -302,9 +309,9 @@ class ResourceServer(Part[ResourceSession]):
     ) -> Response:
         """Set a tool session back to a state with at most `limit` changes (L5, B3).
 
-        The response gives the revision reached, so that the caller can resend the later calls.
-        Unless this is for a fork or a truncated journal (`branch`), nothing is rewound until the
-        trainer has named the snapshot to recover from.
+        The response gives the number of changes kept, so that the caller can resend the later
+        calls. `branch` marks a fork or a truncated journal, which is rewound at once. A crash
+        recovery rewinds nothing until the trainer has named the snapshot to recover from.
         """
         if self.mode == "restart_only" or self.isolation == "shared":
             raise Refused(
@@ -332,10 +339,11 @@ class ResourceServer(Part[ResourceSession]):
         return response
 
     def _scope(self, rollout_id: str, session: ResourceSession, request: ToolRequest) -> Any:
-        """Return the ASGI scope for the app.
+        """Return the ASGI scope with which to call the wrapped app.
 
-        Without a codec, the app's old sessions cannot be dropped. So each history of a rollout gets
-        its own name, and does not find the state of another.
+        Without a codec, the app's old sessions cannot be deleted. So the rollout header gets a new
+        value whenever the rollout starts over or is restored, which keeps stale state from being
+        reused.
         """
         self._used = True
         if self._codec is not None:
@@ -438,8 +446,9 @@ class ResourceServer(Part[ResourceSession]):
     def _check_forkable(self) -> None:
         """Raise Refused(not_forkable) unless sessions can be forked safely (B4).
 
-        A fork sends what its parent sent. An app that finds sessions by anything in those requests
-        would apply the fork's calls to the parent.
+        A fork repeats its parent's requests, including any session id in them. The app must
+        therefore find sessions by the rollout header alone, or the fork would change its parent's
+        session.
         """
         if self.mode == "restart_only":
             why = "it has no state to copy: give it a codec"
@@ -498,7 +507,10 @@ class ResourceServer(Part[ResourceSession]):
         self._states.try_drop(rollout_id)
 
     def begin(self) -> None:
-        """At the start of a pause, include left-out sessions again unless they still hang."""
+        """At the start of a pause, include the sessions that the last save omitted as busy.
+
+        If this save skips slow calls, a session whose same call is still running stays omitted.
+        """
         self._frozen = False
         for rollout_id, call in list(self._left_out.items()):
             # A call that one save stopped waiting for does not delay the next (H8).
@@ -523,7 +535,10 @@ class ResourceServer(Part[ResourceSession]):
         return session is not None and session.start_over_reason(self.mode) is None
 
     def give_up(self) -> None:
-        """Stop waiting for calls in flight, and leave their sessions out unless state is shared."""
+        """Let the save proceed without the sessions that still have a call in flight.
+
+        If the sessions share their state, none can be omitted, so the save keeps waiting.
+        """
         if self._shared:
             return  # a call affects the shared state, so no session can be left out
         for rollout_id in self._calls.in_flight:
@@ -537,7 +552,10 @@ class ResourceServer(Part[ResourceSession]):
             self._sessions.mark_dirty(rollout_id)
 
     def export(self, _: wire.Commit) -> PartExport:
-        """Return the sessions to save. Raises Refused if a failed call spoiled shared state."""
+        """Return the sessions to save.
+
+        Raises Refused if they share state that a failed call may have left half changed.
+        """
         if self._shared:
             torn = [name for name, session in self._sessions.entries.items() if session.uncertain]
             if torn:
@@ -572,8 +590,9 @@ class ResourceServer(Part[ResourceSession]):
     def activate(self, incarnation: int) -> None:
         """Replace the live sessions with those that a restore has loaded.
 
-        This may be repeated if a codec raised, because an import replaces the session. If a call of
-        an older run is still running, only its own rollout waits for it (see `_undo`).
+        `incarnation` is the trainer's start number. Calling this method again after a codec error
+        is safe. A session with a call still running is replaced once that call ends (see `_undo`),
+        and does not delay the others.
         """
         running = self._calls.running()
         for rollout_id in self._sessions.entries.keys() - running:

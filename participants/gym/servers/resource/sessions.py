@@ -116,7 +116,10 @@ class ResourceSession:
         return self.number, self.run, self.lineage, self.revision, self.rewind
 
     def record(self, request_id: str, response: RecordedResponse) -> None:
-        """Store a request's response for repeats, and adopt the history digest in it."""
+        """Store a response, so that a retry of the request gets it too.
+
+        Also update `chain`, the hash of the session's changes so far, from the response's header.
+        """
         self.answers[request_id] = response
         self.chain = dict(response.reply.headers).get(recovery.CHAIN, "")
         if len(self.answers) > MAX_ANSWERS:
@@ -128,7 +131,10 @@ class ResourceSession:
             del self.answers[request_id]
 
     def check_state(self, revision: int | None, chain: str = "") -> None:
-        """Raise Refused if the caller expects a different state. None and "" match any state."""
+        """Raise Refused unless the session is in the state that the caller expects.
+
+        `revision` is the expected number of changes, and `chain` their hash. None and "" match any.
+        """
         if revision not in (None, self.revision) or chain not in ("", self.chain):
             detail = (
                 f"The session is at revision {self.revision}, but the caller expects {revision}, "
@@ -146,10 +152,10 @@ class ResourceSession:
         self.uncertain, self.log, self.chain = False, RequestLog(), ""
 
     def note_rewind(self) -> None:
-        """Give the session a new name, because an app without a codec never forgets the old one.
+        """Take a new rewind number, which becomes part of the session name that the app sees.
 
-        The number is unique in this process, because a session that was dropped may have had the
-        same rollout and seed.
+        An app without a codec keeps the stale state under the old name. The number is unique in
+        this process, because a dropped session may have had the same rollout and seed.
         """
         self.rewind = next(_REWINDS)
 
@@ -208,7 +214,10 @@ class SessionsPart(ExportCache):
         self._lines = GrowingRecords(self._logged_requests, self._line, grows=mode == "replay")
 
     def refresh_changed(self, is_idle: IsIdle = lambda _: True) -> None:
-        """Refresh the changed sessions that are idle, or all if a call may have changed any."""
+        """Update what the next snapshot saves of each session that has changed and is idle.
+
+        After a call outside any rollout, every session counts as changed.
+        """
         if self._seen_global_changes != self.global_changes:
             self._seen_global_changes = self.global_changes
             for name in self._sessions.entries:
@@ -233,10 +242,10 @@ class SessionsPart(ExportCache):
         self._revisions.drop(name)
 
     def share(self, restored: Mapping[str, ResourceSession]) -> dict[str, Any]:
-        """Let the next snapshot reuse each restored session's records, and return their versions.
+        """Let the next snapshot reuse the records of restored sessions that have not changed.
 
-        A record is reused until its session changes. It names an earlier run, which is harmless,
-        because a session accepts every later run of its history.
+        Return a marker for detecting changes to each record. A reused record has an old run number,
+        which is harmless, because a session also accepts the later runs that continue it.
         """
         versions: dict[str, Any] = {}
         for name, session in restored.items():
@@ -383,10 +392,10 @@ class CodecAdapter:
             self.codec.drop_session(rollout_id)
 
     def try_drop(self, rollout_id: str) -> None:
-        """Drop a finished session, and only log a codec error unless state is shared.
+        """Delete a finished session through the codec, and log an error instead of raising it.
 
-        The error must not fail the restore of other sessions. The codec is called again before
-        another history of this rollout begins.
+        Other sessions can then still be restored, and the deletion is retried before this rollout
+        starts again. If the sessions share their state, the error is raised.
         """
         try:
             self.drop(rollout_id)
@@ -403,8 +412,8 @@ class CodecAdapter:
     def try_import(self, rollout_id: str, state: Any) -> bool:
         """Import a session, and return whether that succeeded.
 
-        A failure does not affect other sessions: this rollout expects a revision that is missing,
-        and starts over. Shared state must be complete, so there a failure raises Refused.
+        After a failure only this rollout starts over, because its session is missing. If the
+        sessions share their state, none may be missing, so a failure raises Refused.
         """
         if self.codec is None or state is None:
             return True
@@ -448,10 +457,10 @@ def rewind(
     limit: int,
     states: CodecAdapter,
 ) -> bool:
-    """Rewind the session to revision `limit` or earlier, and return whether it changed.
+    """Set the session back to at most `limit` changes, and return whether it was modified.
 
-    It gets the newest state that qualifies: its current one, the saved `saved_session`, or an empty
-    one.
+    Use the newest state within that limit: the current one, `saved_session`, or an empty one.
+    `states` applies the result to the app.
     """
     if saved_session is not None and (
         saved_session.lineage != session.lineage or saved_session.revision > limit

@@ -93,7 +93,11 @@ class CallSender:
         return outcome, headers.get(wire.ROW)
 
     async def _suspend_if_unreachable(self, entry: Entry) -> None:
-        """Suspend the run if its server is known to exist, so the loop sees no outage (L1)."""
+        """After a call could not reach its server, suspend the run to continue it later (L1).
+
+        The agent thus never sees the outage. Do nothing unless the server is known to exist,
+        because its URL may simply be wrong.
+        """
         if self._is_server_known(entry):
             raise await self._run.suspend(
                 wire.SERVER_AWAY, f"The server {entry.server} does not respond."
@@ -120,7 +124,10 @@ class CallSender:
         request: httpx.Request,
         extra_headers: Mapping[str, str] = {},
     ) -> tuple[Outcome, dict[str, str], bool]:
-        """Send once. Return the outcome, the headers, and True if the request never left."""
+        """Send a call once, and return (outcome, response headers, whether it was never sent).
+
+        `place` says what the run waits for meanwhile, such as the model.
+        """
         self._move(entry, place)
         router = self._router
         ours, stale = (
@@ -211,7 +218,10 @@ class CallSender:
         self._gate.touch()
 
     async def _check_refusal(self, outcome: Outcome) -> None:
-        """Raise if one of our servers refused the call so that this run cannot continue."""
+        """Suspend or cancel the run, and raise Refused, if the response says it cannot continue.
+
+        An example is a tool server that has lost the rollout's session.
+        """
         code = code_of(outcome)
         if code in (wire.REVISION_MISMATCH, wire.SERVER_LOST):
             raise await self._run.suspend(code, "A server has lost the rollout's session.")

@@ -18,7 +18,10 @@ _POLICY_FAILURES = frozenset({wire.TOKENS_MISSING, wire.GENERATION_FAILED, wire.
 
 
 def describe_failure(outcome: Outcome, *, model: bool) -> str:
-    """Describe how a call failed through no fault of its caller, or return "" if it did not."""
+    """Describe a call's server or network failure, or return "" if there was none.
+
+    `model` says whether the call went to the model. An invalid request is no such failure.
+    """
     if isinstance(outcome, Failure):
         return "" if outcome.kind == UNSENDABLE else outcome.kind
     if model and wire.MODEL_ERROR in dict(outcome.headers):
@@ -72,8 +75,9 @@ def rollout_error(record: Record, error: str | None) -> str | None:
 def model_outage(record: Record, error: str | None = None) -> str | None:
     """Describe a failed model call that has affected the rollout, if there is one.
 
-    A failure has no effect if the agent sends the same request again and gets a response. Anything
-    else that it does, such as skipping a turn, it would not have done with a healthy model server.
+    A failure is harmless only if the agent retried the same request with success. Any other
+    reaction, such as skipping a turn, changes the rollout. `record` is the rollout's journal, and
+    `error` is what the agent raised, if anything.
     """
     calls = [
         (entry, outcome) for entry, outcome in _completed_calls(record) if entry.call is not None
@@ -141,7 +145,7 @@ def _completed_calls(record: Record) -> Iterator[tuple[Entry, Outcome]]:
 
 
 def _was_delayed(outcome: Outcome) -> bool:
-    """Return whether the loop abandoned the call while its failing server was retried."""
+    """Return whether the agent gave up on the call while quiesce retried a failing server."""
     return isinstance(outcome, Failure) and outcome.kind == DELAYED
 
 

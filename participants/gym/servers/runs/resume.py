@@ -96,7 +96,10 @@ def recovered_state(
 
 
 def _matches_request(found: SavedRun | RetainedResult, request: wire.RunRequest) -> bool:
-    """Return whether the request may use this state, as the rollout has not started over since."""
+    """Return whether the saved run or result `found` is still valid for the request.
+
+    It is outdated if the rollout has since started over. A saved run must also have the same task.
+    """
     if isinstance(found, RetainedResult):
         return found.run.attempt_index >= request.lineage
     return (found.lineage, found.task_digest) == (request.lineage, digest_of(request.task))

@@ -98,11 +98,17 @@ class ServerRun:
         return self.cancel(code, detail)
 
     async def _wait_until_idle(self) -> bool:
-        """Wait until the journal is complete enough to keep, and return whether it is."""
+        """Wait until the journal can be saved for a later run, and return False if it cannot.
+
+        The base class has nothing to wait for.
+        """
         return True
 
     def _saved(self, before: int | None) -> SavedRun:
-        """Return the run as a `SavedRun`, rewound to before call `before`'s response if given."""
+        """Return the run as a `SavedRun`.
+
+        If `before` is a call's number, the journal is cut off just before that call's response.
+        """
         if isinstance(saved := self.state_to_save(), SavedRun):
             return saved
         record = self.record() if before is None else rewound(self.record(), before)
@@ -209,8 +215,8 @@ def digest_of(value: Any) -> str:
 def build_run_reply(run: ServerRun, result: Any, error: str | None) -> wire.RunReply:
     """Build the response to /run.
 
-    A result that no snapshot could hold becomes an error. Any other is stored as the caller
-    receives it, with lists for tuples, so that it is the same after a restore.
+    The result is converted to JSON and back, so that it is the same before and after a restore.
+    Tuples become lists, for example. A result that cannot be converted is reported as an error.
     """
     try:
         result = json.loads(canonical(as_json(result, "result", wire.UNSENDABLE)))
@@ -231,7 +237,7 @@ def build_run_reply(run: ServerRun, result: Any, error: str | None) -> wire.RunR
 
 
 def continuation_of(state: ServerRun | SavedRun) -> wire.Continuation:
-    """Summarize where a saved run stopped: its last model call and its tool sessions' revisions."""
+    """Summarize where a run stopped: its last model call and each tool session's change count."""
     last = state.journal.last_call()
     # The tokens are stored under the key of the run that made the last call.
     made_by = state.run.attempt_index if last is None else last.attempt_index

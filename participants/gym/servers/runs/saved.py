@@ -304,7 +304,8 @@ def _in_order(lines: Iterable[_Line]) -> Iterator[_Line]:
 def _journal_lines(read: Read) -> Iterator[_Line]:
     """Parse journals.jsonl, in which a long journal is split over several lines.
 
-    For each, yield its number in its journal, its record, and how many calls and events precede it.
+    For each line, yield its index among that journal's lines, its parsed record, and the numbers of
+    calls and events in the journal's earlier lines.
     """
     for number, record in enumerate(read("journals"), start=1):
         where = f"journals.jsonl:{number}"

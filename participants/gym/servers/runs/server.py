@@ -218,9 +218,10 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     @staticmethod
     def _answers_request(retained: RetainedResult, request: wire.RunRequest) -> bool:
-        """Return whether the retained result answers this request.
+        """Return whether to answer the request with this stored result instead of a new run.
 
-        It does for a retry of the finished run, and for a restored controller that expects it.
+        That applies to a retry of the finished run's request, and to a request from a restored
+        trainer that knows that the rollout has finished.
         """
         return request.expect == "finished" or (
             retained.run == request.run and not retained.restored
@@ -263,7 +264,10 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     def _state_for(
         self, request: wire.RunRequest, state: RolloutState | None, logged: SavedRun | None
     ) -> SavedRun | RetainedResult | None:
-        """Return the state that the run continues from, or None to run from the beginning."""
+        """Return the state that the run continues from, or None to run from the beginning.
+
+        `state` is what this server has in memory, and `logged` is from the write-ahead journal.
+        """
         if request.expect != "recovery":
             return expected_state(request, state)
         if self.mode == "restart_only" or (isinstance(state, ServerRun) and not state.repeatable):
@@ -319,7 +323,10 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         return branching.Copy(journal=journal, attempt_index=state.run.attempt_index)
 
     async def _acknowledge(self, message: wire.Acknowledge) -> wire.Report:
-        """Drop these results, and report which rollouts have ended here, also on a retry (W3)."""
+        """Drop the results that the trainer has received, and report whose rollouts have ended.
+
+        The report includes results that were already dropped, so the message is safe to retry (W3).
+        """
         if message.incarnation >= self._oldest_incarnation:
             retained_results = filter(self._has_result, message.results)
             self._forget(list({result.rollout_id for result in retained_results}))
@@ -327,7 +334,10 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         return evolve(self.gate.status(), finished=over)
 
     def _has_result(self, result: wire.ResultRef) -> bool:
-        """Return whether this result is retained. Compare digests, as a restore renumbers runs."""
+        """Return whether this server still holds the result.
+
+        Results are compared by hash, because a restore changes their run numbers.
+        """
         state = self._rollouts.entries.get(result.rollout_id)
         return (
             isinstance(state, RetainedResult) and state.reply.result_digest == result.result_digest
@@ -385,7 +395,10 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         """Do nothing, because runs stop making calls by themselves once the server is paused."""
 
     def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
-        """Refresh what is saved of each idle rollout before a pause, yielding after each one."""
+        """Prepare the idle rollouts' state for `ahead`, which exports it before the pause.
+
+        Yield after each rollout, so that the caller can let other tasks run.
+        """
         yield from self._part.refresh_all(self._is_idle)
 
     def ahead(self, _: wire.Precopy) -> PartExport:

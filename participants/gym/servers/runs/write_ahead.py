@@ -212,7 +212,12 @@ class WriteAhead:
         ended: list[tuple[str, int]],
         older: int,
     ) -> dict[ServerRun, OSError]:
-        """Write one batch and remove old files, in a thread. Return the errors by run."""
+        """Write one batch and remove old files, in a thread. Return the errors by run.
+
+        `batch` holds (run, lines, whether they begin a new file). `ended` holds the (rollout id,
+        trainer start number) pairs whose files to remove. All files from before trainer start
+        number `older` are removed too.
+        """
         failed: dict[ServerRun, OSError] = {}
         for run, lines, first in batch:
             try:
