@@ -251,8 +251,8 @@ class Skipped:
 def left_out(facts: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
     """Return the rollouts that a snapshot leaves out, each with its reason.
 
-    `facts` is keyed by participant. Any participant can name incomplete rollouts in its fact
-    `restarts` (S13).
+    `facts` has the dict that each participant's hooks returned. Its optional key `restarts` names
+    the rollouts that could not be saved completely, which start over after a restore (S13).
     """
     found: dict[str, str] = {}
     for reported in facts.values():

@@ -92,7 +92,10 @@ class OperationView(Protocol):
         """Record how long the average rollout waited for this save."""
 
     def defer(self, participant: str, stack: AsyncExitStack) -> None:
-        """Keep the contexts on `stack` open until the save writes its manifest or aborts."""
+        """Delay the exit of the context managers on `stack`, for `Attempt.until_seal`.
+
+        They exit when the save writes its manifest or aborts.
+        """
 
     async def in_thread(self, function: Callable[[], T]) -> T:
         """Run a blocking function in a thread, and return its result."""
@@ -136,7 +139,7 @@ class HookContext:
 
     @property
     def independent(self) -> frozenset[str]:
-        """The names of the other participants that no participant calls.
+        """The names of the participants, except this one, that get no requests from the others.
 
         Their state changes on its own, and not in response to requests.
         """
@@ -153,7 +156,9 @@ class HookContext:
     def called(
         self, server: str, operation: str, *, ago_s: float, took_s: float, problem: str = ""
     ) -> None:
-        """Record a call to another process for `quiesce trace`. It is optional, in any order.
+        """Record a call to another process, so that `quiesce trace` shows it.
+
+        Recording is optional, and calls may be recorded in any order.
 
         Args:
             server: The process that was called.
@@ -224,12 +229,12 @@ class Attempt(HookContext):
 
     @asynccontextmanager
     async def until_seal(self, context: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
-        """Enter a context for this block, but exit it only after the rollouts have resumed.
+        """Enter `context` now, but delay its exit until the save writes the manifest.
 
-        `async with attempt.until_seal(attempt.part()) as part` keeps the part's fsyncs out of the
-        pause. If the save aborts first, the context exits with an error. If this save keeps
-        rollouts paused until it has published (`releases_at_cut` is false), the context exits with
-        the block (S19).
+        Use `async with attempt.until_seal(attempt.part()) as part` so that files are fsynced after
+        the rollouts have resumed. If the save aborts first, `context` exits with an error. The exit
+        is not delayed if rollouts stay paused until the snapshot is published, that is, if
+        `releases_at_cut` is false (S19).
         """
         async with AsyncExitStack() as stack:
             yield await stack.enter_async_context(context)
@@ -350,9 +355,9 @@ class Participant:
         return {}
 
     async def resume(self, attempt: Attempt | Restore) -> None:
-        """Continue after a save, a pause or an abort, or switch to the state `restore` loaded.
+        """Resume work after a save, a pause or an abort. After a restore, use the loaded state.
 
-        It must be safe to repeat, and must try every server even if some fail.
+        This hook must be safe to repeat, and must try every server even if some fail.
 
         Raises:
             NotReleased: Some servers did not confirm.
@@ -362,7 +367,8 @@ class Participant:
         """Extend the lease, the time for which this participant stays paused.
 
         Raises:
-            Refused: The hold has ended, or state changed during it (S4).
+            Refused: The participant is no longer paused, or its state changed during the pause
+                (S4).
         """
 
     # -- save ----------------------------------------------------------------------------------
@@ -402,9 +408,10 @@ class Participant:
         """
 
     async def cut(self, attempt: Attempt) -> Facts | None:
-        """Write this participant's files like `commit`, but while a lock keeps rows unchanged.
+        """Write this participant's files while a lock keeps the stored rollout data unchanged.
 
-        Do not call Gym servers here (S3).
+        Otherwise this hook is like `commit`. Do not call Gym (rollout) servers while the lock is
+        held (S3).
         """
 
     async def after_publish(self, attempt: Attempt) -> None:
@@ -415,8 +422,8 @@ class Participant:
     async def new_weights(self, pause: Pause) -> None:
         """Note that the model now has the weights of `pause.policy_version`.
 
-        It must be safe to repeat, and may be called after this participant has resumed too early
-        (U8).
+        This hook must be safe to repeat. It is called even if this participant resumed before the
+        pause ended, for example because its lease expired (U8).
         """
 
     # -- restore -------------------------------------------------------------------------------
@@ -573,7 +580,10 @@ class Observer:
     """An observer that does nothing. Override the methods that you need."""
 
     def watching(self) -> AbstractAsyncContextManager[None]:
-        """Return a context that surrounds each save and restore, and each end of a pause."""
+        """Return a context manager that the engine enters for each save and restore.
+
+        The engine also enters it when a pause ends.
+        """
         return nullcontext()
 
     def ended(self, outcome: Outcome) -> None:

@@ -62,8 +62,8 @@ def environment() -> dict[str, str]:
 def hidden_from_children() -> Iterator[None]:
     """Remove quiesce's secrets from `os.environ`, because tools may run code that a model wrote.
 
-    Outside the main thread this hides nothing. There the server is only one part of its process,
-    whose other code may still need the variables.
+    The secrets are put back when the block ends. Nothing is removed if the caller is outside the
+    main thread, because other code in the process may then still need them.
     """
     is_main = threading.current_thread() is threading.main_thread()
     names = {KEY, TOKEN, RUN_TOKEN} & os.environ.keys() if is_main else set[str]()

@@ -136,13 +136,14 @@ class PartWriter(Protocol):
     def keyed(
         self, name: str, versions: Mapping[str, Any], restored: RestoredRecords | None = None
     ) -> tuple[list[str], Callable[[str, Any], None]]:
-        """Begin a set of records of which only those changed since the last snapshot are written.
+        """Begin an incremental write, which skips records unchanged since the last snapshot.
 
         Args:
             name: The name of the records, as in `records`.
             versions: The version of every record in this snapshot, by key. A version must change
                 whenever its record does.
-            restored: The records that the first save after a restore need not write either.
+            restored: Records of the restored snapshot, which the first save after a restore can
+                reuse.
 
         Returns:
             The keys of the records to write, and a function that appends a record under its key.
@@ -179,8 +180,9 @@ class Draft(Protocol):
     def precopy(self, folder: str) -> PartWriter:
         """Return a writer that stores a participant's records early, while rollouts still run.
 
-        Records written with its `keyed` need not be written again during the pause, unless they
-        change. It adds nothing to the snapshot, so a failure in it does not abort the save.
+        Records stored with the writer's `keyed` method are written again during the pause only if
+        they change. The early copy itself adds nothing to the snapshot, so its failure does not
+        abort the save.
         """
 
     def note(self, files: tuple[FileEntry, ...]) -> None:
@@ -231,10 +233,10 @@ class Store(Protocol):
 
     @property
     def incarnation(self) -> int:
-        """The number that increases each time a trainer starts or restores on this root."""
+        """The number that increases each time a trainer starts or restores on this store."""
 
     async def open(self) -> None:
-        """Become the root's only writer, count this start, and delete unpublished folders (F6)."""
+        """Lock the store, increase `incarnation`, and delete unpublished folders (F6)."""
 
     async def close(self) -> None:
         """Stop the store's work, and release the writer's lock on the root."""
@@ -275,21 +277,25 @@ class Store(Protocol):
         if_bad: str,
         wanted: SnapshotSelector = NEWEST,
     ) -> SavedSnapshot | None:
-        """Return the newest wanted snapshot, fully verified before anything is read from it (F3).
+        """Verify and return the newest snapshot that `wanted` selects, if there is one (F3).
+
+        Verification precedes any read. `topology` (each participant's `describe` result) and
+        `formats` (its format version) describe the current job, which the snapshot must fit.
 
         Args:
             if_bad: "raise", or "older" to quarantine a rejected snapshot and try the previous one
                 (R2).
 
         Raises:
-            SnapshotRejected: The snapshot is unusable, or the chosen one does not exist. In that
-                case the message lists those that do.
+            SnapshotRejected: The snapshot is unusable, or the chosen one does not exist. In the
+                latter case the message lists those that do.
         """
 
     async def begin_restore(self, chosen: SavedSnapshot | None) -> Fence:
-        """Return a restore's fencing token, with an unused incarnation (trainer start number).
+        """Begin a restore, and return the fencing token that identifies it to the servers.
 
-        All existing runs are then older, whatever their run numbers (R3, R9).
+        The token has a new incarnation, the number that grows at each trainer start or restore.
+        Servers therefore treat all existing runs as outdated, whatever their run numbers (R3, R9).
 
         Args:
             chosen: The snapshot that the caller is going back to, if any. The choice is recorded
@@ -299,17 +305,18 @@ class Store(Protocol):
     async def withdraw(self) -> None:
         """Undo what a rolled-back restore has recorded, so that saves continue as before.
 
-        Only the caller of `begin_restore` calls this, and does so even if that call failed.
+        Only the process that called `begin_restore` calls `withdraw`, even if `begin_restore`
+        failed.
         """
 
     async def take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
         """Open the store to continue another process's restore of `snapshot`, instead of `open`.
 
-        That process has verified the snapshot and released the root. This one continues in the
-        incarnation of `fence` (R8).
+        That process has verified the snapshot and unlocked the store. This process reuses the
+        incarnation (trainer start number) in `fence`, the restore's fencing token (R8).
 
         Raises:
-            BlockingIOError: Another process holds the root.
+            BlockingIOError: Another process holds the store's lock.
             ValueError: Another controller has started since, or that restore has ended.
         """
 
@@ -322,8 +329,8 @@ class Store(Protocol):
         """Delete old snapshots. Call it only after a newer snapshot is durable (F4).
 
         Args:
-            kept_anchors: The trainer steps for each of which the newest snapshot is retained, if
-                any.
+            kept_anchors: Steps of trainer checkpoints. The newest snapshot of each step is
+                retained.
             keep_latest: How many snapshots to retain in any case. None uses the store's own
                 setting.
         """

@@ -202,7 +202,8 @@ def _first_bad_member(value: Any) -> tuple[str, str]:
 def _round_trips(value: Any) -> bool:
     """Return whether the value survives a JSON round trip.
 
-    A container passes only if it holds nothing but scalars. The caller descends into the others.
+    Return False for a container that holds other containers. The caller checks its members one by
+    one.
     """
     if isinstance(value, _CONTAINERS):
         inside = value.values() if isinstance(value, dict) else value

@@ -45,7 +45,7 @@ class RestoreToken:
         """Return the token as JSON. Tuples become lists.
 
         Raises:
-            ValueError: A fact cannot be written as JSON.
+            ValueError: A value that a participant's hook returned cannot be written as JSON.
         """
         return strict.encoded(strict.write(self), "the restore token")
 

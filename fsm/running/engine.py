@@ -277,24 +277,25 @@ class SnapshotEngine:
     ) -> Restored | RestoreToken:
         """Restore the newest snapshot, or go back to a chosen one.
 
-        The newest snapshot is that of the current line, which excludes snapshots abandoned by going
-        back to an older one (R9).
+        Going back to an older snapshot abandons the later ones, which then no longer count as the
+        newest (R9).
 
         Args:
             token: Finish the restore that another engine began with `until`.
             snapshot: The id or path of the snapshot to restore. It may be an abandoned one.
-            anchor: Restore the newest snapshot of the current line whose trainer checkpoint equals
-                this `Anchor`, or satisfies this function.
+            anchor: Restore the newest non-abandoned snapshot whose trainer checkpoint equals this
+                `Anchor`, or satisfies this function.
             if_none: What to do if there is no snapshot. "start" starts the participants with
                 nothing restored. It does not apply if you pass `snapshot` or `anchor`.
             if_bad: What to do if the newest snapshot fails verification. "older" quarantines it and
                 takes the one before (R2).
-            if_foreign: What to do if servers have live rollouts of another root's job. "take_over"
-                fences those servers and ends these rollouts (H1).
-            if_diverged: What to do with a rollout whose loop no longer matches its journal.
-                "go_back" continues it from the last call that matches (B2).
-            until: "gym_restored" stops once the servers have staged their state, and returns a
-                token for another engine. This engine renews the leases meanwhile (R8).
+            if_foreign: What to do if servers have live rollouts of a job with another snapshot
+                directory. "take_over" locks that job out of the servers and ends its rollouts (H1).
+            if_diverged: What to do with a rollout whose agent loop no longer repeats its recorded
+                calls. "go_back" continues it from the last call that matches (B2).
+            until: "gym_restored" stops once the servers have loaded their state without using it
+                yet, and returns a token for another engine. This engine renews the leases meanwhile
+                (R8).
 
         Returns:
             `Restored`, whose `anchor` names the checkpoint to load, or a `RestoreToken` if you
@@ -481,11 +482,11 @@ class SnapshotEngine:
     ) -> SaveOutcome:
         """Try to save until it succeeds, fails permanently, or runs out of time.
 
-        The observer receives the outcome of each attempt that began, but a skip only if it is the
-        final outcome.
+        The observer is told the outcome of every attempt, except skipped attempts that are retried.
 
         Args:
-            finish: Runs once at the end. If the save published, no other operation runs before it.
+            finish: Called once with the final outcome. After a successful save, it runs before any
+                other operation can start.
         """
         outcome: SaveOutcome | None = None
         silent, preempting = list[str](), None
@@ -546,7 +547,8 @@ class SnapshotEngine:
         Args:
             finish: Runs after a successful save, before any other operation can start.
             silent: The unresponsive servers that were left out, to be named in the outcome.
-            wait: First give the rollouts of newly lost servers time to move.
+            wait: Whether to wait briefly first, so that rollouts can move from lost servers to
+                healthy ones.
         """
 
         async def attempt() -> SaveOutcome:
@@ -587,9 +589,10 @@ class SnapshotEngine:
         return Skipped(SkipReason.ATTEMPT_IN_PROGRESS, f"waited for {what}")
 
     async def _keep_preempting(self, budget: SaveBudget) -> None:
-        """Preempt other operations until cancelled, except a save with an earlier deadline (S15).
+        """Keep cancelling or shortening the operations that delay a save with a deadline (S15).
 
-        It keeps polling, because more operations may be waiting for the locks ahead of this save.
+        Another save with an earlier deadline is left alone. This loop runs until cancelled, because
+        several operations may be queued ahead of the save.
         """
         while True:
             if self._deadline_budget is None or self._deadline_budget.end_s > budget.end_s:
@@ -599,7 +602,9 @@ class SnapshotEngine:
     def _preempt(self, budget: SaveBudget) -> None:
         """Cancel or speed up the operation that a save with a deadline is waiting for.
 
-        Depending on its current step, that operation first gets some of the time in `budget`.
+        An operation that is still pausing rollouts is cancelled at once. One that is writing may
+        continue until the save has waited `budget.reserve_s`. One that is resuming rollouts gets a
+        shorter timeout.
         """
         waited_s, execution = now_s() - budget.begun_s, self._execution
         if self._preemptible_timeout is not None:
@@ -622,11 +627,11 @@ class SnapshotEngine:
     async def paused(
         self, why: str, *, generations: Generations = "finish", timeout_s: Duration | None = None
     ) -> AsyncIterator[ActivePause]:
-        """Hold all rollouts at turn boundaries while the block runs, as for a weight update.
+        """Pause all rollouts between turns while the block runs, for example to update weights.
 
         It waits for a save in progress, and writes no snapshot. Rollouts resume when the block ends
-        in any way, or when their leases expire. A hold that is lost does not interrupt the block;
-        check `lost` on the yielded `ActivePause` (U1, U2, U3).
+        in any way, or when their leases expire. If a server resumes too early, the block keeps
+        running, so check `lost` on the yielded `ActivePause` (U1, U2, U3).
 
         Args:
             why: A label for logs and status, such as "weights".
@@ -635,7 +640,7 @@ class SnapshotEngine:
             timeout_s: How long rollouts may take to stop. The default is `prepare_timeout_s`.
 
         Raises:
-            PauseFailed: Not all participants could be held. The block has not run.
+            PauseFailed: Not all participants could be paused. The block has not run.
         """
         check_pause_label(why)
         check_choice("generations", generations, Generations)
@@ -667,10 +672,11 @@ class SnapshotEngine:
             await asyncio.sleep(PAUSE_RETRY_DELAY_S)
 
     async def _begin_pause(self, why: str) -> Operation:
-        """Create the pause's operation.
+        """Open the store, and return the `Operation` that tracks a new pause labelled `why`.
 
         Raises:
-            ValueError: Rollouts must stay paused or await a restore, and a pause would resume them.
+            ValueError: A snapshot has yet to be restored, or a save has left the rollouts paused.
+                Ending the new pause would wrongly resume them.
         """
         await self.open()
         if snapshot := getattr(self.store, "unrestored", None):
@@ -740,13 +746,13 @@ class SnapshotEngine:
         It is safe to repeat.
 
         After such a save, all rollouts resume. After such a restore, this process only stops
-        renewing the leases.
+        renewing the leases that keep the servers paused.
 
         Returns:
-            The servers that have not confirmed their release, as in `Saved.unreleased`.
+            The servers that have not confirmed that they resumed, as in `Saved.unreleased`.
 
         Raises:
-            InvariantError: A bug occurred during the hold.
+            InvariantError: A bug occurred during the pause.
         """
         held = self._held
         if held is None:
@@ -813,9 +819,10 @@ class SnapshotEngine:
     async def _observed(
         self, operation: Coroutine[Any, Any, OutcomeT], *, skips: bool = True
     ) -> OutcomeT:
-        """Run the operation and report its outcome. If it raises, end any pause that it left.
+        """Run the operation, and report its outcome to the observer.
 
-        A caller that gets no outcome cannot know that it has to call `let_go` (S11, R8).
+        If an exception is raised, end any pause that the operation left in place, because the
+        caller would not know that it must call `let_go` (S11, R8).
 
         Args:
             skips: Whether to report `Skipped` outcomes to the observer too.

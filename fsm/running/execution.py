@@ -242,7 +242,10 @@ class Execution:
         return moved
 
     async def _end(self, step: str, task: asyncio.Task[None]) -> None:
-        """Cancel the step's task unless it is unstoppable, and report it if it keeps running."""
+        """Cancel the step's task, and track it as leftover work if it does not end soon.
+
+        Steps in `UNSTOPPABLE`, such as publishing, are never cancelled, only tracked.
+        """
         if step not in UNSTOPPABLE:
             loop = asyncio.get_running_loop()
             until_s = loop.time() + CANCEL_GRACE_S
@@ -285,10 +288,10 @@ class BackgroundHold:
         return self._task.done()
 
     async def let_go(self) -> None:
-        """End the waiting step successfully, and wait for the operation to finish.
+        """Tell the background operation to end its pause, and wait until it has finished.
 
-        A save then releases all participants. The first half of a split restore only stops
-        renewing.
+        A save resumes all participants. A restore that another process finishes only stops renewing
+        their leases.
         """
         self.execution.steps.let_go.set()
         await asyncio.wait({self._task})

@@ -29,8 +29,8 @@ def defer_collections(holder: object, *, held: bool = False) -> None:
     """Defer full garbage collections until `resume_collections(holder)`. It is safe to repeat.
 
     Args:
-        held: Also make young collections rarer. Use it if nothing that makes much garbage is
-            running.
+        held: Also collect the young generations less often. Use it when little garbage is created,
+            as while rollouts are paused.
     """
     _original_thresholds[:] = _original_thresholds or gc.get_threshold()
     _deferring.add(holder)

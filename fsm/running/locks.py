@@ -79,7 +79,10 @@ class HoldLock:
             self._block = None
 
     def refuse_inside(self, what: str) -> None:
-        """Raise ValueError if the caller is in a pause's block, or in a task started there."""
+        """Raise ValueError if the caller is in a `paused` block, or in a task started there.
+
+        `what` names the call that would deadlock, for the error message.
+        """
         if self._block is not None and self._begun_in.get(None) is self._block:
             raise deadlock_error(what, "paused")
 
@@ -108,9 +111,16 @@ class Leftovers:
         self._pending: ParticipantRelease | None = None
 
     def track(self, step: str, future: asyncio.Future[Any]) -> None:
-        """Track work that may keep running after its step has ended. `step` is "" for a thread."""
+        """Track work that may outlive its step, so that saves are skipped until the work ends.
+
+        `step` names the step that missed its deadline, or is "" for a participant's worker thread.
+        """
         if step:
-            log.warning("%r missed its deadline and could not be stopped. It is left running", step)
+            log.warning(
+                "%r missed its deadline and could not be stopped. It is left running, "
+                "and saves are skipped until it ends",
+                step,
+            )
         self.running[future] = step or PARTICIPANT_THREAD
         future.add_done_callback(self._untrack_finished)
 
@@ -121,9 +131,9 @@ class Leftovers:
         return {name: tuple(sorted(servers)) for name, servers in unconfirmed.items()}
 
     def record_release(self, release: ParticipantRelease) -> Mapping[str, frozenset[str]]:
-        """Return the servers that have not confirmed resuming, by participant.
+        """Record an attempt to resume servers, and return the unconfirmed ones by participant.
 
-        If there are any, the release is remembered so that it can be retried.
+        If there are any, `release` is remembered so that it can be retried.
         """
         unconfirmed = release.unconfirmed()
         self._pending = release if unconfirmed else None
@@ -147,8 +157,8 @@ class Leftovers:
     async def end(self) -> None:
         """Wait up to `CLOSE_WAIT_S` for leftover threads, and log everything still running.
 
-        A thread may write into a folder that is being deleted (F6.10). A stuck hook writes nothing,
-        so it is not waited for.
+        Threads are awaited because they could write into a folder that is being deleted (F6.10).
+        Stuck asyncio tasks write nothing, so they are not awaited.
         """
         if threads := {future for future in self.running if not isinstance(future, asyncio.Task)}:
             await asyncio.wait(threads, timeout=CLOSE_WAIT_S)

@@ -100,9 +100,10 @@ def classify_error(step: str, error: BaseException) -> tuple[str, Cause]:
 
 
 def representative_error(error: BaseException) -> BaseException:
-    """Return the exception that represents an exception group: its first bug, or else its first.
+    """Pick the one exception to report from an exception group.
 
-    Any other exception is returned unchanged.
+    Prefer the first that indicates a bug, and otherwise take the first of all. An exception that is
+    not a group is returned unchanged.
     """
     if not isinstance(error, BaseExceptionGroup):
         return error
@@ -165,7 +166,7 @@ class Operation:
             self.waiting[participant] = tuple(names)[:NAMES_SHOWN]
 
     def waited_for(self) -> str:
-        """Describe who has not responded, and for which rollouts or servers, for a timeout."""
+        """Return the "waited for ..." text of a timeout, naming who has not responded."""
         waiting = self.waiting.items()
         named = [f"{who} ({', '.join(names)})" if names else who for who, names in waiting]
         named = named or [f"{who} to renew its hold" for who in sorted(self._renewing)]
@@ -280,8 +281,8 @@ class Operation:
     ) -> HookFailed | None:
         """Wrap a hook's error in `HookFailed`, or return None for a cancellation from outside.
 
-        A hook that raises `CancelledError` on its own has failed. A task group would ignore that
-        error, and the snapshot would be published without the hook's part.
+        A `CancelledError` counts as a failure if nobody cancelled the hook. Left unwrapped, it
+        would be ignored by the task group, and the snapshot would lack this participant's files.
         """
         if isinstance(error, asyncio.CancelledError) and being_cancelled():
             return None

@@ -64,7 +64,7 @@ class Renewal:
         self._task = asyncio.ensure_future(self._loop(0.0 if at_once else self._every_s))
 
     async def stop(self) -> None:
-        """Stop renewing. Call it before a release, so that no renewal re-arms a released lease."""
+        """Stop renewing. Call this before resuming, or a renewal could restart an ended lease."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
@@ -171,7 +171,10 @@ class OperationSteps:
     def call(
         self, participant: Participant, hook: str, *, needs_release: bool = False
     ) -> Coroutine[Any, Any, Any]:
-        """Call a participant's hook. `needs_release` marks it as needing a release afterwards."""
+        """Call the participant's hook of this name.
+
+        With `needs_release`, record that the participant must later be resumed or rolled back.
+        """
         return self.operation.call(
             participant, hook, self.hook_context(participant), needs_release=needs_release
         )
@@ -183,7 +186,7 @@ class OperationSteps:
     async def collect(
         self, participant: Participant, hook: str, *, needs_release: bool = False
     ) -> None:
-        """Call a hook, and keep the facts that it returns."""
+        """Call a hook like `call`, and store its result for later steps and the manifest."""
         facts = await self.call(participant, hook, needs_release=needs_release)
         self.operation.add_facts(participant.name, facts)
 
@@ -238,7 +241,10 @@ class ParticipantRelease:
         raise self.failure()
 
     def unconfirmed(self) -> dict[str, frozenset[str]]:
-        """Return each unconfirmed participant, with its unconfirmed servers or else its name."""
+        """Return the servers that have not confirmed resuming or rolling back, by participant.
+
+        If a participant names no servers, its own name is listed instead.
+        """
         unreleased = self.operation.unreleased
         return {
             name: unreleased.get(name, frozenset({name}))
@@ -254,11 +260,11 @@ class ParticipantRelease:
         return NotReleased(unconfirmed, f"{names}: {why}" if why not in ("", names) else names)
 
     async def one_round(self, waiting: Operation) -> bool:
-        """Try once to release all participants, and return whether all confirmed.
+        """Try once to resume or roll back all participants, and return whether all confirmed.
 
         Args:
-            waiting: The operation whose time budget applies. It is a later operation if this
-                release is being retried.
+            waiting: The operation whose time budget applies: the one that paused the participants,
+                or a later one that retries resuming them.
         """
         operation, now = self.operation, asyncio.get_running_loop().time
         if waiting is not operation:
@@ -282,9 +288,10 @@ class ParticipantRelease:
         return not operation.unreleased
 
     async def _release_one(self, participant: Participant, unconfirmed: frozenset[str]) -> None:
-        """Release one participant, and record whether it confirmed.
+        """Resume or roll back one participant, and record whether it confirmed.
 
-        `unconfirmed` names the servers that were released before it and have not confirmed.
+        `unconfirmed` names the servers of earlier participants in this round that have not
+        confirmed. A participant that has confirmed is called again only if that set has changed.
         """
         if self._released.get(participant.name) == unconfirmed:
             return

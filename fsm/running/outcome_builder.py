@@ -125,6 +125,6 @@ def restore_outcome(execution: Execution, restoring: RestoreSteps) -> Restored:
 
 
 def _retry_hint(execution: Execution) -> str:
-    """Return the call to suggest after a failed restore, which uses up its token (R8)."""
+    """Return the advice on how to retry a failed restore. A `RestoreToken` works only once (R8)."""
     split = execution.machine.table.name == RESTORE_TAKING_OVER.name
     return "restore() without the token, which is used up" if split else "restore() again"

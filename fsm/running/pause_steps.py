@@ -67,7 +67,8 @@ class PauseSteps(SaveSteps, tables=[PAUSE]):
     async def new_weights(self, policy_version: int) -> None:
         """Call every participant's `new_weights` hook, and raise the first error.
 
-        This is not a step. The trainer calls it during `hold`.
+        The state machine does not run this method. The trainer triggers it from inside its `paused`
+        block.
         """
         self.policy_version, operation = policy_version, self.operation
         self.anchor = self.engine_context.anchor()
@@ -87,7 +88,10 @@ class PauseSteps(SaveSteps, tables=[PAUSE]):
         if self.lost is None:
             self.lost = cause
             log.warning(
-                "%s could not keep all participants paused: %s", self.operation.label, cause.detail
+                "%s could not keep all participants paused: %s. Rollouts may be running "
+                "during the paused() block",
+                self.operation.label,
+                cause.detail,
             )
             super()._hold_lost(cause)
 
@@ -119,7 +123,8 @@ class ActivePause:
     async def set_policy_version(self, version: int) -> None:
         """Label the model calls that begin from now on with this version of the weights.
 
-        Every policy server is told, even after a lost hold. It is safe to repeat (U8).
+        Every policy server is told, even if one has resumed before the pause ended. The call is
+        safe to repeat (U8).
 
         Raises:
             Refused: Some servers did not confirm. The message names them.
@@ -139,7 +144,7 @@ class ActivePause:
 
         Raises:
             Refused: A policy server did not confirm.
-            TimeoutError: They did not answer within `lease_s`.
+            TimeoutError: The policy servers did not answer within `lease_s`.
         """
         if not self._pausing.let_go.is_set():
             await self._pausing.new_weights(-1)

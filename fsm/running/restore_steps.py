@@ -186,7 +186,8 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
     async def take_over(self) -> None:
         """Take charge of the participants of a restore that another process began.
 
-        Those that it had contacted get the hook `take_over`. The others are paused with `fence`.
+        Call the `take_over` hook of the participants that the other process has paused. Pause the
+        rest with their `fence` hook.
         """
         to_release = frozenset(self.operation.to_release)
 
@@ -216,8 +217,9 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
     async def rollback(self) -> None:
         """Roll all participants back, then undo the store's record of the chosen snapshot.
 
-        The earlier work continues only once all are released, so the choice is not withdrawn before
-        that. A crash in between leaves the choice in force (R9).
+        The record is undone last, because the work from before the restore continues only once all
+        participants have rolled back. After a crash in between, the chosen snapshot is still the
+        one to restore (R9).
         """
         await self.renewal.stop()
         await self.rollback_release.rounds()

@@ -34,7 +34,7 @@ OUTDATED_S = 0.3  # A precopy that ended less than this long ago is not repeated
 async def call_before_pause(
     operation: Operation, hook: str, calls: Coroutine[Any, Any, None], limit_s: float
 ) -> None:
-    """Await the calls of a hook that runs before anything is paused.
+    """Await `calls`, which runs the participants' hook named `hook` before anything is paused.
 
     Raises:
         Skip: A call failed or took longer than `limit_s` (S7).
@@ -107,7 +107,10 @@ class SaveSteps(OperationSteps, tables=SAVES):
             raise Skip(SkipReason.NO_ROOM, str(error)) from error
 
     async def precopy(self) -> None:
-        """Have participants write what they can before the pause, unless there is a deadline."""
+        """Have participants write what they can before the pause, to shorten it.
+
+        A save with a deadline skips this step.
+        """
         # a precopy shortens the pause, but lengthens the save
         if self.operation.budget is not None:
             return
@@ -143,7 +146,10 @@ class SaveSteps(OperationSteps, tables=SAVES):
         await self.operation.callers_first(lambda participant: self.collect(participant, "commit"))
 
     async def cut(self) -> None:
-        """Call the `cut` hooks while rows cannot change, then check that all stayed paused."""
+        """Have participants write their state (`cut` hooks) while stored rollout data is locked.
+
+        Afterwards, check that every participant has stayed paused.
+        """
         async with self.engine_context.cutting, self._barrier():
             self._fix_anchor()
             before = self.engine_context.hold_offs
@@ -175,8 +181,8 @@ class SaveSteps(OperationSteps, tables=SAVES):
     async def stay(self) -> None:
         """Keep all participants paused after the save, until `let_go` is set.
 
-        Leases are renewed at once, because a participant that resumed after its state was saved was
-        ignored until now (S11).
+        Leases are renewed at once, to detect a participant that has resumed since its state was
+        saved. The preceding steps ignore that case (S11).
         """
         await self.renewal.stop()
         self.renewal.start(at_once=True)
@@ -226,8 +232,8 @@ class SaveSteps(OperationSteps, tables=SAVES):
     def _fix_anchor(self) -> None:
         """Record the trainer's current checkpoint as the one that the snapshot belongs to (R6).
 
-        The rows and the controller's state are taken at this instant too, and the trainer may have
-        written a new checkpoint while the save waited for rollouts to pause.
+        The checkpoint is looked up now, when the rollout data is captured, because the trainer may
+        have written a new one while the save waited for rollouts to pause.
         """
         if self.engine_context.held_off:
             raise TrainerMoved(

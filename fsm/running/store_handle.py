@@ -34,7 +34,10 @@ class StoreHandle:
             await asyncio.shield(self._task)
 
     async def take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
-        """Open the store with `Store.take_over` instead of `open`. Call `close` first."""
+        """Open the store to finish another process's restore of `snapshot`. Call `close` first.
+
+        `fence` is that restore's fencing token.
+        """
 
         async def take() -> SavedSnapshot | None:
             try:

@@ -73,9 +73,10 @@ class SaveBudget:
         )
 
     def target_s(self, step: str) -> float:
-        """Return the deadline that the step's hooks see. Overrunning it a little does not abort.
+        """Return the soft deadline given to the step's hooks. A small overrun does not abort.
 
-        Servers give up on stragglers at the target of `prepare`, so that of `drain` must be later.
+        Servers stop waiting for slow rollouts at the soft deadline of `prepare`. The `drain` step
+        waits for the servers, so its soft deadline must be later.
         """
         left_s = max(0.0, self.work_deadline_s - now_s())
         patience_s = max(left_s - self.reserve_s, left_s / 10)
@@ -115,7 +116,10 @@ class AutoInterval:
         self._recent.append((now_s, self.interval_s))
 
     def _longest_recent_s(self, now_s: float) -> float:
-        """Forget intervals older than twice `max_backoff_s`, and return the longest left."""
+        """Return the longest recently chosen interval between saves.
+
+        Choices made more than twice `max_backoff_s` ago are forgotten, except for the latest.
+        """
         while len(self._recent) > 1 and self._recent[0][0] < now_s - 2 * self._max_s:
             self._recent.popleft()
         return max(interval_s for _, interval_s in self._recent)

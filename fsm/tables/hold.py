@@ -114,8 +114,9 @@ def refusal_after(ended_by: str, event: str, *, restoring: bool) -> str:
 
     `event` is what the message requests, and `ended_by` the event that ended the pause (H1 to H3).
 
-    A repeated release is accepted unless it contradicts what happened. For a restore, `resume`
-    asserts that it was activated, and `rollback` that it was not (R1).
+    After a save, a late `resume` or `rollback` is always accepted. After a restore, `resume` is
+    accepted only if the server switched to the loaded state, and `rollback` only if it did not
+    (R1).
     """
     released = event in (RESUME, ROLLBACK)
     if released and (not restoring or (ended_by == RESUME) == (event == RESUME)):

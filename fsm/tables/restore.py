@@ -65,9 +65,10 @@ RESTORE = StateTable("restore", "idle", EVENTS, (
 def handing_over(restore: StateTable) -> StateTable:
     """Return the state machine of a process that begins a restore for another to finish.
 
-    It runs up to `gym_restored`, and from there on the holder of the token decides (R8). The first
-    process renews the leases until it is told to stop, and never activates or drops anything. If no
-    process takes over, the leases expire and the servers drop the loaded state (R1).
+    The first process stops at `gym_restored`, where the servers have loaded their state. The
+    process that gets the `RestoreToken` does the rest (R8). The first process renews the leases
+    until it is told to stop, and never activates or drops that state. If no process takes over, the
+    leases expire and the servers drop the loaded state (R1).
     """
     lines = (
         *restore.before(restore.states[HANDED_OVER]),

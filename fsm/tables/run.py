@@ -25,7 +25,8 @@ _ENDS = {FINISH: FINISHED, CANCEL: CANCELLED}
 def _line(name: str, rollouts: str, **moves: str) -> TableState:
     """Build a state of a run's state machine. `moves` maps each event to the next state.
 
-    The transitions for `finish` and `cancel` are added, because every state has them.
+    `rollouts` says whether the rollout runs or is paused in that state. Every state also gets
+    transitions for `finish` and `cancel`.
     """
     return TableState(name, moves | _ENDS, None, rollouts)
 

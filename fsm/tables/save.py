@@ -99,8 +99,9 @@ SAVE = StateTable("save", "idle", EVENTS, (
 def release_at_cut(save: StateTable) -> StateTable:
     """Return a save state machine that resumes rollouts before the manifest is written (S10).
 
-    They resume once all state is captured, and are not paused again. If some servers do not confirm
-    that, the save continues and its outcome names them. A later failure only discards the folder.
+    Rollouts resume once all state is captured, and are not paused again. If some servers do not
+    confirm resuming, the save continues and lists those servers in its outcome. A later failure
+    only deletes the unpublished snapshot.
     """
     cut, publish = save.state_of("seal"), save.state_of("publish")
     anyway = dict.fromkeys((OK, FAILED, LATE), "released")
@@ -129,9 +130,10 @@ def release_at_cut(save: StateTable) -> StateTable:
 def stay_paused(save: StateTable) -> StateTable:
     """Return a variant of SAVE that waits between publish and resume, for a job about to stop.
 
-    Rollouts stay parked and their leases are renewed until `let_go` is called. If one hold is lost,
-    the others are released too. If the process is stopped (`cancelled`), nothing is released,
-    because the rollouts would run without a controller. The holds then end with their leases (S11).
+    Rollouts stay paused and their leases are renewed until `let_go` is called. If one participant
+    resumes early, the others are resumed too. If the process is stopped (`cancelled`), it resumes
+    nothing, because the rollouts would have no controller. The servers then resume when their
+    leases expire (S11).
     """
     publish = save.state_of("publish")
     release = dict.fromkeys((OK, FAILED, LATE, HOLD_LOST), publish.moves[OK])

@@ -217,7 +217,11 @@ def _reachability_problems(table: StateTable) -> Iterator[str]:
 
 
 def _termination_problems(table: StateTable) -> Iterator[str]:
-    """Yield a message for each state that could wait forever if participants stop responding."""
+    """Yield a message for each state in which the machine could be stuck forever.
+
+    Events that need no response, such as timeouts, must be enough to reach a terminal state, or the
+    initial state if there is no terminal one.
+    """
     if not table.rules.spontaneous:
         return
     resting = table.terminal or {table.initial}
@@ -237,9 +241,10 @@ def revocable_states(table: StateTable) -> list[str]:
 
 
 def _failure_problems(table: StateTable) -> Iterator[str]:
-    """Check that every failure before the point of no return is handled and aborts (S1).
+    """Yield a message for each failure that should abort the operation but does not (S1).
 
-    After a failure of an optional step, the operation may continue instead.
+    Failures must abort until a step that cannot be undone, such as `publish`. Only an optional step
+    may fail without aborting.
     """
     rules = table.rules
     if rules.abort is None:
@@ -286,7 +291,7 @@ def _publish_problems(table: StateTable) -> Iterator[str]:
 
 
 def _release_problems(table: StateTable) -> Iterator[str]:
-    """Yield a message for each transition that resumes rollouts without a step that does so."""
+    """Yield a message for each transition from paused to running that lacks a resuming step."""
     rules, states = table.rules, table.states
     if not rules.releasing:
         return

@@ -97,13 +97,13 @@ def padded_batch(
 
 
 def packed_batch(rows: Iterable[Row | HasRow], *, need_logprobs: bool = True) -> dict[str, Array]:
-    """Return the `trajectories` of these rows as flat arrays, one sequence after another.
+    """Return the token sequences of these rows, concatenated into flat arrays without padding.
 
     Sequence `i` is `cu_seqlens[i]:cu_seqlens[i + 1]`, as variable-length attention expects.
 
     Args:
         rows: Training rows, or the rollouts of a `Job`.
-        need_logprobs: As for `trajectories`.
+        need_logprobs: If True, a token without a finite logprob has mask 0, as in `trajectories`.
 
     Returns:
         The arrays that docs/reference/rows.md lists, by name.

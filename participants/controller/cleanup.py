@@ -89,8 +89,8 @@ class AckOutbox:
     async def _send_all(self, limit_s: float) -> None:
         """Send all pending acknowledgements, newest first, then raise the first refusal if any.
 
-        Continuing after a refusal lets the other servers receive each acknowledgement once, and
-        delete the result, while one server is unreachable.
+        A refused batch does not stop the later ones. Healthy servers can therefore delete their
+        results even while another server is unreachable.
         """
         async with self._sending:
             incarnation, refusals = self._rl.incarnation, list[Refused]()
@@ -125,7 +125,7 @@ class Reconciler:
         self._was_active = False  # whether any run was active since the last idle period
 
     def due_in_s(self) -> float | None:
-        """Return when to call `run_if_due` at the latest, or None if there is no need."""
+        """Return the seconds until `run_if_due` is due, or None if cleanup cannot run now."""
         if self._gym is None or self._rl.gate.closed:
             return None
         now_s = asyncio.get_running_loop().time()

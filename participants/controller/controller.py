@@ -259,9 +259,10 @@ class RlController:
         return [home(entry.rollout_id, others), *others] if others else servers
 
     async def until_recovered(self, limit_s: float) -> bool:
-        """Wait until the runs that lost their agent server have been sent to one again.
+        """Wait until the runs whose agent server was lost have been sent to a working server.
 
-        Otherwise a snapshot without those runs would replace the one that has them (L13).
+        A save calls this first. Otherwise the new snapshot would lack those runs, and would replace
+        the older one that has them (L13).
 
         Args:
             limit_s: The longest time to wait.
@@ -295,7 +296,9 @@ class RlController:
     async def unsaved(
         self, runs: Mapping[str, tuple[str, int] | None], *, after_loss: bool
     ) -> dict[str, str]:
-        """Return the started rollouts that no server saved or reported, with reasons (S20).
+        """Return the started rollouts that are missing from the snapshot, with reasons (S20).
+
+        Rollouts that the servers themselves report as left out are not included.
 
         Args:
             runs: The server and run number of each saved rollout, and None for each that Gym
@@ -322,10 +325,10 @@ class RlController:
         return reasons
 
     def check_recovered(self, runs: Collection[str]) -> None:
-        """Abort the save if no server has saved a run that is moving off a lost server.
+        """Abort the save if the snapshot would lack a run that is being moved off a lost server.
 
-        A server may have been lost since `until_recovered`, or a run that was sent may not have
-        arrived yet. The same run never aborts two saves in a row (L13).
+        This happens if a server was lost after `until_recovered` returned, or if the run has not
+        reached its new server yet. The same run never aborts two saves in a row (L13).
 
         Args:
             runs: The rollouts that the Gym servers saved or reported as left out.
@@ -356,25 +359,31 @@ class RlController:
         return self._request(entry) if entry is not None and entry.state == "dispatched" else None
 
     async def finish(self, request: RunRequest, reply: RunReply) -> bool:
-        """Store a run's training row, queue its acknowledgement, and delete its per-call rows.
+        """Store a finished run as a training row, and delete the token rows of its model calls.
+
+        The agent server is told later that it may delete its copy of the result.
 
         Returns:
-            False if the run is stale.
+            False if the run is no longer in flight, as after a drop or a restore.
 
         Raises:
-            Refused: A capture row is missing. The code is `rows_missing`.
+            Refused: The token row of a model call is missing. The code is `rows_missing`.
             ValueError: The result cannot be made into a training row.
-            OSError: The data plane failed, and nothing has changed. It may be a TimeoutError.
+            OSError: The row store (data plane) failed, and nothing has changed. It may be a
+                TimeoutError.
         """
         if reply.is_outage:
             raise ValueError(f"{reply.rollout_id} has no reward: {reply.error}")
         return await self._seal(request, reply)
 
     async def mask(self, request: RunRequest, reply: RunReply) -> bool:
-        """Store a row without reward or tokens for a run whose sandbox or server failed (W51).
+        """Store a placeholder training row for a run whose sandbox or server failed (W51).
+
+        The row has no reward or tokens, and lets the rest of the group be trained on.
 
         Returns:
-            False if the run is stale, or its group already has `max_masked` masked members.
+            False if the run is no longer in flight, or its group already has `max_masked` such
+                rows.
 
         Raises:
             OSError: The data plane failed. It may be a TimeoutError.
@@ -474,7 +483,8 @@ class RlController:
     async def _drop(self, group: str, reason: str, *, put_back: bool) -> None:
         """Drop the group in the ledger, then on the servers, and then clear its rows.
 
-        The ledger changes first, so that no snapshot has a rollout that its server has ended.
+        The ledger changes first. Otherwise a snapshot could list a rollout as running after its
+        server had cancelled it.
         """
         incarnation = self.incarnation
         await self.gate.wait_open()
@@ -509,7 +519,10 @@ class RlController:
             await self._clear(permit)
 
     def _note_drop(self, prompt: int, reason: str) -> None:
-        """Let a subclass record a dropped group, once, before a snapshot can see the drop."""
+        """Do nothing. A subclass can override this to record that a prompt's group was dropped.
+
+        It is called once per drop, before any snapshot can include the drop.
+        """
 
     # -- training ------------------------------------------------------------------------------
 
@@ -649,7 +662,11 @@ class RlController:
                 reply, prompt=entry.prompt, agent=service_of(entry.server), rows=rows
             )
         except (OSError, TimeoutError, ValueError) as error:
-            _log.warning("Could not archive the history of %s (%s).", reply.rollout_id, error)
+            _log.warning(
+                "Could not archive the history of %s (%s). Training is not affected.",
+                reply.rollout_id,
+                error,
+            )
         else:
             await self._archive.keep(history, request.incarnation)
 
@@ -756,7 +773,7 @@ class RlController:
 
     @property
     def troubles(self) -> int:
-        """The number of consecutive failures to acknowledge results, plus those to clear rows."""
+        """The sum of two failure streaks: acknowledging results, and deleting unneeded rows."""
         return self.outbox.errors.count + self._clear_errors.count
 
     # -- RlState -------------------------------------------------------------------------------
@@ -842,7 +859,10 @@ class RlController:
     # -- ChecksAnchors ---------------------------------------------------------------------------
 
     def anchor_saved(self, anchor: Anchor | None) -> None:
-        """Note a new snapshot's trainer checkpoint, and warn unless it is of the committed step."""
+        """Record which trainer checkpoint a new snapshot belongs to.
+
+        Warn if the checkpoint's step is not the last committed training step.
+        """
         self._anchors.observe(anchor, self.replay)
         self._anchors.warn_of_mismatch(self.replay, self.ledger.totals)
 
@@ -881,7 +901,11 @@ class RlController:
     def _without_shared_rows(
         self, keys: Iterable[str], members: Iterable[LedgerEntry] | None = None
     ) -> set[str]:
-        """Return these model calls' row keys, except those that forks copied from a parent."""
+        """Return `keys` without the model calls that forked rollouts copied from their parents.
+
+        `keys` identifies stored model calls. `members` are the rollouts to consider, by default
+        all.
+        """
         own = set(keys)
         entries = self.ledger.entries() if members is None else members
         return own.difference(self.forks.shared_rows(entries, own))
@@ -911,8 +935,10 @@ class RlController:
         change was requested. The caller must then change nothing (R3).
 
         Args:
-            kind: The mutation's label, which the ledger checks.
-            incarnation: `self.incarnation` when the change was requested. A restore raises it.
+            kind: The kind of change, such as "drop". It determines which ledger methods are
+                allowed.
+            incarnation: `self.incarnation` when the change was requested. Every restore increases
+                that number.
         """
         async with self.mutation(kind) as permit:
             yield permit if incarnation == self.incarnation else None

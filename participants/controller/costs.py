@@ -123,16 +123,19 @@ class Costs:
     # -- in a snapshot -------------------------------------------------------------------------
 
     def saved(self) -> CostRecord:
-        """Return the counters to store in a snapshot, with the turns of ended rollouts only."""
+        """Return the counters to store in a snapshot. The turn count omits unfinished rollouts."""
         return CostRecord(dict(self._counts), self.ended_turns, self._tokens_per_turn)
 
     def load(self, saved: CostRecord) -> None:
-        """Merge in the counters from a snapshot, and take its number of ended turns."""
+        """Merge in a snapshot's counters, and adopt its count of the turns of ended rollouts."""
         self._merge(saved)
         self.ended_turns = saved.turns
 
     def restored(self, live_turns: int) -> int:
-        """After a restore, count and return the turns that were played but are not saved."""
+        """Record and return how many turns a restore lost because the snapshot lacks them.
+
+        `live_turns` is the number of turns that the restored, unfinished rollouts still have.
+        """
         lost = max(0, self._seen_turns - self.ended_turns - live_turns)
         self.redone(RESTORE, lost, round(lost * self._tokens_per_turn))
         self.record_progress(live_turns, None)
@@ -151,7 +154,10 @@ def _rounded(count: float) -> float:
 
 
 def live_turns(keys: Iterable[str], entries: Iterable[LedgerEntry]) -> int:
-    """Count the turns of unfinished rollouts, given the row key of every model call."""
+    """Count the model calls (turns) that the unfinished rollouts in `entries` have made.
+
+    `keys` has the storage key of every recorded model call.
+    """
     by_run = Counter(key.partition("/")[0] for key in keys)
     return sum(
         by_run[capture_key(entry.rollout_id, run)]

@@ -98,7 +98,10 @@ class DispatchGate:
             await self._notifier.next_event().wait()
 
     async def while_open(self, work: Coroutine[Any, Any, object]) -> None:
-        """Run `work`, but cancel it if the gate closes, as servers must not change then (S4)."""
+        """Run `work`, but cancel it if the gate closes.
+
+        A save or restore closes the gate, and needs the servers' state to stay unchanged (S4).
+        """
         working, stopped = asyncio.create_task(work), asyncio.create_task(self.wait_closed())
         try:
             await asyncio.wait({working, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -145,7 +148,10 @@ class CleanupCalls(Protocol):
     """Optional `GymCoordinator` methods that find and delete server state of ended rollouts."""
 
     async def inventory(self, timeout_s: float, incarnation: int) -> dict[str, tuple[str, ...]]:
-        """Return the ids of the rollouts that each server has state for, by server name."""
+        """Return the ids of the rollouts that each server has state for, by server name.
+
+        `incarnation` is the trainer's start number, which grows at each start or restore.
+        """
 
     async def retire_on(
         self, rollouts: Mapping[str, Sequence[str]], timeout_s: float, incarnation: int
@@ -171,8 +177,9 @@ def candidates(
 ) -> Sequence[str]:
     """Return the agent servers that may take this run, best first.
 
-    A run with a history stays on its server. Any other can use every server that suits its task.
-    Siblings are spread over the servers, so one that is down would otherwise fail every group.
+    A run that continues earlier turns must stay on its server. A run that starts from the prompt
+    may use any server that suits its task. Without that fallback, one dead server would fail every
+    group, because each group's rollouts are spread over the servers.
     """
     if not entry.starts_fresh:
         return (entry.server,)

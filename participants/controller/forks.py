@@ -62,7 +62,8 @@ class ForkedGroups:
     ) -> Iterator[str]:
         """Yield the keys in `existing` of the model calls that unfinished forks share with parents.
 
-        A fork that starts over needs these rows again, although no server names them.
+        A fork that starts over needs these calls' tokens again, so they must be retained even if no
+        server refers to them.
         """
         for entry in entries:
             if entry.unfinished and (point := self.points.get(entry.group)):

@@ -140,7 +140,7 @@ class MutationPermit:
         self._open = False
 
     def check(self, *kinds: str) -> None:
-        """Raise `InvariantError` unless this ledger permit is still valid and of these kinds."""
+        """Raise `InvariantError` if the permit has expired, or its `kind` is not among `kinds`."""
         if not self._open:
             raise InvariantError(
                 f"The ledger was changed after the barrier mutation {self.kind!r} had ended."
@@ -299,7 +299,8 @@ class RolloutLedger:
     ) -> None:
         """Mark the rollout as finished, once its training row is in the data plane.
 
-        `result` and `row` are digests. `rows` are the keys of the per-call token rows to delete.
+        `result` is the digest of the server's result, and `row` that of the training row. `rows`
+        has the keys of the model calls' tokens, which can now be deleted.
         """
         permit.check("finish")
         before = self._entries[rollout_id]
@@ -331,8 +332,9 @@ class RolloutLedger:
     ) -> None:
         """Discard the rollout's history, so that its next run starts from the prompt.
 
-        Gym refers to the per-call token rows in `rows` until that run arrives, so they are cleared
-        only after it has ended.
+        `rows` has the keys of the discarded model calls' tokens. They are deleted only after the
+        next run ends, because the servers refer to them until it arrives. `counted` says whether to
+        add one to `start_overs`.
         """
         permit.check("start_over")
         self._change(
@@ -384,9 +386,10 @@ class RolloutLedger:
         self.totals = self.totals.after_drop(reason)
 
     def cleared(self, permit: MutationPermit, rollouts: Iterable[LedgerEntry]) -> None:
-        """Record that the rows which these entries named have been deleted from the data plane.
+        """Record that the unneeded rows listed in `rollouts` have been deleted from storage.
 
-        If an entry has changed since, the rows that were added to it still have to be cleared.
+        `rollouts` has the entries as they were before the deletion. Rows added since then remain to
+        be deleted.
         """
         permit.check("finish", "start_over", "drop", "optimizer_commit", "clear")
         for before in rollouts:

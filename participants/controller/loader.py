@@ -47,7 +47,10 @@ def column_digests(rows: Sequence[Any]) -> dict[str, str]:
 
 
 def _changed_columns(saved: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
-    """Return the columns that differ, or none if columns were only added or only removed."""
+    """Return the names of the columns that differ, given the saved and current column digests.
+
+    Only adding columns, or only removing columns, does not count as a change.
+    """
     lost, gained = saved.items() - now.items(), now.items() - saved.items()
     return sorted({column for column, _ in lost | gained}) if lost and gained else []
 

@@ -63,7 +63,7 @@ class Controller(Participant):
     # -- save ----------------------------------------------------------------------------------
 
     async def preflight(self, attempt: Attempt) -> None:
-        """Skip the save while a training step commits, or if nothing has changed since the last."""
+        """Skip the save if a training step is committing, or there is nothing new to save."""
         if not isinstance(self.rl, Watched):
             return
         if self.rl.committing:
@@ -165,7 +165,10 @@ class Controller(Participant):
         return dict(strict.write(loaded))
 
     async def _load(self, records: Records | None, found: Found) -> Loaded:
-        """Load saved records, and retain the current state, with its results, for a rollback."""
+        """Load the saved records, and keep a copy of the current state for `rollback`.
+
+        `found` describes what the other participants have restored.
+        """
         self._before = self.rl.state().records
         return await self.rl.load(records, found)
 
@@ -182,10 +185,10 @@ class Controller(Participant):
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
-        """Return the number of records of each name, and of prompts in each state, in a saved part.
+        """Summarize the saved state: record counts by file, and prompt counts by state.
 
-        For the built-in ledger, the result also has the state that a restore would start from
-        (`_state`) and its references to other parts. Another `RlState` may have neither.
+        If `RlController` saved the state, the result also has the parsed `ControllerState` under
+        `_state`, and the stored rows that it depends on. A custom `RlState` may have neither.
 
         Raises:
             SnapshotRejected: Records are missing, or a restore would refuse them.

@@ -104,16 +104,16 @@ class RolloutPump:
     async def run(self, groups: Collection[str] | None = None) -> None:
         """Run rollouts until the loader is exhausted and all of them have finished.
 
-        Cancel it to stop, and do so before a restore. Calling it again continues the unfinished
-        rollouts.
+        To stop, cancel this coroutine. Always stop before a restore. Calling `run` again continues
+        the unfinished rollouts.
 
         Args:
             groups: Run only these groups to their end, and draw no others.
 
         Raises:
-            ExceptionGroup: The controller has a bug, the data plane stays unreachable, the run
-                token was wrong from the start, or no task can be sent. The other rollouts are
-                cancelled.
+            ExceptionGroup: The controller has a bug, the row store (data plane) stays unreachable,
+                the credential `run_token` was wrong from the start, or no task can be sent. The
+                other rollouts are cancelled.
         """
         self._bad_tasks, self.last_refusal = 0, ""
         incarnation = self.rl.incarnation
@@ -161,8 +161,8 @@ class RolloutPump:
     def _waiting(self, groups: Collection[str] | None) -> Iterator[str]:
         """Yield the rollouts that need an asyncio task, most urgent first.
 
-        Runs in flight come first. They have no task if it was cancelled or a restore was rolled
-        back. The unsent runs follow, starting with those that Gym is waiting for.
+        First come runs that were sent but have lost their task, after a cancellation or a
+        rolled-back restore. Unsent runs follow, starting with those that continue earlier turns.
         """
         sent, left = self.rl.ledger.sent(), list[str]()
         if len(sent) > len(self._running):
@@ -208,7 +208,8 @@ class RolloutPump:
     async def _keep_admitting_servers(self) -> None:
         """Periodically check whether servers that were unresponsive after a save are back.
 
-        Runs that wait at the gate have not been sent, so they trigger no health check themselves.
+        Otherwise nothing would notice: only a run that was sent triggers a health check, and no run
+        is sent to those servers.
         """
         while self._recovery.has_health_checks:
             await self.rl.gate.wait_excluding()
@@ -323,11 +324,12 @@ class RolloutPump:
         """Send the request, and retry for as long as that may help.
 
         Returns:
-            The reason why there is no result, or None if nothing is left to do.
+            The reason why there is no result, or None if the reply was handled or the run is no
+                longer in flight.
 
         Raises:
-            Refused: The server rejects the run token, and no run of this trainer has ever had a
-                response. The code is `unauthorized`.
+            Refused: The server rejects the credential `run_token`, and no request of this trainer
+                has succeeded yet. The code is `unauthorized`.
         """
         reason: str | None = None
         attempt = 0
@@ -359,10 +361,10 @@ class RolloutPump:
         return False
 
     async def _retry_on_plane_error(self, change: Callable[[], Awaitable[object]]) -> None:
-        """Apply a change, retrying after errors of the data plane, and raise the last error.
+        """Call `change`, retrying if the row store (data plane) fails. Raise if all tries fail.
 
-        No rollout can continue without the data plane, so it gets twice as many attempts as a
-        server.
+        No rollout can continue without that store, so `change` gets twice as many attempts as a
+        request to a server.
         """
         for attempt in range(2 * self._attempts):
             try:
@@ -402,7 +404,12 @@ class RolloutPump:
             if reply.error is not None and not self.rl.keeps_errors:
                 if reply.error.startswith(wire.UNSENDABLE):
                     raise BadValue(request.rollout_id, reply.error)
-                _log.warning("The agent loop of %s failed: %s", request.rollout_id, reply.error)
+                _log.warning(
+                    "The agent loop of %s failed: %s. The rollout starts over if "
+                    "max_start_overs allows.",
+                    request.rollout_id,
+                    reply.error,
+                )
                 return LOOP_FAILED
             await self._retry_on_plane_error(partial(self.rl.finish, request, reply))
         except BadValue:

@@ -67,7 +67,11 @@ class Recoveries:
                 del self._pending[name]
 
     def record_end(self, reply: RunReply) -> None:
-        """Count the recoveries that this ended run completes, and stop tracking its rollout."""
+        """Stop tracking a rollout whose run has ended, and count its successful recoveries.
+
+        A resubmitted run has recovered if it made a model call, or ended without a server or
+        sandbox failure.
+        """
         continued = _runs_of(reply.rows)
         if not reply.is_outage:
             continued.add(capture_key(reply.rollout_id, reply.attempt_index))

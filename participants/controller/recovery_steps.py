@@ -72,7 +72,8 @@ class RecoverySteps:
         Args:
             entry: The rollout whose run got no result.
             reason: Why it got none.
-            excused: Whether its agent server was unreachable or paused, and so may respond by now.
+            excused: Whether the agent server was known to be unreachable or paused. If so, a
+                request that got no response is worth sending again.
         """
         if self._gym is None:
             return self._count(entry, OK) if reason in SURELY_LOST - {wire.GIVEN_UP} else FAILED
@@ -116,8 +117,9 @@ class RecoverySteps:
     async def start_over(self, request: wire.RunRequest, reason: str) -> None:
         """Restart the rollout from its prompt.
 
-        This counts towards `max_start_overs`. If the rollout's server is unreachable, it counts
-        towards `MAX_RECOVERIES` instead, until that limit is reached (L1).
+        The restart normally counts towards `max_start_overs`. If the rollout's server is
+        unreachable, the restart counts as a recovery instead, as long as the rollout has had fewer
+        than `MAX_RECOVERIES` (L1).
         """
         if (entry := self._rl.in_flight(request)) is None:
             return
@@ -131,7 +133,7 @@ class RecoverySteps:
             self.forget(request.rollout_id)
 
     def forget(self, rollout_id: str) -> None:
-        """Reset the rollout's recovery count, because its history has ended."""
+        """Reset the rollout's recovery count, once the rollout has ended or started over."""
         self._recovery_counts.pop(rollout_id, None)
 
     async def refresh(self) -> None:
@@ -159,7 +161,10 @@ class RecoverySteps:
             self._rl.gate.admit(name)  # Let waiting runs through, so that they learn of the loss.
 
     def _count(self, entry: LedgerEntry, event: str, times: int = 1) -> str:
-        """Count a recovery of this rollout. Return `event`, or `FAILED` after too many (L9)."""
+        """Add `times` to the rollout's recovery count, and return the next state machine event.
+
+        That is `event`, or `FAILED` once the count exceeds `MAX_RECOVERIES` (L9).
+        """
         self._recovery_counts[entry.rollout_id] += times
         return event if self._recovery_counts[entry.rollout_id] <= MAX_RECOVERIES else FAILED
 
@@ -201,7 +206,11 @@ class Outages:
         self._consecutive = Counter[str]()  # consecutive outages, by rollout
 
     async def handle_end(self, request: RunRequest, reply: RunReply) -> bool:
-        """Count how a run ended. If an outage ended it, handle that and return True."""
+        """Count how a run ended, and return whether an outage ended it.
+
+        After an outage, the rollout gets a placeholder row without reward if `max_masked` allows,
+        and otherwise starts over.
+        """
         rl, name = self._rl, request.rollout_id
         rl.costs.count("ends", reply.end)
         if rl.in_flight(request) is not None:
@@ -210,7 +219,11 @@ class Outages:
         if not reply.is_outage:
             return False
         if not outages:
-            _log.warning("%s gets no reward: %s", name, reply.error)
+            _log.warning(
+                "%s gets no reward: %s. It starts over or is masked out of training.",
+                name,
+                reply.error,
+            )
         await self._persist(partial(rl.mask, request, reply))
         if rl.in_flight(request) is not None:
             await self._back_off(outages)

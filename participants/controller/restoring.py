@@ -88,9 +88,9 @@ def _entry_after_restore(
 ) -> LedgerEntry:
     """Return the entry after the restore, either finished or set up for its next run.
 
-    The result's `expect` says what that run starts from. `capture` and `train` are the keys of the
-    existing per-call token rows and training rows. The caller must already have undone the claims
-    of steps after the trainer's checkpoint (R6).
+    The returned entry's field `expect` says what that run starts from. `capture` and `train` are
+    the keys of the existing per-call token rows and training rows. The caller must already have
+    requeued the groups taken by training steps later than the trainer's checkpoint (R6).
     """
     name, part = entry.rollout_id, gym.saved_run(entry.rollout_id)
     if entry.needs_row and entry.row_key not in train:
@@ -218,8 +218,9 @@ def resolve(
         capture: The keys of the per-call token rows that exist.
         train: The keys of the training rows that exist.
         servers: The current agent servers.
-        max_start_overs: The number of start-overs beyond which a rollout's group is dropped.
-        rows_saved: Whether the snapshot includes the rows, so that none it names may be missing.
+        max_start_overs: How often a rollout may restart from its prompt before its group is
+            dropped.
+        rows_saved: Whether the snapshot includes the rows. If so, a missing row is an error.
         other_prompts: Whether the data set has changed, which drops all untrained groups (R11).
 
     Raises:
@@ -322,7 +323,10 @@ def _align_with_checkpoint(
 def _discarded_steps(
     claims: Mapping[str, Sequence[str]], entries: Sequence[LedgerEntry]
 ) -> dict[str, tuple[str, ...]]:
-    """Return the training rows of each claimed step that the restore has marked as trained."""
+    """Return, by training step, the keys of the rows that the restore discards as trained on.
+
+    `claims` has the groups that each uncommitted step had taken when the snapshot was saved.
+    """
     rows = defaultdict[str, list[str]](list)
     step_of = {group: step for step, groups in claims.items() for group in groups}
     for entry in entries:
@@ -334,9 +338,10 @@ def _discarded_steps(
 def _with_unreceived_as_unsent(
     entries: Sequence[LedgerEntry], gym: GymPart, capture: Collection[str]
 ) -> list[LedgerEntry]:
-    """Mark new runs as unsent if no server saved them and they have no turns.
+    """Return the entries, with runs that were sent but never started marked as unsent.
 
-    Such a run was sent as the save began. It waited at its paused server, and never started.
+    Such a run was sent just as the save paused its server. No server has saved it, and `capture`
+    (the keys of stored model calls) has none of its calls.
     """
     staged, with_turns = gym.rollouts(), {key.partition("/")[0] for key in capture}
     return [

@@ -152,7 +152,10 @@ class SplitRestoreModel(ProtocolModel):
             yield "the first process crashes", after._replace(first=OVER)
 
     def _deliver_to_first(self, world: ProtocolWorld, event: str, why: str) -> Move:
-        """Deliver an event to the first process, and check that it ends the process."""
+        """Apply `event` to the process that began the restore, and check that it then stops.
+
+        `why` describes the move in a counterexample.
+        """
         row = self.fire(HANDED_OVER, event)
         broken = rules.token_issuer_violation(row) or self.late_events(rules.TOKEN_ISSUED)
         return f"{why} ({self.table.name}: {row})", world._replace(first=OVER, broken=broken)

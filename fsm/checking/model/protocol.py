@@ -59,7 +59,7 @@ ALL_GUARDS = frozenset(ProtocolGuard)
 def without_pending_reply(server: ServerState) -> ServerState:
     """Return the server as it is once the controller has stopped waiting for its response.
 
-    Pending checks that it is still paused are dropped, because they change nothing on a server.
+    Undelivered "check" messages are dropped. They only ask whether the server is still paused.
     """
     inbox = tuple(message for message in server.inbox if message != "check")
     return server._replace(reply="", inbox=inbox)
@@ -349,8 +349,8 @@ class ProtocolModel(RowCoverage):
     def _is_lease_maintained(self, world: ProtocolWorld, server: ServerState) -> bool:
         """Return whether a controller is still renewing or releasing this server's lease.
 
-        If so, an expiry costs a fault. Otherwise it is the normal way for the server to reopen
-        (H3).
+        If so, the model counts an expiry as an injected fault. Otherwise expiry is the normal way
+        for the server to resume (H3).
         """
         if world.first == ON and server.fence == OURS:
             return True  # the first process renews it until that process ends (R8)
@@ -442,7 +442,8 @@ class ProtocolModel(RowCoverage):
     def _renames(self, world: ProtocolWorld) -> Iterator[Move]:
         """Yield the outcomes of publishing a snapshot by renaming its folder.
 
-        It counts as not published only once a controller has moved the folder to the trash (S2).
+        Publishing has definitely failed only once a controller has moved the folder to the trash
+        (S2).
         """
         if world.folder == TRASH and ProtocolGuard.CLAIMED in self._guards:
             yield self.event(world, CLAIMED, "the folder was claimed")
@@ -460,8 +461,8 @@ class ProtocolModel(RowCoverage):
     def _deadline(self, world: ProtocolWorld, action: str | None) -> Iterator[Move]:
         """Yield the expiry of the step's deadline.
 
-        It uses up one of the allowed faults, unless something is known to hang or the step is
-        `publish`, whose deadline limits only how long servers stay paused.
+        A timeout counts as an injected fault, with two exceptions: a response or the disk already
+        hangs, or the step is `publish`, whose deadline only limits how long servers stay paused.
         """
         step = self.steps[world.state]
         hangs = any(server.reply == LOST for server in world.servers)

@@ -171,7 +171,10 @@ class RecoveryWorld(NamedTuple):
     broken: str = ""
 
     def without_stale_data(self) -> RecoveryWorld:
-        """Return the model state without the token rows and run numbers that no longer matter."""
+        """Return the model state without unused model-call tokens and obsolete run numbers.
+
+        States that differ only in those are then explored once.
+        """
         runs = [run for run in (self.run, self.zombie) if run]
         journals = [self.snapshot.journal, self.recalled.journal, *(run.journal for run in runs)]
         calls = [self.policy.cached, *(call for journal in journals for call in journal)]
@@ -284,8 +287,8 @@ class CallModel:
     def _passed_through(self, session: SessionHistory, run: AgentRun) -> bool:
         """Return whether the tool calls in `session` are a prefix of those that the run recorded.
 
-        Unless the server compares their content, which it does in a recovery, only the count is
-        checked.
+        During a recovery the server compares the calls' content. Otherwise it compares only their
+        number.
         """
         passed = required_session(run.journal)[: len(session)]
         by_chain = run.recovering and RecoveryGuard.CHAIN in self.guards
@@ -421,8 +424,8 @@ class RecoveryModel(RowCoverage):
     def _follow(self, label: str, event: str, world: RecoveryWorld, number: int) -> Move:
         """Apply `event` to the recovery state machine, and return a label and the new world.
 
-        `number` is the run being recovered. If that ends and a newer run exists, the machine
-        restarts.
+        `number` is the number of the run being recovered. If the event ends its recovery and a
+        newer run exists, the state machine returns to its initial state for the newer run.
         """
         row = self.fire(world.state, event)
         if row is None:
@@ -476,7 +479,7 @@ class RecoveryModel(RowCoverage):
                     yield f"{server} restarts", _after_restart(hit, server)
 
     def _ends_of_outage(self, world: RecoveryWorld, server: str) -> Iterator[Move]:
-        """Yield the ends of a server's outage: it responds, restarts or is declared lost."""
+        """Yield each way an outage can end: the server responds, restarts or is declared lost."""
         back = world._replace(
             unreachable=world.unreachable - {server}, waited=world.waited - {server}
         )
@@ -550,7 +553,11 @@ def _run_starts(world: RecoveryWorld) -> Iterator[Move]:
 
 
 def _sealed(world: RecoveryWorld, run: AgentRun) -> RecoveryWorld:
-    """Return the world with the run's training row added, checked against its journal."""
+    """Return the model state after the run's training row has been stored.
+
+    The state is marked as broken if a recorded response came from the wrong tool session, or
+    differs from the stored tokens.
+    """
     sealed = world._replace(trained=(*world.trained, run.number))
     for index, (callee, call) in enumerate(zip(LOOP, run.journal, strict=True)):
         if callee == TOOLS and call.on != required_session(run.journal[:index]):
@@ -565,7 +572,8 @@ def _sealed(world: RecoveryWorld, run: AgentRun) -> RecoveryWorld:
 def _saves(world: RecoveryWorld) -> Iterator[Move]:
     """Yield the move that snapshots the running rollout, if there is one to take.
 
-    The tool must have applied exactly as many calls as the rollout has recorded, and at least one.
+    A snapshot is taken only after the first tool call, and only when the tool server and the
+    rollout agree on the number of tool calls.
     """
     run, session = world.run, world.tools.session
     if run is None or run.ended or not 0 < len(session) == len(required_session(run.journal)):

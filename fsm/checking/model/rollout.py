@@ -253,10 +253,10 @@ class RolloutModel:
     def _save(self, world: RolloutWorld) -> Iterator[Move]:
         """Yield the move that takes a snapshot, unless it would equal the previous one.
 
-        A model call whose response the agent has not recorded is repeated after a restore, under
-        the same name. A rollout that is in a tool call, or has lost its session, is left out and
-        starts over (S13). The snapshot belongs to the latest checkpoint, even one written after the
-        save began.
+        If the agent has not recorded a model call's response, a restore repeats the call with the
+        same id. A rollout that is in a tool call, or has lost its tool session, is left out and
+        starts over (S13). The snapshot belongs to the trainer's latest checkpoint, even one written
+        after the save began.
         """
         moves = world.request == TOOL and RolloutGuard.PARKED in self._guards
         if moves or (_is_torn(world.data) and RolloutGuard.FITS in self._guards):
@@ -316,7 +316,10 @@ class RolloutModel:
         return world._replace(data=world.data._replace(result=False))
 
     def _late(self, world: RolloutWorld, guard: RolloutGuard) -> RolloutWorld:
-        """Deliver a closed run's tool call, which takes effect only if `guard` is disabled."""
+        """Deliver a delayed tool call from a run that has already ended.
+
+        `guard` is the safeguard that rejects the call. If it is disabled, the call takes effect.
+        """
         world = world._replace(late=False)
         return world if guard in self._guards else self._tool(world)
 
@@ -332,7 +335,7 @@ def _is_torn(data: Data) -> bool:
 
 
 def _effect_is_accounted_for(world: RolloutWorld) -> bool:
-    """Return whether the agent awaits the tool's response, or is dead and will be replaced."""
+    """Return whether the agent still awaits the tool's response, or all processes have crashed."""
     return world.request == TOOL or world.up == ALL_DOWN
 
 

@@ -47,7 +47,10 @@ _SUCCESS = frozenset({"resumed", "published", "publish_unresolved"})
 
 
 def problem(world: ProtocolWorld, step: str | None) -> str:
-    """Return the first rule that this world breaks, or ""."""
+    """Return the first protocol rule that this model state breaks, or "" if it breaks none.
+
+    `step` is the step that the controller is running, if any.
+    """
     found = (
         _undo_violation(world, step)
         or _fence_violation(world)
@@ -142,7 +145,11 @@ def _split_by_rank(servers: Iterable[ServerState]) -> tuple[list[ServerState], l
 
 
 def _undo_violation(world: ProtocolWorld, step: str | None) -> str:
-    """Return the broken rule if a failure is not undone, or is undone too late, or ""."""
+    """Return the rule about aborting that this model state breaks, or "".
+
+    A failed operation must abort, but never once its snapshot may be published or a server uses the
+    restored state.
+    """
     if WENT_WRONG in world.facts and step not in UNDOING and world.state != OVER:
         return "S1: the attempt continues after a failure"
     if step in UNDOING and (world.folder == PUBLISHED or world.renaming):
@@ -178,9 +185,9 @@ def record_event(world: ProtocolWorld, step: str | None, event: str) -> Protocol
 
 
 def record_instant(world: ProtocolWorld, *, staged: bool) -> ProtocolWorld:
-    """Note in the model state if no server is changing, so that all parts are consistent.
+    """If no server's state is changing, record that all parts belong to the same instant.
 
-    `staged` is True when a restore loads the controller (R1), and False when a save fixes the
+    `staged` is True when a restore loads the controller (R1), and False when a save captures the
     snapshot's content (S4).
     """
     if staged:
@@ -253,9 +260,9 @@ def _precondition_violation(world: ProtocolWorld, needed: tuple[str, ...], done:
 
 
 def check_claim(world: ProtocolWorld) -> ProtocolWorld:
-    """Mark the world as broken if an abort deletes its draft before resuming rollouts (S6).
+    """Mark the model state as broken if an aborting save cleans up before rollouts resume (S6).
 
-    That order is allowed if resuming was tried and failed.
+    The save may delete its unpublished snapshot only after it has tried to resume them.
     """
     if world.dispatch or world.incomplete:
         return world
@@ -278,7 +285,11 @@ def token_issuer_violation(row: Row | None) -> str:
 
 
 def outcome_violation(world: ProtocolWorld, *, restoring: bool, faultless: bool) -> str:
-    """Return the broken rule if the outcome is untrue or a server was not released, or "" (S6)."""
+    """Return the broken rule if the final state misreports what happened, or "".
+
+    A server that was left paused also breaks a rule (S6). `faultless` means that no fault was
+    injected, so the operation must have succeeded.
+    """
     of_saving = _end_of_pause if world.folder == NO_FOLDER else _end_of_save
     meaning = _end_of_restore(world) if restoring else of_saving(world)
     if meaning:
@@ -358,7 +369,7 @@ def _end_of_restore(world: ProtocolWorld) -> str:
 
 
 def _release_violation(world: ProtocolWorld) -> str:
-    """Check that every contacted server is released, and that dispatch has resumed (S6)."""
+    """Return the broken rule if an ended operation left servers or sending paused, or "" (S6)."""
     if world.state == "left_paused":
         return ""  # rollouts would have no controller, so the leases end the holds (S11)
     contacted = any(server.contacted for server in world.servers)

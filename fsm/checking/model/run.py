@@ -72,7 +72,7 @@ class RunModel(RowCoverage):
         return bool(world.answer)
 
     def problem(self, world: RunWorld) -> str:
-        """Return how the run's state in the table contradicts the facts, or ""."""
+        """Return how the run's state disagrees with its tasks, its replay or its reply, or ""."""
         if world.broken:
             return world.broken
         if (world.state in self.table.terminal) != bool(world.answer):
@@ -166,7 +166,8 @@ class RunModel(RowCoverage):
     def _wake(self, world: RunWorld) -> RunWorld:
         """Return the model state after something has woken the run, which is the event `stir`.
 
-        If the run's state changes, a check of its event loop for ready tasks is scheduled.
+        If the event changes the run's state, the model later checks whether any task of the run is
+        ready.
         """
         woken = self._fire(world, run.STIR)
         return woken._replace(check_pending=world.check_pending or woken.state != world.state)

@@ -234,7 +234,10 @@ class GateModel(RowCoverage):
         self.finished = {hold.COMMITTED, hold.STAGED}  # the phases that a hold check accepts
 
     def handle(self, server: ServerState, message: str) -> tuple[ServerState, bool | None]:
-        """Return the server's new state and whether it accepts, or None if it responds later."""
+        """Deliver a message, and return (the server's new state, whether the server accepted it).
+
+        The second item is None if the server responds later.
+        """
         if server.phase == DOWN:
             return server, False
         if message == WRITING:
@@ -391,7 +394,11 @@ def with_server(world: ProtocolWorld, number: int, server: ServerState) -> Proto
 
 
 def use_fault(world: ProtocolWorld, *, server_faulted: bool = True) -> ProtocolWorld:
-    """Use up one fault. `server_faulted` says whether it affects a server or a message."""
+    """Return the model state with one fewer fault left to inject.
+
+    Pass `server_faulted=False` if the fault affects neither a server nor a message, as with a disk
+    error.
+    """
     return world._replace(
         faults=world.faults - 1, server_faulted=world.server_faulted or server_faulted
     )
