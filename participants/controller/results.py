@@ -45,11 +45,12 @@ async def put_row(
 ) -> str:
     """Build and store a rollout's training row, and return the row's digest.
 
-    After a failure of a sandbox or server, the row has no reward and no tokens (W51). `more` holds
-    additional columns.
+    `assemble` builds the row, and `more` adds columns. After a failure of a sandbox or server, the
+    row has no reward and no tokens (W51). `rollbacks` lists the job's restores, which are used to
+    mark model calls whose weights a restore discarded.
 
     Raises:
-        Refused: A capture row is missing. The code is `rows_missing`.
+        Refused: The stored tokens of a model call are missing. The code is `rows_missing`.
         ValueError: The result cannot be made into a training row, whatever the underlying error.
         OSError: The data plane failed. It may be a TimeoutError.
     """

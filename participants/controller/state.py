@@ -143,7 +143,10 @@ class ChecksAnchors(Protocol):
     """An optional extension of `RlState` that checks steps against trainer checkpoints (R12)."""
 
     def anchor_saved(self, anchor: Anchor | None) -> None:
-        """Record which trainer checkpoint a new snapshot belongs to, just before `state`."""
+        """Record which trainer checkpoint a new snapshot belongs to.
+
+        A save calls this method just before it calls `RlState.state`.
+        """
 
     def anchor_restored(self, anchor: Anchor | None) -> None:
         """Record which trainer checkpoint was restored, before any rollout is sent again."""
@@ -154,7 +157,7 @@ class AwaitsRecovery(Protocol):
     """An optional extension of `RlState` that keeps recovering runs in snapshots (L13)."""
 
     async def until_recovered(self, limit_s: float) -> bool:
-        """Wait at most `limit_s` seconds for the runs that lost their agent server.
+        """Wait up to `limit_s` seconds until a lost agent server's runs have been resubmitted.
 
         Returns:
             False if the wait failed, so that this save continues without them.

@@ -71,7 +71,10 @@ class StepLoader:
         self._to_draw: list[int] = []
 
     def outdated(self, step: int, tasks: Sequence[Task]) -> range:
-        """Return the numbers of the step's earlier prompts if `tasks` differs from them."""
+        """Return the prompt numbers that become obsolete if `step` is rerun with `tasks`.
+
+        The range is empty if the step is new, or if its tasks have not changed.
+        """
         recorded = self._position.steps.get(str(step))
         if recorded is None or recorded.digests == _digests(tasks):
             return range(0)
@@ -91,12 +94,12 @@ class StepLoader:
         return numbers
 
     def has(self, number: int) -> bool:
-        """Return whether this prompt belongs to a step that no checkpoint contains."""
+        """Return whether prompt `number` is in a step that the trainer has yet to checkpoint."""
         steps = self._position.steps.values()
         return any(0 <= number - prompts.first < len(prompts.digests) for prompts in steps)
 
     def forget(self, step: int) -> None:
-        """Forget all steps up to and including this one, because a checkpoint contains them."""
+        """Forget the prompts of all steps through `step`, which the trainer has checkpointed."""
         steps = {
             name: prompts for name, prompts in self._position.steps.items() if int(name) > step
         }
@@ -213,15 +216,16 @@ class StepRollouts:
         the progress so far, and restarts the groups that were dropped.
 
         Args:
-            step: The trainer's step, counted without gaps. The first one follows the anchor's step,
-                so it is 1 after `Anchor(0, ...)`.
+            step: The trainer's step, counted without gaps. The first one follows the step of the
+                trainer's checkpoint, so it is 1 after `Anchor(0, ...)`.
             tasks: The step's tasks. If a snapshot has rollouts of other tasks for this step, they
                 are dropped with a warning.
             arrays: As for `RlController.rows`.
 
         Returns:
-            `group_size` rows for each task, in the order of the tasks. With `max_masked`, a row
-                with the column `masked` is a placeholder for a missing member.
+            `group_size` rows for each task, in the order of the tasks. If `max_masked` allows
+                incomplete groups, each missing rollout has a placeholder row with the column
+                `masked`.
 
         Raises:
             ValueError: The step already has another batch, or a task is not JSON. Nothing has

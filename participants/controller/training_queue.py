@@ -75,7 +75,10 @@ class TrainingQueue:
         return self.claims.pop(str(step))
 
     def roll_back(self, anchor_step: int) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Clear all claims, and requeue first the groups of steps after the checkpoint (R6).
+        """After a restore, requeue the groups that must be trained on again (R6).
+
+        Those are the groups of steps after `anchor_step`, the step of the restored checkpoint. They
+        go to the front of the queue. All steps' claims are cleared.
 
         Returns:
             The groups of the steps that the checkpoint contains, and the requeued groups.
@@ -99,14 +102,18 @@ class AnchorCheck:
         self._warned = False
 
     def observe(self, anchor: Anchor | None, queue: TrainingQueue) -> None:
-        """If the trainer's checkpoint is a new one, note which steps have already claimed rows."""
+        """Record the trainer's checkpoint `anchor`, if new, and which steps have their batch.
+
+        A step that takes its batch from `queue` later cannot be part of that checkpoint.
+        """
         if anchor != self._anchor:
             self._anchor, self._claimed_before = anchor, frozenset(queue.claims)
 
     def late_steps(self, queue: TrainingQueue) -> tuple[int, ...]:
-        """Return the steps that the trainer's checkpoint should contain by number, but cannot.
+        """Return the steps that the trainer's checkpoint wrongly appears to include.
 
-        These steps claimed their rows only after the checkpoint was written.
+        Their numbers are at most the checkpoint's step, but they took their batches only after the
+        checkpoint was written.
         """
         if self._anchor is None:
             return ()
@@ -116,7 +123,8 @@ class AnchorCheck:
     def warn_of_mismatch(self, queue: TrainingQueue, totals: Totals) -> None:
         """Warn if the step of the trainer's checkpoint is not the last committed step.
 
-        It warns at every snapshot that cannot be restored, and otherwise once.
+        A checkpoint that is behind makes the snapshot impossible to restore, and is logged every
+        time. A checkpoint that is ahead is logged only once.
         """
         if self._anchor is None or not (queue.claims or totals.trained or totals.trained_step):
             return
@@ -131,7 +139,8 @@ class AnchorCheck:
         elif not self._warned and (step > committed or self.late_steps(queue)):
             self._warned = True
             _log.warning(
-                "The anchor is step %d, but the trainer has not committed that step. A restore may "
-                "take it as trained and discard its rollouts. %s.",
+                "The anchor is step %d, but the trainer has not committed that step. The anchor "
+                "names the trainer's checkpoint, so a restore may treat the step as trained and "
+                "discard its rollouts. %s.",
                 *(step, SAME_NUMBER),
             )

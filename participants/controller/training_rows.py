@@ -114,7 +114,10 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         ValueError: The calls have different columns, or the result has no numeric `reward`.
     """
     if len({frozenset(call) for call in calls}) > 1:
-        raise ValueError(f"{reply.rollout_id}: capture rows have different columns")
+        raise ValueError(
+            f"{reply.rollout_id}: cannot build a training row, because the token rows of its "
+            "model calls have different columns"
+        )
     columns = sorted(calls[0]) if calls else []
     plain = (name for name in columns if name not in _IMAGE_COLUMNS)
     row = {name: _join_column([call[name] for call in calls]) for name in plain}
@@ -152,7 +155,10 @@ def _image_columns(calls: Sequence[Row], rollout_id: str) -> dict[str, Any]:
     index = {name: number for number, name in enumerate(images)}
     of_calls = [call["image_ids"].split() for call in calls]
     if not all(name in index for names in of_calls for name in names):
-        raise ValueError(f"{rollout_id}: a prompt has an image that no capture row holds")
+        raise ValueError(
+            f"{rollout_id}: cannot build a training row, because a prompt has an image that was "
+            "not stored with any of the rollout's model calls"
+        )
     return {
         "images": json.dumps(list(images.values())),
         "image_counts": list(map(len, of_calls)),
@@ -161,9 +167,10 @@ def _image_columns(calls: Sequence[Row], rollout_id: str) -> dict[str, Any]:
 
 
 def with_rolled_back(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
-    """Return a copy of the row with the column `rolled_back`, if it has policy versions (U13).
+    """Return a copy of the row that marks model calls made with discarded weights (U13).
 
-    That column is 1 for each call whose weights may have been lost in a later restore.
+    A restore discards weights that are newer than its checkpoint. The column `rolled_back` is 1 for
+    each call that may have used such weights. A row without policy versions gets no such column.
 
     Args:
         row: A training row.

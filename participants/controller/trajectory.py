@@ -106,7 +106,7 @@ def _logprob_counts(
 def _versions(row: Row, ids: Sequence[Sequence[Sequence[int]]]) -> Iterator[int]:
     """Yield, for each generated token of the row, the version of the weights that sampled it.
 
-    `ids` has the generated token ids by model call and choice.
+    `ids[call][choice]` is the list of token ids in one completion of one model call.
     """
     if "span_versions" in row:
         spans = zip(row["span_versions"], row["span_lengths"], strict=True)
@@ -123,7 +123,10 @@ def _to_list(value: Any) -> Any:
 
 
 def _token_columns(row: Row) -> tuple[Sequence[int], Sequence[int]]:
-    """Return the prompts and the generated ids as one type, so that their slices compare equal."""
+    """Return the row's prompt ids and generated ids, both as arrays or both as lists.
+
+    Callers compare slices of the two, and an array never equals a list.
+    """
     prompts, generated = row[PROMPT], row["token_ids"]
     if isinstance(prompts, TokenSpans | array):
         with contextlib.suppress(TypeError, OverflowError):
@@ -253,10 +256,11 @@ def _usable_generations(row: Mapping[str, Any]) -> list[CapturedChoice]:
 
 
 def _chains(generations: Sequence[CapturedChoice]) -> list[Chain]:
-    """Group model outputs into as few lists as possible in which each prompt extends the last.
+    """Group model outputs into the fewest chains that can each be trained as one sequence.
 
-    Each output joins the longest chain that it extends. That is optimal, because whatever could
-    have extended that chain later also extends the shorter ones that remain.
+    In a chain, each prompt begins with the previous prompt and its output. An output that fits
+    several chains joins the longest. That is optimal, because any later output that would have fit
+    the longest chain also fits the shorter ones.
     """
     chains: list[Chain] = []
     for generation in sorted(
@@ -332,4 +336,8 @@ def _rollout_name(row: Mapping[str, Any]) -> str:
 @functools.cache
 def _warn_once(message: str) -> None:
     """Log a warning about missing token ids or logprobs, once for each distinct message."""
-    log.warning("%s The columns `missing` and `nonfinite_at` say where this happens.", message)
+    log.warning(
+        "%s To find the affected calls and tokens, see the training row's columns `missing` and "
+        "`nonfinite_at`.",
+        message,
+    )

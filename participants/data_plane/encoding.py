@@ -128,10 +128,11 @@ def _span(chunks: Mapping[str, Chunk], chunk_id: str, start: int, stop: int) -> 
 
 
 def _encode_numbers(typecode: str, data: bytes) -> dict[str, Any]:
-    """Encode numbers as byte planes, omitting the planes that are all zero.
+    """Encode the bytes of a number array as compact JSON data.
 
-    A plane holds the byte at one position of every number. That leaves three bytes of a token id,
-    and five of a logprob that was a float32.
+    The bytes are regrouped into "planes": every number's first byte, then every number's second
+    byte, and so on. All-zero planes are omitted, so a token id takes three bytes, and a logprob
+    that was a float32 takes five.
     """
     size = array(typecode).itemsize
     zeros = bytes(len(data) // size)

@@ -198,12 +198,12 @@ def _copied(value: Any) -> Any:
 
 
 def _shared_tokens(row: PackedRow, tree: PrefixTree) -> dict[str, TokenSpans]:
-    """Add the row's token ids to `tree`, and return those columns as references into it.
+    """Deduplicate the row's token ids in `tree`, and return their columns as references into it.
 
     The result is empty if the prompt is not an array of token ids.
 
-    Each choice is stored after its prompt, because that is how the next prompt repeats it. Pairing
-    a choice with the wrong prompt only wastes space.
+    A prompt and its completion are stored as one sequence, because the next prompt usually begins
+    with both. Pairing a completion with the wrong prompt only wastes space.
     """
     if type(row.get(PROMPT)) is not array:
         return {}

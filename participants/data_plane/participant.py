@@ -152,12 +152,12 @@ class DataPlanePart(Participant):
                 break
 
     async def cut(self, attempt: Attempt) -> Facts:
-        """Write the rows, and check that those which other participants refer to exist.
+        """Write the rows to the snapshot, and check that none that a restore needs is missing.
 
-        Every training row that the controller names must exist, because the trainer's next step
-        needs it too. An unfinished rollout that lacks a model call's token row is left out of the
-        snapshot (S13). Finished rollouts are exempt, because their token rows are cleared before
-        Gym forgets their results.
+        A missing training row fails the save, because the trainer's next step needs that row too.
+        If the tokens of an unfinished rollout's model call are missing, only that rollout is left
+        out (S13). Finished rollouts are not checked for per-call tokens, which may be deleted
+        already.
 
         Raises:
             Refused: A training row is missing (`row_missing`), or rows changed while they were
@@ -177,7 +177,8 @@ class DataPlanePart(Participant):
         }
         if half_born := listing.uncommitted_names():
             _log.warning(
-                "These rows were only partly written when the snapshot was taken: %s",
+                "These rows were only partly written when the snapshot was taken, so the save "
+                "continues without them: %s",
                 ", ".join(half_born),
             )
         async with attempt.until_seal(attempt.part()) as part:

@@ -160,7 +160,11 @@ class Gym(Participant):
             )
 
     async def drain(self, attempt: Attempt) -> None:
-        """Wait for the servers' calls in flight to end. A pause may also pause model servers."""
+        """Wait for the servers' calls in flight to end.
+
+        If `attempt` is a pause for a weight update, also announce the update, and suspend the
+        generations in flight if the pause asks for that.
+        """
         message = wire.Drain(**_control(attempt))
         if isinstance(attempt, Pause):  # every server is closed by now
             await self._announce(attempt, paused=True)
@@ -229,7 +233,11 @@ class Gym(Participant):
         await self._after_update(pause, pause.lease_s / 2)  # an evaluation may follow in the block
 
     async def _before_update(self, pause: Pause, drained: Mapping[str, wire.Report]) -> None:
-        """Tell the policy servers that the weights may change next, and whether tools still run."""
+        """Tell the policy servers that a weight update is about to begin.
+
+        The message says whether stateless tools, which may use the model, are still running. That
+        is read from `drained`, the reports that the servers sent once they had paused.
+        """
         tools_work = any(report.counts.get(weights.STATELESS_CALLS) for report in drained.values())
         message = weights.BeforeUpdate(**_control(pause), wait_for_tools=tools_work)
         async with self._watching(pause):
@@ -238,7 +246,10 @@ class Gym(Participant):
             )
 
     async def _after_update(self, pause: Pause, timeout_s: float) -> None:
-        """Have the prefix caches reset, and warn about each new reason why one was not (U11)."""
+        """Reset the models' prefix caches after a weight update, and log failures (U11).
+
+        A failure that also occurred at the previous update is not logged again.
+        """
         message = wire.Control(fence=pause.fence, label=pause.label, timeout_s=timeout_s)
         results = await self._call_actors(
             lambda actor: actor.after_update(message), offers="after_update"
@@ -253,7 +264,10 @@ class Gym(Participant):
         self._cache_problems = problems
 
     async def _end_pause(self, pause: Pause) -> None:
-        """Tell the servers that the pause is over. Refusals are ignored, so the release follows."""
+        """Reset prefix caches if the weights may have changed, and announce the pause's end.
+
+        `Refused` is suppressed, so that the caller still goes on to resume the servers.
+        """
         with contextlib.suppress(Refused):
             if self._updating == pause.fence:  # the block may have changed the weights at its end
                 self._updating = None
@@ -268,10 +282,10 @@ class Gym(Participant):
         )
 
     async def _renew_all(self, message: wire.Renew) -> dict[str, wire.Report]:
-        """Extend the time for which each server stays paused, even if some of them fail (U3).
+        """Extend a weight-update pause on every server, even if some requests fail (U3).
 
-        Reports of changed state (`moved`) are ignored, because a pause writes no snapshot. The
-        trainer may acknowledge results and drop groups during it.
+        Each report's `moved` flag (state has changed) is cleared. Such a pause writes no snapshot,
+        so the trainer is free to acknowledge results and drop groups meanwhile.
         """
         calls = {
             name: actor.renew(message, past_losses=True) for name, actor in self._actors.items()
@@ -285,10 +299,10 @@ class Gym(Participant):
     # -- restore -------------------------------------------------------------------------------
 
     async def fence(self, restore: Restore) -> None:
-        """Pause all servers for a restore, and have them reject earlier trainers.
+        """Pause all servers for a restore, and have them reject earlier trainer processes.
 
-        A fresh start also loads an empty snapshot here, so that `resume` ends the runs of earlier
-        trainers as it does after a restore (R4).
+        If the job starts without a snapshot, the servers load an empty state. `resume` then ends
+        any runs left over from earlier trainers, just as after a real restore (R4).
         """
         if restore.root is not None:
             await self._check_roots(restore)
@@ -304,8 +318,8 @@ class Gym(Participant):
     async def _check_roots(self, restore: Restore) -> None:
         """Raise `Refused` unless all servers can write to the trainer's snapshot folder (W41).
 
-        With `restore.allow_foreign` it only warns. A fresh start reads no file, so without this
-        check only the first save would notice.
+        With `restore.allow_foreign`, log a warning instead. Without this check, a job that starts
+        without a snapshot would notice a wrong folder only at its first save.
         """
         timeout_s = min(self._discover_timeout_s, restore.remaining_s() / 10)
         message = wire.Control(fence=restore.fence, label=restore.label, timeout_s=timeout_s)
@@ -320,10 +334,10 @@ class Gym(Participant):
             log.warning("every save will fail: %s", detail)
 
     async def _renew_forever(self, restore: Restore) -> None:
-        """Keep extending the time for which servers stay paused, while `fence` waits (H3).
+        """Keep the servers' pause from expiring while the `fence` method is running (H3).
 
-        The engine starts to renew only after `fence` returns, and a model call may outlast the
-        pause's time limit.
+        That method waits for calls in flight, which may outlast the pause's time limit. The engine
+        sends its own renewals only afterwards.
         """
         while True:
             await asyncio.sleep(restore.lease_s / 3)
@@ -460,7 +474,10 @@ class Gym(Participant):
             pass
 
     async def _reserve_replacements(self, names: Sequence[str], timeout_s: float) -> None:
-        """Raise ValueError if one of these servers is unknown, or no replica can replace it."""
+        """Mark these servers as leaving, after checking that replicas can take their rollouts.
+
+        Raises ValueError if a server is unknown, or no replica can replace it.
+        """
         results = await self._call_actors(lambda actor: actor.stand_ins(names, timeout_s))
         found = {name: others for result in results for name, others in result.items()}
         if unknown := {*names} - found.keys():
@@ -476,7 +493,7 @@ class Gym(Participant):
 
     @contextlib.asynccontextmanager
     async def handing_over(self, names: Sequence[str], timeout_s: float) -> AsyncIterator[None]:
-        """Prepare to move these servers' rollouts. In the block, they replace no other server.
+        """Mark these servers as leaving during the block, so they take over no one's rollouts.
 
         Raises ValueError if a server is unknown, or no other replica can replace it.
         """
@@ -496,8 +513,8 @@ class Gym(Participant):
         """Extend the time for which the servers stay paused, and check that they still are.
 
         Raises:
-            Refused: A server is in an unexpected phase, is held for another attempt, or has changed
-                since its commit. The code is `hold_lost`.
+            Refused: A server is in an unexpected phase, is paused for another save or restore, or
+                has changed its state since saving it. The code is `hold_lost`.
         """
         phases = self._phases  # read now, because a step may finish while we wait
         # A lease lasts at least three renewal intervals, so one late renewal does no harm (H3).
@@ -625,7 +642,10 @@ class Gym(Participant):
         return [*(await gather_or_cancel(calls)).values()]
 
     async def _report_waiting(self, attempt: Attempt | Restore | None) -> None:
-        """Keep reporting which servers a step waits for, because "gym" may be hundreds of them."""
+        """Periodically tell `attempt` which servers the save or restore is still waiting for.
+
+        Progress messages could otherwise name only this participant, which may have hundreds.
+        """
         with contextlib.suppress(Refused):  # the step itself reports the error
             while attempt is not None:
                 await asyncio.sleep(REPORT_EVERY_S)
@@ -693,8 +713,8 @@ def _freezes(attempt: Attempt) -> bool:
 def _control(attempt: Attempt | Restore) -> dict[str, Any]:
     """Return the fields that every control message of this save, pause or restore carries.
 
-    The timeout ends a little before the step's deadline, so that a response which names the late
-    server or rollout still arrives in time.
+    The timeout is slightly shorter than the time that `attempt` has left. A server that times out
+    can then still report which server or rollout it was waiting for.
     """
     left_s = attempt.remaining_s()
     return {

@@ -272,7 +272,11 @@ class GymCoordinator:
         return await self.capture_checkpoint(message)
 
     async def capture_checkpoint(self, message: wire.Commit) -> Reports:
-        """Have each server save its state, writing its files after it responds if it can (H23)."""
+        """Have each server serialize its state for a snapshot, and return the reports (H23).
+
+        Servers that support background writes respond before their files are on disk. Call
+        `sync_checkpoint` to wait for those files.
+        """
         reports = await self._collect(
             lambda name: "capture" if name in self._captures else "commit", message
         )
@@ -473,7 +477,10 @@ class GymCoordinator:
         return reports
 
     async def _hold(self, operation: str, message: wire.Control, **for_policies: Any) -> Reports:
-        """Send all servers an operation that pauses them, and record which ones confirm it."""
+        """Send all servers an operation that pauses them, and record which ones confirm it.
+
+        `for_policies` overrides fields of `message` for the policy servers only.
+        """
 
         async def hold_one(server: GymServer, timed: wire.Control) -> wire.Report:
             """Pause one server. Record it first, so that it is resumed even if this fails."""
@@ -553,10 +560,10 @@ class GymCoordinator:
         server: GymServer,
         message: wire.Release,
     ) -> None:
-        """Resume a server with `release_one`, and wait only while the server responds (L15).
+        """Resume a server with `release_one`, or raise `Unavailable` if it goes silent (L15).
 
-        The request continues in the background, so that the server's rollouts need not wait for the
-        pause to expire.
+        The request stays open in the background after that error. A server that comes back then
+        resumes at once, instead of waiting for its pause to expire.
         """
         name, liveness, left_s = server.name, self._liveness, _countdown(message.timeout_s)
         fence, task = self._releasing.get(name, (None, None))
@@ -631,7 +638,11 @@ class GymCoordinator:
             raise refusal
 
     async def inventory(self, timeout_s: float, incarnation: int) -> dict[str, tuple[str, ...]]:
-        """Return the rollouts that each server has state for, skipping servers that fail (L16)."""
+        """Return the rollouts that each server has state for, skipping servers that fail (L16).
+
+        `incarnation` counts the trainer's starts and restores. Rollouts that belong to a later one
+        are not listed.
+        """
         liveness, found = self._liveness, {}
         if liveness.lost - liveness.leaving:
             self._failover.watch()  # This clears the state of a lost server that is back.
@@ -649,7 +660,11 @@ class GymCoordinator:
     async def retire_on(
         self, rollouts: Mapping[str, Sequence[str]], timeout_s: float, incarnation: int
     ) -> None:
-        """Have each of these servers forget the rollouts listed for it. Failures are ignored."""
+        """Have each of these servers forget the rollouts listed for it. Failures are ignored.
+
+        `rollouts` maps server names to rollout ids. `incarnation` counts the trainer's starts and
+        restores; runs that belong to a later one are not affected.
+        """
         messages = {
             self._client.servers[name]: wire.Retire(incarnation=incarnation, rollouts=tuple(ids))
             for name, ids in rollouts.items()
@@ -726,8 +741,9 @@ class GymCoordinator:
 
         Args:
             newest: The snapshot that was just published or restored.
-            restored: Whether it was restored.
-            unsettled: Whether the restored snapshot has rollouts that need to be recovered.
+            restored: True if the snapshot was just restored, and False if it was just saved.
+            unsettled: Whether the restored snapshot lacks tool or model state of some rollouts,
+                which must be rebuilt as if their server had been lost.
         """
         self._health.published()
         await self._failover.remember(newest, restored=restored, unsettled=unsettled)
@@ -764,10 +780,11 @@ class GymCoordinator:
             raise
 
     async def stand_ins(self, names: Sequence[str], timeout_s: float) -> dict[str, list[str]]:
-        """Return the healthy replicas that could replace each of these servers.
+        """Return, for each server about to leave, the healthy replicas that can take its work.
 
-        Servers of other coordinators are ignored. If every server has a replacement, none of them
-        counts as a replacement for others until `stay` is called.
+        If all servers in `names` have such a replica, they are marked as leaving. Until `stay` is
+        called, they are then not chosen to replace other servers. Servers of other coordinators are
+        ignored.
         """
         await self._liveness.declare_unreachable_lost(timeout_s, self._liveness.lost_after_s)
         ours = filter(self._client.servers.__contains__, names)
@@ -788,13 +805,13 @@ class GymCoordinator:
         await self._failover.leave([name for name in names if name in self._client.servers])
 
     async def add_agents(self, servers: Sequence[GymServer], timeout_s: float) -> None:
-        """Add running agent servers, or take back restarted ones that were handed over.
+        """Add agent servers to a running job, including ones that left it and have restarted.
 
         Call it inside `Engine.exclusive`, and then call the controller's `refresh_agents`. A server
         that does not respond within `timeout_s` is treated like any other that is unreachable.
 
         Raises:
-            ValueError: One is not an agent server, or listens on a Unix socket.
+            ValueError: A server is not an agent server, or listens on a Unix socket.
         """
         if any(server.kind != "agent" or server.socket for server in servers):
             raise ValueError("Only agent servers with a URL can be added while a job runs.")
@@ -832,7 +849,9 @@ class GymCoordinator:
         }
 
     async def offer(self, request: wire.RunRequest, timeout_s: float) -> None:
-        """Announce a fork to its resource servers, with its parent's sessions.
+        """Send resource servers the tool sessions that a forked rollout may start from.
+
+        `request` is the fork's run request, which holds copies of the original rollout's sessions.
 
         Raises:
             Refused: A server cannot fork sessions. The code is `not_forkable`.
@@ -898,7 +917,7 @@ class GymCoordinator:
             raise refusal
 
     async def after_update(self, message: wire.Control) -> list[str]:
-        """Have the prefix caches reset, and return a description of each one that was not (U11)."""
+        """Reset the models' prefix caches after a weight update; return error texts (U11)."""
         return await self._failover.reset_caches(message)
 
     async def stop_clocks(self, message: wire.Control) -> None:
@@ -928,7 +947,10 @@ class GymCoordinator:
     async def _post_optional(
         self, kind: wire.Kind, route: str, message: wire.Control
     ) -> list[Refused]:
-        """Call an optional route, and return the refusals of the servers that have it."""
+        """POST `message` to all servers of this kind, and return their errors.
+
+        A server that does not implement `route` is not counted as an error.
+        """
         post, servers = self._client.post_for_report, self._liveness.of(kind, message.fence)
         refusals = await gather_refusals(
             {server.name: post(server, route, message, message.timeout_s) for server in servers}

@@ -251,10 +251,10 @@ class GymClient:
     async def operate(
         self, operation: str, server: GymServer, message: wire.Control
     ) -> wire.Report:
-        """Send a message to its checkpoint route (`wire.OPERATIONS`), and record the timing.
+        """Request one save or restore operation (`wire.OPERATIONS`) of a server, and time it.
 
-        A drain may respond only when its own timeout ends, so it gets extra time. `Report.quiet`
-        says whether it succeeded.
+        "drain" gets a longer HTTP timeout, because the server may spend all of `message.timeout_s`
+        waiting for calls to end. `Report.quiet` says whether they did.
         """
         route = f"{wire.CHECKPOINT}/{operation}"
         slack_s = REPLY_SLACK_S if operation == "drain" else 0.0

@@ -60,7 +60,9 @@ class Failover:
         """Record the newest snapshot, from which the state of lost servers is recovered.
 
         Args:
-            unsettled: Whether the restored snapshot has rollouts that need to be recovered.
+            restored: True if the snapshot was just restored, and False if it was just saved.
+            unsettled: Whether the restored snapshot lacks tool or model state of some rollouts,
+                which must be rebuilt as if their server had been lost.
         """
         liveness = self._liveness
         try:
@@ -140,7 +142,10 @@ class Failover:
 
     @contextlib.asynccontextmanager
     async def watching(self, agent: str) -> AsyncIterator[None]:
-        """Wrap a /run call, and raise Refused(given_up) if its server is declared lost."""
+        """Interrupt the block's /run request if the server named `agent` is declared lost.
+
+        The block then raises `Refused` with the code `given_up`.
+        """
         liveness = self._liveness
         self.watch()
         if agent not in liveness.lost:
@@ -179,12 +184,13 @@ class Failover:
                 await self._check_servers(wanted=False)
 
     async def _send_recalls(self, *, wanted: bool = False) -> None:
-        """Take back lost servers that respond again, and tell the others what state to load.
+        """Readmit lost servers that respond again, and have replicas load lost servers' state.
 
-        Agents go last, so that sessions have been read before agents send calls to them.
+        Resource servers load first, so that tool sessions are ready before agents call them.
 
         Args:
-            wanted: Whether a run is waiting for the snapshot to be read.
+            wanted: Whether a run is waiting to be recovered. If so, the snapshot is loaded even if
+                no server is known to have lost saved state.
         """
         liveness, servers = self._liveness, self._client.servers
         if not liveness.losses:
@@ -227,7 +233,8 @@ class Failover:
     async def reset_caches(self, message: wire.Control) -> list[str]:
         """Have the policy servers reset their models' prefix caches, and describe each failure.
 
-        One that is declared lost does so before it takes rollouts again (U11).
+        A policy server that is currently lost gets the request when it comes back, before it takes
+        rollouts again (U11).
         """
         calls, route = {}, weights.AFTER_UPDATE
         for policy in self._client.of("policy"):
@@ -273,7 +280,10 @@ class Failover:
         return True
 
     async def _send_recall(self, server: GymServer, *, reads: bool) -> None:
-        """Tell a server which ones are lost and which files to load, unless it already knows."""
+        """Send `server` the list of lost servers, unless it is already up to date.
+
+        If `reads` is true, also name the snapshot files from which to load the lost state.
+        """
         liveness, name = self._liveness, server.name
         instance, lost = liveness.instances.get(name), tuple(sorted(liveness.lost))
         sent = self._sent_recalls.get(name)

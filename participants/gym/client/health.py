@@ -86,7 +86,10 @@ class Liveness:
         return self._members[1]
 
     def of(self, kind: wire.Kind, fence: Fence | None = None) -> list[GymServer]:
-        """Return the servers of this kind that are not lost, or were not as pause `fence` began."""
+        """Return the servers of this kind that have not been declared lost.
+
+        Given the id of a pause as `fence`, return the servers as of the start of that pause.
+        """
         return [server for server in self.members(fence).values() if server.kind == kind]
 
     def is_healthy(self, name: str) -> bool:
@@ -110,14 +113,18 @@ class Liveness:
     def mark_unreachable(self, name: str, since_s: float | None = None) -> None:
         """Mark the server as unreachable until it responds again.
 
-        This is skipped if it has responded after `since_s`, or if its control routes never have.
+        `since_s` is when the failed request began, by default now. Nothing is marked if the server
+        has responded since then, or has never yet answered a control request.
         """
         since_s = now_s() if since_s is None else since_s
         if name in self.instances and self._responded_at_s.get(name, -math.inf) <= since_s:
             self._silent_since_s.setdefault(name, since_s)
 
     def replacements(self, name: str) -> list[str]:
-        """Return the replicas that could replace this server now. Shared state cannot move."""
+        """Return the healthy replicas that could take over this server's rollouts now.
+
+        Replicas whose sessions share state (`isolation="shared"`) never qualify.
+        """
         replicas = self.services[placement.service_of(name)]
         gone = self.lost | self.departing | {name}
         others = [
@@ -149,8 +156,9 @@ class Liveness:
     async def declare_unreachable_lost(self, timeout_s: float, grace_s: float) -> list[str]:
         """Ping all servers, and return the names of those that are now declared lost.
 
-        A server is declared lost if it was unreachable or cut off for `grace_s` before this
-        call, still is after `timeout_s`, and has a healthy replica.
+        A server is declared lost if it has been unresponsive, or had a broken link to another
+        server, for at least `grace_s` seconds. A healthy replica must exist to take its rollouts.
+        Each ping waits up to `timeout_s`.
         """
         due_s, declared_lost = now_s() - grace_s, []
         await self.ping(list(self.instances), timeout_s)
@@ -207,7 +215,10 @@ class Liveness:
         self.loss_count += 1
 
     async def _probe(self, name: str, began_s: float) -> None:
-        """Request the server's capabilities, and record whether it responded."""
+        """Ping a server by requesting its capabilities, and record whether it responded.
+
+        If the request fails, the server counts as unreachable since the time `began_s`.
+        """
         try:
             self.capabilities[name] = await self._client.capabilities(
                 self._client.servers[name], self.lost_after_s

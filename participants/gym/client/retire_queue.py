@@ -30,9 +30,11 @@ class RetireQueue:
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def enqueue(self, rollouts: Collection[str], incarnation: int) -> None:
-        """Queue a message to forget these rollouts for the replicas that may have their state.
+        """Queue a "forget these rollouts" message for each replica that may hold their state.
 
         If a service has ever lost a replica, all of its remaining replicas get the message.
+        `incarnation` counts the trainer's starts and restores; runs of a later one are not
+        affected.
         """
         at_home = defaultdict[str, list[str]](list)
         for replicas in self._services:

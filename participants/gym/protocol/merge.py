@@ -78,9 +78,10 @@ def restarts(reports: Reports) -> dict[str, str]:
 
 
 def drop_false_lineage_lost(policies: Reports) -> dict[str, wire.Report]:
-    """Remove a policy server's claim that a rollout's calls are lost, if another has them.
+    """Return the policy servers' reports without false claims that model calls were lost.
 
-    Every policy server is asked about every rollout, so each reports those of the others as lost.
+    Every policy server is asked about every rollout, and reports those that it does not know as
+    lost. Such a claim is false if another policy server has the rollout's calls.
     """
     known = {rollout for report in policies.values() for rollout in report.rows}
 
@@ -122,8 +123,9 @@ def _contradictions(
 ) -> dict[str, dict[str, str]]:
     """Return the rollouts on which servers disagree, as {reason code: {rollout: explanation}}.
 
-    A save leaves them out (S13), and a restore refuses them (R2). Model calls are checked only if
-    `ledgers` is true, which means that the policy servers report their calls.
+    A save leaves them out (S13), and a restore refuses them (R2). Rollouts in `out` are already
+    left out, and are skipped. `ledgers` says whether the policy servers list their model calls; if
+    not, only tool sessions are checked.
     """
     return {
         wire.REVISION_MISMATCH: revision_mismatches(reports, out),
@@ -243,10 +245,10 @@ def _runs(reports: Reports) -> dict[str, tuple[str, int] | None]:
 
 
 def _recoverable(reports: Reports, out: Mapping[str, str]) -> list[str]:
-    """Return the left-out rollouts that can still continue from their saved journals (L13).
+    """Return the incompletely saved rollouts that need not start over (L13).
 
-    They lack only state on other servers, which a recovery rebuilds. `out` maps each left-out
-    rollout to its reason code.
+    Their agent's record of calls was saved, so their missing state on other servers can be rebuilt.
+    `out` maps each incompletely saved rollout to its reason code.
     """
     if not (lacking := {name for name, why in out.items() if why in _RECOVERABLE}):
         return []
@@ -257,9 +259,9 @@ def _recoverable(reports: Reports, out: Mapping[str, str]) -> list[str]:
 
 
 def _count_saved(out: Mapping[str, str], lists: Iterable[tuple[Any, ...]]) -> int:
-    """Count the rollouts in these lists, except those in `out`, which are not saved.
+    """Count the saved rollouts: those in the servers' `lists` that are not in `out`.
 
-    A rollout that is on two lists is in `out`, so none is counted twice.
+    `out` holds the rollouts left out of the snapshot, including any that two servers reported.
     """
     lines = list(chain.from_iterable(lists))
     return len(lines) - (sum(line.rollout_id in out for line in lines) if out else 0)
@@ -344,7 +346,11 @@ def rows(reports: Reports, out: Mapping[str, str]) -> dict[str, tuple[str, ...]]
 
 
 def hold_problems(reports: Reports, fence: Fence, phases: frozenset[str]) -> list[str]:
-    """Describe the servers that are no longer paused for this save, or have changed (S4)."""
+    """Return an error text for each server whose pause has not held (S4).
+
+    Each server must still be paused for the operation with the id `fence`, be in one of `phases`,
+    and have kept its state unchanged since saving it.
+    """
     problems = []
     for name, report in reports.items():
         if report.fence != fence:

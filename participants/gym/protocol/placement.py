@@ -98,10 +98,10 @@ def parts_of(
 def narrow_stage(kind: str, server: str, servers: Iterable[str], stage: Stage) -> Stage:
     """Return the restore request `stage` with only the files that this server must read.
 
-    `servers` lists all current servers. If a service still has the replicas that saved, each reads
-    only its own files. Otherwise each reads those of all, and keeps the rollouts that are assigned
-    to it. The same happens for the services in `stage.among`, whose rollouts may have been saved on
-    other replicas (L8).
+    Normally a server reads only the files that it saved. In two cases it reads the files of all its
+    service's replicas, and keeps the rollouts assigned to it: the replicas in `servers` (the
+    current servers) differ from those that saved, or `stage.among` lists the service because
+    rollouts may have moved between its replicas (L8).
     """
     service = service_of(server)
     saved, now = parts_of(kind, service, stage.files), services(servers)[service]

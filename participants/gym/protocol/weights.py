@@ -80,5 +80,8 @@ class WeightsState:
 
 
 def pause_id(fence: Fence) -> str:
-    """Return a pause's id, such as "3.7", which marks the runs that may execute during it."""
+    """Format a pause's id as text, such as "3.7".
+
+    An evaluation run that starts during the pause carries this id, so the pause does not block it.
+    """
     return f"{fence.incarnation}.{fence.sequence}"

@@ -142,7 +142,7 @@ class RunId:
         """
         incarnation, _, attempt = text.partition(".")
         if not (text.isascii() and incarnation.isdigit() and attempt.isdigit()):
-            raise ValueError(f"{text[:80]!r} is not a run such as '3.0'")
+            raise ValueError(f"{text[:80]!r} is not a run id such as '3.0'")
         return cls(int(incarnation), int(attempt))
 
 
@@ -426,7 +426,7 @@ class RunRequest:
 
     @property
     def run(self) -> RunId:
-        """The id of the requested run: the trainer's start number and the run number."""
+        """The run's id, which counts the trainer's starts and restores and the rollout's runs."""
         return RunId(self.incarnation, self.attempt_index)
 
 

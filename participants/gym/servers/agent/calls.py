@@ -116,8 +116,8 @@ async def _retry_until_read_timeout(
 ) -> ModelOutcome:
     """Call `send`, and retry after a read timeout that expired only because the run was paused.
 
-    `at_gate` is awaited before each try, to wait out a pause. The policy server attaches a retry to
-    the generation that is already in flight.
+    `at_gate` waits until any pause is over, and is awaited before each try. A retry does not
+    generate again: the policy server answers it from the generation that is already in flight.
     """
     limit_s = request.extensions.get("timeout", {}).get("read")
     if limit_s is None:
@@ -213,8 +213,8 @@ class OutgoingCalls(CallSender):
     def give_up(self, entry: Entry) -> None:
         """Abandon a call that the loop no longer waits for.
 
-        A step, or a call that a resource server may have applied, continues until its outcome is
-        known. Any other call is cancelled.
+        A `@step` function, or a tool call that may already have changed its server's state, keeps
+        running until its outcome is known. Any other call is cancelled.
         """
         journal = self._run.journal
         is_open = journal.entry(entry.number).outcome is None and not self._run.over
@@ -233,10 +233,10 @@ class OutgoingCalls(CallSender):
             self._run.leave(ALIGNING)
 
     async def _align(self) -> None:
-        """After the replay of a forked or truncated journal, rebuild its tool sessions (B3).
+        """Rebuild the tool sessions of a run that was forked or sent back to an earlier turn.
 
-        The run is cancelled if that fails. This happens before any new call is sent, so that an
-        impossible fork costs no generation.
+        This happens after the recorded calls are replayed and before any new call is sent. If it
+        fails, the run is cancelled without having generated any tokens (B3).
         """
         run = self._run
         assert self._rebuilder is not None
@@ -283,7 +283,10 @@ class OutgoingCalls(CallSender):
         run.scheduler.enqueue_outcome(entry.number, outcome)
 
     async def _step(self, entry: Entry, work: Callable[[], Awaitable[Outcome]]) -> Outcome:
-        """Run a step's work, and journal its outcome once no pause forbids changes."""
+        """Run a `@step` function (`work`), and record its outcome in the journal.
+
+        If the server has fully paused meanwhile, the outcome is recorded after it resumes.
+        """
         self._move(entry, STEP)
         outcome = await work()
         await self._gate.until(lambda: not self._gate.drained)
@@ -347,11 +350,11 @@ class OutgoingCalls(CallSender):
             return failure
 
     async def _stateless_call(self, entry: Entry, request: httpx.Request) -> Outcome:
-        """Call a server that keeps no state, and journal the outcome. No save waits for this.
+        """Call a server that keeps no state, and record the outcome in the journal.
 
-        The server may itself be waiting for a paused rollout (H21). The call begins and ends only
-        outside a pause. So if one judge answers several siblings together, they are all saved
-        before the call, or all after it.
+        Saves do not wait for the call, because the server may itself be waiting for a paused
+        rollout (H21). The call is neither sent nor recorded during a pause. So if a judge answers
+        several rollouts of a group at once, a snapshot has all of those answers or none.
         """
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         self._stateless.add(entry.number)
@@ -367,7 +370,8 @@ class OutgoingCalls(CallSender):
     def _move(self, entry: Entry, place: str) -> None:
         """Record what a call is waiting for, so that a save knows whether to wait for it.
 
-        A call to a stateless server is always recorded as STATELESS, whatever `place` is.
+        `place` is a constant such as MODEL (a model's reply) or GATE (the end of a pause). Calls to
+        stateless servers are always recorded as STATELESS, which saves do not wait for.
         """
         super()._move(entry, STATELESS if entry.number in self._stateless else place)
 
@@ -385,10 +389,10 @@ class OutgoingCalls(CallSender):
 
     @contextlib.asynccontextmanager
     async def _server_lock(self, entry: Entry, request: httpx.Request) -> AsyncIterator[None]:
-        """Serialize calls to a server, because each expects the revision that the last one left.
+        """Hold a lock so that this run sends one call at a time to a tool server.
 
-        Waiting behind a call that the loop abandoned counts as waiting for a connection, so it is
-        limited by the request's pool timeout.
+        Each call expects the session state that the previous call left. If a call that the loop
+        abandoned is still in flight, the request's httpx pool timeout limits the wait.
 
         Raises:
             TimeoutError: The pool timeout expired.
@@ -443,9 +447,10 @@ class OutgoingCalls(CallSender):
         return outcome
 
     def _deliver_timeout(self, entry: Entry, request: httpx.Request, failure: Failure) -> None:
-        """Deliver the loop's own timeout to it, and remove the timeout from the request.
+        """Report to the agent loop that its tool call has timed out.
 
-        The loop continues, while retries find out whether the call was applied (H5).
+        The loop continues. The request is retried in the background, now without a timeout, to find
+        out whether the server applied it (H5).
         """
         request.extensions.pop("timeout", None)
         self.settle(entry, failure)

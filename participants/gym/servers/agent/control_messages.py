@@ -19,7 +19,8 @@ from quiesce.participants.rollouts.json_values import json_of, mapping
 def may_be_control(url: httpx.URL) -> bool:
     """Return whether the URL may be one that only the trainer is allowed to call.
 
-    Those are the snapshot routes and /run. A tool may have its own /run, so only the body tells.
+    Those are the snapshot routes and /run. A tool may also have a route named /run, so the caller
+    must check the request's body to be sure.
     """
     return asgi.is_control(url.raw_path) or _is_run(url)
 

@@ -71,7 +71,11 @@ class SessionRebuilder:
     async def _rebuild_and_send(
         self, entry: Entry, request: httpx.Request, outcome: Outcome
     ) -> Outcome:
-        """Rewind the session ever further and resend the calls since, until `entry` is accepted."""
+        """Rebuild a tool session that is out of sync, and retry the rejected call `entry`.
+
+        `outcome` is the rejection. Each try rewinds the session to an older state than the last try
+        did, and resends the calls made after that state. Return the last outcome.
+        """
         limit = self._journal.revisions.get(entry.server, 0)
         while code_of(outcome) == wire.REVISION_MISMATCH and limit >= 0:
             outcome = await self._send(entry, request, {recovery.REWIND: str(limit)})
@@ -141,8 +145,8 @@ class SessionRebuilder:
     def _mutations(self, server: str) -> Iterator[tuple[Entry, int, str]]:
         """Yield each call that changed the tool session on `server`, in order.
 
-        With it come the number of earlier changes and the digest of the session's history before
-        it.
+        Each item is (journal entry, number of earlier changes, digest of the session's history
+        before the call).
         """
         revision, chain = 0, ""
         for entry in map(self._journal.entry, range(1, self._journal.issued + 1)):

@@ -131,11 +131,11 @@ class LoopRun(ServerRun):
         return super().record()
 
     def parked(self, *, replies_held: bool) -> bool:
-        """Return whether the run can be saved now: it is idle, and no call of it is being served.
+        """Return whether the run can be saved now: its loop is idle, and no call blocks a save.
 
         Args:
-            replies_held: Model replies are being held back, so a model call in flight does not
-                count (H5).
+            replies_held: Whether the pause delays model replies. If so, a model call in flight
+                cannot change the run, and does not block a save (H5).
         """
         if self.suspended_state is not None:
             return True
@@ -156,7 +156,8 @@ class LoopRun(ServerRun):
     def longest_call(self, *, replies_held: bool) -> tuple[Entry, str, float] | None:
         """Return the oldest call that blocks a save, what it waits for, and its age in seconds.
 
-        Return None if there is no such call, which means that the loop itself is busy.
+        Return None if there is no such call, which means that the loop itself is busy. If
+        `replies_held`, the pause delays model replies, so model calls do not block a save.
         """
         unparked = [
             (since_s, number)

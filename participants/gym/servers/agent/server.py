@@ -149,7 +149,7 @@ class AgentServer(RunServer[LoopRun]):
         )
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
-        """Handle an ASGI request. Those of no rollout go to the agent's own app, if any."""
+        """Handle an ASGI request. Without a rollout header, it goes to the user's app, if any."""
         request = Request(scope, receive) if scope["type"] == "http" else None
         if self._app is None or request is None or wire.ROLLOUT in request.headers:
             await super()._serve(scope, receive, send)
@@ -157,7 +157,7 @@ class AgentServer(RunServer[LoopRun]):
             await self._forward(self._app, request, send)
 
     async def _forward(self, app: App, request: Request, send: Any) -> None:
-        """Forward a request without quiesce's headers to the agent's own app.
+        """Pass a request that belongs to no rollout on to the user's ASGI app.
 
         The work that such a request starts is not saved, and pauses do not affect it (H7).
         """
@@ -192,10 +192,11 @@ class AgentServer(RunServer[LoopRun]):
         return run
 
     def _go_back(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
-        """Replace a run whose replay differs with one that keeps only the matching calls (B2).
+        """Restart a run from the last call at which its replay matched the recording (B2).
 
-        The swap is atomic, so no snapshot misses the rollout. The diverged run has sent nothing, so
-        its successor takes its run number and responds to its caller.
+        A new run replaces `run` atomically, so no snapshot misses the rollout. The old run has sent
+        no calls, so the new one reuses its run number and answers `request`. `detail` describes the
+        mismatch for the log.
         """
         journal = run.journal
         run.scheduler.save_reads()
@@ -206,15 +207,28 @@ class AgentServer(RunServer[LoopRun]):
         self._inherit_left_out(run, successor)
         self._launch(successor, run)
         turns = len(journal.committed()), len(successor.journal.committed())
-        log.info("%s goes back from turn %d to turn %d: %s", run.rollout_id, *turns, detail)
+        log.info(
+            "%s goes back from turn %d to turn %d and continues from there, because its replay "
+            "differs from the saved run: %s",
+            run.rollout_id,
+            *turns,
+            detail,
+        )
 
     async def _play(self, run: LoopRun) -> tuple[Any, str | None]:
-        """Run the loop and return its result and error. An outage overrides its outcome (W50)."""
+        """Run the agent loop, and return its result and its error text, if any.
+
+        If a server or sandbox failure spoiled the run, that failure is returned as the error, even
+        if the loop returned normally (W50).
+        """
         result, error = await self._call_loop(run)
         return result, outages.rollout_error(run.journal.record(), error)
 
     async def _call_loop(self, run: LoopRun) -> tuple[Any, str | None]:
-        """Call the loop, and return its result and error. Cancelling itself counts as an error."""
+        """Run the user's agent loop, and return (result, None) or (None, error text).
+
+        A `CancelledError` from the loop is returned as an error text too.
+        """
         transport = self._new_transport(run, self._router)
         transport.records_requests = self._records_requests
         run.scheduler.transport = transport
@@ -259,7 +273,11 @@ class AgentServer(RunServer[LoopRun]):
         return self.gate.status()
 
     def begin(self) -> None:
-        """At the start of a pause, reset which runs count as left out or as already paused."""
+        """At the start of a pause, work out again which runs the pause must wait for.
+
+        Runs that an earlier save skipped as too slow are included again, unless the same call still
+        hangs and this pause may skip runs too.
+        """
         for run, calls in list(self._left_out.items()):
             # A run stays left out while the same call hangs, so only one save waits for it (H8).
             if not self.gate.skips_stragglers or calls.isdisjoint(run.in_flight):
@@ -278,8 +296,8 @@ class AgentServer(RunServer[LoopRun]):
     async def _drain(self, message: wire.Drain) -> wire.Report:
         """Wait until the runs have paused, and return a report.
 
-        It also counts the runs with a call to a stateless server, which a weight update needs to
-        know.
+        The report counts the runs that are still calling a stateless tool. Such a tool may be using
+        the model, so a weight update may have to wait for it.
         """
         report, entries = await self.gate.drain(message), self._rollouts.entries
         runs = (entries.get(name) for name in self._maybe_active)

@@ -69,10 +69,11 @@ class AddressResolver:
         return now or next(iter(routes.items()), None)
 
     def _resolve_ambiguous(self, url: httpx.URL) -> str | None:
-        """Choose the service for an address that more than one service has had.
+        """Return which service a URL means, if its address changed owner between runs.
 
-        A replayed call goes where it went before. A new call goes to the service that had the
-        address when a reply last mentioned it.
+        A replayed call uses the recorded service. For a new call, find the newest reply that
+        contains the address, and use the service that had the address at that time. Return None if
+        there is no such reply.
         """
         journal = self._journal
         if journal.unreplayed:
@@ -109,9 +110,9 @@ def _route(url: httpx.URL, address: Address) -> bytes | None:
 
 
 def _mentions_address(entry: Entry, netloc: bytes) -> bool:
-    """Return whether the reply of a tool or step mentions this host and port.
+    """Return whether a tool's or `@step` function's reply contains this host and port.
 
-    Model replies do not count, because a model only repeats addresses from any earlier run.
+    Model replies are ignored, because a model may repeat an outdated address from its prompt.
     """
     reply = entry.outcome
     if entry.call is not None or not isinstance(reply, Reply):
@@ -231,10 +232,10 @@ class JournalTransport(httpx.AsyncBaseTransport):
             raise httpx.TransportError(str(refusal), request=request) from None
 
     def _patch_of(self, body: bytes) -> Patch:
-        """Return a new call's body as a delta to an earlier request, for the journal.
+        """Encode a request body for the journal, as its difference from an earlier request.
 
-        Return () if requests are not recorded, or the call is replayed. A replayed call's saved
-        delta is decoded instead, because later deltas build on it.
+        Return () if requests are not recorded, or if the call is being replayed. During a replay,
+        the recorded body is also decoded, because later requests are encoded relative to it.
         """
         journal = self._run.journal
         number = journal.issued + 1
@@ -249,7 +250,11 @@ class JournalTransport(httpx.AsyncBaseTransport):
     async def step(
         self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]]
     ) -> Reply | Failure:
-        """Return a step's saved outcome, or run `work` outside the run and record its outcome."""
+        """Return an async `@step` function's saved outcome, or call `work` and record it.
+
+        `digest` is the hash of the function's arguments. Only the outcome is recorded, and not what
+        `work` does internally.
+        """
         entry = self._issue_step(name, digest)
         context = context_outside_runs()
         return await self._outcome_of(entry, lambda: self.calls.begin_step(entry, work, context))

@@ -70,9 +70,9 @@ class _SplitRecord(Generic[H]):
     last: tuple[Any, H, H] | None = None
 
     def increment_to(self, complete: H) -> H | None:
-        """Return what the history `complete` adds to the JSON lines that are already final.
+        """Return the part of the full history `complete` that follows the finished JSON lines.
 
-        Return None if it does not begin with their contents.
+        Return None if `complete` does not begin with what those lines contain.
         """
         return complete if self.before is None else complete.since(self.before)
 
@@ -87,9 +87,10 @@ class _SplitRecord(Generic[H]):
             self.last = None
 
     def reopen(self, complete: H) -> None:
-        """Drop the final JSON lines that the history `complete` no longer begins with.
+        """Discard finished JSON lines, newest first, until the rest match the current history.
 
-        Their items are then written again.
+        `complete` is the rollout's full history. Its items after the remaining lines are written
+        again.
         """
         while self.closed:
             part, (_, last) = self.increment_to(complete), self.closed[-1]
@@ -151,10 +152,10 @@ class GrowingRecords(Generic[H]):
         self.versions.put(_key(name, len(long.closed)), version)
 
     def restore(self, name: str, saved: SavedIncrements[H], version: Any) -> dict[str, Any]:
-        """Adopt a rollout's JSON lines from a restored snapshot, so the next one can reuse them.
+        """Register a rollout's restored JSON lines, so that the next snapshot can reuse them.
 
-        Return each line's version by its key. `version` is that of the last line. Pass a new object
-        if that line is out of date already.
+        Return each line's change marker by key. `version` becomes the marker of the last line. If
+        that line is already out of date, pass a new `object()` to have it written again.
         """
         self.drop(name)
         *earlier, last = saved.parts
@@ -271,9 +272,9 @@ def increment_key(number: int, part: Growable) -> dict[str, tuple[int, ...]]:
 def parse_increment(record: Any, lists: int) -> tuple[Any, int, tuple[int, ...]]:
     """Split off the `part` field, which says where a JSON line continues a rollout's history.
 
-    Return the rest of the record, the line's number, and for each of the history's `lists` lists
-    how many items precede this line. Without the field, all are 0. Raises ValueError if it is
-    malformed.
+    A history consists of several lists, and `lists` says how many. Return (record without the
+    field, line number, count of earlier items in each list). If the field is absent, the numbers
+    are all 0. Raises ValueError if the field is malformed.
     """
     if not isinstance(record, dict) or "part" not in record:
         return record, 0, (0,) * lists

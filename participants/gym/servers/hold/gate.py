@@ -142,7 +142,10 @@ class ServerGate:
         self._writing: asyncio.Task[wire.Report] | None = None
 
     def use_private_root(self) -> None:
-        """Declare that the trainer does not see `root`, and has files copied to and from it."""
+        """Declare that this server's snapshot folder is not shared with the trainer.
+
+        Snapshot files are then copied between the server's folder and the trainer's.
+        """
         self.has_private_root = self._writer.creates_drafts = True
 
     def capabilities(
@@ -151,7 +154,12 @@ class ServerGate:
         isolation: wire.Isolation,
         **more: Any,
     ) -> wire.Capabilities:
-        """Describe the server. It always has one worker, because its state is in this process."""
+        """Return the description of this server that the trainer requests.
+
+        `mode` says what a snapshot can do with the server's state, and `isolation` whether sessions
+        share state. `more` sets other fields. The worker count is always 1, because the state lives
+        in this process.
+        """
         return wire.Capabilities(
             schema_version=wire.SCHEMA_VERSION,
             kind=self.part.kind,
@@ -189,7 +197,11 @@ class ServerGate:
 
     @property
     def holds_replies(self) -> bool:
-        """Whether model replies are held back, which with drain="none" is the whole pause (H5)."""
+        """Whether model replies are being delayed until the server resumes (H5).
+
+        The delay starts once calls in flight have ended, or, with drain="none", as the pause
+        begins.
+        """
         return self.drained or (self.closed and self.drain_mode == "none")
 
     def seen_by(self, during_pause: str) -> GateView:
@@ -208,7 +220,10 @@ class ServerGate:
         return pause_id(state.fence) == pause
 
     def receive_context(self, headers: Mapping[str, str]) -> None:
-        """Store the weights' version and the stateless services from a trainer's headers."""
+        """Store what the headers of a trainer's request say about the job.
+
+        They give the version of the model's weights, and the names of services that keep no state.
+        """
         self.receive_weights(headers.get(WEIGHTS_HEADER))
         if (services := headers.get(wire.STATELESS)) is not None:
             self.stateless = frozenset(filter(None, services.split(",")))
@@ -224,9 +239,9 @@ class ServerGate:
             self._notify_waiters()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Make a call wait for a condition, which is checked whenever the gate changes.
+        """Wait until `condition()` is true, checking it whenever the pause state changes.
 
-        During a hold, the wait counts as time that a rollout has lost (H22).
+        A wait that begins during a pause is added to the delay reported for that pause (H22).
         """
         if self.closed and not condition():
             self._waiting_since_s.append(now_s())
@@ -324,8 +339,8 @@ class ServerGate:
     async def fence_off(self, message: wire.FenceOff) -> wire.Report:
         """Pause the server for a restore. This responds at once; `drain` does the waiting (R4).
 
-        That drain skips model calls and waits only briefly for others, because their callers may
-        have died with the trainer.
+        For a restore, `drain` does not wait for model calls, and waits only briefly for other
+        calls, because their callers may have died with the trainer.
         """
 
         async def close(message: wire.FenceOff) -> wire.Report:
@@ -384,7 +399,11 @@ class ServerGate:
     async def _once(
         self, name: str, message: M, work: Work[M], *, take_over: bool = False
     ) -> wire.Report:
-        """Run an operation once per save or restore, and give a retry the same response (H2)."""
+        """Run an operation once per save or restore, and give a retry the same response (H2).
+
+        `name` is the operation, and `work(message)` performs it. With `take_over`, the message is
+        accepted even if the server still has another job's rollouts.
+        """
         self._admit(name, message, take_over=take_over)
         event = hold.MESSAGES[name].event
         # A retry may have another timeout, so that is not compared.
@@ -422,7 +441,11 @@ class ServerGate:
             raise self._wrong_phase(name)
 
     def _admit(self, name: str, message: wire.Control, *, take_over: bool = False) -> None:
-        """Refuse a message of an older save or restore. A newer one ends the current pause (H1)."""
+        """Raise `Refused` if the message belongs to an outdated save, pause or restore (H1).
+
+        A message of a newer one ends the current pause. `name` is the requested operation. A
+        different job is refused while rollouts are active here, unless `take_over` is true.
+        """
         self._expire_if_due()
         fence, current = message.fence, self.fence
         if current is not None and fence.root != current.root:
@@ -493,7 +516,10 @@ class ServerGate:
         self._notify_waiters()
 
     def _waits(self) -> dict[str, int]:
-        """Return how long the pause has made calls wait so far, as the counts of a report."""
+        """Return the total microseconds that calls have waited in this pause, and a run count.
+
+        The result is used as `Report.counts`. Only agent servers count their active runs.
+        """
         waited_s = now_s() * len(self._waiting_since_s) - sum(self._waiting_since_s)
         runs = self.part.live_runs() if self.part.kind == "agent" else 0
         return {wire.WAITED_US: round(waited_s * 1e6), wire.LIVE_RUNS: runs}
@@ -513,7 +539,9 @@ class ServerGate:
         """
         if self.closed and now_s() >= self._lease_end_s:
             log.warning(
-                "The pause for %s has ended, because the trainer did not renew its lease in time.",
+                "The pause for %s has ended, because the trainer did not renew its lease in time. "
+                "This server accepts work again, so a save or restore that still needs the pause "
+                "will fail. Check whether the trainer has stalled or died.",
                 self.fence,
             )
             self._reopen(hold.LAPSE)
@@ -585,7 +613,10 @@ class ServerGate:
         return self._report(report)
 
     async def _release(self, event: str) -> wire.Report:
-        """Reopen the gate by this state machine event, and wait for any write to end."""
+        """Resume the server, wait for any snapshot write to end, and return a report.
+
+        `event` tells the state machine why the pause ends, such as a resume or a rollback.
+        """
         writing = self._writing
         counts, self._staged_lines = self._waits() if self.closed else {}, {}
         if not self._ended_by:
@@ -629,12 +660,12 @@ class _EvaluationGate:
 
     @property
     def drained(self) -> bool:
-        """Whether the server has stopped for a pause other than the one this run began in."""
+        """Whether the server is fully paused. The pause that this run began in is ignored."""
         return self._gate.drained and self.closed
 
     @property
     def holds_replies(self) -> bool:
-        """Whether another pause than the run's own holds back model replies."""
+        """Whether a pause delays model replies. The pause that this run began in is ignored."""
         return self._gate.holds_replies and self.closed
 
     @property

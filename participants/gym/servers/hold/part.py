@@ -101,7 +101,10 @@ class Part(Protocol[T]):
         """Prepare for a pause. This is called right after the server stops accepting new work."""
 
     def freeze(self) -> None:
-        """Let no more calls begin, now that no turn in flight needs this server (H7)."""
+        """Stop admitting calls, even from rollouts that were allowed to finish their turn (H7).
+
+        The gate calls this hook just before it waits for this server's calls in flight to end.
+        """
 
     def blockers(self) -> list[str]:
         """Return the names of the work that is still in flight."""
@@ -121,7 +124,10 @@ class Part(Protocol[T]):
         """
 
     def before_ahead(self, message: wire.Precopy) -> Iterator[None]:
-        """Collect the state to write before a save's pause, yielding so other tasks can run."""
+        """Collect the state that a save writes early, while the server is still running.
+
+        The `ahead` hook then returns that state. Yield often, so that other tasks can run.
+        """
 
     def ahead(self, message: wire.Precopy) -> PartExport:
         """Return the state to write before the pause. Busy rollouts may be missing (H11)."""
@@ -137,7 +143,10 @@ class Part(Protocol[T]):
         """
 
     def stage(self, checked: tuple[dict[str, T], wire.Report]) -> wire.Report:
-        """Set aside the state that `check` read until it is activated, and return its report."""
+        """Keep the state loaded from a snapshot for `activate`, without using it yet.
+
+        `checked` is the (state, report) pair from the `check` hook. The report is returned.
+        """
         self._staged, report = checked
         return report
 
@@ -149,6 +158,8 @@ class Part(Protocol[T]):
 
     def share(self, file: str, restored: Mapping[str, T]) -> Mapping[str, Any]:  # noqa: ARG002
         """Let the next snapshot reuse the unchanged records of a file that was restored (F8.7).
+
+        `file` is the name of the snapshot file, and `restored` is the loaded state by rollout id.
 
         Returns:
             For each reusable record's key, a version that changes when the record does.
@@ -199,7 +210,7 @@ async def run_disk_io(work: Callable[..., T], root: Path, *arguments: Any) -> T:
 
 
 def _below(root: Path, path: str) -> str:
-    """Return the path relative to the root. The paths in writers' errors already are."""
+    """Return `path` relative to `root`, for error messages. A relative path is kept."""
     relative = os.path.relpath(path, root) if os.path.isabs(path) else path
     return "(the snapshot root)" if relative == "." else relative
 
@@ -238,13 +249,14 @@ def read_part(
 ) -> tuple[T, dict[str, SavedLines]]:
     """Read the snapshot records that the server `name` must restore, and pass them to `check`.
 
-    This runs in a thread, and verifies digests while it reads. A fresh start reads an empty part.
+    `stage` is the restore request, which names the snapshot under `root`. If it names none, `check`
+    gets no records. This function runs in a thread, and verifies digests while it reads.
 
     Returns:
         The result of `check`, and by file the lines that the next snapshot may reuse.
 
     Raises:
-        Refused: The part is invalid. The code is `invalid_checkpoint_state`, and the message names
+        Refused: A file is invalid. The code is `invalid_checkpoint_state`, and the message names
             the file and the reason.
         FileNotFoundError: The whole snapshot is missing here, although the trainer has seen it.
     """
@@ -322,7 +334,7 @@ class ExportCache(ABC):
         self._unserializable: set[str] = set()  # rollouts whose current state cannot be serialized
 
     def refresh(self, name: str) -> None:
-        """Refresh the cached state of this rollout, unless it is known not to serialize."""
+        """Refresh the cached state of rollout `name`, unless serializing it has failed before."""
         if name not in self._unserializable:
             self._refresh(name)
 

@@ -48,9 +48,10 @@ class RecoveryCache(Generic[T]):
 
     @contextmanager
     def serving_call(self) -> Iterator[None]:
-        """Wrap a call, and report `server_lost` if this server is declared lost meanwhile (L7).
+        """Make the block fail with `server_lost` if this server was emptied as lost (L7).
 
-        The call would otherwise fail as `stale_attempt`, and its run would not be recovered.
+        A server that is declared lost drops its rollouts, so calls in flight fail as outdated
+        (`stale_attempt`). That code is replaced, because it would not trigger the run's recovery.
         """
         before = self._times_emptied
         try:
@@ -64,7 +65,10 @@ class RecoveryCache(Generic[T]):
             raise
 
     async def _recall(self, message: Recall) -> wire.Report:
-        """Handle the trainer's notice of lost servers: cache their state, and notify our server."""
+        """Handle the trainer's notice of lost servers by caching their saved rollouts.
+
+        The `on_recall` callback then gets the notice, even if the snapshot could not be read.
+        """
         self._check(message)
         try:
             await self._read(message)
@@ -86,7 +90,10 @@ class RecoveryCache(Generic[T]):
             )
 
     async def _read(self, message: Recall) -> None:
-        """Read this server's rollouts from the snapshot that the message names, and cache them."""
+        """Load and cache the saved rollouts that this server may have to continue.
+
+        `message` is the trainer's notice of lost servers, which names the snapshot files to read.
+        """
         # A restore during the read replaces the dict, which discards what is read here.
         part, found = self._gate.part, self.by_rollout
         try:
@@ -109,14 +116,17 @@ class RecoveryCache(Generic[T]):
         self._put(self.by_rollout, states)
 
     def _put(self, found: dict[str, T], states: dict[str, T]) -> None:
-        """Add `states` to `found`, and schedule their removal after KEEP_S seconds."""
+        """Add rollouts' `states` to the cache dict `found`, and evict them after KEEP_S."""
         found |= states
         self._reads += 1
         self._read_in |= dict.fromkeys(states, self._reads)
         asyncio.get_running_loop().call_later(KEEP_S, self._expire, self._reads, [*states])
 
     def _expire(self, read: int, names: list[str]) -> None:
-        """Evict the rollouts `names`, unless they were cached again after load number `read`."""
+        """Evict the rollouts `names` from the cache, except those that were cached again since.
+
+        `read` is the serial number of the `_put` call that scheduled this eviction.
+        """
         for name in [name for name in names if self._read_in.get(name) == read]:
             del self._read_in[name]
             self.by_rollout.pop(name, None)

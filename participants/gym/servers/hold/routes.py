@@ -51,7 +51,10 @@ class Route:
 
 
 def inventory_route(rollouts_up_to: Callable[[int], Awaitable[Iterable[str]]]) -> Route:
-    """Return the route that lists a server's rollouts, except those of trainers started later."""
+    """Build the HTTP route that lists the rollouts for which a server has state.
+
+    `rollouts_up_to(n)` returns the ids of the rollouts from the trainer's nth start or earlier.
+    """
 
     async def work(message: recovery.TakeInventory) -> recovery.Inventory:
         return recovery.Inventory(tuple(sorted(set(await rollouts_up_to(message.incarnation)))))

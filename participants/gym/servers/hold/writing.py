@@ -92,8 +92,9 @@ class Writer:
     async def precopy(self, message: wire.Precopy) -> wire.Report:
         """Write changed records while the server still runs, so that a save's pause is shorter.
 
-        Raises `Refused` if a commit begins, which then writes the rest. The work continues if the
-        caller is cancelled, because no other write may start while it is in progress.
+        If the save's final write begins meanwhile, this method raises `Refused` and leaves the rest
+        to that write. Cancelling the caller does not stop the work, because writes must not
+        overlap.
         """
         task = asyncio.create_task(self._precopy(message))
         task.add_done_callback(lambda task: task.cancelled() or task.exception())
@@ -128,9 +129,9 @@ class Writer:
     async def capture(
         self, message: wire.Commit, export: PartExport, stop: threading.Event
     ) -> tuple[wire.Report, Syncing]:
-        """Serialize the state in `export`, and return a report and the task that writes it.
+        """Serialize the state in `export`; return a report and the task that writes the files.
 
-        That task needs nothing more from the server, so it may outlast the pause.
+        The server may resume while that task runs. Setting `stop` aborts only the serializing.
         """
         serialized: asyncio.Future[wire.Report] = asyncio.get_running_loop().create_future()
         committing = self._commit(message, export, serialized.set_result, stop, threading.Event())
@@ -152,7 +153,8 @@ class Writer:
     ) -> tuple[FileEntry, ...]:
         """Write the server's snapshot files, and return their manifest entries.
 
-        `on_report` is called as soon as the state is serialized, before it is on disk.
+        `on_report` is called as soon as the state is serialized, before it is on disk. Setting
+        `stop_serializing` or `stop_writing` aborts the stage that it names.
         """
 
         def report(saved: PartExport) -> None:
@@ -191,15 +193,15 @@ class Writer:
         *,
         compact: bool = False,
     ) -> tuple[PartExport, dict[str, RecordBatch]]:
-        """Write the changed records to new files (segments), except rollouts that do not encode.
+        """Write changed records to new files (segments), skipping unserializable rollouts.
 
         Args:
             on_serialized: Called when all lines are serialized, before they are fsynced.
-            compact: Whether this is a precopy, which also compacts old segments.
+            compact: True for the early write before the pause, which also compacts old segments.
 
         Returns:
-            The export that was saved in the end, and the lines of each file that is small enough to
-            write whole. A plain file takes one fsync less than a segment.
+            `export` without the skipped rollouts, and the lines of each file that is small enough
+            to write whole. A plain file takes one fsync less than a segment.
         """
         while True:
             failed = dict[str, str]()
@@ -292,7 +294,9 @@ class Writer:
                     slicer.long = len(serialized[1]) > LONG_BYTES
             elif not compact:
                 raise Refused(
-                    wire.BUSY, f"Cannot write {log.name}.jsonl, because {key} is still changing."
+                    wire.BUSY,
+                    f"Cannot write {log.name}.jsonl, because {key} is still changing. "
+                    "This save fails.",
                 )
             if lines.size_bytes >= BATCH_BYTES:
                 lines, is_complete = await new.add(log, lines), False
@@ -305,9 +309,9 @@ class Writer:
     # -- in a thread ---------------------------------------------------------------------------
 
     def _restored_log(self, _: Path, restored: RestoredRecords) -> SegmentedRecords:
-        """Return a new incremental writer for a file, which reuses the restored records.
+        """Reset a snapshot file's incremental writer, and return a replacement for it.
 
-        The file's current writer is reset.
+        The replacement treats the records in `restored` as already written.
         """
         self._logs[restored.name].forget()
         log = SegmentedRecords(restored.name, self._small_bytes)
@@ -344,7 +348,10 @@ class Writer:
         return part.files
 
     def _create_draft(self, root: Path, folder: str) -> None:
-        """Create a save's folder, after deleting what this server wrote for the previous save."""
+        """Create the folder for a new save, on a server that shares no disk with the trainer.
+
+        This server's local copy of the previous save is deleted first.
+        """
         previous, self._last_draft = self._last_draft, folder
         if previous is not None:  # Aborted saves would otherwise fill the disk.
             with contextlib.suppress(OSError):
@@ -352,7 +359,7 @@ class Writer:
         durable.close(durable.open_below(root, (folder,), make_from=0))
 
     def _forget_small(self, _: Path) -> None:
-        """Forget what was written of small snapshot files, since each save rewrites them."""
+        """Stop tracking the saved records of small files, which each save rewrites in full."""
         for log in self._logs.values():
             log.forget_if_small()
 
@@ -491,7 +498,10 @@ class _TimeSlicer:
 
 
 def _line(record: Any, name: str) -> bytes:
-    """Return the record as a JSON line of file `name`, or raise Refused. Bytes pass through."""
+    """Serialize a record as one JSON line. A record that is already bytes is returned as is.
+
+    Raises `Refused`, naming the snapshot file `name`, if the record cannot be serialized.
+    """
     try:
         return record if isinstance(record, bytes) else line(record, f"{name}.jsonl")
     except BadValue as error:

@@ -179,7 +179,11 @@ def _text(header: bytes) -> str:
 
 @functools.lru_cache(1024)
 def _is_local(authority: bytes) -> bool:
-    """Return whether the host is an IP address, or a name that no outsider can point here."""
+    """Return whether a `host[:port]` value is safe from DNS rebinding.
+
+    Safe hosts are IP addresses other than 0.0.0.0 and ::, names without a dot, names in reserved
+    domains such as `.local`, and this machine's own name.
+    """
     host = host_of(_text(authority)).removesuffix(".")
     if (address := address_of(host)) is not None:
         # 0.0.0.0 reaches this host, and browsers do not report the origin of requests to it.

@@ -186,9 +186,9 @@ def host_of(authority: str) -> str:
 
 
 async def call_buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]:
-    """Call an ASGI app, and return its complete response and whether it is known to have succeeded.
+    """Call an ASGI app, and return (its buffered response, whether it succeeded).
 
-    That is not the case if it raised, left the response unfinished, or returned a server error.
+    The flag is False if the app raised, left the response unfinished, or returned a 5xx status.
     """
     status, complete, content = 500, False, bytearray()
     headers: tuple[tuple[str, str], ...] = ()
@@ -284,18 +284,19 @@ class CallingRun:
         return wire.capture_key(self.rollout_id, self.run.attempt_index)
 
     def is_stale(self, run: wire.RunId, lineage: int) -> bool:
-        """Return whether this caller is outdated, given the newest run that the server has seen.
+        """Return whether the calling run has been replaced by a newer run of its rollout.
 
-        `lineage` is the number of the run in which that run's rollout last started from its prompt.
+        `run` is the newest run that the server has seen. `lineage` is the run number at which, as
+        far as the server knows, the rollout last started from its prompt.
         """
         same_controller = self.run.incarnation == run.incarnation
         return self.run < run or (same_controller and self.lineage < lineage)
 
     def has_newer_history(self, run: wire.RunId, lineage: int) -> bool:
-        """Return whether this caller's rollout has started over since `run`.
+        """Return whether the rollout has started over since `run`, the last run a server saw.
 
-        Either it last started from its prompt in a later run than number `lineage`, or a new
-        trainer took over without a restore.
+        `lineage` is the run number at which the history of `run` began. The rollout has started
+        over if the caller's history began later, or if a new trainer took over without a restore.
         """
         return self.lineage > lineage or self.run.incarnation > run.incarnation
 
@@ -314,7 +315,7 @@ def parse_caller(headers: Mapping[str, str]) -> CallingRun:
     if lineage is None or lineage > run.attempt_index:
         raise Refused(
             wire.BAD_REQUEST,
-            f"header {wire.LINEAGE} is missing or later than the run. It must be the number of "
+            f"header {wire.LINEAGE} is missing or too large. It must be the number of "
             "the run in which the rollout last started from its prompt "
             f"(0 to {run.attempt_index}).",
         )
