@@ -83,8 +83,8 @@ class LocalJob(LocalRollouts):
 
         Args:
             step: The checkpoint that the trainer resumes from, if it has already chosen one, or 0
-                for none. The default is the checkpoint of the newest snapshot or logged turn, or
-                the newest checkpoint if that one is gone.
+                for none. The default is the newest existing checkpoint that the snapshot or the
+                write-ahead log belongs to. If there is none, it is the newest checkpoint.
 
         Raises:
             SnapshotRejected: Every snapshot belongs to a later checkpoint.
@@ -112,11 +112,11 @@ class LocalJob(LocalRollouts):
             await self.engine.close()
 
     async def after_checkpoint(self, step: int, groups: Iterable[str] = ()) -> None:
-        """Report a complete trainer checkpoint with `saved`, and take its snapshot.
+        """Record that the trainer has written a checkpoint, and take a snapshot that belongs to it.
 
         Args:
             step: The checkpoint's step.
-            groups: Groups to forget, in addition to those consumed up to this step.
+            groups: Groups of rollouts to discard, besides those trained on up to this step.
         """
         async with self.engine.exclusive("trainer_save"):
             self.forget(groups)

@@ -54,7 +54,10 @@ class Spans:
         root.end(now_ns)
 
     def _emit_children(self, root: Context, begun_ns: int, spans: list[TimelineSpan]) -> None:
-        """Emit each span as a child of the span that its caller was in when it began."""
+        """Emit an operation's `spans`, each nested under its caller's active span or under `root`.
+
+        Their times are relative to `begun_ns`, the start of the operation.
+        """
         active: dict[str, tuple[float, Context]] = {}
         for span in spans:
             until_s, above = active.get(span.caller, (0.0, root))

@@ -113,7 +113,7 @@ class Anchors:
         return sorted(int(name) for name in names)
 
     def read(self, step: int) -> dict[str, Any]:
-        """Return a step's body. Raises ValueError if it is missing or damaged."""
+        """Return the content of a step's checkpoint, or raise ValueError if missing or damaged."""
         return self._checked(step)[1]
 
     def load(self, anchor: Anchor) -> None:
@@ -140,7 +140,10 @@ class Anchors:
         return (path for path in names if not durable.exists(path))
 
     def _checked(self, step: int) -> tuple[Anchor, dict[str, Any]]:
-        """Read a checkpoint's anchor and body. Raises ValueError if it is missing or damaged."""
+        """Verify a checkpoint, and return its identity (step and SHA-256) and its content.
+
+        Raises ValueError if the file is missing or damaged.
+        """
         path = self._path(step)
         try:
             content = json.loads(durable.read_file(path, MAX_BYTES))
@@ -158,11 +161,12 @@ class Anchors:
 def gather(
     drawn: Iterable[str], ledger: RolloutLedger, rows: Rows, steps: Steps, capture: Iterable[str]
 ) -> dict[str, Any]:
-    """Return what the demo's audit needs: finished rollouts, rewards and the remaining rows.
+    """Collect the final state, from which the demo checks that no rollout was lost or duplicated.
 
-    `rows` has the training rows and `capture` the keys of the per-call token rows that are still in
-    the data plane. A finished rollout is counted from the ledger until it is trained, and then from
-    its step's checkpoint in `steps`.
+    `drawn` has the ids of all rollouts of the job. `rows` has the training rows and `capture` the
+    keys of the per-call token rows that are still stored. Trained rollouts are read from the
+    checkpoints in `steps`, and other finished ones from `ledger`, the controller's table of
+    rollouts.
     """
     entries, captured = list(ledger.entries()), sorted(capture)
     trained = [(name, row) for step in steps.values() for name, row in step.items()]
@@ -185,9 +189,9 @@ def gather(
 
 
 def chained(row: Mapping[str, Any]) -> int:
-    """Return how many of a training row's calls, from the first on, form one prefix chain.
+    """Count a training row's model calls, up to the first that does not extend the conversation.
 
-    In a chain, each prompt begins with the previous call's prompt and reply.
+    A call extends the conversation if its prompt begins with the previous call's prompt and reply.
     """
     prompts, replies = iter(row.get("prompt_token_ids", ())), iter(row.get("token_ids", ()))
     lengths = list(zip(row.get("prompt_lengths", ()), row.get("choice_lengths", ()), strict=False))
@@ -201,7 +205,11 @@ def chained(row: Mapping[str, Any]) -> int:
 
 
 def rows_of(rollouts: Iterable[str], evidence: Mapping[str, Any]) -> dict[str, dict[str, int]]:
-    """Count each rollout's remaining training rows, trained rows and remaining capture rows."""
+    """Count each rollout's rows in `evidence`, the final state that `gather` returned.
+
+    "training" counts the training rows still stored, "trained" those in checkpoints, and "capture"
+    the per-call token rows still stored.
+    """
     trained = [name for names in evidence["trained"].values() for name in names]
     return {
         name: {
@@ -216,8 +224,8 @@ def rows_of(rollouts: Iterable[str], evidence: Mapping[str, Any]) -> dict[str, d
 def _dropped(untrained: set[str], ledger: RolloutLedger) -> list[str]:
     """Return the `untrained` rollouts that the controller dropped, or [] if that is unclear.
 
-    The ledger counts dropped groups without naming them. So the rollouts that it lacks count as
-    dropped only if they form exactly that many groups.
+    `ledger`, the controller's table of rollouts, knows how many groups were dropped, but not which.
+    The rollouts that are missing from it are returned only if they form exactly that many groups.
     """
     here = {entry.rollout_id for entry in ledger.entries() if entry.state != "dropped"}
     missing = sorted(untrained - here)
@@ -271,10 +279,10 @@ class TrainPump:
         self.anchor, self._notes_chains = anchors.newest(), notes_chains
 
     def load(self, anchor: Anchor | None) -> None:
-        """Continue from the checkpoint that a restore named (R6).
+        """Load the checkpoint `anchor` of the restored snapshot, or the newest one if None (R6).
 
-        Raises ValueError if it is missing or damaged, or does not match the anchor or the ledger's
-        step.
+        Raises ValueError if the checkpoint is missing or damaged, has another fingerprint, or is of
+        another step than the restored rollouts.
         """
         if anchor is not None:
             self.anchors.load(anchor)
@@ -286,7 +294,7 @@ class TrainPump:
             )
 
     async def run(self, steps: int | None = None) -> None:
-        """Train until step `steps` is durable, or until no more groups will arrive."""
+        """Train until the checkpoint of step `steps` is written, or the rollouts run out."""
         while steps is None or self.rl.step < steps:
             notified = self.rl.bell.next_event()
             step, groups = self.rl.step + 1, self._next_groups()
@@ -298,7 +306,7 @@ class TrainPump:
                 await self._train(step)
 
     def _next_groups(self) -> int:
-        """Return how many groups the next step waits for, or 0 if there is no next step."""
+        """Return how many groups of rollouts the next step trains on, or 0 if none are left."""
         if not self.rl.loader.exhausted:
             return self.groups_per_step
         return min(self.groups_per_step, self.rl.open_groups)
@@ -323,7 +331,11 @@ class TrainPump:
 
 
 def learn(step: int, rows: Mapping[str, Mapping[str, Any]], before: Anchor) -> dict[str, Any]:
-    """Build a step's checkpoint, with enough about each row for the audit to count it once."""
+    """Simulate a training step on `rows`, and return the content of its checkpoint.
+
+    Each row's digest, advantage and result are included, so that the demo can check that it was
+    trained on once. `before` is the previous checkpoint.
+    """
     groups: dict[str, list[str]] = {}
     for rollout_id, row in rows.items():
         groups.setdefault(row["group"], []).append(rollout_id)
@@ -476,7 +488,7 @@ class Trainer:
     # -- the end -------------------------------------------------------------------------------
 
     async def _write_evidence(self) -> None:
-        """Write the final state as JSON, for the audit in the supervisor's process."""
+        """Write the final state as JSON, which the demo's supervisor checks for lost work."""
         await self._sabotage()
         rows = await self.plane.get_rows(TRAIN, await self.plane.keys(TRAIN))
         capture = await self.plane.keys(CAPTURE)

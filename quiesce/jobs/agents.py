@@ -163,7 +163,10 @@ def loop_of(agent: Callable[..., Any] | str, timeout_s: float | None = None) -> 
 
 
 def _takes_client(function: Any) -> bool:
-    """Return whether the agent takes (task, http). Raises ValueError unless that or (task)."""
+    """Return False if the agent can be called with `(task)`, and True if it needs `(task, http)`.
+
+    Raises ValueError if it accepts neither.
+    """
     usage = "An agent is a function of (task) or (task, http), a 'module:name', or a CommandAgent"
     if not callable(function):
         raise ValueError(f"{usage}, not {function!r:.80}.")

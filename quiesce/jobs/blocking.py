@@ -50,7 +50,10 @@ class BlockingJob:
 
     @property
     def step(self) -> int:
-        """The last step whose rollouts were returned, or the checkpoint to load. See `Job.step`."""
+        """The last step whose rollouts were returned. See `Job.step`.
+
+        Right after the job starts, it is the step of the checkpoint that you should load.
+        """
         return self._read(lambda: self._job.step)
 
     @property
@@ -215,7 +218,7 @@ class BlockingJob:
 
     @contextlib.contextmanager
     def _entered(self, manager: contextlib.AbstractAsyncContextManager[T]) -> Iterator[T]:
-        """Enter an async context manager in the job's thread, and leave it there."""
+        """Make an async context manager blocking. It enters and exits in the job's thread."""
         value = self.call(manager.__aenter__)
         try:
             yield value

@@ -36,10 +36,12 @@ class JobController(RlController):
         super().__init__(*parts, **{"assemble": assemble, **options})
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
-        """Restore the controller's saved state. `found` is what the other participants restored.
+        """Restore the controller from `state`, its records in a snapshot.
 
-        Raises `OtherDataSet` if another kind of job saved it: `play()`, `stream()` or `quiesce
-        run`.
+        `found` describes what the job's other components restored from that snapshot.
+
+        Raises `OtherDataSet` if the snapshot was saved through another API than this job uses. The
+        APIs are `play()`, `stream()` and `quiesce run`.
         """
         if found is not None and self.checkpoint_step is not None:
             found = evolve(found, anchor_step=self.checkpoint_step)
@@ -73,7 +75,7 @@ def _kind_of(loader_state: Mapping[str, Any]) -> str:
 
 
 def with_generation(task: Task, generation: object) -> dict[str, Any]:
-    """Add the rollout's position in its group, unless the task has a field of that name."""
+    """Copy the task, adding `generation` (the rollout's index in its group) unless present."""
     return {**task, "generation": task.get("generation", generation)}
 
 
@@ -91,7 +93,11 @@ class Steps(StepRollouts):
         return groups_of(rows, dict(zip(prompts, tasks, strict=True)))
 
     async def start(self, step: int) -> None:
-        """Continue from the checkpoint of this step, which may be ahead of the snapshot."""
+        """Prepare to continue from the trainer's checkpoint of `step`, after a restore.
+
+        The snapshot may be older than that checkpoint, so groups that were already trained on are
+        dropped. So are groups that were started with another `group_size`.
+        """
         self._loader.forget(step)
         for prompt, group in self._groups().items():
             if not self._loader.has(prompt):

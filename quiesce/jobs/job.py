@@ -156,7 +156,10 @@ class Job:
 
     @property
     def step(self) -> int:
-        """The last step whose rollouts were returned, or at the start the checkpoint to load."""
+        """The last step whose rollouts were returned.
+
+        Right after the job starts, it is the step of the checkpoint that you should load.
+        """
         self._check_running()
         return self._step
 
@@ -280,7 +283,8 @@ class Job:
         """Write your checkpoint of `job.step`, and a snapshot that belongs to it.
 
         From then on, a restart continues after this step. Keep the previous checkpoint until this
-        has returned `Saved`, or else tell the job which one you have with `Job(step=...)`.
+        method has returned `Saved`. If you delete it sooner, tell the restarted job which
+        checkpoint you have with `Job(step=...)`.
 
         Args:
             save: Writes the checkpoint. It may be async. Otherwise it runs in a thread. Leave it
@@ -349,8 +353,9 @@ class Job:
     ) -> Group:
         """Play new rollouts that share the first turns of another one, and return them.
 
-        They belong to no step, and a crash loses them. The column `shared` of their rows marks the
-        parent's turns. Tools with state must be `Tool(forkable=True)`.
+        The forks belong to no training step, and a crash loses them. In `Rollout.row`, the column
+        `shared` marks the turns that came from the parent. Tools with state must be
+        `Tool(forkable=True)`.
 
         Args:
             rollout: The parent or its id. It may be finished, or still playing.
@@ -463,7 +468,10 @@ class Job:
 
     @contextlib.asynccontextmanager
     async def _checkpointing(self, step: int | None) -> AsyncIterator[list[SaveOutcome]]:
-        """Keep saves out while the trainer writes its checkpoint in the block, then save."""
+        """Block saves while the trainer writes its checkpoint of `step`, then take a snapshot.
+
+        The yielded list receives the outcome of that save when the block ends.
+        """
         running, step = self._check_running(), self._trained_step(step)
         if isinstance(running.source, Stream):
             # If only the checkpoint survives a crash, a snapshot must know which groups it used.
@@ -477,8 +485,8 @@ class Job:
     def _trained_step(self, requested: int | None) -> int:
         """Return the step that the trainer's weights belong to: `requested`, or else `job.step`.
 
-        Raises ValueError if that step was not played, or if None is ambiguous because playing
-        overlaps with training.
+        Raises ValueError if that step was not played, or if `requested` is None although rollouts
+        play during training. `job.step` may then be ahead of the weights.
         """
         if requested is not None:
             step = _at_least(self._checkpoints[-1], "step", requested)
@@ -511,7 +519,7 @@ class Job:
 
 
 def _at_least(least: int, name: str, argument: object) -> int:
-    """Return the argument `name` as an int. Raises ValueError unless it is one >= `least`."""
+    """Return `argument` as an int of at least `least`, or raise a ValueError that cites `name`."""
     value = to_builtins(argument)
     if type(value) is not int or value < least:
         raise ValueError(

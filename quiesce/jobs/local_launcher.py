@@ -177,7 +177,10 @@ class SupervisorProcess:
         while True:
             await self._wait_for_exit()
             await self._end_process()
-            log.warning("The process that supervises the job's servers has died. Restarting it.")
+            log.warning(
+                "The process that supervises the job's servers has died. Restarting it and "
+                "the servers."
+            )
             await asyncio.sleep(1)
             await self._spawn()
             await self._send(ALL_UP)

@@ -92,7 +92,10 @@ def groups_of(rows: Sequence[Row], tasks: Mapping[int, Mapping[str, Any]]) -> li
 
 @training_rows.takes_packed_rows
 def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
-    """Return the training row of a rollout. Trainers that score whole groups need no reward."""
+    """Build a rollout's training row from its model calls and the agent's result in `reply`.
+
+    The row has no reward if the agent returned none, since a trainer may score whole groups itself.
+    """
     if has_reward(reply.result):
         return training_rows.assemble(calls, reply)
     row = training_rows.assemble(calls, evolve(reply, result={"reward": 0.0}))

@@ -88,7 +88,11 @@ class Runtime:
         anchor: Callable[[], Anchor] | None = None,
         kept_anchors: Callable[[], Sequence[int]] | None = None,
     ) -> Engine:
-        """Build the job's engine, and lock its snapshot folder against a second trainer."""
+        """Build the job's engine, and lock its snapshot folder against a second trainer.
+
+        `participants` are extra components to save. `anchor` returns the trainer's latest
+        checkpoint, and `kept_anchors` the training steps whose snapshots must be retained.
+        """
         ours = [Gym([self.gym]), DataPlanePart(self.plane), Controller(rl)]
         engine = Engine(
             self._config, self._store, [*ours, *participants],
@@ -105,16 +109,16 @@ class Runtime:
         """Change the number of agent servers. Raises ValueError unless they are on a cluster."""
         if self._on_ray is None:
             raise ValueError(
-                "Only a job on a cluster can be resized. Restart this one with other `workers`."
+                "Only a job on a cluster can be resized. Restart this job with Job(workers=...)."
             )
         await self._on_ray.resize(engine, workers)
 
     @contextlib.asynccontextmanager
     async def running(self, engine: Engine, notices: Sequence[Notice]) -> AsyncIterator[None]:
-        """Keep saving while the block runs. On a cluster, also react to nodes that drain.
+        """Save periodically while the block runs, and move servers off nodes that Ray is draining.
 
         Raises:
-            Preempted: A notice has come, or the trainer's own node drains.
+            Preempted: One of `notices` announced a shutdown, or Ray is draining the trainer's node.
         """
         on_ray = self._on_ray
         async with _saving(engine, [*notices, await to_daemon(ray_drain)] if on_ray else notices):
@@ -141,10 +145,10 @@ def default_notices() -> list[Notice]:
 
 @contextlib.asynccontextmanager
 async def _saving(engine: Engine, notices: Sequence[Notice]) -> AsyncIterator[None]:
-    """Save on a timer, on a notice, and when the block ends in any way.
+    """Save periodically, when one of `notices` announces a preemption, and when the block ends.
 
     Raises:
-        Preempted: A notice has come. The block was cancelled, unless it had ended by then.
+        Preempted: A preemption was announced. The block was cancelled if it was still running.
     """
     finished = False
     try:

@@ -55,7 +55,8 @@ class Serializer:
             value: The object to send.
             what: Names the value in the error.
             imports_state: Send the top-level objects of modules by name, even those that could be
-                copied. An app and its codec must find the same sessions as the app's handlers do.
+                copied. Use it for a tool's app and the codec that saves its sessions, which must
+                share the module's state with the app's handlers.
 
         Raises:
             ValueError: The value cannot be sent.
@@ -73,7 +74,7 @@ class Serializer:
     def is_imported(self, value: object) -> bool:
         """Return whether a worker would import this object by name, rather than get a copy.
 
-        This assumes that it is sent with `imports_state=True`.
+        The answer holds for a call of `dumps` with `imports_state=True`.
         """
         return self.address_of(value, imports_state=True, copied=frozenset()) is not None
 
@@ -86,10 +87,10 @@ class Serializer:
         return not issubclass(type(value), _VALUES) and not self.is_imported(value)
 
     def pickled(self, value: object, imports_state: bool, copied: frozenset[int]) -> bytes:
-        """Pickle a value, storing only the import name of the objects that are not sent as copies.
+        """Pickle a value, replacing the objects that a worker should import with their names.
 
-        `imports_state` prefers names for all top-level objects of modules. `copied` has the ids of
-        objects that must be copied.
+        With `imports_state`, top-level objects of modules are imported even if they could be
+        copied. `copied` has the ids of objects that must be copied.
         """
         buffer = io.BytesIO()
         _Pickler(buffer, self, imports_state, copied).dump(value)
@@ -100,7 +101,9 @@ class Serializer:
     ) -> _Address | None:
         """Return where to import the value from, or None if it should be pickled by value.
 
-        `copied` has the ids of the enclosing objects that are being tried by value.
+        `imports_state` prefers importing for top-level objects of modules other than the script.
+        Other top-level objects are imported only if a test pickling fails. `copied` has the ids of
+        the objects whose test is in progress, which prevents endless recursion.
         """
         address = self.addresses.get(id(value))
         if address is None or id(value) in copied:

@@ -157,7 +157,7 @@ class ServerNetwork(Protocol):
         """A private folder on that host, to be deleted when the job is gone."""
 
     def runs_here(self, server: str) -> bool:
-        """Return whether this server should be running on that host now."""
+        """Return whether this server should be running on this object's host now."""
 
     def listener_of(self, server: str, app: App) -> tuple[App, str, int]:
         """Return the app to serve for this server, and the host and port to serve it on."""
@@ -383,7 +383,7 @@ class _Agent:
 
 
 class _WithoutPrefix(httpx.AsyncBaseTransport):
-    """Removes the path of the model's base URL, because the policy server adds it again."""
+    """Strips the model URL's path prefix from requests, since the proxy to the model adds it."""
 
     def __init__(self, inner: httpx.AsyncBaseTransport, prefix: bytes) -> None:
         self._inner, self._prefix = inner, prefix

@@ -67,7 +67,10 @@ class SideRollouts:
         n: int | None,
         actions: Sequence[Action | None] | None,
     ) -> Group:
-        """Play forks that share the first `turn` turns of `parent`, `n` or one per action."""
+        """Play new rollouts that share the first `turn` turns of `parent`.
+
+        Each of `actions` is the model's next reply in one fork. Without them, `n` forks are played.
+        """
 
         async def fork_once(action: Action | None) -> History:
             return (await self._runner.fork(parent, turn, actions=[action]))[0]
@@ -108,7 +111,9 @@ class SideRollouts:
                         return history
                     problem = str(history.error)
                 if not attempt:
-                    log.warning("A rollout is played again: %s", problem)
+                    log.warning(
+                        "An evaluation or fork rollout is played again after an outage: %s", problem
+                    )
                 await asyncio.sleep(min(0.25 * 2**attempt, MAX_BACKOFF_S))
         raise JobError(f"A rollout has failed {MAX_OUTAGES} times in a row: {problem}")
 

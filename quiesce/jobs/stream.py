@@ -26,7 +26,7 @@ MAX_FAILED_GROUPS = 16  # this many failures in a row point to the agent, not to
 
 
 class VersionedLoader(ListLoader):
-    """A `ListLoader` that knows with which version of the weights each group was drawn."""
+    """Hands out tasks, and records the weights version each group of rollouts started with."""
 
     def __init__(self, tasks: Sequence[Task], epochs: int | None, if_other: IfOther) -> None:
         super().__init__(tasks, epochs, if_other=if_other)
@@ -49,11 +49,11 @@ class VersionedLoader(ListLoader):
             del self._version_starts[0]
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the loader's position, and the first group drawn with each weights version."""
+        """Return the position in the data set, and the weights version each group started with."""
         return {**super().state_dict(), "versions": list(map(list, self._version_starts))}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the loader's position, and the first group drawn with each weights version."""
+        """Restore the position in the data set, and the weights version each group started with."""
         super().load_state_dict({key: state[key] for key in state if key != "versions"})
         self._version_starts = [(number, version) for number, version in state.get("versions", ())]
 
@@ -73,14 +73,18 @@ class StreamController(JobController):
         self.is_failing = self.lacks_claims = False
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
-        """Restore the saved state, and note if it lacks the groups of a checkpointed step."""
+        """Restore the controller's saved state, and check it against the trainer's checkpoint.
+
+        Sets `lacks_claims` if the checkpoint includes a step for which the snapshot does not say
+        which groups were trained on.
+        """
         if state is not None and found is not None and self.checkpoint_step is not None:
             ahead = range((found.anchor_step or 0) + 1, self.checkpoint_step + 1)
             self.lacks_claims = None in map(ControllerState.read(state).queue.claimed_by, ahead)
         return await super().load(state, found)
 
     async def finish(self, request: RunRequest, reply: RunReply) -> bool:
-        """Record a finished rollout, and reset the count of consecutive failed groups."""
+        """Record the agent's `reply` to a rollout `request`, which ends any run of failures."""
         self.failed.clear()
         return await super().finish(request, reply)
 
@@ -194,9 +198,9 @@ class Stream:
         return has_room and not self.rl.is_failing
 
     def may_play(self, group: str) -> bool:
-        """Return whether the trainer has reached the weights version that the group began with.
+        """Return whether the loaded weights are at least as new as those the group started with.
 
-        After a restore, a group may have to wait for that.
+        A restore can go back to older weights. The group then waits until training has caught up.
         """
         return self._loader.version_of(_number_of(group)) <= self._version
 
@@ -212,15 +216,15 @@ class Stream:
             await self.rl.drop(group, REDRAWN, put_back=True)
 
     async def _give_up(self, step: int) -> NoReturn:
-        """Put back the tasks still playing, and raise JobError because rollouts keep failing."""
+        """Requeue the tasks of unfinished groups, and raise JobError for repeated failures."""
         # Redraw unfinished groups, or their errors would still count after the agent is fixed.
         playing = [
             group for group in self.rl.waiting_groups() if group not in self.rl.replay.buffered
         ]
         await self._redraw(playing, "the others keep failing")
         raise JobError(
-            f"Step {step} cannot be filled, because its rollouts keep failing. The log has the "
-            "errors. Their tasks are played again when the stream continues."
+            f"Step {step} cannot get a full batch, because its rollouts keep failing. The log has "
+            "the errors. Their tasks are played again when the stream continues."
         )
 
     def _keep_pumping(self) -> None:
@@ -237,9 +241,9 @@ class Stream:
     def _misfits(self, step: int) -> list[str]:
         """Return the groups to drop and play again, so that this step can get a full batch.
 
-        They would be too stale by the time they are trained on, or wait for newer weights while
-        taking up room. There are none unless the limits have changed, or a group has failed after a
-        restore.
+        A group is dropped if it would be too stale when its turn comes, or if it waits for newer
+        weights while no new group can start. That only happens if `max_staleness` or
+        `groups_per_step` has changed, or a group has failed after a restore.
         """
         fitting, misfits = list[str](), list[str]()
         for group in sorted(self.rl.waiting_groups(), key=self._due_step):
@@ -279,7 +283,7 @@ def _number_of(group: str) -> int:
 
 
 class _AdmittingPump(RolloutPump):
-    """A pump that draws and plays only the groups that the stream's staleness bound allows."""
+    """Sends rollouts to the agents, but only those that the stream's `max_staleness` allows."""
 
     def __init__(self, stream: Stream, concurrency: int) -> None:
         super().__init__(stream.rl, concurrency=concurrency, max_open_groups=1 << 62)
@@ -290,12 +294,15 @@ class _AdmittingPump(RolloutPump):
         return super()._may_draw() and self._stream.may_draw()
 
     def _waiting(self, groups: Collection[str] | None) -> Iterator[str]:
-        """Yield the ids of unsent rollouts whose version of the weights is loaded."""
+        """Yield the unsent rollout ids of `groups`, except those that need newer weights."""
         for rollout_id in super()._waiting(groups):
             entry = self.rl.ledger.get(rollout_id)
             if entry is not None and self._stream.may_play(entry.group):
                 yield rollout_id
 
     def _done(self, groups: Collection[str] | None) -> bool:
-        """Return whether the loop that sends rollouts may stop. It may not while any is unsent."""
+        """Return whether the loop that sends rollouts may stop waiting for `groups`.
+
+        The loop continues while any rollout is unsent, even one that waits for newer weights.
+        """
         return super()._done(groups) and next(self.rl.ledger.unsent(), None) is None

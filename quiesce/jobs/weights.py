@@ -51,9 +51,10 @@ def _is_temporary(cause: Cause) -> bool:
 async def set_policy_version(
     engine: Engine, gym: GymCoordinator, pause: ActivePause, version: int
 ) -> None:
-    """Tell all policy servers the new version, and wait for those that are being restarted.
+    """Tell the proxies in front of the model the new weights version, retrying while one is down.
 
-    Rollouts stay paused meanwhile, because that server must still reset its model's prefix cache.
+    Rollouts stay paused meanwhile, because a restarted proxy must still reset its model's prefix
+    cache.
     """
     end_s = now_s() + engine.config.prepare_timeout_s
     while True:

@@ -77,7 +77,7 @@ class RootBackend(Protocol):
         """Log the rejected snapshots, and exclude them from later restores."""
 
     def delete_folder(self, name: str, *, durably: bool = False) -> bool:
-        """Delete a folder, so that it can no longer be published (S2).
+        """Delete a snapshot's folder. An unpublished one can then never be published (S2).
 
         Returns False if it was already moved or deleted. With `durably`, a crash cannot leave a
         partly deleted folder under its old name.
@@ -115,8 +115,8 @@ class BaseRoot(RootBackend):
         """Lock the root to continue another process's restore, whose fencing token is `fence`.
 
         Returns the ids of the restorable snapshots, newest first. Raises BlockingIOError if the
-        root is locked, OSError if the disk fails, and ValueError if another controller has started,
-        or anything was recorded or published, since `fence` was issued.
+        root is locked, OSError if the disk fails, and ValueError if the restore is outdated. Any
+        later trainer start, recorded restore or published snapshot makes it outdated.
         """
         return self._lock_and_begin(lambda: self._continue_incarnation(fence))
 
@@ -148,7 +148,7 @@ class BaseRoot(RootBackend):
         self.incarnation = fence.incarnation
 
     def check_newest(self) -> None:
-        """Raise BlockingIOError if a newer controller has started on this root.
+        """Raise BlockingIOError if a newer trainer has opened this snapshot root.
 
         The lock alone is not enough, because it may not be visible on another host (F6).
         """
@@ -163,9 +163,10 @@ class BaseRoot(RootBackend):
     # -- lineage -------------------------------------------------------------------------------
 
     def eligible(self) -> list[str]:
-        """Return the ids of the snapshots that a plain restore may choose, newest first (F6).
+        """Return the ids of the latest trainer's snapshots and their ancestors, newest first (F6).
 
-        Raises OSError if the records of earlier starts and restores contradict each other.
+        A restore chooses among these, unless the user names a snapshot. Raises OSError if the
+        records of earlier starts and restores contradict each other.
         """
         try:
             return eligible(self.snapshots(), self.records())
@@ -192,9 +193,9 @@ class BaseRoot(RootBackend):
     def check_lineage(self, eligible: Sequence[str]) -> None:
         """Raise `SnapshotRejected` if a restore would skip a snapshot whose origin is unknown.
 
-        `eligible` has the restorable ids, newest first. Only newer snapshots written in this root
-        count. Every trainer records what it continues from before its first snapshot, so that
-        record was lost (F6.3).
+        `eligible` has the restorable ids, newest first. Before its first save, every trainer
+        records which snapshot it continues from. If a snapshot of this root is newer than all of
+        `eligible` and lacks such a record, the record must have been lost (F6.3).
         """
         left = self.left()
         if left:

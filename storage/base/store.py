@@ -139,7 +139,10 @@ class BaseDraft(ABC):
             raise OSError(errno.EBUSY, why, f"{self.id}/{who}")
 
     def fail(self, why: str) -> None:
-        """Mark the snapshot as unpublishable, since a failed fsync cannot be retried (F1)."""
+        """Record an error, so that this snapshot can never be published.
+
+        The error is final, because a repeated fsync can succeed although data was lost (F1).
+        """
         self.failed = self.failed or why
 
     def raise_if_failed(self) -> None:
@@ -225,7 +228,7 @@ class BaseStore(Store, Generic[D]):
 
     @property
     def unrestored(self) -> Path | None:
-        """The snapshot that has to be restored before this store accepts a save (R2)."""
+        """The path of the snapshot that must be restored before any save, or None (R2)."""
         return (
             self._root.path / self._at_open[0]
             if self._at_open and not self._lineage_recorded
@@ -251,7 +254,7 @@ class BaseStore(Store, Generic[D]):
         """Open the store to finish a restore that another process began. Use it instead of `open`.
 
         Args:
-            fence: The fence of that restore. The store continues in its incarnation.
+            fence: The token that `begin_restore` returned there. No new trainer start is recorded.
             snapshot: The id of the snapshot being restored, or None for a start from nothing.
 
         Returns:
@@ -260,7 +263,7 @@ class BaseStore(Store, Generic[D]):
         Raises:
             BlockingIOError: Another writer holds the root.
             ValueError: The restore belongs to another root or is already over, or another
-                controller has started since.
+                trainer has started since.
         """
         return await self._run(self._take_over, fence, snapshot)
 
@@ -288,8 +291,8 @@ class BaseStore(Store, Generic[D]):
         """Return the fencing token for a new operation, greater than all earlier ones.
 
         The token determines a snapshot's id, so ids that existing folders use are skipped (F6.8).
-        If the disk fails or takes more than a second, that check is omitted, and `begin` reports
-        the problem.
+        If the disk fails or takes more than a second, no ids are skipped. A disk problem is left
+        for `begin` to report.
         """
         self._check_open()
         with contextlib.suppress(OSError):  # includes TimeoutError
@@ -300,9 +303,10 @@ class BaseStore(Store, Generic[D]):
         return Fence(self._root.uuid, self.incarnation, self._sequence)
 
     def _highest_foreign_sequence(self) -> int:
-        """Return the highest future save number whose id is already taken, or 0 if none is.
+        """Return the highest save number that must be skipped to avoid an id clash, or 0.
 
-        Something other than this store created such a snapshot folder, so a warning is logged.
+        A clash means that something else, such as a manual copy, created a folder with an id that
+        this store has yet to use. A warning is logged.
         """
         found = names.foreign_ids(self._root.snapshots(), self.incarnation, self._sequence)
         if not found:
@@ -329,8 +333,8 @@ class BaseStore(Store, Generic[D]):
             The draft that participants write their parts into.
 
         Raises:
-            ValueError: The fence is from another root or incarnation. Or the root has snapshots and
-                `restored` was not called, since starting from nothing must be explicit (R2).
+            ValueError: The fence is from another root or trainer start, or the root has snapshots
+                and `restored` was not called. To start from nothing, call `restored(None)` (R2).
             OSError: The folder cannot be created.
         """
         self._check_open()
@@ -342,7 +346,10 @@ class BaseStore(Store, Generic[D]):
         return await self._run(self._begin, fence)
 
     def _begin(self, fence: Fence) -> D:
-        """Create a draft, or raise ValueError if an existing snapshot was not restored."""
+        """Create an unpublished snapshot for the save that `fence` identifies.
+
+        Raises ValueError if the root had snapshots, but `restored` has not been called.
+        """
         if not self._lineage_recorded:
             if self._at_open:
                 raise ValueError(
@@ -441,10 +448,11 @@ class BaseStore(Store, Generic[D]):
             topology: The job's topology, which must match the snapshot's.
             formats: The format version that each participant reads.
             if_bad: "raise" to fail if the newest is rejected, or "older" to try earlier ones.
-            wanted: A specific snapshot or anchor. By default, any snapshot on the current line.
+            wanted: Selects a snapshot by id or by trainer checkpoint. By default, any snapshot
+                that no earlier restore has abandoned.
 
         Returns:
-            The verified snapshot, or None if the current line is empty.
+            The verified snapshot, or None if there is none to continue from.
 
         Raises:
             SnapshotRejected: The wanted snapshot does not exist, or no candidate passes
@@ -470,7 +478,10 @@ class BaseStore(Store, Generic[D]):
         if_bad: str,
         wanted: SnapshotSelector,
     ) -> SavedSnapshot | None:
-        """Return the newest wanted snapshot that verifies, and set rejected ones aside."""
+        """Return the newest usable snapshot that matches `wanted`. See `newest` for the arguments.
+
+        Newer matches that fail verification are excluded from later restores.
+        """
 
         def verified(snapshot: str) -> SavedSnapshot:
             """Return a reader for the snapshot, or raise `SnapshotRejected` if it is unusable."""
@@ -489,14 +500,17 @@ class BaseStore(Store, Generic[D]):
         return saved
 
     async def begin_restore(self, chosen: SavedSnapshot | None) -> Fence:
-        """Begin a restore, which counts as a new trainer start unless it is the first operation.
+        """Record that a restore begins.
+
+        Unless it is the first operation since `open`, this increments `incarnation`, as a restart
+        of the trainer would.
 
         Args:
             chosen: The snapshot that the user explicitly goes back to, or None for a plain restore.
                 The choice is recorded durably before this returns.
 
         Returns:
-            The fence of the restore.
+            The fencing token that identifies the restore.
         """
         self._check_open()
         self._before = None
@@ -504,7 +518,11 @@ class BaseStore(Store, Generic[D]):
         return await self.fence()
 
     def _begin_restore(self, chosen: str | None) -> None:
-        """Take an unused trainer start number, and record the user's `chosen` snapshot, if any."""
+        """Record that a restore begins. This is the blocking part of `begin_restore`.
+
+        The restore counts as a new trainer start, unless it is the store's first operation.
+        `chosen` is the id of the snapshot that the user explicitly asked for, if any.
+        """
         newest, parent = next(iter(self._root.eligible()), None), self._parent
         if newest is not None and newest == self._last_publish:
             parent = newest  # Its rename happened, even if `publish` has not returned yet (S2).
@@ -520,7 +538,7 @@ class BaseStore(Store, Generic[D]):
         if chosen is not None:
             self._sequence += 1
             self._root.record(self._sequence, chosen, on_purpose=True)
-            log.info("%s: going back on purpose to %s", self._root.path, chosen)
+            log.info("%s: restoring the requested snapshot %s", self._root.path, chosen)
             self._at_open = [chosen]  # Saves are refused until this snapshot is restored.
 
     async def withdraw(self) -> None:
@@ -575,9 +593,9 @@ class BaseStore(Store, Generic[D]):
     ) -> None:
         """Delete the snapshots that retention no longer needs.
 
-        Of the snapshots abandoned by explicitly going back, the newest `keep_latest` are retained
-        too (F4.4). Other snapshots off the current line, and folders with unknown names, are never
-        deleted (F6).
+        When the user explicitly restores an older snapshot, the later ones are abandoned. The
+        newest `keep_latest` of those are retained too (F4.4). Snapshots abandoned in other ways,
+        and folders with unknown names, are never deleted (F6).
 
         Args:
             kept_anchors: Trainer steps whose newest snapshot is retained.
@@ -605,9 +623,10 @@ class BaseStore(Store, Generic[D]):
             self._root.delete_folder(snapshot, durably=True)
 
     def _verified_at_open(self) -> str | None:
-        """Verify and return the newest snapshot found at open, unless it may not be durable.
+        """Verify the newest snapshot that `open` found, and return its id if it is safely on disk.
 
-        Pruning counts back from that snapshot until this trainer has saved a durable one.
+        Old snapshots may be deleted only if a newer one is durable. This snapshot serves that
+        purpose until the trainer has saved a durable one itself.
         """
         if self._at_open and self._at_open[0] not in self._root.not_durable:
             self._root.check(self._root.manifest(self._at_open[0]))

@@ -143,7 +143,7 @@ def _profile_options(bucket: str) -> dict[str, Any]:
     except BotoCoreError as error:
         if not has_keys:
             raise ValueError(f"{error}: check AWS_PROFILE and ~/.aws") from None
-        log.warning("%s; using the environment variables alone", error)
+        log.warning("%s; ignoring the AWS profile and using the environment variables alone", error)
         return {}
     options: dict[str, Any] = {}
     if not has_keys:
@@ -227,7 +227,8 @@ def summarize_error(error: BaseException) -> str:
 def as_os_error(error: BaseException, store: ObjectStore, step: str, where: str) -> OSError:
     """Convert an obstore error to an OSError with advice.
 
-    The default errno, EREMOTEIO, blames the network and so never rejects a snapshot (F3.5).
+    `step` names the failed operation, and `where` the object. The default errno is EREMOTEIO, which
+    callers treat as a network failure and not as a damaged snapshot (F3.5).
     """
     code, why = errno.EREMOTEIO, summarize_error(error)
     if _NO_BUCKET.search(why):
@@ -309,8 +310,8 @@ class Bucket:
     def create(self, name: str, data: bytes) -> bool:
         """Create an object, or return False if it already exists with different content.
 
-        A refusal does not prove that the object exists. S3 returns 409 while another put is in
-        flight, and that put may still succeed or fail (F9.3).
+        After a conflict, the object is read, and the put is retried if there is none. S3 returns
+        409 while another put is in flight, and that put may still succeed or fail (F9.3).
         """
         for pause_s in (0, *CONFLICT_PAUSES_S):
             time.sleep(pause_s)
@@ -324,9 +325,10 @@ class Bucket:
         raise OSError(errno.EBUSY, why, f"{self.name}/{name}")
 
     def check_conditions(self, name: str, data: bytes) -> None:
-        """Raise OSError if the store accepts a create-only put of this existing object.
+        """Test that the store refuses a create-only put of the existing object `name`.
 
-        `data` must be the object's current content, so that such a store loses nothing (F9.7).
+        Raises OSError if the put is accepted. `data` must be the object's current content, so that
+        an overwrite does no harm (F9.7).
         """
         if self._put_if_absent(name, data):
             raise self._conditions_error("it accepted a second create-only put of the same object")
@@ -428,7 +430,10 @@ class Bucket:
         return bytes(obstore.get_range(self._store, name, start=begin, end=end))
 
     def delete(self, names: Iterable[str]) -> None:
-        """Delete objects, ignoring missing ones. Raises OSError with how many may remain (F9.8)."""
+        """Delete objects, ignoring missing ones.
+
+        If deletions fail, the OSError says how many objects may remain (F9.8).
+        """
         gone = list(names)
         try:
             if gone:

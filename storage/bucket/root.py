@@ -185,7 +185,7 @@ class BucketRoot(Root):
             durable.rename_noreplace(folder, self.path / snapshot)
 
     def _draft(self, fence: Fence) -> Path:
-        """Create an unpublished local folder for the snapshot of `fence`, and return its path."""
+        """Create and return a temporary local folder for the snapshot that `fence` identifies."""
         folder = self.path / names.draft_name(fence)
         durable.make_directory(folder, self.modes.directory)
         return folder
@@ -202,7 +202,10 @@ class BucketRoot(Root):
         self.bucket.check_conditions("root.json", identity)
 
     def _begin_incarnation(self) -> None:
-        """Begin an incarnation, and raise OSError if the bucket does not list it at once."""
+        """Record a new trainer start, and check that the bucket's listing shows that record.
+
+        Raises OSError otherwise, because with delayed listings a restore could miss a snapshot.
+        """
         super()._begin_incarnation()
         if incarnation_name(self.incarnation) not in self.bucket.names("lineage"):
             why = (
@@ -212,7 +215,10 @@ class BucketRoot(Root):
             raise OSError(errno.EOPNOTSUPP, why, self.bucket.name)
 
     def _identify(self) -> None:
-        """Check that the local folder is this bucket's copy, and bring its metadata up to date."""
+        """Check that the local folder's `root.json` matches the bucket's, or raise OSError.
+
+        Then download the missing manifests, and the records of trainer starts and restores.
+        """
         self._closed = False
         file = self.path / "root.json"
         if durable.exists(file) and not (durable.stat_path(file).st_size or self.snapshots()):
@@ -233,7 +239,8 @@ class BucketRoot(Root):
     def _new_identity(self) -> bytes:
         """Return the bucket's `root.json`, creating it if needed. The first writer wins.
 
-        It is read before any put, because conditional puts have not been tested yet (F9.7).
+        The object is read first, because a store that ignores create-only conditions would
+        overwrite it, and the check for such stores runs later (F9.7).
         """
         if (identity := self.bucket.read("root.json")) is not None:
             return identity
@@ -252,7 +259,7 @@ class BucketRoot(Root):
         super()._add_lineage_file(name, data)
 
     def newest_incarnation(self) -> int:
-        """Return the highest incarnation that any process has recorded in the bucket."""
+        """Return the number of the latest trainer start or restore recorded in the bucket."""
         self._pull_lineage()
         return super().newest_incarnation()
 
@@ -352,7 +359,10 @@ class BucketRoot(Root):
         self._uploaded |= new
 
     def _upload(self, draft: FolderDraft, name: str, entry: FileEntry, done: set[str]) -> None:
-        """Upload one file as the object `name`. Any error marks the draft as failed."""
+        """Upload one file as the object `name`, and add that name to `done`.
+
+        After any error, the snapshot cannot be published.
+        """
         try:
             self.bucket.upload(name, entry.size_bytes, self._content(draft, entry))
         except BaseException as error:
@@ -372,7 +382,10 @@ class BucketRoot(Root):
             raise OSError(errno.EIO, why, entry.path) from error
 
     def sweep(self) -> None:
-        """Delete unreferenced data of this incarnation and older ones (F9.5)."""
+        """Delete the bucket's data objects that no snapshot's manifest lists.
+
+        Objects uploaded by a trainer that started after this one are left alone (F9.5).
+        """
         named, spared = self._referenced()
         gone = {
             f"data/{match[0]}"
@@ -383,10 +396,10 @@ class BucketRoot(Root):
         self.bucket.delete(sorted(gone))
 
     def _referenced(self) -> tuple[set[str], set[int]]:
-        """Return the objects that manifests reference, and the incarnations to leave alone.
+        """Return what cleanup must retain, as (object names, numbers of trainer starts).
 
-        Sealed but unpublished snapshots count too. An incarnation is left alone if one of its
-        manifests cannot be read.
+        The objects are those that any manifest lists, even an unpublished one. If a manifest is
+        unreadable, all uploads of the trainer start that wrote it are retained.
         """
         named, spared = set[str](), set[int]()
         for name in durable.names_in(self.path):

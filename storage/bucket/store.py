@@ -50,9 +50,10 @@ class BucketPublisher(Publisher):
         self.bucket.create(commit_name(draft.id), manifest)
 
     def _claim(self, draft: FolderDraft) -> bool:
-        """Prevent publishing the draft, by creating an empty object in its manifest's place.
+        """Ensure that the snapshot is never published, even by a request that is still in flight.
 
-        Returns False if the manifest is already there.
+        An empty object is created under the manifest's name to block that request. Returns False if
+        the manifest is already there.
         """
         won = self.bucket.create(commit_name(draft.id), b"")
         if won:
@@ -73,7 +74,10 @@ class BucketPublisher(Publisher):
             super()._move(draft)
         except OSError as error:
             log.warning(
-                "%s is published, but its local copy could not be stored: %s", draft.id, error
+                "%s is published, but its local copy could not be stored: %s. A restore will "
+                "download the snapshot from the bucket",
+                draft.id,
+                error,
             )
         return True
 

@@ -125,7 +125,8 @@ def set_mode(path: Path, mode: int, directory_fd: int | None = None) -> None:
 def inherited_mode(directory: Path | int) -> int:
     """Return the mode for a new folder inside `directory`.
 
-    The group inherits its permissions only if `directory` is setgid. Others get none (F7).
+    If `directory` is setgid, its owner and group permissions are inherited. Otherwise the mode is
+    0o700. Other users never get access (F7).
     """
     mode = os.stat(directory).st_mode
     return mode & (stat.S_ISGID | 0o770) if mode & stat.S_ISGID else 0o700
@@ -150,13 +151,16 @@ def names_in(path: Path) -> list[str]:
 
 
 def fsync_directory(path: Path) -> None:
-    """Make a directory's entries durable. If this raises OSError, do not retry it (F1)."""
+    """Make a directory's entries durable.
+
+    Do not retry after an OSError: a second fsync can succeed although data was lost (F1).
+    """
     with error_context("fsync directory", path), closing(os.open(path, DIRECTORY)) as fd:
         _fsync_entries(fd)
 
 
 def fsync_root(path: Path) -> None:
-    """Fsync a root or its parent, which unlike other directories may be a symlink (F5.2)."""
+    """Fsync the folder that holds all snapshots, or its parent. `path` may be a symlink (F5.2)."""
     fd = open_below(path, ())
     with error_context("fsync directory", path), closing(fd):
         _fsync_entries(fd)
@@ -165,7 +169,7 @@ def fsync_root(path: Path) -> None:
 def _fsync_entries(fd: int) -> None:
     """Fsync an open directory, or warn once if the file system cannot (F1.7).
 
-    SMB and folders shared with a virtual machine are examples.
+    For example, SMB mounts and folders shared with a virtual machine cannot fsync directories.
     """
     with _ignoring(_UNSUPPORTED):
         os.fsync(fd)
@@ -179,9 +183,9 @@ def _fsync_entries(fd: int) -> None:
 def open_below(root: Path, parts: tuple[str, ...], *, make_from: int | None = None) -> int:
     """Open the directory `root/parts...` without following any symlink below `root` (F5).
 
-    Each component is opened relative to the previous one. This is portable, and as strict as
-    openat2(RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS) provided that no part is ".." or contains "/",
-    which `names.split_path` ensures. `root` itself may be a symlink.
+    Each component is opened relative to the previous one. That is a portable form of
+    openat2(RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS). No component may be ".." or contain "/", so get
+    `parts` from `names.split_path`. `root` itself may be a symlink.
 
     Missing components from index `make_from` on are created, all with the mode inherited from the
     directory above them. The caller closes the returned descriptor.
@@ -417,8 +421,8 @@ def rename_noreplace(source: Path, target: Path) -> None:
     """Rename without overwriting. Raises FileExistsError or OSError(ENOTEMPTY).
 
     If libc or the file system (NFS, some FUSE) lacks RENAME_NOREPLACE, this warns once, checks for
-    the target, and then renames. That is safe because a root has one writer and ids are never
-    reused (F6).
+    the target, and then renames. The fallback is safe because only one process writes snapshots to
+    a folder, and their ids are never reused (F6).
     """
     with error_context("rename", f"{source} -> {target}"):
         code = renameat2(os.fspath(source), os.fspath(target))

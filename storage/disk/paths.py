@@ -22,7 +22,7 @@ def resolve_user_path(user_path: os.PathLike[str] | str) -> Path:
     """
     text = os.fspath(user_path)
     if not text.strip():
-        raise ValueError("the path is empty: is a variable unset? The current folder is '.'")
+        raise ValueError("the path is empty: is a variable unset? For the current folder, pass '.'")
     if text.startswith("~") and (os.path.isfile(text) or is_root(text)):
         log.warning(
             "Using the existing %s, instead of expanding ~ to the home folder",
@@ -34,7 +34,7 @@ def resolve_user_path(user_path: os.PathLike[str] | str) -> Path:
         suspicious = next((p for p in reversed(path.parents) if _mistake(str(p))), path)
         if not os.path.lexists(suspicious):
             raise ValueError(why)
-        log.warning("%s. Using it as it is, because it exists", why)
+        log.warning("%s. Using the path as it is, because it exists", why)
     return path.absolute()
 
 

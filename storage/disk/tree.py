@@ -137,8 +137,9 @@ def _walk(
 ) -> Iterator[tuple[list[tuple[Path, int]], Path, int]]:
     """Yield (files with sizes, path, descriptor) for each directory, deepest first.
 
-    Each directory is opened relative to its parent, so a symlink that replaces it is never followed
-    (F5.2).
+    `opened_fd` is a descriptor of `path`, if that is already open. With `strict`, a symlink or
+    special file raises OSError. Each directory is opened relative to its parent, so a symlink that
+    replaces it is never followed (F5.2).
     """
     with durable.error_context("list directory", path):
         fd = os.open(path if opened_fd is None else ".", durable.DIRECTORY, dir_fd=opened_fd)
@@ -180,7 +181,8 @@ def _walk_below(
 def remove_tree(path: Path) -> None:
     """Delete as much of a folder as possible, and raise OSError if anything remains.
 
-    Rename the folder to trash before calling this (F4).
+    Rename the folder with `names.trash_name` first, so that a crash cannot leave half a snapshot
+    under a valid name (F4).
     """
     with durable.error_context("delete", path):
         try:

@@ -67,7 +67,7 @@ class FolderDraft(BaseDraft):
         return FolderPart(self, folder)
 
     def precopy(self, folder: str) -> FolderPart:
-        """Return a writer for records that are written ahead, before rollouts pause."""
+        """Return a writer that stores a participant's records early, to shorten a save's pause."""
         return _FolderPrecopy(self, folder)
 
     def file_sizes(self) -> dict[str, int]:
@@ -99,7 +99,11 @@ class FolderPart(PartFolder):
     def keyed(
         self, name: str, versions: Mapping[str, Any], restored: RestoredRecords | None = None
     ) -> tuple[list[str], Callable[[str, Any], None]]:
-        """Return the keys of the records that need writing, and a function that writes one."""
+        """Return the keys of the records that changed, and a function `write(key, record)`.
+
+        `versions` has the current version of each record in the collection `name`. Unchanged
+        records are reused from the previous save, or from the snapshot that `restored` describes.
+        """
         if len(self._logs) == MAX_LOGS:
             return self._unshared(name, versions)
         self._draft.used_logs.add(place := f"{self._part}/{name}")
@@ -257,10 +261,10 @@ class Publisher:
             await asyncio.sleep(POLL_EVERY_S)
 
     def _rename(self, draft: FolderDraft) -> str:
-        """Try the rename, and return the reason if it appears to have failed, or else "".
+        """Try to give the snapshot its final name. Return "", or why that seems to have failed.
 
-        It is skipped if a newer controller has taken over, which can happen when the lock is not
-        visible across hosts (F6).
+        The rename is skipped if a newer trainer has taken over, which can happen when the lock is
+        not visible across hosts (F6).
         """
         try:
             newest = self.root.newest_incarnation()
@@ -294,7 +298,9 @@ class Publisher:
             self.root.newest_incarnation()  # raises if the root is gone, as with a lost mount
             return there
         except OSError as error:
-            log.warning("%s: not known yet whether it is published: %s", draft.id, error)
+            log.warning(
+                "%s: not known yet whether it is published: %s. Checking again", draft.id, error
+            )
             return None
 
     def _move(self, draft: FolderDraft) -> None:
@@ -316,7 +322,10 @@ class Publisher:
         return hashlib.sha256(data).hexdigest() == draft.digest
 
     def _make_durable(self, draft: FolderDraft) -> bool:
-        """Fsync the root and return whether that succeeded. It is never retried (F1)."""
+        """Fsync the root so that the snapshot survives a power loss, and return whether it worked.
+
+        There is no retry, because a second fsync can succeed although data was lost (F1).
+        """
         try:
             durable.fsync_root(self.root.path)
         except OSError as error:

@@ -63,7 +63,11 @@ class Abandonment:
 
 @frozen
 class CatalogEntry:
-    """One snapshot. `left` is None unless it was abandoned, and `durable` is None if unknown."""
+    """One snapshot in the listing of a root.
+
+    `left` says why and when the job abandoned the snapshot by continuing from another, if it did.
+    `durable` says whether the snapshot is safely on disk, and is None if that is unknown.
+    """
 
     summary: SnapshotSummary
     left: Abandonment | None
@@ -169,8 +173,8 @@ class PruneRule:
     def select(self, found: Catalog, now_s: float) -> list[CatalogEntry]:
         """Return the snapshots that may be deleted, oldest first.
 
-        The one that a plain restore would choose is never included, and nothing is if there is
-        none. A snapshot is also retained if the decision depends on a time that is unknown.
+        The snapshot that `restore()` would choose by default is always retained. If there is no
+        such snapshot, all are retained. So is any whose age matters to the rule but is unknown.
         """
         if found.newest is None:  # Only abandoned snapshots exist, so retain them.
             return []
@@ -191,7 +195,10 @@ class PruneRule:
         return now_s - max(since_s, entry.created_s or 0.0) >= self.left_s
 
     def _old_enough(self, entry: CatalogEntry, now_s: float) -> bool:
-        """Return whether `older_than_s` allows deleting it. Abandoned snapshots always pass."""
+        """Return whether the snapshot is at least `older_than_s` old, or no such limit is set.
+
+        The limit does not apply to snapshots that a restore has abandoned.
+        """
         if entry.left or not self.older_than_s:
             return True
         return entry.created_s is not None and now_s - entry.created_s >= self.older_than_s
@@ -212,8 +219,8 @@ def prune(path: Path, rule: PruneRule, now_s: float, *, key: bytes | None = None
     Raises:
         BlockingIOError: Another process holds the root.
         OSError: The disk failed.
-        ValueError: The lineage records contradict each other.
-        SnapshotRejected: The newest snapshot of the current line is damaged. Nothing is deleted,
+        ValueError: The records of trainer starts and restores contradict each other.
+        SnapshotRejected: The snapshot that a restore would use is damaged. Nothing is deleted,
             because a restore may need an older one.
     """
     root = Root(path)
@@ -306,8 +313,9 @@ def rename_back(root: Path | str, folder: Path | str, key: bytes | None = None) 
 def _rename_back(root: Path, name: str, identity: str, key: bytes | None) -> RenamedBack:
     """Verify the snapshot in the folder `name`, and rename that folder to the snapshot's id.
 
-    If the id is taken, the existing snapshot is quarantined if it is damaged, and otherwise this
-    copy is. The caller holds the root's lock. `identity` is the root's uuid.
+    If an intact snapshot already has that id, the folder `name` gets the prefix `quarantine_`
+    instead. If a damaged one has the id, that one gets the prefix. The caller holds the root's
+    lock. `identity` is the root's uuid.
     """
     manifest = manifest_in(root / name, key)
     if manifest.fence.root != identity:

@@ -88,7 +88,7 @@ def manifest_in(path: Path | str, key: bytes | None = None) -> Manifest:
 
 
 def manifest_bytes(folder: Path) -> bytes:
-    """Return a folder's raw manifest, without following a symlink in its place (F5.2)."""
+    """Return the bytes of a snapshot folder's manifest, refusing to follow a symlink (F5.2)."""
     fd = durable.open_below(folder.parent, (folder.name,))
     try:
         return durable.read_file(names.MANIFEST, LIMIT_BYTES, fd)
@@ -117,8 +117,8 @@ def verify_any_name(folder: Path, key: bytes | None = None) -> None:
 def check_files(folder: Path, manifest: Manifest, read: Iterable[FileEntry] | None = None) -> None:
     """Check the presence, size and digest of the manifest's files, or raise `SnapshotRejected`.
 
-    Only files that were also found by listing the folder are opened (F3.3). If `read` is given,
-    only those files are hashed.
+    A path from the manifest is opened only if the folder's listing has it too (F3.3). `read` limits
+    the digest check to the given files.
     """
     expected = {entry.path: entry for entry in manifest.files}
     try:

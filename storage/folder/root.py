@@ -105,7 +105,11 @@ class RootLock:
         try:
             durable.replace_content(fd, holder.encode(), self._path)
         except OSError as error:  # The lock is still held, even if the disk is full.
-            log.warning("Could not write this process's id to the root's lock file: %s", error)
+            log.warning(
+                "Could not write this process's id to the root's lock file: %s. The lock is "
+                "still held, so the job is not affected",
+                error,
+            )
 
     def release(self) -> None:
         """Release the lock. Safe to repeat."""
@@ -206,9 +210,10 @@ class Root(BaseRoot):
 
     @contextlib.contextmanager
     def maintenance_lock(self) -> Iterator[None]:
-        """Hold the lock of an existing root, without counting as a trainer start.
+        """Lock an existing root for maintenance, such as pruning or signing snapshots.
 
-        A restore that is moving to another process can therefore still continue afterwards (F6.6).
+        No trainer start is recorded, because that would invalidate a restore that one process has
+        begun and another is about to finish (F6.6).
         """
         mode = durable.stat_path(self.path / "root.json").st_mode & 0o660
         self._locked(lambda: self._lock.take(mode))
@@ -281,7 +286,10 @@ class Root(BaseRoot):
         return root_near(self.path)
 
     def _ensure_lineage_folder(self) -> None:
-        """Create the folder that records starts and restores, and apply a changed `access` (F7)."""
+        """Create the folder that records trainer starts and restores, if it is missing.
+
+        If the `access` setting has changed, update the modes of that folder and `root.json` (F7).
+        """
         mode = self.modes.directory
         if not durable.exists(self._lineage):
             durable.make_directory(self._lineage, mode)
@@ -387,7 +395,7 @@ class Root(BaseRoot):
         return open_snapshot(manifest, self.path)
 
     def quarantine(self, rejected: Sequence[SnapshotRejected]) -> None:
-        """Rename rejected snapshots to `quarantine_<id>`, which is never deleted (F4.3)."""
+        """Rename unusable snapshots to `quarantine_<id>`. Restores and pruning skip them (F4.3)."""
         for error in rejected:
             log.warning("%s; put aside as quarantine_%s", error, error.snapshot)
             aside = self.path / f"quarantine_{error.snapshot}"
@@ -430,7 +438,10 @@ class Root(BaseRoot):
             emit("%s will be deleted later: %s", trash, error)
 
     def empty_trash(self) -> None:
-        """Retry failed deletions. On NFS, an open file blocks deleting its folder (F8.6)."""
+        """Try again to delete the folders whose deletion failed earlier.
+
+        On NFS, for example, a folder cannot be deleted while one of its files is open (F8.6).
+        """
         for trash in sorted(self._undeleted):
             with contextlib.suppress(OSError):
                 tree.remove_tree(trash)
@@ -468,7 +479,7 @@ class Root(BaseRoot):
         self._add_lineage_file(incarnation_name(self.incarnation))
 
     def _try_rename(self) -> None:
-        """Fail at startup if folders cannot be renamed here, since publishing needs that (F1)."""
+        """Raise OSError if folders cannot be renamed here, since every save ends with that (F1)."""
         name = names.draft_name(Fence(self.uuid, self.incarnation, 0))
         tried, trash = self.path / name, self.path / names.trash_name(name)
         durable.make_directory(tried)
@@ -485,11 +496,12 @@ class Root(BaseRoot):
         self._delete(trash)
 
     def _sweep(self) -> None:
-        """Move unpublished folders to the trash, so that they cannot be published, and empty it.
+        """Delete the unpublished snapshots and the half-deleted folders of earlier processes.
 
-        Folders with unknown names are left alone. The root is fsynced before anything is deleted,
-        because another process may have died between its rename and its fsync. Otherwise a crash
-        could leave half a snapshot under its original name (F4).
+        Unpublished snapshots are renamed first, so that they cannot be published. Folders with
+        unknown names are left alone. The root is fsynced before anything is deleted, because
+        another process may have died between its rename and its fsync. Otherwise a crash could
+        leave half a snapshot under its original name (F4).
         """
         for name in filter(names.is_draft, durable.names_in(self.path)):
             log.info("deleting %s, which was never published", name)

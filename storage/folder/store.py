@@ -69,10 +69,10 @@ class DiskExecutor:
         return await asyncio.shield(task)
 
     async def end(self, others: Iterable[asyncio.Task[Any]], within_s: float) -> list[str]:
-        """Drop the open parts, and wait up to `within_s` for all disk work and for `others`.
+        """Cancel snapshot writes, and wait up to `within_s` for disk work and the tasks `others`.
 
-        Returns the names of the tasks that are still running. A thread that is writing a part gets
-        an OSError at its next record (F6.10).
+        Returns the names of the tasks that are still running. A thread that is writing snapshot
+        files gets an OSError at its next record (F6.10).
         """
         for part in list(self.parts):
             part.drop()
@@ -146,7 +146,11 @@ class FolderStore(BaseStore[FolderDraft]):
         return self._root.path
 
     def log_access(self) -> LogAccess:
-        """Return what a participant needs for a write-ahead log. It reads from the disk."""
+        """Return the folder and signing key for a write-ahead log. This does blocking I/O.
+
+        The result also has the number of the last trainer start in which the user chose a snapshot
+        to restore, or 0.
+        """
         purpose = f"write-ahead log of {self._root.uuid}".encode()
         key = hmac.digest(normalized(self._root.key or b""), purpose, "sha256")
         went_back = (record.at[0] for record in read_records(self.root) if record.on_purpose)
@@ -159,9 +163,10 @@ class FolderStore(BaseStore[FolderDraft]):
     async def close(self) -> None:
         """Wait up to 10 s for the store's threads, then release the root. Safe to repeat.
 
-        A publish whose outcome is unknown is cancelled, and the next start resolves it. A thread
-        that is writing a part gets an OSError at its next record. Threads that still run after 10 s
-        are logged, and can publish nothing (F6).
+        If a snapshot's final rename is unconfirmed, the store stops waiting for it. The next start
+        finds that snapshot published, or deletes it. A thread that is writing snapshot files gets
+        an OSError at its next record. Threads that still run after 10 s are logged, and can publish
+        nothing (F6).
         """
         for task in self._publishing:
             task.cancel()
@@ -201,7 +206,10 @@ class FolderStore(BaseStore[FolderDraft]):
         super()._prune(kept_anchors, keep)
 
     def _begin_restore(self, chosen: str | None) -> None:
-        """Forget the records shared between snapshots, then begin the restore."""
+        """Begin a restore, and stop reusing the record files of earlier saves.
+
+        `chosen` is the id of the snapshot that the user explicitly asked for, if any.
+        """
         # Restored records may have the same keys and versions as logged ones, but other content.
         self._logs.clear()
         super()._begin_restore(chosen)

@@ -37,7 +37,8 @@ def canonical(value: Any) -> bytes:
 def line(value: Any, where: str) -> bytes:
     """Encode a value as one line of a JSONL file.
 
-    Raises `BadValue`, naming the destination `where`, if JSON would lose information (S12).
+    Raises `BadValue`, with the file name `where` in its message, if JSON cannot store the value
+    without loss (S12).
     """
     return encoded(value, where).encode() + b"\n"
 

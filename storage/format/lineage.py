@@ -139,10 +139,11 @@ def _abandoning_records(
 
 
 def check_take_over(fence: Fence, root: str, incarnation: int, done: Iterable[Order]) -> None:
-    """Raise ValueError unless this process may finish the restore with the token `fence` (F6).
+    """Raise ValueError unless this process may finish a restore that another one began (F6).
 
-    `root` is this root's uuid, and `incarnation` the number of its latest trainer start. `done` has
-    the (incarnation, sequence) of every recorded restore and published snapshot.
+    `fence` identifies that restore. `root` is this root's uuid, and `incarnation` the number of its
+    latest trainer start. `done` has the (incarnation, sequence) of every recorded restore and
+    published snapshot.
     """
     if fence.root != root:
         raise ValueError(
@@ -199,11 +200,11 @@ class StateBeforeRestore:
 def newest_intact(
     eligible: Sequence[str], verified: Callable[[str], T], if_bad: str
 ) -> tuple[T | None, list[SnapshotRejected]]:
-    """Return the result of `verified` for the newest intact snapshot, and the newer rejections.
+    """Return `verified(id)` of the newest usable snapshot, and the errors of the newer ones.
 
-    With `if_bad="raise"` only the newest is tried, and with "older" each one in turn. If all are
-    rejected, the newest one's rejection is raised, so that a wrong configuration cannot quarantine
-    every snapshot (R2).
+    `eligible` has the ids, newest first. With `if_bad="raise"` only the newest is tried, and with
+    "older" each one in turn. If all are rejected, the newest one's rejection is raised, so that a
+    wrong configuration cannot quarantine every snapshot (R2).
     """
     if if_bad not in ("raise", "older"):
         raise ValueError(f"if_bad must be 'raise' or 'older', not {if_bad!r}")
@@ -227,7 +228,8 @@ def candidates(
     """Return the snapshots that a restore may use, newest first (R9).
 
     `eligible` has the ids that were not abandoned, newest first, and `everything` is every id in
-    the root. Raises `SnapshotRejected`, listing the available snapshots, if none matches `wanted`.
+    the root. `anchor_of` returns the trainer checkpoint that a snapshot belongs to. Raises
+    `SnapshotRejected`, listing the available snapshots, if none matches `wanted`.
     """
     if wanted.snapshot is not None:
         if wanted.snapshot not in everything:
@@ -265,8 +267,8 @@ def prunable(
 
     Nothing may be deleted until one is durable. Retention keeps the newest durable snapshot, all
     newer ones, the `keep_latest - 1` before it, and the newest snapshot of each trainer step in
-    `kept_anchors`. While one of those steps has not been found, it also keeps snapshots whose step
-    is unknown because `step_of` raises `SnapshotRejected`.
+    `kept_anchors`. If `step_of` raises `SnapshotRejected` for a snapshot, that snapshot is kept
+    too, unless each of those steps has a newer one.
     """
     if newest_durable not in eligible:
         return []
@@ -289,7 +291,7 @@ def prunable(
 def prunable_abandoned(left: Sequence[AbandonedSnapshot], keep_latest: int) -> list[str]:
     """Return the abandoned snapshots of `left` (newest first) that retention may delete.
 
-    Only those abandoned by explicitly going back qualify, and the newest `keep_latest` of them are
-    retained (F4.4).
+    A snapshot qualifies only if it was abandoned because the user explicitly restored another one.
+    The newest `keep_latest` such snapshots are retained (F4.4).
     """
     return [entry.snapshot for entry in left if entry.on_purpose][keep_latest:]

@@ -110,7 +110,7 @@ def _differences(saved: Any, now: Any, path: str) -> Iterator[str]:
 
 
 def normalized(key: bytes) -> bytes:
-    """Return the bytes to sign with, which are a text key's bare UTF-8 or a binary key as is."""
+    """Strip surrounding blanks and quotes from a text signing key. A binary key is unchanged."""
     text = _key_text(key)
     return text.encode() if text else key
 
@@ -261,7 +261,10 @@ def decode(data: bytes, key: bytes | None = None) -> Manifest:
 
 
 def _key_variants(key: bytes | None) -> Iterable[bytes | None]:
-    """Return the normalized key and the raw key, since a signature by either is valid (F10.2)."""
+    """Return the signing key without and with its surrounding blanks and quotes.
+
+    A signature made with either form is valid (F10.2).
+    """
     return dict.fromkeys((key and normalized(key), key))
 
 
@@ -281,9 +284,10 @@ def claims_to_be(data: bytes, snapshot: str, root: str) -> bool:
 
 
 def _authenticated(data: bytes, key: bytes | None) -> bytes:
-    """Check the digest and return the body in canonical form, or raise `BadManifest`.
+    """Verify a manifest's digest or signature, and return the bytes that it covers.
 
-    Only white space is removed before the check, so with a key, forged bytes are never parsed.
+    Raises `BadManifest`. The check needs no JSON parsing, so if there is a signing `key`, a forged
+    manifest never reaches the parser.
     """
     version, digest = _VERSION.search(data), _DIGEST.search(data)
     if version and int(version[1]) != SCHEMA_VERSION:
@@ -354,9 +358,10 @@ def check_compatible(
 
 
 def _with_saved_restart_only(now: Any, saved: Any) -> Any:
-    """Return the topology `now`, with `restart_only` wherever the saved one has that mode.
+    """Return the job's server layout `now`, adjusted for comparing it with the `saved` one.
 
-    A snapshot holds no state of a `restart_only` server, so its current mode is irrelevant (R10).
+    A snapshot holds no state of a `restart_only` server, so the server may have any mode now. The
+    result gives such servers their saved mode (R10).
     """
     if not (isinstance(now, Mapping) and isinstance(saved, Mapping)):
         return now

@@ -94,8 +94,9 @@ def order_of(snapshot: str) -> Order:
 def foreign_ids(snapshots: Iterable[str], incarnation: int, sequence: int) -> list[str]:
     """Return, in order, the existing snapshot ids that this trainer's later saves would reuse.
 
-    `sequence` is the last number that it issued, so something else created these snapshots. An id
-    with the maximum sequence is ignored, because no id could follow it.
+    `incarnation` is the number of this trainer start, and `sequence` that of its latest operation.
+    Something else must have created the snapshots with a higher sequence. An id with the maximum
+    sequence is ignored, because no id could follow it.
     """
     first, last = (incarnation, sequence), (incarnation, LARGEST)
     return sorted(
@@ -104,7 +105,10 @@ def foreign_ids(snapshots: Iterable[str], incarnation: int, sequence: int) -> li
 
 
 def foreign_ids_message(found: list[str]) -> str:
-    """Return a message that names the foreign snapshots in `found` and says what to do."""
+    """Return a warning about the snapshots in `found`, whose ids this trainer was about to use.
+
+    It ends with a command, to which the caller appends the root and the snapshot's id.
+    """
     more = f" and {len(found) - 1} more" if len(found) > 1 else ""
     return (
         f"{found[-1]}{more} has an id that this controller was about to use, so later ids are "
@@ -114,7 +118,7 @@ def foreign_ids_message(found: list[str]) -> str:
 
 
 def name_in(root: Path, folder: str | Path) -> str:
-    """Return the name of a folder in `root`, given as a name or as a path (F5.1).
+    """Return the bare name of `folder`, which is the name or path of a folder in `root` (F5.1).
 
     Raises ValueError for a path that is not directly in `root`.
     """
@@ -125,7 +129,10 @@ def name_in(root: Path, folder: str | Path) -> str:
 
 
 def long_id(text: str) -> str:
-    """Expand `2-5` to `snapshot_000002-000005`, and return other text unchanged (F5.7)."""
+    """Expand a short snapshot id such as `2-5` to `snapshot_000002-000005` (F5.7).
+
+    Other text is returned unchanged.
+    """
     match = _SHORT.fullmatch(text.strip())
     return snapshot_name(Fence("", int(match[1]), int(match[2]))) if match else text
 

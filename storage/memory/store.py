@@ -188,7 +188,7 @@ class MemoryDraft(BaseDraft):
         self.content[names.MANIFEST] = data
 
     def put(self, path: str, content: bytes) -> FileEntry:
-        """Add a file as a server would, and return its entry for the caller to `note`."""
+        """Simulate a server writing a file. Pass the returned entry to `note` to register it."""
         self.content[path] = content
         return file_entry(path, content)
 
@@ -323,7 +323,7 @@ class MemoryDisk:
 
 
 class MemoryRoot(BaseRoot):
-    """One store's view of a `MemoryDisk`."""
+    """Gives one `MemoryStore` access to the snapshots on a simulated disk."""
 
     def __init__(self, disk: MemoryDisk, store: MemoryStore) -> None:
         super().__init__(Path(disk.root))
@@ -331,7 +331,7 @@ class MemoryRoot(BaseRoot):
 
     @property
     def taken(self) -> bool:
-        """Whether the store was ever opened, even if it has lost the root without noticing."""
+        """Whether this store was ever opened. It stays True if another store takes the lock."""
         return self.incarnation > 0
 
     def _acquire_lock(self) -> None:

@@ -146,7 +146,7 @@ class SegmentedRecords:
         return list(stale)
 
     def _changed(self, versions: Mapping[str, Any]) -> list[str]:
-        """Return the keys that are new, changed or gone, in one pass unless some are gone."""
+        """Return the keys that `versions` adds, changes or lacks, compared with what is stored."""
         known = map(self._versions.get, versions, repeat(_UNKNOWN))
         changed = list(compress(versions, map(ne, known, versions.values())))
         added = sum(key not in self._versions for key in changed)
@@ -155,11 +155,12 @@ class SegmentedRecords:
         return changed
 
     def _segments_to_compact(self) -> frozenset[int]:
-        """Return the numbers of the segments to compact.
+        """Return the numbers of the record files to merge into a new one.
 
-        These are the wasteful ones. If there are too many segments, they also include the two
-        smallest, and each next one that is no larger than the smaller ones combined. This way an
-        unchanged record is rewritten only a few times, however many saves there are.
+        Files that are mostly obsolete or cannot be hard-linked are always merged. If there are too
+        many files, the two smallest are merged too. More follow in order of size, until one is much
+        larger than those before it combined. This way an unchanged record is rewritten only a few
+        times, however many saves there are.
         """
         to_compact = {segment.number for segment in self._segments if segment.wasteful}
         if len(self._segments) >= MAX_SEGMENTS:
@@ -175,8 +176,8 @@ class SegmentedRecords:
     def continue_from(self, restored: RestoredRecords) -> None:
         """Reuse the restored snapshot's record files, so that the next save writes only changes.
 
-        Nothing happens if there are files already. If the restored ones cannot be used, all records
-        are written again (F8.7).
+        Nothing happens if this object already has record files. If the restored files cannot be
+        used, all records are written again (F8.7).
         """
         if self._segments or not isinstance(restored.saved, SavedFolder):
             return
@@ -225,7 +226,8 @@ class SegmentedRecords:
     def link_into(self, part: PartFolder) -> None:
         """Hard-link or copy all record files into a participant's folder of a snapshot.
 
-        An index is added if there are several files or any obsolete lines.
+        If there are several files, or some records were since replaced or deleted, an index file is
+        added. It tells readers which files to read and which lines to skip.
         """
         alone = len(self._segments) <= 1 and not any(segment.dead for segment in self._segments)
         index = None if alone else part.records(names.index_name(self.name).removesuffix(".jsonl"))
@@ -249,8 +251,8 @@ class SegmentedRecords:
     def forget(self) -> object:
         """Drop all segments, so that every record is written again.
 
-        Call this after an error, when the content on disk is unknown (F1.4). The files are closed
-        when the last reference to the returned object is released.
+        Call this after an error, when the content on disk is unknown (F1.4). The returned object
+        only keeps the old files open, so the caller decides when they close by releasing it.
         """
         forgotten = self._at, self._segments
         self._at, self._segments, self._versions = {}, [], {}

@@ -65,7 +65,7 @@ class HashingWriter:
         """Ensure that the file is open. Subclasses that open lazily override this."""
 
     def close(self) -> None:
-        """Flush, fsync and close the file. After an OSError it must not be used (F1)."""
+        """Flush, fsync and close the file. After an OSError its content is unreliable (F1)."""
         self._flush(self._buffer)
         durable.crash_point("file_written")
         fd, self._fd = self._fd, -1
@@ -178,7 +178,8 @@ class PartFolder:
     def records(self, name: str) -> Callable[[Any], None]:
         """Return a function that appends one record to the new file `<name>.jsonl`.
 
-        That function raises `BadValue` if JSON would lose information (S12), or OSError.
+        The returned function raises OSError if the write fails, and `BadValue` for a record that
+        JSON cannot store without loss (S12).
         """
         return appender(self.create(f"{name}.jsonl").write, f"{name}.jsonl")
 
@@ -190,8 +191,8 @@ class PartFolder:
     def unnamed(self) -> int:
         """Create an anonymous file that `link_or_copy` can link later, and return its descriptor.
 
-        It is created in the root, because on NFS it has a hidden name that must not end up in a
-        snapshot (F8.6).
+        The file is created outside the snapshot's folder. On NFS it has a temporary name, which
+        must not end up in a snapshot (F8.6).
         """
         with self._lock, durable.closing(durable.open_below(self._root, ())) as root_fd:
             return durable.unnamed_file(root_fd, self._root)
@@ -348,7 +349,7 @@ class SavedFolder:
         return tuple(self._entries[path] for path in sorted(self._entries))
 
     def records(self, name: str) -> Iterator[Any]:
-        """Iterate over the records in `<name>.jsonl`, or in the segments of its index (F8)."""
+        """Iterate over the records saved under `name`, whether in one file or in several (F8)."""
         return (record for record, _ in self.located(name))
 
     def located(self, name: str) -> Iterator[tuple[Any, Location]]:
@@ -357,7 +358,10 @@ class SavedFolder:
             yield from self._records(file, dead)
 
     def segments(self, name: str) -> dict[str, dict[int, int]]:
-        """Return the files of these records, each with its obsolete lines as {offset: length}."""
+        """Return the files that hold the records saved under `name`, and the lines to skip in each.
+
+        Those lines, given as {offset: length}, are records that were later replaced or deleted.
+        """
         if f"{self._part}/{names.index_name(name)}" not in self._entries:
             return {f"{name}.jsonl": {}}
         found = {}

@@ -68,7 +68,7 @@ class FileCache:
         return pieces
 
     def add_from(self, folder: str, files: Sequence[FileEntry]) -> None:
-        """Cache files that this root already has, so that they are never sent back to it."""
+        """Add files of the local snapshot `folder` to the cache, so that they need no download."""
         with self._lock, self._opened() as cache_fd:
             for file in files:
                 if _digest_of(file) not in self._complete:
