@@ -34,13 +34,14 @@ _FULL_NAMES = {f"quiesce.{old}": f"quiesce.{new}" for old, new in MOVED.items()}
 
 
 class _AliasImporter:
-    """Imports a former name as the very module that has its contents now."""
+    """Redirects the import of a moved module's old name to the same module at its new name."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
         """Claim the import if `name` is the former name of a module, and otherwise return None."""
         return ModuleSpec(name, self) if name in _FULL_NAMES else None  # type: ignore[arg-type]
 
     def create_module(self, _: ModuleSpec) -> None:
+        # None makes Python create a placeholder, which `exec_module` replaces.
         return None
 
     def exec_module(self, placeholder: ModuleType) -> None:
@@ -50,9 +51,9 @@ class _AliasImporter:
 
 
 def install() -> None:
-    """Make the former names importable.
+    """Make moved modules importable by their old names.
 
-    The importer goes first, because Python would otherwise load a second copy of a module that it
-    finds in the folder of a moved package.
+    The import hook goes first in `sys.meta_path`. Otherwise Python would load a second copy of a
+    moved package's submodule under the old name.
     """
     sys.meta_path.insert(0, _AliasImporter())

@@ -61,9 +61,10 @@ class Cost:
 
 
 def drain_s(turn_s: float, rollouts: int) -> float:
-    """Return the mean time that `drain="calls"` waits for the slowest of `rollouts` turns.
+    """Estimate how long a save waits for all model calls in flight (`drain="calls"`).
 
-    This is several turns long, because a save is more likely to begin during a long turn.
+    The save waits for the slowest of `rollouts` turns, whose mean length is `turn_s`. That takes
+    several times `turn_s`, because a save is more likely to begin during a long turn.
     """
     draw = random.Random(4)
 
@@ -111,7 +112,10 @@ def siblings_are_kept(job: Workload) -> Cost:
 
 
 def turns_are_kept(job: Workload, interval_s: float) -> Cost:
-    """Return the cost if each rollout continues after its last turn in the latest snapshot."""
+    """Estimate the time lost to crashes and pauses with a save every `interval_s` seconds.
+
+    After a crash, each rollout continues from its last turn in the latest snapshot.
+    """
     draw = random.Random(2)
 
     def redone_s(ends: TurnEnds, at_s: float) -> float:
@@ -129,10 +133,11 @@ def turns_are_kept(job: Workload, interval_s: float) -> Cost:
 
 
 def _cost(job: Workload, redone_s: Redone) -> Cost:
-    """Simulate crashes, and return their mean cost given each rollout's loss, `redone_s`.
+    """Simulate crashes at random times, and return the mean work that a crash loses.
 
-    A crash is more likely to hit a long group, so each is weighted by its duration. Large groups
-    are slow to simulate, so fewer are drawn and each is hit several times.
+    `redone_s` gives the seconds that one rollout loses. Each group of rollouts is weighted by its
+    duration, because a crash is more likely to hit a long one. Large groups are slow to simulate,
+    so one sampled group is reused for several crashes.
     """
     draw = random.Random(1)
     crashes = math.ceil(GROUPS * job.siblings * job.turns / _FLEET_TURNS) or 1

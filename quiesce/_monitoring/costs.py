@@ -74,7 +74,7 @@ class CostTracker:
         }
 
     def waiting(self) -> Waiting:
-        """Return the rollouts that a lost or unreachable server is holding up."""
+        """Return the rollouts that cannot continue because a server is down or unreachable."""
         return Waiting() if self._controller is None else self._controller.waiting()
 
     def take_over(self, note: CostRecord, local: LocalProgress) -> None:
@@ -83,10 +83,10 @@ class CostTracker:
         self._inherited = local
 
     def ended(self, outcome: Outcome, staying: Trace | None) -> None:
-        """Count the costs of an outcome, and start tracking progress in the background.
+        """Count the costs of a finished save, pause or restore, and start recording progress.
 
-        Args:
-            staying: The trace of the outcome's operation, if it still holds its participants.
+        `staying` is that operation's timing trace if rollouts are still paused, so that the rest of
+        the pause can be counted later.
         """
         self.count_extended_hold()
         self.costs.count("held_s", *_hold_cost(outcome))
@@ -101,7 +101,7 @@ class CostTracker:
             self._progress_task = asyncio.create_task(self._write_progress_periodically())
 
     def count_extended_hold(self) -> None:
-        """Count the time for which rollouts have stayed paused since a save returned."""
+        """Add to the pause total the time that rollouts stayed paused after a save returned."""
         if self._staying is not None:
             trace, counted_s = self._staying
             phases = trace.phases()
@@ -116,32 +116,34 @@ class CostTracker:
             self._progress_task = None
 
     def _local_progress(self) -> LocalProgress:
-        """Return how many recorded calls of local rollouts the last snapshot lacks."""
+        """Return how many calls of rollouts in the trainer's process are not saved yet."""
         calls = sum(each.unsaved_calls() for each in self._local)
         return self._inherited or LocalProgress(self._snapshot, calls)
 
     def _count_local_start_over(self, cause: str, calls: int) -> None:
-        """Count a local rollout that starts over, and the calls that it must repeat."""
+        """Count a restart from scratch of a rollout in the trainer's process, losing `calls`."""
         self.costs.count("start_overs", cause)
         self.costs.redone(cause, calls, 0)
 
     def _count_local_loss(self, restored: str | None) -> None:
-        """Count the calls that local rollouts must repeat because `restored` lacks them.
+        """Count the calls that rollouts in the trainer's process must repeat after a restore.
 
-        The previous trainer recorded that number. It is ignored if it refers to another snapshot.
+        The previous trainer recorded how many calls it made after its last snapshot. That count is
+        used only if that snapshot is the one with the id `restored`.
         """
         note = self._inherited
         if note is not None and note.unsaved_calls and note.snapshot == restored:
             self.costs.redone(RESTORE, note.unsaved_calls, 0)
             log.info(
-                "At least %d recorded calls are not in the snapshot. They will be repeated.",
+                "At least %d calls that rollouts made are not in the restored snapshot. "
+                "They will be repeated.",
                 note.unsaved_calls,
             )
 
     async def _write_progress_periodically(self) -> None:
         """Write the job's progress to the status file periodically.
 
-        A crash leaves no record of how far the job had come, so it is recorded in advance (W52).
+        After a crash, the next trainer reads the file to count how much work was lost (W52).
         """
         clock, controller = asyncio.get_running_loop().time, self._controller
         interval_s = MIN_INTERVAL_S
@@ -178,7 +180,7 @@ def read_progress(status: Path) -> tuple[CostRecord, LocalProgress] | None:
 
 
 def _hold_cost(outcome: Outcome) -> tuple[str, float]:
-    """Return why rollouts were paused for this outcome, and for how many seconds."""
+    """Return why a finished save, pause or restore kept rollouts waiting, and the seconds."""
     if isinstance(outcome, Paused | NotPaused):
         return "pause", outcome.pause_s
     if isinstance(outcome, Saved):

@@ -95,8 +95,8 @@ def save_entries(root: Path) -> Iterator[dict[str, Any]]:
 def deleted_latest_snapshot(root: Path) -> str | None:
     """Return the id of the last saved or restored snapshot if it was deleted, or else None.
 
-    A restore then goes back further than the last save. Retention never deletes that snapshot, so
-    it was removed from outside.
+    Automatic pruning never deletes that snapshot, so a person or another program did. A restore
+    must then use an older snapshot.
 
     Raises:
         OSError: The log or the root cannot be read.

@@ -57,7 +57,10 @@ def _lifelines(places: dict[str, int], height: int) -> Iterator[str]:
 
 
 def _rows(spans: Sequence[TimelineSpan], places: dict[str, int], width: int) -> Iterator[str]:
-    """Yield the SVG for each span: a band for an engine step, or an arrow for a call."""
+    """Yield the SVG for each span: a band for an engine step, or an arrow for a call.
+
+    `places` maps each column's name to its x position.
+    """
     for number, span in enumerate(spans):
         y = HEAD + LINE * number
         label = f"{span.what} {milliseconds(span.took_s)}"
@@ -69,7 +72,10 @@ def _rows(spans: Sequence[TimelineSpan], places: dict[str, int], width: int) -> 
 
 
 def _arrow(start: int, end: int, y: int, label: str, problem: str) -> str:
-    """Return an SVG arrow from x=`start` to x=`end`, labelled `label`, red if it failed."""
+    """Return a labelled SVG arrow for a call, from x=`start` to x=`end`.
+
+    If the call failed, `problem` is its error. The arrow is then red, with the error as a tooltip.
+    """
     kind = "wrong" if problem else "sent"
     return (
         f'<g class="{kind}"><title>{escape(problem)}</title>'

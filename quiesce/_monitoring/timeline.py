@@ -52,7 +52,7 @@ class TimelineSpan:
 
     @property
     def caller(self) -> str:
-        """The participant that made this request, or else the engine."""
+        """The name of the component that made the timed call, which by default is the engine."""
         return self.by or ENGINE
 
     @property
@@ -92,10 +92,10 @@ class MedianTimings:
         return self.took_s.get((span.by, span.who, span.what))
 
     def slower(self, spans: Sequence[TimelineSpan]) -> tuple[TimelineSpan, float] | None:
-        """Return the span that made the pause longer than usual, and its extra seconds.
+        """Return the step or call that made this save's pause long, and its extra seconds.
 
-        Of the spans with more than half of the largest delay, it picks the deepest, because the
-        others were only waiting for it.
+        A span's delay is its duration minus its median. Spans with over half of the largest delay
+        are candidates. The most deeply nested one is chosen, because its callers only waited.
         """
         pause = next((span.at_s for span in spans if span.is_step and span.what == "pause"), 0.0)
         more_s = {
@@ -151,7 +151,10 @@ def spans_from_json(records: Iterable[Any]) -> list[TimelineSpan]:
 
 
 def lines(spans: list[TimelineSpan], usual: MedianTimings | None = None) -> Iterator[str]:
-    """Yield a line for each span, with a bar that shows when it ran."""
+    """Yield a line for each timed step or call, with a bar that shows when it ran.
+
+    `usual` adds a column with the median duration in other saves.
+    """
     if usual is not None:
         yield f"{'':<28} {'began':>9} {'took':>9} {'usually':>12}"
     total_s = max((span.end_s for span in spans), default=0.0) or 1.0
@@ -172,9 +175,10 @@ def headline(
     spans: Sequence[TimelineSpan] = (),
     usual: MedianTimings | None = None,
 ) -> str:
-    """Return a one-line summary of an attempt.
+    """Summarize a logged save or restore in one line: outcome, snapshot and pause length.
 
-    With `usual`, it also gives the usual pause and, if this one was much longer, the cause.
+    `usual` has the median timings of other saves. If given, the line adds the median pause and,
+    after a much longer pause, the step or call that was slow.
     """
     pause, not_held = attempt.get("pause_s"), attempt.get("not_held")
     not_held = list(map(str, not_held)) if isinstance(not_held, list) else []
@@ -188,7 +192,10 @@ def headline(
 
 
 def describe_hold(pause_s: float, not_held: Sequence[str], duration: str) -> str:
-    """Describe which rollouts a save held. `duration` is `pause_s` formatted as text."""
+    """Return a phrase that says which rollouts a save paused, and for how long.
+
+    `not_held` names the components whose rollouts kept running. `duration` is `pause_s` as text.
+    """
     if not not_held:
         return f"rollouts were held for {duration}"
     if not pause_s:

@@ -187,7 +187,8 @@ class StatusReporter(participant.Observer):
                 why = "the disk hangs, or no thread can be started"
                 entry_json = json.dumps(entry)
                 log.warning(
-                    "Could not append to %s/%s, because %s. The outcome was %s",
+                    "Could not append to %s/%s, because %s. Only this log entry is affected. "
+                    "The outcome was %s",
                     self._root,
                     HISTORY,
                     why,
@@ -206,7 +207,10 @@ class StatusReporter(participant.Observer):
         # (S9).
         except OSError as error:
             log.warning(
-                "cannot write %s: %s; the outcome was %s", HISTORY, error, json.dumps(entry)
+                "cannot write %s: %s. Only this log entry is affected. The outcome was %s",
+                HISTORY,
+                error,
+                json.dumps(entry),
             )
 
     def _trace_entry(self, outcome: Outcome) -> dict[str, Any]:
@@ -240,7 +244,10 @@ class StatusReporter(participant.Observer):
                 self._monitor_task = None
 
     def _take_over_costs(self, root: Path) -> None:
-        """Load the previous process's costs before this one overwrites its status file (W52)."""
+        """Load the last trainer's totals of lost time and work from its status file (W52).
+
+        This must happen before the current process overwrites that file.
+        """
         notes = list[tuple[CostRecord, LocalProgress] | None]()
         if (
             self._disk.run(lambda: notes.append(read_progress(root / STATUS)))
@@ -275,11 +282,11 @@ class StatusReporter(participant.Observer):
         self._monitor_task = None
 
     def _write(self, **changes: object) -> None:
-        """Write the status file if this engine owns the root (F6.1).
+        """Write the status file, with `changes`, if this engine owns the snapshot folder (F6.1).
 
-        An engine that has not begun an attempt may yet be refused the root, and one that has passed
-        its restore to another process no longer owns it. The write is best effort and never
-        fsynced, because a status that cannot be written must not stop a save.
+        Ownership starts with the engine's first operation, and ends if it passes its restore to
+        another process. The write is best effort and never fsynced, because a failure to write the
+        status must not stop a save.
         """
         begun = self._has_root or self._engine.activity() is not None
         self._has_root = begun and not self._engine.handed_over
@@ -331,10 +338,10 @@ class _DiskWorker:
 
 
 def _warn_if_latest_deleted(root: Path, restored: str | None) -> None:
-    """Warn if the last saved snapshot was deleted.
+    """Warn if the last saved snapshot was deleted, so that the job fell back to `restored`.
 
-    Call it before the restore is added to the history, which makes the restored snapshot the
-    latest.
+    Call this before logging the restore in `attempts.jsonl`. Afterwards, that log would name the
+    restored snapshot as the latest.
     """
     try:
         if missing := deleted_latest_snapshot(root):
@@ -377,7 +384,10 @@ def _write_all_or_raise(file: FileIO, data: bytes) -> None:
 
 
 def is_stale(status: Mapping[str, Any]) -> bool:
-    """Return whether status updates stopped during an attempt. An idle engine writes none."""
+    """Return whether the status shows an operation in progress but has stopped being updated.
+
+    An idle engine writes no updates, so its status is never stale.
+    """
     return status["now"] is not None and time.time() - status["written_at"] > LOG_EVERY_S
 
 
@@ -417,7 +427,7 @@ def _writer_state(status: Mapping[str, Any]) -> str:
 
 
 def describe_activity(activity: Activity) -> str:
-    """Say which step is taking long, what it waits for, and what its deadline will do."""
+    """Describe a slow save or restore: its step, what it waits for, and what a timeout will do."""
     waiting = ", ".join(
         f"{name} ({', '.join(names)})" if names else name
         for name, names in activity.waiting.items()

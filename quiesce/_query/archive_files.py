@@ -57,7 +57,10 @@ def lines_in(file: Path, warn: Warn) -> Iterator[ArchivedLine]:
 
 
 def _is_torn(line: bytes) -> bool:
-    """Return whether a line without a newline is incomplete. An editor may drop the newline."""
+    """Return whether a file's last line, which has no newline, was only partly written.
+
+    Valid JSON counts as complete, because an editor may have removed just the newline.
+    """
     try:
         json.loads(line)
     except (ValueError, RecursionError):

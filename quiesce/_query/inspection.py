@@ -84,7 +84,7 @@ MOST_NAMED = 10
 
 
 def rehearse(manifest: Manifest, parts: Parts) -> Mapping[str, str]:
-    """Return the rollouts that a restore would start over, with reasons. See `predict_restore`."""
+    """Return, by rollout id, why restoring this snapshot would restart a rollout from scratch."""
     return predict_restore(manifest, parts).started_over
 
 
@@ -92,8 +92,8 @@ def predict_restore(manifest: Manifest, parts: Parts) -> Loaded:
     """Return what a restore does with each rollout, as far as the snapshot alone can tell.
 
     Args:
-        parts: The result of each participant's `inspect`. A part with a built-in name may belong to
-            a third-party participant.
+        parts: A summary of what each component saved, by name. A plugin may use a built-in name
+            such as "gym", so the usual keys may be missing.
 
     Raises:
         SnapshotRejected: A participant's `restore` would refuse. The error says which, and why.
@@ -115,7 +115,7 @@ def predict_restore(manifest: Manifest, parts: Parts) -> Loaded:
 
 
 def _gym(manifest: Manifest, parts: Parts) -> dict[str, Any]:
-    """Return what the Gym servers would report after a restore, or {} if that is unknown."""
+    """Predict what the agent, tool and policy servers report after a restore, or {} if unknown."""
     if (reports := parts.get("gym", {}).get("_reports")) is None:
         return {}
     files = [entry for entry in manifest.files if entry.path.startswith("gym/")]
@@ -125,11 +125,12 @@ def _gym(manifest: Manifest, parts: Parts) -> dict[str, Any]:
 def _controller(
     manifest: Manifest, state: ControllerState, gym: dict[str, Any], has: Mapping[str, Any] | None
 ) -> Loaded:
-    """Simulate the controller's restore, and return its result.
+    """Simulate restoring the rollout controller, and return what happens to each rollout.
 
     Args:
-        has: The keys of the saved rows, by kind. None means that the rows are stored elsewhere, and
-            are assumed to exist.
+        gym: What the agent, tool and policy servers would report after the restore.
+        has: The keys of the snapshot's training rows and per-call token rows, by kind. None means
+            that the rows are stored elsewhere, and are assumed to exist.
     """
     anchor, entries = manifest.anchor, state.ledger.entries()
     expected = {
@@ -161,13 +162,13 @@ def _controller(
 
 
 def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
-    """Return the manifest without its file list, and each participant's summary of its part.
+    """Describe a snapshot: its manifest, minus the file list, and what each component saved.
 
     Returns:
         A dict that also has these keys. `starts_over` gives the rollouts that a restore cannot
         continue, with the reasons that the restore would report. `not_started` lists those that had
-        not begun. `refused` is why a restore would refuse parts that are intact but inconsistent
-        with each other, or None.
+        not begun. `refused` is why a restore would refuse a snapshot whose files are intact but
+        contradict each other, or None.
 
     Raises:
         SnapshotRejected: The snapshot is damaged. Damage to bytes that are not read here goes
@@ -200,10 +201,10 @@ def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
 
 
 def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
-    """Check a snapshot's digests, then its references, then anything else a restore would refuse.
+    """Check a snapshot's checksums, that it has all data it refers to, and that it is restorable.
 
     Raises:
-        SnapshotRejected: A check failed. The error names the file or the missing name.
+        SnapshotRejected: A check failed. The error names the file or the missing item.
     """
     snapshot = resolve_user_path(snapshot)
     manifest = verify_snapshot(snapshot, key)
@@ -225,14 +226,14 @@ def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
 def references(
     snapshot: str, parts: Mapping[str, Mapping[str, Any]], *, without: Collection[str] = ()
 ) -> dict[str, int]:
-    """Check that everything a part of the snapshot refers to, such as a row, is in some part.
+    """Check that the snapshot contains every item, such as a token row, that its state refers to.
 
     Args:
         parts: The result of each participant's `inspect`, which lists what it has and needs.
         without: Rollouts that start over, whose references therefore do not matter.
 
     Returns:
-        How many names of each kind are referred to.
+        How many items of each kind are referred to.
 
     Raises:
         SnapshotRejected: Something that is referred to is missing.
@@ -265,9 +266,10 @@ def references(
 def _inspected(
     snapshot: Path, manifest: Manifest, strays: list[str], *, verified: bool = False
 ) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield the name of each part with the result of its `inspect`.
+    """Yield the name of each component in a snapshot, with a summary of the files it saved.
 
-    A part may contain a pickle that a plugin loads, so its checksums are verified first.
+    A plugin may unpickle its files, so checksums are checked first, unless already `verified`.
+    `strays` lists files that are not in the manifest. A plugin with such files is not inspected.
     """
     saved = open_snapshot(manifest, snapshot.parent)
     try:
@@ -299,7 +301,10 @@ def _predicted(manifest: Manifest, parts: Mapping[str, Mapping[str, Any]]) -> Lo
 
 
 def _call_inspect(snapshot: str, name: str, inspect: Inspect, part: SavedPart) -> Mapping[str, Any]:
-    """Call `inspect`, and add the snapshot's id to any error, because a part does not know it."""
+    """Summarize the files that the component `name` saved, by calling `inspect(part)`.
+
+    Any error is raised as `SnapshotRejected` with the id `snapshot`, which `inspect` does not know.
+    """
     try:
         return inspect(part)
     except SnapshotRejected as error:
@@ -361,7 +366,10 @@ def lines(shown: Mapping[str, Any], *, whole: bool = False) -> Iterator[str]:
 
 
 def _starting_over(reasons: Mapping[str, str], *, whole: bool) -> Iterator[str]:
-    """Yield the lines about rollouts that start over. `reasons` is keyed by rollout id."""
+    """Yield lines that list the rollouts that a restore would restart from scratch, and why.
+
+    `reasons` is keyed by rollout id. A long list becomes a count per reason, unless `whole` is set.
+    """
     yield f"start over after a restore: {len(reasons)}"
     if whole or len(reasons) <= MOST_NAMED:
         yield from (

@@ -40,7 +40,7 @@ class Failed(Exception):
 
 @frozen
 class RootLocation:
-    """A root, and optionally one of its snapshots, as named on the command line.
+    """A job's folder of snapshots (its root), and optionally one snapshot, as the user named them.
 
     Attributes:
         snapshot: The snapshot's id, if one was named.
@@ -105,12 +105,18 @@ def locate(argument: Path | str, snapshot: str | None = None) -> RootLocation:
 
 
 def root_of(argument: Path | str) -> Path:
-    """Return the root that `argument` names. Raises as `locate` does, and also for a snapshot."""
+    """Return the folder of snapshots that `argument` names.
+
+    Raises `Failed` for any other path, even a single snapshot, and OSError if it is unreadable.
+    """
     return locate(argument).require_root()
 
 
 def resolve_snapshot(root: Path, snapshot: str, name: str) -> str:
-    """Return the full id of a snapshot in the root, or raise `Failed` with the root's `name`."""
+    """Expand a snapshot id, such as `3-12`, to its full form. Raises `Failed` if it is not found.
+
+    `name` is how error messages refer to the folder `root`.
+    """
     try:
         found = names.resolve_id(snapshot, root)
     except ValueError as error:
@@ -219,9 +225,10 @@ Files = Literal["none", "newest", "all"]
 
 @contextlib.contextmanager
 def opened_root(argument: str, snapshot: str | None = None) -> Iterator[tuple[Root, str | None]]:
-    """Yield the root, without locking it, and the snapshot id if either argument names one.
+    """Open the snapshot store at the path or URL `argument`, without locking it.
 
-    Raises `Failed` or OSError.
+    Yields the store and the id of the snapshot that `argument` or `snapshot` names, or None for the
+    id if neither does. Raises `Failed` or OSError.
     """
     if "://" not in argument:
         where = locate(argument, snapshot)
@@ -253,8 +260,8 @@ def fetched_root(
 
     Args:
         argument: The path or URL of the root, or of one snapshot.
-        files: Which snapshots to download. If one is named, "newest" and "all" download only that
-            one.
+        files: Which snapshots to download: "none", "newest" or "all". If `argument` or `snapshot`
+            names a snapshot, no other is downloaded.
     """
     with opened_root(argument, snapshot) as (root, named):
         if "://" in argument and files != "none":

@@ -77,7 +77,10 @@ def _pickled_capture_rows(plane: SavedPart, keys: Collection[str]) -> dict[str, 
 
 
 def _with_training_row(found: StoredHistory, row: Row) -> StoredHistory:
-    """Add what a training row says about a rollout. A trainer's own rows may lack any column."""
+    """Return `found` with the result, counts and parent from the rollout's training data, `row`.
+
+    Any column may be missing, because a trainer can define its own row format.
+    """
     history, turns = found.history, row.get("turns")
     if history.result is None and history.error is None:
         cause = next((cause for cause in OUTAGES if cause == row.get(MASKED)), None)
@@ -121,7 +124,8 @@ class _ServerFolder:
 def _servers_with(gym: SavedPart, kind: str, records: str) -> list[_ServerFolder]:
     """Return the snapshot's folders of the servers of this kind that saved a `records` file.
 
-    `records` is a name such as "sessions". A server without that file may be a third party's.
+    `records` is a name such as "sessions". Servers without that file are skipped, because a
+    third-party server may save in another format.
     """
     files = (placement.split_path(entry.path) for entry in gym.files())
     found = {
@@ -160,7 +164,7 @@ def rollouts_in(
     """Return all rollouts in a snapshot.
 
     Args:
-        forkable: Also load their token-capture rows and sessions.
+        forkable: Also load each model call's tokens and the tool sessions, which forks need.
 
     Raises:
         SnapshotRejected: The snapshot cannot be used.
@@ -304,7 +308,7 @@ class _Snapshot:
         self._found[name] = evolve(found, history=evolve(found.history, **fields))
 
     def _local(self, part: SavedPart) -> Iterator[StoredHistory]:
-        """Yield the local rollouts, without unpickling anything."""
+        """Yield the rollouts that ran in the trainer's process, without unpickling anything."""
         stored, schedule = local_records.read(part)
         ended = set(schedule.finished)
         for played in stored.histories.values():
@@ -317,7 +321,10 @@ class _Snapshot:
 
 
 def _our_parts(manifest: Manifest, root: Path) -> dict[str, SavedPart]:
-    """Return the parts that built-in participants wrote, since a plugin might unpickle its part."""
+    """Return the saved files of each built-in component, by name.
+
+    Plugins are left out, because reading their files might unpickle untrusted data.
+    """
     saved = open_snapshot(manifest, root)
     parts = {name: saved.part(name) for name in inspection.OURS if name in manifest.formats}
     ours = {

@@ -47,8 +47,8 @@ class FoundRun:
     def age(self) -> tuple[int, int, bool]:
         """A sort key that is greater for newer runs.
 
-        The number of the trainer's start comes first, because run numbers repeat after restoring an
-        older snapshot.
+        Runs are ordered by which start of the trainer they belong to, and then by run number. Run
+        numbers alone repeat after an older snapshot is restored.
         """
         return self.head.incarnation, self.head.run, self.archived is not None
 
@@ -125,10 +125,10 @@ class Search:
         return runs if every else list({run.head.rollout_id: run for run in runs}.values())
 
     def load(self, run: FoundRun, *, brief: bool = False) -> StoredHistory | None:
-        """Load a run, or return None if it is only archived and its line is damaged or deleted.
+        """Load a run's history, or return None if its only copy is damaged or was deleted.
 
         Args:
-            brief: Load only the summary figures, which is many times faster than the journal.
+            brief: Load only the summary and skip the recorded calls, which is many times faster.
         """
         depth: Depth = "figures" if brief else "rows" if self._forkable else "journal"
         archived = run.archived and archive_files.load(run.archived, self._warn, depth)
@@ -146,10 +146,10 @@ class Search:
         return filter(None, map(self.load, self.runs()))
 
     def one(self, name: str) -> StoredHistory | None:
-        """Load the newest run with this name, or return None if there is none or it is damaged.
+        """Load the newest run (attempt) with this name, or None if it is missing or damaged.
 
-        A name is `p7_g2` (a rollout), `p7_g2@1` (its run 1) or `p7_g2@3.1` (run 1 in incarnation
-        3).
+        A name is `p7_g2` (a rollout), `p7_g2@1` (its run 1) or `p7_g2@3.1` (its run 1 during the
+        trainer's start number 3).
         """
         alike = (run for run in self._runs() if name.startswith(run.head.rollout_id))
         runs = sorted((run for run in alike if name in names_of(run.head)), key=lambda run: run.age)
@@ -176,9 +176,9 @@ def _natural_sort_key(name: str) -> str:
 
 
 def _is_line_of(line: ArchivedLine, run: FoundRun) -> bool:
-    """Return whether an archive file's entry is the same finished run as the snapshot's `run`.
+    """Return whether the archived `line` and the snapshot's `run` are the same finished run.
 
-    The snapshot usually has such a run without its recorded calls.
+    If so, usually only the archive still has the run's recorded calls.
     """
     finished = run.saved is not None and run.saved.history.finished
     earlier = line.head.incarnation <= run.head.incarnation
@@ -189,7 +189,7 @@ def _archive_files_at(argument: str) -> list[Path]:
     """Return the archive files if `argument` is an archive folder or file, and otherwise none.
 
     Raises:
-        Failed: It is one, but has no readable rollouts.
+        Failed: `argument` is an archive folder or file without any readable rollout.
     """
     if "://" in argument or is_root(path := path_of(argument)):
         return []
@@ -197,7 +197,7 @@ def _archive_files_at(argument: str) -> list[Path]:
         problems = list[str]()
         if next(archive_files.lines_in(path, problems.append), None) is None and problems:
             raise Failed(
-                f"{argument} has no kept rollout that this release can read ({problems[0]})"
+                f"{argument} has no archived rollout that this release can read ({problems[0]})"
             )
         return [path]
     files = archive_files.files_in(path)
@@ -328,7 +328,7 @@ class Selection:
                     yield run, found
 
     def _matches(self, found: StoredHistory) -> bool:
-        """Return whether a rollout passes the filters on state, end, numbers and text."""
+        """Return whether a rollout's state, way of ending, metrics and text pass the filters."""
         if self.states and found.state not in self.states:
             return False
         if self.ends and found.history.end not in self.ends:
@@ -348,7 +348,7 @@ def _mentions(found: StoredHistory, text: str) -> bool:
 
 
 def _texts(value: Any) -> Iterator[str]:
-    """Yield the strings in a JSON value, except keys, which most conversations have in common."""
+    """Yield the strings to search in a JSON value. Keys are skipped, as they match too often."""
     if isinstance(value, dict | list):
         for member in value.values() if isinstance(value, dict) else value:
             yield from _texts(member)

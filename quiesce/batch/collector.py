@@ -92,9 +92,10 @@ class ResultCollector(JobController):
         ]
 
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
-        """Record a finished rollout's reply, and raise JobError if no rollout is able to start.
+        """Record a finished rollout's reply. Raises JobError if the run seems misconfigured.
 
-        A restored rollout that failed before its first turn is started over instead.
+        If a restored rollout failed before its first turn, its reply is discarded and the rollout
+        restarts from scratch.
         """
         if reply.rollout_id in self._restored:
             self._restored.remove(reply.rollout_id)
@@ -108,7 +109,10 @@ class ResultCollector(JobController):
         self._check_set_up(reply)
 
     async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
-        """Write a group's results, with its unfinished rollouts as failed, and drop it."""
+        """Give up on one task's rollouts, and write their results, with unfinished ones as failed.
+
+        `reason` explains a failure that has no error of its own. `put_back` queues the task again.
+        """
         members = [entry for entry in self.ledger.group(group) if not entry.is_closed]
         sealed = await self.plane.get_rows(TRAIN, [e.row_key for e in members if e.needs_row])
         if members:
@@ -122,7 +126,7 @@ class ResultCollector(JobController):
         await super().drop(group, reason, put_back=put_back)
 
     async def _drop_stale_groups(self) -> None:
-        """Drop restored groups that have results already, or failed before their first turn."""
+        """Discard the restored rollouts of tasks that have results, or failed before turn 1."""
         entries = [entry for entry in self.ledger.entries() if not entry.is_closed]
         rows = await self.plane.get_rows(
             TRAIN, [entry.row_key for entry in entries if entry.needs_row]
@@ -138,7 +142,10 @@ class ResultCollector(JobController):
             await self.tend()
 
     def _check_set_up(self, reply: RunReply) -> None:
-        """Raise JobError if a wrong URL, key or model name would fail one task after another."""
+        """Raise JobError if rollouts keep failing before their first turn, or at once on HTTP 401.
+
+        Such failures suggest a wrong URL, API key or model name, which would fail every task.
+        """
         if (problem := _false_start(reply)) is None:
             self._has_worked, self._false_starts = True, 0
             if self._withheld:
@@ -156,7 +163,7 @@ class ResultCollector(JobController):
             self._withheld[entry.group] = message
 
     def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
-        """Name a group after its task's index in the file, such as `p7`."""
+        """Name a task's group of rollouts after the task's index `prompt`, such as `p7`."""
         return f"p{prompt}"
 
     async def _write_finished(self, groups: Sequence[str]) -> None:

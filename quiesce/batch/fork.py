@@ -28,7 +28,7 @@ async def fork(
 
     Each item of `actions` is one fork's next model reply, or None to let the model generate it.
 
-    The folder's own job may be running meanwhile.
+    This is safe while the job that writes to `folder` is running.
 
     Raises:
         ValueError: There is no such rollout or turn.

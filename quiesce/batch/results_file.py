@@ -180,7 +180,7 @@ class IndexSet(Collection[int]):
 
 
 class ResultsFile:
-    """`results.jsonl`, which has one line per rollout, and alone decides which tasks are finished.
+    """`results.jsonl`, with one line per rollout. A task is finished once its lines are there.
 
     The results of each task are appended together, and only once.
 
@@ -207,7 +207,7 @@ class ResultsFile:
             raise
 
     def add(self, results: Sequence[RolloutResult]) -> None:
-        """Append the results of one task, unless it has them already."""
+        """Append the results of one task, unless the file already has that task."""
         if results[0].task_index not in self.finished:
             data = b"".join(msgspec.json.encode(result) + b"\n" for result in results)
             self._file.append(data)
@@ -232,7 +232,10 @@ class ResultsFile:
         self._file.close()
 
     def _count(self, data: bytes, results: Sequence[RolloutResult]) -> None:
-        """Mark a task as finished, and add its results to the summary."""
+        """Mark a task as finished, and add its results to the summary.
+
+        `data` is the same results as they are encoded in the file.
+        """
         self.finished.add(results[0].task_index)
         self.summary.add(results)
         if self.summary.mean_reward is None:
@@ -250,7 +253,7 @@ class ResultsFile:
                 result = decoder.decode(line)
                 first = results[0] if results else result
                 if (result.task_index, result.sample) != (first.task_index, len(results)):
-                    raise ValueError("the samples of a task do not follow each other")
+                    raise ValueError("the samples of a task are not on consecutive lines")
                 if result.task_index in seen or not 0 <= result.task_index < MAX_TASKS:
                     raise ValueError(
                         f"its task_index is repeated or out of range ({result.task_index})"

@@ -257,7 +257,11 @@ class BatchRun:
             )
         changes = self._settings.changes_since(earlier)
         if changes and (self.folder / results_file.RESULTS_FILE).exists():
-            log.warning("Earlier results were made with other settings: %s.", "; ".join(changes))
+            log.warning(
+                "Earlier results were made with other settings: %s. They are kept, and the "
+                "remaining tasks use the new settings. Use another --out to avoid mixing them.",
+                "; ".join(changes),
+            )
 
     def _announce_long_read(self) -> None:
         """Log that earlier results are being checked, if there are enough to take a while."""

@@ -41,7 +41,7 @@ class BatchSettings:
     api_key_env: str | None = None
 
     def specs(self, workers: int) -> list[ServerSpec]:
-        """Return the servers of the run, and point OpenAI clients at its model.
+        """Return the specs of the servers to start, and set OpenAI's URL and key in `os.environ`.
 
         Raises:
             ValueError: The settings do not fit together.
@@ -88,7 +88,7 @@ class BatchSettings:
         try:
             record = msgspec.json.decode((folder / FILE).read_bytes(), type=dict[str, Any])
             if record.pop("format", None) != FORMAT:
-                raise ValueError("another release wrote it")
+                raise ValueError("another release of quiesce wrote it")
             return msgspec.convert(record, cls)
         except (FileNotFoundError, NotADirectoryError):
             return None
@@ -124,7 +124,9 @@ class BatchSettings:
                 raise ValueError(f"{flags} go with --command, and not with --agent.")
             return self.agent
         if self.image is None:
-            raise ValueError("--command needs --image, the folder that its workspace starts as.")
+            raise ValueError(
+                "--command needs --image, a folder with the workspace's initial files."
+            )
         return CommandAgent(
             self.command or "", image=self.image, check=self.check, read_only=self.read_only,
             check_timeout_s=self.check_timeout_s,

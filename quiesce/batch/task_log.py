@@ -92,7 +92,7 @@ class TaskLog:
         return not self._to_repeat and self._next is None
 
     def draw(self) -> int | None:
-        """Return the index of the next task to play, repeats first, or None if none is left."""
+        """Return the next task's index, or None if none is left. Requeued tasks come first."""
         if self.exhausted:
             return None
         index = next(iter(self._to_repeat)) if self._to_repeat else self._start_next()

@@ -40,7 +40,7 @@ def add_source(parser: argparse.ArgumentParser) -> None:
 def search(args: argparse.Namespace) -> Search:
     """Return a `Search` of the rollouts that the arguments point to.
 
-    Its `saved` has the rollouts as they were in the snapshot, even if they have ended since.
+    `Search.saved` lists the rollouts as the snapshot has them, even if they have ended since.
     """
     # Imported here because it loads every participant, which other commands do not need.
     from quiesce._query.search import Search

@@ -49,9 +49,9 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def _check_newest(found: Catalog, listed: list[dict[str, Any]], key: bytes | None) -> str:
-    """Check the newest snapshot's files, and return the mark that says what a restore would do.
+    """Check the newest snapshot's files, and return a note on whether a restore would accept it.
 
-    If the snapshot is rejected, the problem is recorded in its entry in `listed`.
+    `listed` has one dict per snapshot. A rejection is stored in that snapshot's `problem` key.
     """
     facts = next((facts for facts in listed if facts["newest_on_line"]), None)
     if facts is None:
@@ -87,7 +87,7 @@ def _advice(error: SnapshotRejected, listed: list[dict[str, Any]]) -> str:
 def entry(found: Catalog, snapshot: CatalogEntry, logs: dict[str, SnapshotLog]) -> dict[str, Any]:
     """Return what `quiesce list --json` prints for one snapshot.
 
-    Its `durable` is True if the snapshot is known to be safely on disk, and otherwise None.
+    The key `durable` is True if the snapshot is known to be safely on disk, and otherwise None.
     """
     logged = logs.get(snapshot.id, SnapshotLog())
     return asdict(snapshot.summary) | {
@@ -124,7 +124,10 @@ def _lines(root: str, listed: list[dict[str, Any]], mark: str) -> Iterator[str]:
 
 
 def _format_fields(facts: dict[str, Any], mark: str) -> Iterator[str]:
-    """Yield the fields of one snapshot's line of output."""
+    """Yield the fields of one snapshot's line of output.
+
+    `mark` is a note on what a restore would do, and is added only for the newest snapshot.
+    """
     if facts["problem"] is not None:
         yield f"refused: {facts['problem']}"
     else:

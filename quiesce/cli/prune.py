@@ -52,7 +52,8 @@ def _run(args: argparse.Namespace) -> int:
     except SnapshotRejected as error:
         raise Failed(
             f"nothing is deleted, because the newest snapshot does not verify, and you "
-            f"may need an older one: {error}; restore(if_bad='older') puts it aside"
+            f"may need an older one: {error}; restore(if_bad='older') sets the bad snapshot aside "
+            "and tries an older one"
         ) from error
     except BlockingIOError as error:
         raise Failed(

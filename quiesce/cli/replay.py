@@ -196,9 +196,9 @@ def _skip_reason(found: StoredHistory) -> tuple[str, str] | None:
 
 @contextlib.contextmanager
 def _redirect_loop_output() -> Iterator[None]:
-    """Redirect the loop's stdout to stderr, and silence the agent server's log.
+    """Send what the user's agent code prints to stderr, and silence the agent server's log.
 
-    That log would only repeat the report, once for each rollout.
+    That log would only repeat the replay's report, once for each rollout.
     """
     log = logger("quiesce.gym.agent")
     disabled, log.disabled = log.disabled, True
@@ -238,7 +238,10 @@ def side_by_side(then: Act, now: Act, width: int) -> Iterator[str]:
 
 
 def _pairs(then: Act, now: Act) -> Iterator[tuple[str, Pair]]:
-    """Yield each pair of recorded and replayed lines, after a mark that is ">" if they differ."""
+    """Yield rows that compare the agent's recorded action (`then`) with its replayed one (`now`).
+
+    A row is `(mark, (recorded, replayed))`. The mark is ">" if the texts differ, or else a space.
+    """
     yield " ", ("then", "now")
     yield " " if then.what == now.what else ">", (then.what, now.what)
     old, new = then.body or "", now.body or ""
@@ -258,7 +261,7 @@ def _column_lines(text: str) -> list[str]:
 
 
 def _excerpt(old: list[str], new: list[str]) -> Iterator[tuple[str, Pair]]:
-    """Yield the marked pairs of lines around the first difference between two texts."""
+    """Yield `(mark, (old line, new line))` around the first difference. ">" marks changed lines."""
     # Ignore trailing commas, because appending a member adds one to the line before it.
     bare = [[line.removesuffix(",") for line in lines] for lines in (old, new)]
     at, _, _ = first_difference(*bare) or (0, None, None)
@@ -275,7 +278,10 @@ def _excerpt(old: list[str], new: list[str]) -> Iterator[tuple[str, Pair]]:
 
 
 def _rows(mark: str, pair: Pair, side: int, most: int) -> Iterator[str]:
-    """Yield a pair of texts as two columns of width `side`, in at most `most` rows."""
+    """Yield a pair of texts as two columns of width `side`, in at most `most` rows.
+
+    Each row starts with `mark`, which is ">" for texts that differ and otherwise a space.
+    """
     same, _, _ = first_difference(*pair) or (0, None, None)
     skipped = same - side // 2 if same > side else 0
     texts = [MORE * bool(skipped) + plain(text[skipped:][: side * most + 1]) for text in pair]

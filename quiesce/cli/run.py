@@ -155,7 +155,7 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def _play(run: BatchRun) -> int | None:
-    """Play the run. Return the exit status if a signal stopped it, and otherwise None."""
+    """Run the batch of tasks. Return an exit status if a signal stopped it, and otherwise None."""
     try:
         asyncio.run(run.play())
     except (KeyboardInterrupt, Preempted) as stop:
@@ -199,10 +199,15 @@ def _fork(args: argparse.Namespace) -> int:
             raise Failed(f"Each --say is one fork, so -n must be at least {len(replies)}.", USAGE)
         earlier = BatchSettings.read(folder)
         if earlier is not None and earlier.command is not None:
-            raise Failed("The rollouts of a --command cannot be forked, only an --agent's.", USAGE)
+            raise Failed(
+                "Rollouts run with --command cannot be forked. Forks need a run with --agent.",
+                USAGE,
+            )
         if earlier is None and not (args.agent and args.models):
             raise Failed(
-                f"{args.run} was not written by `quiesce run`. Add --agent and --model.", USAGE
+                f"{args.run} was not written by `quiesce run`, so it has no saved settings. "
+                "Add --agent and --model.",
+                USAGE,
             )
         actions = [*replies, *[None] * ((args.forks or len(replies) or 1) - len(replies))]
         settings = _settings(args, earlier or BatchSettings())

@@ -97,7 +97,7 @@ def _explain(args: argparse.Namespace, where: RootLocation, verify: Verify) -> i
     """Print whether a restore would choose this snapshot and why, and return the exit code."""
     if where.snapshot is None:
         raise Failed(
-            f"--why-not asks about one snapshot: name its id (see quiesce list {where.name})"
+            f"--why-not needs the id of the snapshot to explain (see quiesce list {where.name})"
         )
     found = load_catalog(where.root, args.key)
     snapshot = found.of(where.snapshot)
@@ -119,7 +119,10 @@ def _refused(verify: Verify, snapshot: Path, key: bytes | None) -> str | None:
 
 
 def _why(found: Catalog, snapshot: CatalogEntry, refused: str | None) -> str:
-    """Return a sentence that says whether a restore would choose this snapshot, and why."""
+    """Return a sentence that says whether a restore would choose this snapshot, and why.
+
+    `refused` is why the snapshot failed verification, or None if it passed.
+    """
     then = f", and refused: {refused}" if refused else ""
     if snapshot.left is not None:
         return f"{snapshot.left}{then}"

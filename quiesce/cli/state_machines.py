@@ -58,7 +58,7 @@ def _add_check_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _check(args: argparse.Namespace) -> int:
-    """Model-check the tables. Return 0 if all invariants hold and all expected transitions fire."""
+    """Model-check the state machines. Return 0 if invariants hold and expected transitions fire."""
     size = (args.servers, args.faults)
     if (args.servers is None) != (args.faults is None):
         raise Failed("--servers and --faults go together", USAGE)

@@ -32,7 +32,9 @@ def _run(args: argparse.Namespace) -> int:
     attempt = save_entry(where.root, where.snapshot)
     if attempt is None or "trace" not in attempt:
         whose = where.snapshot or "a save"
-        raise Failed(f"{where.root / HISTORY} has no trace of {whose}: it was saved without one")
+        raise Failed(
+            f"{where.root / HISTORY} has no trace of {whose}: that save's timings were not recorded"
+        )
     spans, usual = _spans(attempt, where.root / HISTORY), _median_timings(where.root, attempt)
     if args.html is not None:
         file = path_of(args.html)
@@ -56,7 +58,10 @@ def _median_timings(root: Path, attempt: dict[str, Any]) -> timeline.MedianTimin
 
 
 def _spans(attempt: dict[str, Any], history: Path) -> list[timeline.TimelineSpan]:
-    """Parse the timed spans of a logged save. Raises `Failed`, naming the file `history`."""
+    """Parse the timed steps and calls of the save `attempt`, read from the log file `history`.
+
+    Raises `Failed` if they are malformed.
+    """
     try:
         return timeline.spans_from_json(attempt["trace"])
     except (BadInput, TypeError) as error:

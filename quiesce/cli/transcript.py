@@ -41,7 +41,7 @@ LABEL, LEAST_WIDTH = 10, 30  # columns
 
 @frozen
 class Block:
-    """One labelled text.
+    """A piece of a displayed conversation, such as a message or a tool result, with its label.
 
     Attributes:
         kind: How to style it. "input" and "output" are the model's, and "thought" its
@@ -54,14 +54,14 @@ class Block:
 
     @property
     def fixed(self) -> bool:
-        """Whether it needs a fixed-width font, because it is code, data or a drawing."""
+        """Whether the text is code, data or a drawing, and so needs a fixed-width font."""
         drawn = self.kind in ("input", "output") and _COLUMNS.search(self.text) is not None
         return drawn or (self.kind != "aside" and self.label in _DATA_LABELS)
 
 
 @frozen
 class Section:
-    """The blocks of one turn.
+    """The displayed messages and calls of one turn. Turn 0 has the calls made before turn 1.
 
     Attributes:
         turn: The turn's number, or 0 for the setup.
@@ -136,7 +136,7 @@ def missing_calls_note(found: StoredHistory) -> str | None:
 
 
 def sections(conversation: Conversation, turns: Collection[int]) -> Iterator[Section]:
-    """Yield a section for each of these turns. The setup is included with turn 1."""
+    """Yield a section for each of these turns. Turn 1 also brings one for the calls before it."""
     writer = _Writer()
     if conversation["setup"] and (1 in turns or not conversation["turns"]):
         blocks = [block for call in conversation["setup"] for block in writer.call(call, ())]
@@ -203,7 +203,11 @@ class _Writer:
             yield Block(kind, "tool call", f"{call['name']}{between}{arguments}")
 
     def call(self, call: Call, arguments: Collection[Any]) -> Iterator[Block]:
-        """Yield the blocks of a call. `arguments` are those of the tool calls just shown."""
+        """Yield the headline, request and result of a call that the agent made.
+
+        `arguments` has the model's tool call arguments. They are already shown, so are not
+        repeated.
+        """
         self._calls.add(call["number"])
         good = call["state"] == "answered" and not (call["kind"] == "command" and call["status"])
         kind: Kind = "aside" if good or call["state"] == "open" else "problem"
@@ -293,7 +297,10 @@ def _lines(value: Any, depth: int) -> list[str]:
 
 
 def _without(value: Any, arguments: Collection[Any]) -> Any:
-    """Return the request, with long values from the model's tool calls replaced by a note."""
+    """Shorten a request body, `value`, by replacing long values already shown with a note.
+
+    `arguments` has the arguments of the model's tool calls, which are displayed above the request.
+    """
     members = [v for call in arguments if isinstance(call, dict) for v in call.values()]
     if value in (*arguments, *members) and len(str(value)) >= SHORTEST_REPEAT:
         return "[as in the tool call]"
@@ -489,7 +496,7 @@ def _block(block: Block) -> str:
 
 
 class Screen:
-    """Lays out labels and texts in separate columns, so that no text can pass for a label.
+    """Formats a conversation for a terminal. Labels get their own column, so text cannot fake one.
 
     Args:
         in_full: Show long texts and long turns in full.
@@ -504,7 +511,10 @@ class Screen:
     def lines(
         self, name: str, head: Sequence[Block], shown: Sequence[Section], *, gaps: bool
     ) -> Iterator[str]:
-        """Yield the lines of the conversation. With `gaps`, say which turns are omitted."""
+        """Yield the rollout's `name`, its summary `head`, and the turns `shown`, as lines.
+
+        With `gaps`, add a note wherever turns are skipped.
+        """
         yield name
         yield from self._blocks(head)
         last = 0

@@ -108,7 +108,10 @@ def audit(evidence: Evidence) -> Audit:
 def rollouts(
     drawn: Iterable[str], finished: Iterable[Finish], dropped: Iterable[str] = ()
 ) -> list[str]:
-    """Report each rollout that was not started (`drawn`) exactly once and ended exactly once."""
+    """Check that each rollout started once and ended once, and return a message per problem.
+
+    `drawn` has the ids of started rollouts. A rollout ends by being `finished` or `dropped`.
+    """
     draws, ends = Counter(drawn), Counter(finish.rollout for finish in finished)
     ends.update(dropped)
     return [
@@ -122,9 +125,10 @@ def rollouts(
 def training_rows(
     finished: Iterable[Finish], rows: Iterable[str], trained: Mapping[int, tuple[str, ...]]
 ) -> list[str]:
-    """Report missing, doubled and stray training rows. Each finished rollout needs one.
+    """Check that each finished rollout has exactly one training row, and no other rows exist.
 
-    `rows` has the keys still in the data plane, and `trained` those of each checkpointed step.
+    `rows` has the keys of the rows that are still stored. `trained` maps each checkpointed training
+    step to the keys that it used. Returns a message for each problem.
     """
     places: dict[str, list[str]] = {}
     for key in rows:
@@ -146,7 +150,10 @@ def training_rows(
 
 
 def capture_rows(present: Iterable[str], named: Iterable[str]) -> list[str]:
-    """Report each per-call token row that is `present` but not `named` by any rollout."""
+    """Report leaked token records of model calls, which are stored but belong to no rollout.
+
+    `present` has the stored keys, and `named` the keys that rollouts refer to.
+    """
     strays = sorted(set(present) - set(named))
     return [f"capture row {key} is a stray: no journal and no ledger names it" for key in strays]
 
@@ -173,7 +180,10 @@ def going_back(left_behind: Iterable[str] | None) -> list[str]:
 
 
 def moving(saved_by: Iterable[tuple[str, ...]] | None) -> list[str]:
-    """Check that each restart used a different set of servers than the start before it."""
+    """Report each restart of the job that used the same servers as before, despite --restore-onto.
+
+    `saved_by` has the server names for each start of the job, or is None to skip the check.
+    """
     return [
         f"start {life} used the same Gym servers as the previous start: {', '.join(after)}"
         for life, (before, after) in enumerate(pairwise(saved_by or ()), start=2)
@@ -182,10 +192,10 @@ def moving(saved_by: Iterable[tuple[str, ...]] | None) -> list[str]:
 
 
 def chain(token: str, by_token: Mapping[str, Effect]) -> tuple[list[Effect], str]:
-    """Follow logged tool calls back from the one with id `token`, and return them oldest first.
+    """Return a session's logged tool calls, oldest first, up to the one with the id `token`.
 
-    The second result is "" if the walk reached the session's first call, as it should. Otherwise it
-    is the id at which the log is broken.
+    Each call names its predecessor's id. Also returns the id at which these links break, or "" if
+    they lead back to the session's first call, as they should.
     """
     walked: list[Effect] = []
     # The length check stops at a cycle, which only a damaged log can contain.
@@ -219,8 +229,8 @@ def figures(finished: Iterable[Finish], effects: Iterable[Effect]) -> Figures:
 def _turns_kept(log: Iterable[Effect]) -> int:
     """Count the turns that restored rollouts did not have to play again.
 
-    A run whose first logged tool call is turn t reused t - 1 turns. One that opened a new session
-    reused none.
+    If a rollout's first tool call after a restore is for turn t, then t - 1 turns were kept. A
+    rollout that restarted from scratch kept none.
     """
     seen: set[tuple[str, str]] = set()
     kept = 0

@@ -59,13 +59,13 @@ class Start:
 
 
 class Env(Protocol):
-    """A demo environment. Subclass it to inherit defaults for `story` and the last four methods."""
+    """Demo tasks and servers. `story`, `model`, `prepare`, `clean` and `audit` have defaults."""
 
     story: ClassVar[type[Story]] = Story
 
     @property
     def waits_for_sink(self) -> bool:
-        """Whether its policy servers wait for the data plane themselves, and so can start first."""
+        """Whether the policy servers may start before the token store, because they wait for it."""
 
     def servers(self, life: int) -> dict[str, Kind]:
         """Return each Gym server's kind by name, for start number `life` of the job."""

@@ -248,7 +248,10 @@ class Progress:
         return f"snapshot {outcome}: {why}"
 
     def _process(self, name: str, did: str, took_s: float | None) -> str:
-        """Record that a process started, exited or was killed, and return a line about it."""
+        """Record that a process started, exited or was killed, and return a line about it.
+
+        `did` is the verb, such as "started", and `took_s` is the duration, if it was measured.
+        """
         if (name, did) == ("everything", "started"):
             self.starting = False
         if did == "killed":

@@ -34,7 +34,10 @@ GONE = 1  # the exit code reported for a forked process, whose real code is not 
 def fork(
     forkserver: subprocess.Popen[bytes], arguments: Sequence[str], env: Mapping[str, str], log: Path
 ) -> Forked:
-    """Request a new process, waiting for the imports. Raises EOFError if the server has exited."""
+    """Have the fork server start a process, which waits until the server has done its imports.
+
+    Raises EOFError if the fork server has exited.
+    """
     assert forkserver.stdin is not None
     assert forkserver.stdout is not None
     request = {"arguments": list(arguments), "env": dict(env), "log": str(log)}
@@ -99,7 +102,10 @@ def main() -> None:
 def _run_child(
     begin: Callable[[list[str]], None], arguments: list[str], env: Any, log: str
 ) -> None:
-    """Set up the forked child, run `begin` in it, and exit."""
+    """In a forked child, call the entry point `begin(arguments)`, and then exit.
+
+    First, `env` is added to the environment and all output is redirected to the file `log`.
+    """
     os.setsid()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)

@@ -129,7 +129,9 @@ class LakeSession:
         try:
             env.np_random.bit_generator.state = state.generator
         except (KeyError, TypeError, ValueError, OverflowError) as error:
-            raise ValueError(f"not a state of numpy's generator: {error}") from None
+            raise ValueError(
+                f"the saved state of numpy's random generator is invalid: {error}"
+            ) from None
         return cls(env, state.turns, state.turn, state.returns, state.best, state.token)
 
 

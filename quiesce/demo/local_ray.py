@@ -57,6 +57,6 @@ def start(folder: Path) -> None:
 
 
 def keep_logs(folder: Path, target: Path) -> None:
-    """Copy the logs of the last start, if it got far enough to write any."""
+    """Copy the logs of the latest Ray session in `folder` to `target`, if there are any."""
     with contextlib.suppress(OSError):
         shutil.copytree(folder / "session_latest" / "logs", target)

@@ -150,7 +150,9 @@ class Options:
         if self.gym_python is not None or self.model_server != "vllm_model":
             raise ValueError(f"--gym-python and --model-server are for --env {NEMO_GYM}")
         if self.sabotage == "double_effect" and not self.crashes:
-            raise ValueError("--sabotage double_effect breaks a replay: give --crashes 1 or more")
+            raise ValueError(
+                "--sabotage double_effect only acts after a restore: give --crashes 1 or more"
+            )
 
     @property
     def drains(self) -> Literal["calls", "none"]:
@@ -196,11 +198,14 @@ class DemoPaths:
         self.scratch = folder / f"scratch-{hashlib.sha256(bytes(folder)).hexdigest()[:12]}"
 
     def make(self) -> None:
-        """Create the demo's folders and an empty effect log, unless they exist."""
+        """Create the demo's folders and an empty log of tool calls, unless they exist."""
         for path in (self.snapshots, self.logs, self.anchors):
             path.mkdir(parents=True, exist_ok=True)
         self.effects.touch()
 
     def started(self, life: int) -> Path:
-        """Return the file that the trainer creates after restoring in start number `life`."""
+        """Return the path of the marker file that the trainer creates once it has restored.
+
+        `life` is the number of times that the job has been restarted.
+        """
         return self.folder / f"started-{life}"

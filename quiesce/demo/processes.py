@@ -65,7 +65,10 @@ class ProcessGroup:
     def start_forkserver(
         self, module: str, imported: Sequence[str], *, env: Mapping[str, str], python: str
     ) -> subprocess.Popen[bytes]:
-        """Start a fork server in this group. The processes that it forks join other groups."""
+        """Start a process that imports `module` and `imported` once, and forks on request.
+
+        That process belongs to this group. Each fork belongs to the group that requested it.
+        """
         served = ("quiesce.demo.forkserver", module, *imported)
         return self.start("forkserver", *served, env=env, python=python, pipes=True)
 
@@ -76,7 +79,7 @@ class ProcessGroup:
         *arguments: str,
         env: Mapping[str, str],
     ) -> None:
-        """Start a process like `start`, by forking the module that `forkserver` has imported."""
+        """Start a process quickly, as a fork of `forkserver`, which has done the imports."""
         self.processes[name] = fork(forkserver, arguments, env, self._log(name))
 
     def exited(self) -> dict[str, int]:

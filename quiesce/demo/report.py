@@ -153,7 +153,10 @@ class Story:
         return f"{player} plays {options.rollouts} multi-turn rollouts of {game}."
 
     def _example(self, name: str, run: int, turn: int) -> list[str]:
-        """Report one continued rollout per restore, based on the tool server's own log."""
+        """Return a line that says at which turn a rollout resumed, for one rollout per restore.
+
+        The arguments describe a tool call that the tool server logged.
+        """
         is_first = (name, run) not in self._runs
         self._runs.add((name, run))
         if not (self._wants_example and is_first and turn > 1):
@@ -302,7 +305,7 @@ def _pauses(progress: Progress) -> Table:
 
 
 def _short(snapshot: str) -> str:
-    """Shorten `snapshot_000003-000012` to `3-12`, its incarnation and sequence."""
+    """Shorten `snapshot_000003-000012` to `3-12`: the trainer's start number and save number."""
     numbers = snapshot.removeprefix("snapshot_").split("-")
     return "-".join(number.lstrip("0") for number in numbers)
 
@@ -325,7 +328,7 @@ def _start_up(progress: Progress) -> Table:
 
 
 def _kinds(rows: Mapping[str, Mapping[str, int]]) -> list[str]:
-    """Return the sorted kinds of row that are counted for any rollout."""
+    """Return the sorted row types, such as "training", in these counts by rollout and type."""
     return sorted({kind for row_counts in rows.values() for kind in row_counts})
 
 

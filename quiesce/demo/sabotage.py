@@ -41,7 +41,7 @@ STRAY = "stray_g0"
 
 
 def announcement(name: str, done: object) -> str:
-    """Return the line that announces a sabotage and what it damaged."""
+    """Return the line that announces the deliberate fault `name`. `done` is what it damaged."""
     return f"sabotage: {KINDS[name].sentence}: {done}"
 
 
@@ -53,7 +53,7 @@ async def drop_row(plane: DataPlane) -> str:
 
 
 async def stray_row(plane: DataPlane) -> str:
-    """Copy a training row to a key that no ledger references, and return that key."""
+    """Add a training row that belongs to no rollout, for the audit to catch, and return its key."""
     tags = await plane.keys(TRAIN)
     key = _first(sorted(tags), "training row")
     row = (await plane.get_rows(TRAIN, [key]))[key]
@@ -62,7 +62,7 @@ async def stray_row(plane: DataPlane) -> str:
 
 
 def skip_rollout(rollouts: list[T]) -> T:
-    """Take the last rollout out of those to be sent, and return it."""
+    """Remove and return the last rollout, so that it never runs and the audit reports it lost."""
     _first(rollouts, "rollout")
     return rollouts.pop()
 
@@ -126,11 +126,11 @@ def _receive_body(body: bytes) -> Receive:
 
 
 async def _discard(_: Message) -> None:
-    """Discard the response to the first of the two calls."""
+    """Act as an ASGI `send` that discards the extra response to a deliberately doubled request."""
 
 
 def _first(found: list[T], what: str) -> T:
     """Return the first item, or raise LookupError saying that there is no `what` yet."""
     if not found:
-        raise LookupError(f"nothing to break: there is no {what} yet")
+        raise LookupError(f"--sabotage has nothing to break: there is no {what} yet")
     return found[0]

@@ -83,7 +83,10 @@ class Scripted:
         return output
 
     def draw(self, body: Body, choices: Mapping[str, Sequence[Any]]) -> str:
-        """Pick one value per property, deterministically for this request, as JSON text."""
+        """Return a JSON object with one value picked for each key of `choices`.
+
+        The picks depend only on the server's seed and the request's seed and messages.
+        """
         key = json.dumps([self.seed, body.get("seed"), body["messages"]], sort_keys=True)
         digest = hashlib.sha256(key.encode()).digest()
         picks = zip(choices.items(), digest, strict=False)
@@ -105,7 +108,7 @@ class Scripted:
 
 
 def generation_after(conversation: Sequence[Body], output: ToolCall | str) -> Generation:
-    """Wrap a text or tool call as model output, numbered by a checksum of the conversation."""
+    """Return `output` as the model's next reply, with the conversation's checksum as its id."""
     number = zlib.crc32(json.dumps(conversation).encode())
     if isinstance(output, str):
         return Generation(number, "scripted", output)

@@ -81,7 +81,7 @@ class LoggingTransport(ConnectionPool):
         self._log = EventLog(log, shared=True)
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """Count the request in the log and send it. An error response takes the count back."""
+        """Log the request as +1 model call and send it. Log -1 if the response is an error."""
         self._log.write("asked", counts=1)
         response = await super().handle_async_request(request)
         if response.is_error:
@@ -167,7 +167,10 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
 
 
 async def _request_move(http: httpx.AsyncClient, board: str, moves: list[str], sample: int) -> str:
-    """Request the next move from the model. `sample` varies the seed between siblings."""
+    """Request the next move from the model.
+
+    `sample` goes into the sampling seed, so that rollouts of the same task play differently.
+    """
     moved = ", ".join(moves[-REMEMBERED:]) or "not yet"
     body = {
         "messages": [

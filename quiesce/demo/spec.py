@@ -74,7 +74,7 @@ class Spec:
 
     @property
     def turns(self) -> int:
-        """The total number of turns of all rollouts, without repeats."""
+        """The total number of turns that the rollouts need if no crash makes them repeat any."""
         return GENERATIONS * sum(map(self.env.turns, self.seeds))
 
     def write(self, path: Path) -> None:

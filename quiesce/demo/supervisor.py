@@ -129,7 +129,10 @@ class Supervisor:
         self._look_who_saved()
 
     def start(self, life: int) -> None:
-        """Start everything except the model, and wait until the trainer has restored."""
+        """Start everything except the model, and wait until the trainer has restored.
+
+        `life` is the number of times that the job has been restarted.
+        """
         begun = time.monotonic()
         self.spec = evolve(self.spec, life=life)
         self.spec.write(self.places.spec)
@@ -196,7 +199,10 @@ class Supervisor:
         self._say("process", process="model", did="started", took_s=time.monotonic() - begun)
 
     def _ripe(self, life: int) -> bool:
-        """Return whether to kill the job: start number `life` has saved and played enough."""
+        """Return whether to kill the job now, as it has a new snapshot and enough turns played.
+
+        `life` is the number of restarts so far. Each restart raises the number of turns needed.
+        """
         if "trainer" in self.mortal.exited():
             return True  # If rollouts are missing, that share may never be reached.
         if self.saved() <= self._saved_at_start:
@@ -216,7 +222,10 @@ class Supervisor:
     # -- waiting and reporting -----------------------------------------------------------------
 
     def until(self, reached: Callable[[], bool], what: str) -> None:
-        """Display events until `reached()`. Raises `DemoFailed` on a crash or a timeout."""
+        """Display events until `reached()`. Raises `DemoFailed` on a crash or a timeout.
+
+        `what` describes the awaited condition in the timeout's message.
+        """
         while not reached():
             self.follow()
             for group in (self._lasting, self.mortal):
@@ -338,10 +347,16 @@ def _phase(status: Path) -> str:
 
 
 class LosingSupervisor(Supervisor):
-    """Kills servers but never the trainer. Only a server without replicas is restarted."""
+    """Runs the demo for --lose, which kills single servers while the trainer keeps running.
+
+    A killed server is restarted only if it has no replica to take over its work.
+    """
 
     def _live(self, life: int) -> None:
-        """Start the job, kill one server of each chosen kind in turn, and wait for the end."""
+        """Start the job, kill one server of each kind in --lose, and wait for the job to finish.
+
+        `life` is the number of times that the job has been restarted.
+        """
         self.start(life)
         kinds = self.options.losses
         for number, kind in enumerate(kinds, start=1):
@@ -351,7 +366,10 @@ class LosingSupervisor(Supervisor):
         self._wait_for_trainer()
 
     def _is_due(self, share: float) -> bool:
-        """Return whether it is time to kill a server, after `share` of all turns are played."""
+        """Return whether to kill a server now, or True if the trainer has exited.
+
+        A kill needs a snapshot, a running rollout, and the fraction `share` of all turns played.
+        """
         if "trainer" in self.mortal.exited():
             return True
         return bool(self.saved() and self._played(share) and self._unfinished())
@@ -392,7 +410,7 @@ class LosingSupervisor(Supervisor):
         )
 
     def audited(self) -> Ended:
-        """Audit the job, also counting repeated model calls and checking for start-overs."""
+        """Audit the job, count repeated model calls, and report rollouts restarted from scratch."""
         ended = super().audited()
         audit, effects = ended.audit, read_effects(self.places.effects)
         requests = sum(call["counts"] for call in LogTail(self.places.calls).new())
@@ -402,7 +420,7 @@ class LosingSupervisor(Supervisor):
 
 
 def start_overs(effects: Iterable[Effect]) -> list[str]:
-    """Check that no rollout started over because a server was lost."""
+    """Return an error line for each rollout whose logged tool calls show a restart from scratch."""
     again = sorted({effect.rollout for effect in effects if effect.lineage != "0"})
     return [f"rollout {name} started over because a server was lost" for name in again]
 
@@ -426,7 +444,7 @@ class LossStory(Story):
         )
 
     def _cost(self, audit: Audit) -> list[str]:
-        """Return the line that says how many calls were repeated because of the kills."""
+        """Return the line that counts model and tool calls repeated after servers were killed."""
         model = counted(audit.figures.model_calls_redone, "model call")
         tools = counted(audit.figures.turns_redone, "tool call")
         return [f"  No rollout started over. {model} and {tools} were made again."]

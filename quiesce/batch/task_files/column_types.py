@@ -25,7 +25,11 @@ _GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([., '\u2019\xa0\u202f])\d{3}(\1\d{3})*
 def apply_column_types(
     tasks: Iterator[Task], column_types: Mapping[str, str], decimal: str | None
 ) -> Iterator[Task]:
-    """Convert the named fields of each task. A task may lack a field, but not every task."""
+    """Yield the tasks, with the fields in `column_types` converted to their types.
+
+    `decimal` is the value of --decimal. Raises ReadError if a value cannot be converted, or if a
+    named field appears in no task at all.
+    """
     unseen = set(column_types)
     task = None
     for task in tasks:
@@ -87,7 +91,7 @@ def _normalize_number(text: str, decimal: str | None) -> str:
             return text
         if _NUMBER.fullmatch(re.sub(r"[.,'\u2019\s]", "", text)):
             raise ValueError(
-                "Its separators mean different things in different countries. "
+                "The number's separators mean different things in different countries. "
                 "Pass --decimal point if one and a half is 1.5, or --decimal comma if it is 1,5."
             )
     else:
@@ -110,7 +114,7 @@ def _parse_int(text: str, decimal: str | None) -> int:
 def _parse_float(text: str, decimal: str | None) -> float:
     value = float(_normalize_number(text, decimal))
     if math.isinf(value):
-        raise ValueError("It is too large. Use the type text.")
+        raise ValueError("The number is too large. Use the type text.")
     return value
 
 

@@ -189,7 +189,10 @@ def _split_spaced(record: list[str], delimiter: str) -> list[str]:
 
 
 def _choose_delimiter(unquoted: str, number: int, named_tsv: bool) -> str:
-    """Return the delimiter found in a line, or NO_DELIMITER. Raises ReadError if ambiguous."""
+    """Return the delimiter found in a line, or NO_DELIMITER. Raises ReadError if ambiguous.
+
+    `unquoted` is line `number` without its quoted cells. A tab wins in a TSV file (`named_tsv`).
+    """
     found = [delimiter for delimiter in DELIMITERS if delimiter in unquoted]
     if named_tsv and "\t" in found:
         return "\t"
@@ -332,7 +335,7 @@ class _Table:
             )
 
     def _check_is_not_the_real_header(self, row: list[str], line: int) -> None:
-        """Raise ReadError if this row looks like the header, and the guessed one like a title."""
+        """Raise ReadError if this row looks like column names, so the header may be misdetected."""
         if self._header.dialect["delimiter"] == NO_DELIMITER:
             cells = re.split(f"[{DELIMITERS}]", row[0])
             # Prose has a space after each comma, and a header usually has none.

@@ -254,7 +254,7 @@ class _Reader:
     _tasks_on_line: int = 0
 
     def read_lines(self, text: TextIO) -> Iterator[Task]:
-        """Yield one task per line. From the first line that is not one, parse general JSON."""
+        """Yield one task per line, switching to the general JSON parser if a line is not a task."""
         decode, encode = msgspec.json.Decoder(dict).decode, msgspec.json.Encoder().encode
         for number, line in enumerate(iter(partial(text.readline, _MAX_LINE_LENGTH), ""), 1):
             try:
@@ -275,7 +275,10 @@ class _Reader:
             yield Task(f"line {number}", value)
 
     def read_values(self, scanner: Scanner, *, at_start: bool = False) -> Iterator[Task]:
-        """Read top-level values until the file ends."""
+        """Yield the tasks in all remaining top-level JSON values.
+
+        `at_start` says whether the scanner is at the file's first value.
+        """
         while first := scanner.peek():
             if first == "{" and self.key is not None and (at_start or not self.key_is_guessed):
                 yield from self._read_wrapper(scanner, self.key)
@@ -292,7 +295,10 @@ class _Reader:
             scanner.accept(",")
 
     def _check_array_is_allowed(self, scanner: Scanner, at_start: bool) -> None:
-        """Raise ReadError if a top-level array here could be either one task or many."""
+        """Raise ReadError if a top-level array cannot be assumed to be a list of tasks.
+
+        It can with --format json, or as the file's first value (`at_start`) without --format jsonl.
+        """
         if self.forced_format != "json" and (self.forced_format == "jsonl" or not at_start):
             raise ReadError(
                 "This array could be one task or a list of tasks. If its elements are tasks, pass "

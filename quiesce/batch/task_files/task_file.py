@@ -176,7 +176,10 @@ class TaskFile:
         return read_parquet(self.path, self.column_types)
 
     def _is_json(self, text: TextIO, named: str | None) -> bool:
-        """Tell JSON from a table by the first line that is not blank, and by the extension."""
+        """Return whether the file is JSON rather than a table, from its first non-blank line.
+
+        `named` is the format that the file's extension suggests, if any.
+        """
         number, line = _first_line(text)
         if self.format is not None:
             return self.format in ("json", "jsonl")

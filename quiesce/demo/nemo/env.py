@@ -77,7 +77,7 @@ def counter(seed: int) -> Task:
 
 
 def workplace(seed: int) -> Task:
-    """Build a task that sends emails and then searches for them, which needs the session."""
+    """Build a task that sends emails and searches for them, so it depends on the tool's state."""
     subject = f"Minutes {seed}"
     calls: list[tuple[str, dict[str, Any]]] = [
         (
@@ -164,7 +164,7 @@ class NemoGym(Env):
         return self.stock.turns(seed)
 
     def server(self, spec: Deployment, name: str) -> Start:
-        """Configure a server as `gym env start` does, with the full configuration and its name."""
+        """Return how to start the named server, with the variables that `gym env start` sets."""
         stock = self._classes[spec.servers[name]]
         own = []
         if name == "policy":
@@ -182,7 +182,7 @@ class NemoGym(Env):
 
     @property
     def _classes(self) -> dict[Kind, str]:
-        """The stock class of each kind, as `module:Class`."""
+        """NeMo Gym's own class for the policy, agent and tool server, each as `module:Class`."""
         model = MODELS[self.model_server]
         return {"policy": model, "agent": self.stock.agent, "resource": self.stock.server}
 

@@ -41,7 +41,10 @@ Mark = tuple[int, str]  # (steps so far, token of the last effect)
 
 
 class EffectMiddleware:
-    """ASGI middleware that logs a NeMo Gym server's tool calls. `marks` is keyed by session id."""
+    """ASGI middleware that logs a NeMo Gym server's tool calls for the demo's audit.
+
+    `marks` maps each session's id to its turn count and the id of its last log entry.
+    """
 
     def __init__(self, app: App, log: EffectLog, marks: MutableMapping[str, Mark]) -> None:
         self._app, self._log, self._marks = app, log, marks

@@ -39,7 +39,7 @@ class ModelCall:
 
 @frozen
 class Resumed:
-    """The model calls and commands of one agent that were restored in start number `life`."""
+    """How many model calls and commands of one agent were restored at the job's restart `life`."""
 
     rollout: str
     life: int
@@ -48,7 +48,7 @@ class Resumed:
 
     @property
     def turns(self) -> int:
-        """The number of completed turns. A later model call proves that a command has ended."""
+        """The number of completed turns. Model call n + 1 implies that turn n was completed."""
         return max(self.commands, self.calls - 1)
 
 
@@ -93,9 +93,9 @@ def audit(evidence: Evidence, more: ProgramEvidence) -> Audit:
 def _saved_turns(
     resumed: Iterable[Resumed], effects: Sequence[Effect], calls: Iterable[ModelCall]
 ) -> list[str]:
-    """Check that no saved command or model call was repeated after the restore.
+    """Report commands and model calls that ran again although the snapshot had their results.
 
-    Only the first such command and call of each program are reported.
+    At most one command and one model call are reported for each rollout.
     """
     saved = {(item.rollout, item.life): item for item in resumed}
     ran, commands, repeated = Counter[tuple[str, int]](), dict[str, str](), dict[str, str]()
@@ -117,8 +117,8 @@ def _saved_turns(
 def _token_histories(finished: Iterable[Finish], chained: Mapping[str, int]) -> list[str]:
     """Report each rollout in which a prompt does not extend the previous prompt and reply.
 
-    `chained` has each rollout's number of calls that do. An agent makes one call per command, and
-    one more for its final message.
+    `chained` counts each rollout's model calls whose tokens form one growing sequence. That should
+    be all of them: one per command, and one more for the agent's final message.
     """
     return [
         f"rollout {finish.rollout}: {calls} of its {finish.turns + 1} calls form one prefix chain"
@@ -130,7 +130,7 @@ def _token_histories(finished: Iterable[Finish], chained: Mapping[str, int]) -> 
 def calls_redone(
     rollouts: Iterable[str], calls: Iterable[ModelCall], crashes: int
 ) -> dict[str, list[int]]:
-    """Count, per rollout and kill, the model calls that were repeated after that kill."""
+    """Return, for each rollout, how many model calls each kill of the job made it repeat."""
     redone = {rollout: [0] * crashes for rollout in rollouts}
     first_start: dict[tuple[str, int], int] = {}
     for call in calls:
@@ -172,11 +172,11 @@ class ProgramStory(Story):
         ]
 
     def _example(self, name: str, run: int, turn: int) -> list[str]:  # noqa: ARG002
-        """Return no lines, because `_lines` reports a resumed agent instead."""
+        """Suppress the base class's example of a resumed rollout, as this class prints its own."""
         return []
 
     def _findings(self, audit: Audit) -> list[str]:
-        """Return the lines that summarize a passed audit of coding agents."""
+        """Return the lines to print when the demo's final checks found no lost or doubled work."""
         figures = audit.figures
         return [
             f"Audit: all {figures.rollouts} agents ended with their tests green, and no training "
@@ -254,7 +254,10 @@ class Programs(Env):
         sandboxes.remove(spec.places)
 
     def audit(self, spec: Deployment, evidence: Evidence, found: Mapping[str, Any]) -> Audit:
-        """Audit the job from its logs, the trainer's output `found` and sandbox leftovers."""
+        """Check the finished job for lost or doubled work, and for sandboxes left behind.
+
+        `found` is the trainer's final report, which includes each rollout's reward.
+        """
         places = spec.places
         resumed = [item for item in LogTail(places.events).new() if item.pop("event") == "resumed"]
         more = ProgramEvidence(

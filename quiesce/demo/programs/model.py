@@ -25,7 +25,10 @@ DONE = "All tests pass now."
 
 
 class Coder(Scripted):
-    """A scripted model that repairs the repositories. A request's `user` is `<rollout>@<life>`."""
+    """A scripted model that repairs the repositories.
+
+    A request's `user` field is `<rollout id>@<number of restarts of the job>`.
+    """
 
     def __init__(self, log: EventLog, seed: int = 0, *, delay_s: float = 0.0) -> None:
         super().__init__(seed, delay_s=delay_s)

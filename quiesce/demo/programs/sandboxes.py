@@ -21,7 +21,10 @@ ENV = {
 
 
 def sandbox(places: DemoPaths, ports: Iterable[int] = ()) -> OverlaySandbox:
-    """Return the provider of sandboxes that start from a task's repository and reach `ports`."""
+    """Return a factory of sandboxes, each with a copy of its task's repository.
+
+    `ports` are the host's ports that a sandbox may connect to.
+    """
     return OverlaySandbox(
         lambda task: places.repositories / task["repository"],
         read_only=INSIDE,
@@ -70,7 +73,10 @@ def processes(places: DemoPaths) -> list[int]:
 
 
 def remove(places: DemoPaths) -> None:
-    """Remove abandoned sandbox folders, since no server starts after the last kill to do it."""
+    """Remove the folders of killed sandboxes at the end of the demo.
+
+    Normally the next server to start removes them, but none starts after the last kill.
+    """
     with contextlib.suppress(OSError, SandboxError):
         scratch = Scratch(places.scratch, "overlay")
         for claim in scratch.abandoned():

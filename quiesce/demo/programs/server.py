@@ -57,8 +57,8 @@ def agent(spec: Spec, name: str) -> ASGIApp:
 async def reward(finished: Finished) -> dict[str, Any]:
     """Return a reward of 1 if the tests pass, with two more fields for the audit.
 
-    `turns` counts the commands in the agent's transcript, and `token` identifies the last command
-    that the sandbox's files reflect.
+    `turns` counts the commands in the agent's transcript, and `token` is the log id of the last
+    command, as read from a file in the sandbox.
     """
     if finished.code:
         raise SandboxError(f"the agent ended with code {finished.code}: {finished.output[-500:]}")
@@ -68,7 +68,7 @@ async def reward(finished: Finished) -> dict[str, Any]:
 
 
 class AuditedProgramServer(ProgramServer):
-    """A program server that notifies the `CommandListener` of each new run, for the audit only."""
+    """Runs coding agents in sandboxes, and announces each run to the logger of their commands."""
 
     witness: CommandListener
 
@@ -107,7 +107,10 @@ class CommandListener(socketserver.ThreadingTCPServer):
             self._events.write("resumed", **fields)
 
     def ran(self, rollout: str, turn: str, parent: str = "") -> str:
-        """Log that a command ran after the log entry `parent`, and return the new entry's id."""
+        """Log a command that a sandbox ran, and return the new log entry's id.
+
+        `parent` is the id of the entry for the sandbox's previous command, or "" if there is none.
+        """
         run = self._runs[rollout]
         parent = parent or self._effects.record("seed", run, 0, "")
         return self._effects.record("step", run | {wire.REQUEST: turn}, int(turn), parent)
