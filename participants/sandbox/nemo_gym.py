@@ -79,7 +79,7 @@ class NemoGymProvider:
         return stdout
 
     async def remove(self, container: str) -> None:
-        """Close the sandbox, reconnecting to it first if a server that died has left it."""
+        """Close the sandbox. If an earlier server process created it, reconnect to it first."""
         handle = self._handles.pop(container, None)
         if handle is None and container.startswith("["):
             handle = await self._reconnect_orphan(*json.loads(container))

@@ -313,8 +313,8 @@ class OverlaySandbox(ToolSandbox):
         gateway = urlsplit(launch.door)
         if gateway.hostname != "127.0.0.1" or gateway.port is None:
             raise SandboxError(
-                "OverlaySandbox can reach the server's gateway only on 127.0.0.1. Leave out "
-                "door_host"
+                "OverlaySandbox can reach the server's gateway only on 127.0.0.1. Do not pass "
+                "door_host to ProgramServer"
             )
         image = self._image
         image = self._layer("image", image(launch.task)) if callable(image) else image
@@ -339,8 +339,9 @@ class OverlaySandbox(ToolSandbox):
         """Start the sandbox's first process.
 
         Returns:
-            The connection to that process, which exits when the connection closes; the path of the
-            baseline file, whose descriptor no program can reach; and a listener for each port.
+            A socket to that process, the path at which it keeps its initial file listing, and a
+            listener for each port. Closing the socket ends the process. Programs in the sandbox
+            cannot reach the listing.
         """
         errors, baseline_path = folder / "errors", folder / "baseline"
         host, inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -410,7 +411,11 @@ def _existing(argument: str, value: Folder) -> Path:
 
 
 def _layer(argument: str, value: Folder, *, copied: bool) -> Path:
-    """Return an image folder's real path, or raise a ValueError naming `argument` if unusable."""
+    """Validate the image folder `value`, and return its real path.
+
+    A ValueError names the user's option `argument`. The current user must own the folder, unless
+    the sandbox runs on a copy of it (`copied`).
+    """
     path = _existing(argument, value).resolve()
     if not path.is_dir():
         raise ValueError(f"{argument}: {path} must be a folder; unpack it first")

@@ -133,9 +133,9 @@ class Sandbox(Protocol):
         """
 
     async def put(self, name: str, state: State, contents: Contents) -> None:
-        """Undo the changes that the program has made since it started from this state.
+        """Reset a running sandbox's files to `state`, undoing the program's changes.
 
-        A sandbox that records no commands may do nothing.
+        If the sandbox does not record shell commands for replay, this method may do nothing.
 
         Args:
             name: The sandbox's `Launch.name`.
@@ -150,7 +150,10 @@ class Sandbox(Protocol):
         """End every process and remove the sandbox. It is also called after a failed `start`."""
 
     async def forget(self, states: Sequence[State]) -> None:
-        """Delete external states that no snapshot needs. A state may be passed more than once."""
+        """Delete saved states kept outside the snapshots, such as in a sandbox service.
+
+        No snapshot needs these states any more. A state may be passed more than once.
+        """
 
 
 # -- requests to the tool inside a sandbox (P11) ---------------------------------------------------

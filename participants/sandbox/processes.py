@@ -210,10 +210,10 @@ class _ClassifiedProcesses:
             yield (process := self._by_pid[process.parent])
 
     def _is_starting(self, ours: Process) -> bool:
-        """Return whether one of our shell wrappers has yet to start its real shell.
+        """Return whether `ours`, a quiesce shell wrapper, has yet to start the real shell.
 
-        Such a wrapper has no child yet. A wrapper that only forwards output has none either, but it
-        has closed its stdin.
+        A starting wrapper has no child and an open stdin. One that only forwards leftover output
+        has no child either, but has closed its stdin.
         """
         has_child = any(proc.parent == ours.pid for proc in self.table.processes)
         return self.is_started_here(ours) and not has_child and bool(ours.streams[0])
@@ -221,7 +221,11 @@ class _ClassifiedProcesses:
     def _program(
         self, rest: Sequence[Process], earlier: _ClassifiedProcesses | None
     ) -> dict[tuple[int, int], Process]:
-        """Return the agent's own processes: the main one, model callers, and pipe readers."""
+        """Return the processes among `rest` that make up the agent itself, by pid and start time.
+
+        They are the main process, those that call the model and their ancestors, those that read
+        the agent's output from a pipe, and those found in the `earlier` classification.
+        """
         started = [proc for proc in self.table.processes if self.is_started_here(proc)]
         main = min(started, key=lambda proc: (proc.started, proc.pid), default=None)
         mine = [proc for proc in rest if self.is_started_here(proc) and not proc.marked]
@@ -242,11 +246,11 @@ class _ClassifiedProcesses:
         return any(proc is self._runner for proc in self._ancestors(process))
 
     def _is_helper(self, process: Process) -> bool:
-        """Return whether the program started the process itself, outside any recorded command."""
+        """Return whether the agent started the process directly, not by a recorded command."""
         return not process.marked and any(up.key in self.program for up in self._ancestors(process))
 
     def _lineage(self, process: Process) -> list[Process]:
-        """Return the process and its ancestors below the program's own processes."""
+        """Return the process and its ancestors, stopping before the agent, its launcher or init."""
         lineage = [process]
         for proc in self._ancestors(process):
             if proc.key in self.program or proc is self._runner or proc.pid == 1:
@@ -255,28 +259,28 @@ class _ClassifiedProcesses:
         return lineage
 
     def _starts_on_demand(self, process: Process) -> bool:
-        """Return whether it belongs to a language server, which the program starts as needed."""
+        """Return whether the process is part of a language server that the agent starts lazily."""
         words = [word for proc in self._lineage(process) for word in proc.command.split()[:2]]
         names = [posixpath.basename(word) for word in words]
         return self._is_helper(process) and _matches(names, LANGUAGE_SERVERS)
 
     def is_stateless(self, process: Process) -> bool:
-        """Return whether it or a process that started it matches `stateless_processes`."""
+        """Return whether the user's `stateless_processes` match the process or an ancestor."""
         texts = [text for proc in self._lineage(process) for text in (proc.name, proc.command)]
         return _matches(texts, self._stateless)
 
     def may_be_new(self, process: Process) -> bool:
-        """Return whether the process may start after the first model call, yet allow a save.
+        """Return whether a save can ignore this process if it started after the first model call.
 
-        This allows stateless helpers, and processes outside the program's tree, because a provider
-        starts some for each of our requests.
+        That holds for the agent's helper processes that are declared stateless. It also holds for
+        processes that the agent did not start, because sandbox providers start some per request.
         """
         if not self.is_started_here(process):
             return True
         return self._is_helper(process) and self.is_stateless(process)
 
     def is_service(self, process: Process) -> bool:
-        """Return whether the process must keep running, unlike a job such as an update check."""
+        """Return whether the process is a lasting service, not a one-off like an update check."""
         if self.is_started_here(process):
             return bool(process.addresses) or not self._is_helper(process)
         return bool(process.addresses) or process.started <= self._runner.started
@@ -339,7 +343,8 @@ class ProcessWatch:
         """Wait until the background processes match the saved ones, or raise SandboxError.
 
         Args:
-            saved: What `check` returned. None for a state of format 1, or if the program had ended.
+            saved: What `check` returned at the save. None if the program had ended, or if the
+                state is in format version 1, which has no process list.
         """
         try:
             expected = msgspec.convert(saved, _Expected | None)
@@ -367,9 +372,10 @@ class ProcessWatch:
         return _summarize(now)
 
     async def _restore_unknown(self) -> ProcessSummary:
-        """Restore without a record of the processes, and raise SandboxError if a service runs.
+        """Check the processes after restoring a snapshot that has no process list.
 
-        Nothing shows that the saved service was unused, and the new one started on the saved files.
+        Raise SandboxError if the program started a background service that is not declared
+        stateless, because the saved run's service may have had state in memory.
         """
         running = await self.end_setup()
         if (now := self._setup) is not None:
@@ -387,11 +393,14 @@ class ProcessWatch:
         return _summarize(self._setup).has_services
 
     async def running(self) -> ProcessSummary:
-        """Fetch the process table, and return the open files and background process facts."""
+        """Return which files are open now, and whether the program has background processes."""
         return _summarize(await self._fetch_processes())
 
     async def note_restored_files(self) -> None:
-        """Record the background processes anew, so their restored files do not count as changes."""
+        """Record the processes again after a restore has rewritten files that they have open.
+
+        Otherwise the next save would mistake those writes for activity of the processes.
+        """
         if self._setup is not None and any(proc.files for proc in self._setup.others.values()):
             await self.end_setup()
 
@@ -525,7 +534,10 @@ def _may_have_changed(before: Process, now: Process, *, connected: bool) -> bool
 
 
 def _visible_state(process: Process) -> tuple[object, ...]:
-    """Return the process's visible state, without stdout and stderr, which others may share."""
+    """Return the process's command, cwd, sockets, stopped flag and open files, for comparison.
+
+    Stdout and stderr are left out, because other processes may share them.
+    """
     files = {file for file in process.files if file.fd not in (1, 2)}
     return process.command, process.cwd, process.sockets, process.state in "Tt", files
 
@@ -546,7 +558,11 @@ def _has_done_io(before: Process, now: Process) -> bool:
 
 
 def _summarize(processes: _ClassifiedProcesses | None) -> ProcessSummary:
-    """Summarize the open files, and whether the program's startup left processes or variables."""
+    """Return the facts about the processes that decide which files a restore may overwrite.
+
+    They are the open files, and whether the program started background processes or set environment
+    variables.
+    """
     if processes is None:
         return IDLE
     open_files = {}

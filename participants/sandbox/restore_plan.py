@@ -60,7 +60,8 @@ def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
     """Return what to write or delete, by path, to turn the files `now` into the files `wanted`.
 
     Raises:
-        SandboxError: This needs a file of the image that was changed and has no saved copy (P9).
+        SandboxError: An original file of the image is needed, but it was overwritten and the
+            snapshot has no copy (P9).
     """
     remade = {p for p, node in wanted.items() if node.was == "replaced" != now.get(p, GONE).was}
     if remade:
@@ -103,7 +104,11 @@ _FOLDER = Node("dir")
 
 
 def _overwrote_needed_image(node: Node, wanted: Node | None) -> bool:
-    """Return whether the saved file `wanted` needs image content that the file `node` replaced."""
+    """Return whether restoring a path needs original image content that has been overwritten.
+
+    `node` is the path's current state. `wanted` is its saved state, or None if the saved run left
+    the path as it is in the image.
+    """
     hides_the_folder = node.kind != "dir" or node.was == "replaced"
     return wanted is None or (wanted.was == wanted.kind == "dir" and hides_the_folder)
 
@@ -171,10 +176,11 @@ class RestorePlan:
         return kept
 
     def setup_after(self, kept: Collection[str], now: Tree, saved: Tree) -> dict[str, str] | None:
-        """Return a digest, by path, of each file written before the first model call, or None.
+        """Return the updated digests, by path, of the files written before the first model call.
 
-        The digests of the `kept` files, which this restore left in place, are updated for the next
-        restore. None means that the saved state has no such record.
+        `kept` has the paths that this restore left in place. Those that the saved run had not
+        changed since its startup get their digest from `now`, for the next restore to compare with.
+        Return None if the snapshot has no such digests.
         """
         if self.setup is None:
             return None
@@ -184,7 +190,7 @@ class RestorePlan:
         return {**self.setup, **{path: fingerprint(now[path]) for path in renewed}}
 
     def _is_added(self, path: str, saved: Tree) -> bool:
-        """Return whether the path is new: neither in the saved files nor deleted by that run."""
+        """Return whether the path is new: the saved run neither has it nor deleted it."""
         return path not in saved and not self._was_removed(path)
 
     def _was_removed(self, path: str) -> bool:
@@ -232,7 +238,7 @@ class RestorePlan:
         return (self.setup or {}).get(path) == fingerprint(node)
 
     def _contains_gateway_url(self, node: Node) -> bool:
-        """Return whether the file contains the gateway URL of this start."""
+        """Return whether the file contains the model URL given to the restarted program."""
         return any(self.door.encode() in self.contents.get(digest) for _, digest in node.chunks)
 
     def _without_numbers(self, node: Node) -> list[bytes]:

@@ -208,7 +208,11 @@ class Workspace:
         self._halves: dict[str, tuple[_Page, _Page]] = {}  # by the digest of the unsplit page
 
     async def begin(self, state: State | None, contents: Contents) -> None:
-        """Prepare a new sandbox, before the program starts."""
+        """Record a new sandbox's initial files, before the program starts.
+
+        The saved files in `state`, if any, are written now, unless the program must first repeat
+        its startup on the original image.
+        """
         cache, read_only = self._layout.cache, list(map(_latin, self._layout.read_only))
         begun, _ = await call_tool(
             self._send,
@@ -236,7 +240,11 @@ class Workspace:
         return self._origin.from_image
 
     async def end_setup(self, contents: Contents, running: ProcessSummary) -> None:
-        """Record the changes that the program made before its first model call (P22)."""
+        """Record the files that the program changed before its first model call (P22).
+
+        They and the `running` processes decide whether a restore must repeat the program's startup
+        on the original image.
+        """
         await self._scan_until_stable(contents)
         tree = self._tree()
         setup = await to_daemon(lambda: {path: fingerprint(node) for path, node in tree.items()})
@@ -249,7 +257,10 @@ class Workspace:
         self._watched_after_setup = self._watched
 
     async def save(self, contents: Contents) -> State:
-        """Return the files' state. Raise IncompleteState if a watched folder has changed (P23)."""
+        """Copy the changed files into `contents`, and return the state that describes them.
+
+        Raise IncompleteState if a file changed on a mount that is not saved (P23).
+        """
         await self._scan_until_stable(contents)
         if changed := self._watched.items() ^ self._watched_after_setup.items():
             raise IncompleteState(
@@ -259,7 +270,7 @@ class Workspace:
         return await to_daemon(self._state, self._pages.values(), contents)
 
     async def put(self, state: State, contents: Contents, running: ProcessSummary = IDLE) -> None:
-        """Reset the files to `state`, except those that the new processes must keep (P9)."""
+        """Reset the files to `state`, except those that the restarted program relies on (P9)."""
         await self._scan_until_stable(contents)
         saved = await to_daemon(self._read_state, state, contents)
         if saved.origin and (other := self._watched.keys() ^ saved.origin.watched):
@@ -286,10 +297,10 @@ class Workspace:
         )  # fmt: skip
 
     async def put_task(self, state: State, contents: Contents, running: ProcessSummary) -> None:
-        """Apply the changes that a replayed turn's commands made to the task's files (P20).
+        """Update the task's files to `state`, in place of rerunning a replayed turn's commands.
 
-        Programs detect changes by modification time. So files that differ only in that time are
-        left alone, and the others are written with the current time.
+        Agents detect changes by mtime. So changed files get the current time, and files that differ
+        only in mtime are left alone. `running` says which files are open (P20).
         """
 
         def to_make() -> Tree:
@@ -308,9 +319,9 @@ class Workspace:
             await self._scan(contents, to_write)
 
     def split(self, contents: Contents) -> tuple[State, State] | None:
-        """Split the last saved state into the program's folders and the task's folders.
+        """Split the last saved state in two: the agent's own files, and those that it works on.
 
-        Return None if a hard link joins the two.
+        Return None if a file in one half is a hard link to a file in the other.
         """
         halves = {
             page.digest: self._halves.get(page.digest) or self._split_page(page, contents)
@@ -354,7 +365,8 @@ class Workspace:
     ) -> State:
         """Build the sandbox's saved state from these groups of changed files.
 
-        Its metadata is stored in `contents`.
+        The state's metadata is stored in `contents`. `task_only` marks a state that has only the
+        files that the agent works on, without the agent's own files.
         """
         origin = contents.add(msgspec.json.encode(self._origin))
         removed = contents.add(msgspec.json.encode([] if task_only else sorted(self._removed)))
@@ -364,7 +376,10 @@ class Workspace:
         return State(msgspec.to_builtins(value), needed, external=False)
 
     def _read_state(self, state: State, contents: Contents) -> _Saved:
-        """Decode a state. Raise SandboxError if it is damaged or from another image (P24)."""
+        """Decode a saved listing of files.
+
+        Raise SandboxError if it is damaged, or was saved from another sandbox image (P24).
+        """
 
         def read(digest: str, kind: type[T]) -> T:
             """Decode the JSON stored under this digest as `kind`."""
@@ -528,7 +543,10 @@ def _latin(path: str) -> str:
 
 
 def _with_current_mtime(node: Node, present: Node | None) -> Node:
-    """Return `present` if only its mtime differs, or else `node`, dated now if it is a file."""
+    """Return the saved entry `node`, with its mtime set to now if it is a file.
+
+    If the existing entry `present` differs only in mtime, return that one, to avoid a rewrite.
+    """
     if present is not None and structs.replace(node, mtime_ns=present.mtime_ns) == present:
         return present
     return structs.replace(node, mtime_ns=time.time_ns()) if node.kind == "file" else node
@@ -559,7 +577,10 @@ def _to_read(path: str, seen: _ScanEntry) -> list[Chunk]:
 def _growth(
     read: Mapping[str, _ScanEntry], afterwards: Mapping[str, tuple[int, int]]
 ) -> dict[str, int]:
-    """Return the change in size of each file that was modified while it was read."""
+    """Return the change in size of each file that was modified while it was read.
+
+    `read` has the files as scanned before reading, and `afterwards` their (size, mtime) after it.
+    """
     return {
         path: now[0] - seen.node.size
         for path, seen in read.items()
@@ -598,7 +619,10 @@ def _store_chunks(
 
 
 def _store_page(stamp: str, seen: dict[str, _ScanEntry], contents: Contents) -> _Page:
-    """Store the metadata of a group of changed files in `contents`, and return its `_Page`."""
+    """Store the metadata of the changed files `seen` in `contents`, and return them as a group.
+
+    `stamp` is the scan's digest of the group, by which later scans tell that it is unchanged.
+    """
     digest = contents.add(msgspec.json.encode({path: entry.node for path, entry in seen.items()}))
     needed = {chunk for entry in seen.values() for _, chunk in entry.node.chunks}
     size_bytes = sum(map(_size_bytes, seen.values()))

@@ -86,7 +86,7 @@ class StateRecorder(HistoryStore):
                 self.histories.append(self.current)
 
     async def ask(self, name: str, changes: Sequence[Change], call: str = "") -> bool:
-        """Count a call that is made instead of replayed, and return whether it may proceed."""
+        """Count a real, not replayed, call of the rollout `name`. Return whether it may proceed."""
         self.new_calls += 1
         return await super().ask(name, changes, call)
 
@@ -107,7 +107,7 @@ class SharedGenerators:
             module.seed = self._noticing(module.seed)
 
     def _noticing(self, seed: Callable[..., None]) -> Callable[..., None]:
-        """Wrap a `seed` function so that calling it sets `are_seeded`."""
+        """Wrap a function such as `random.seed`, to record in `are_seeded` that it was called."""
 
         @wraps(seed)
         def noticed(*args: Any, **kwargs: Any) -> None:
@@ -123,7 +123,7 @@ class SharedGenerators:
         Call this once in each forked process.
 
         Args:
-            is_seeded: Whether the uninterrupted run seeded the generators itself.
+            is_seeded: Whether the user's code seeds the generators. If so, calls do not reseed.
         """
         self.are_seeded = is_seeded
         for seed in self._seeds:
@@ -180,7 +180,7 @@ def in_fork(function: Callable[[], T], limit_s: float) -> T:
             raise RunFailed(f"it did not end within {limit_s:g} s")
         answer: T | RunFailed = receiving.recv()
     except EOFError:
-        raise RunFailed("its process ended before it reported a result") from None
+        raise RunFailed("the loop's process ended before it reported a result") from None
     finally:
         for kill in (os.killpg, os.kill):
             with suppress(ProcessLookupError):
@@ -264,7 +264,10 @@ def _difference(what: str, data: bytes, expected: bytes, *, is_reply: bool = Fal
 
 
 def main() -> None:
-    """Run the loop from stdin, restore it after each session call, and write the verdicts."""
+    """Test the agent loop pickled on stdin, by restoring it after each environment call.
+
+    The command's arguments are the JSON file for the results, and each run's time limit in seconds.
+    """
     path, limit_s = Path(sys.argv[1]), float(sys.argv[2])
     generators = SharedGenerators()  # before the user's module can import the unpatched `seed`
     loop: Loop = pickle.load(sys.stdin.buffer)

@@ -229,9 +229,9 @@ class MemoryParticipant(Participant):
     # -- rules ---------------------------------------------------------------------------------
 
     def _admit(self, fence: Fence) -> None:
-        """Accept a message of the save or restore that `fence` numbers, or refuse it as stale.
+        """Make the save or restore with the id `fence` the active one, or refuse it as outdated.
 
-        A message of a newer one first ends the current pause (H1).
+        If an older save or restore is still active, its pause is ended first (H1).
         """
         if _order(fence) <= _order(self.closed_fence):
             raise Refused("stale_fence", f"{self.name} has closed {self.closed_fence}")
@@ -242,15 +242,17 @@ class MemoryParticipant(Participant):
         self.active_fence = fence
 
     def _expect(self, fence: Fence, *phases: str) -> None:
-        """Raise `Refused` unless `fence` identifies the current save or restore, in `phases`."""
+        """Raise `Refused` unless the phase is in `phases` and `fence` is the active operation.
+
+        `fence` is the id of a save or restore.
+        """
         if fence != self.active_fence or self.phase not in phases:
             raise Refused("invalid_phase", f"{self.name} is {self.phase} for {self.active_fence}")
 
     def _close(self, fence: Fence) -> None:
-        """Mark the save or restore that `fence` numbers as ended, so its late messages are refused.
+        """Mark the save or restore with the id `fence` as ended, to refuse its late messages.
 
-        A release that arrives after a newer attempt has begun is rejected, so that it cannot end
-        the newer pause.
+        Raise `Refused` if a newer save or restore has begun, so that its pause is not ended.
         """
         newest = max(self.closed_fence, self.active_fence or self.closed_fence, key=_order)
         if _order(fence) < _order(newest):
@@ -260,15 +262,22 @@ class MemoryParticipant(Participant):
         self.closed_fence = fence
 
     def _activate(self, restore: Restore) -> None:
-        """Apply the items that `restore` read. Refuse if a timeout or restart lost them (R1)."""
+        """Replace the items with those read from the snapshot.
+
+        Raise `Refused` if they were discarded because the pause timed out or the process restarted
+        (R1).
+        """
         if restore.snapshot is None or self._activated_by == restore.fence:
             return
         if self.staged is None:
-            raise Refused("not_staged", f"{self.name} has nothing of {restore.fence} to activate")
+            raise Refused(
+                "not_staged",
+                f"{self.name} cannot finish restore {restore.fence}: no items are loaded",
+            )
         self.items, self._activated_by = self.staged, restore.fence
 
     def _release(self, event: str) -> None:
-        """End the pause, and discard restored items that were not applied."""
+        """End the pause by firing `event` on its state machine, and drop any unfinished restore."""
         self._machine.fire(event if self.phase != hold.OPEN else hold.RESUME)
         self.staged, self.active_fence = None, None
         self._cancel_lease()
@@ -279,7 +288,7 @@ class MemoryParticipant(Participant):
         self._lease = asyncio.get_running_loop().call_later(lease_s, self._expire)
 
     def _expire(self) -> None:
-        """End a pause that was not renewed in time, and discard unapplied restored items (H3)."""
+        """End a pause that timed out, and drop any items that an unfinished restore read (H3)."""
         if self.active_fence is not None:
             self.closed_fence = self.active_fence
             self._release(hold.LAPSE)

@@ -43,7 +43,10 @@ class SingleRolloutTrainer:
         self.actor = GymCoordinator(listed, TOKEN, transport=network)
 
     def run(self, number: int, **expected: Any) -> asyncio.Task[wire.RunReply]:
-        """Start run `number` of the rollout. The task raises Refused if it cannot be continued."""
+        """Start attempt `number` of the rollout, with `expected` as extra `RunRequest` fields.
+
+        The returned task raises `Refused` if the server cannot continue the rollout.
+        """
         request = wire.RunRequest(
             rollout_id=ROLLOUT,
             attempt_index=number,
@@ -55,7 +58,10 @@ class SingleRolloutTrainer:
         return asyncio.create_task(self._agent.run(request))
 
     async def commit(self, closing: wire.Prepare) -> Reports:
-        """Pause the servers with the request `closing`, and save them. They stay paused."""
+        """Pause and save the servers, and return their reports. They stay paused.
+
+        `closing` is the `prepare` request that begins the pause.
+        """
         fence = closing.fence
         await self.actor.prepare_checkpoint(closing)
         await self.actor.drain(wire.Drain(fence=fence, **TIMED))
@@ -66,7 +72,10 @@ class SingleRolloutTrainer:
         return saved
 
     async def restore(self, saved: Reports, fence: Fence = SAVED) -> None:
-        """Restore all servers from the snapshot that `fence` identifies, and resume them."""
+        """Restore all servers from a snapshot, and resume them.
+
+        `fence` is the id of the save, and `saved` has the servers' reports of the files they wrote.
+        """
         files = tuple(file for report in saved.values() for file in report.files)
         await self.actor.fence(wire.FenceOff(fence=RESTORED, lease_s=60.0, **TIMED))
         stage = wire.Stage(

@@ -66,13 +66,20 @@ def first_unexpected(restored: Requests, baseline: Requests, second: Requests, s
 
 
 def _parts(request: Request) -> Parts:
-    """Return the lines of the tools and system prompt, then of each message, masking timings."""
+    """Split a model request into lists of lines to compare, with timings masked.
+
+    The first list has the tool definitions and the system prompt. Each later list is one message.
+    """
     parts = [request.tools, request.head], *map(normalized, request.items)
     return [_INCIDENTAL.sub("#", "\n".join(texts_in(part))).split("\n") for part in parts]
 
 
 def _difference(parts: Parts, expected: Parts, other: Parts, fixed: Collection[str]) -> str:
-    """Describe the first line that differs from `expected` and should not vary, or return ""."""
+    """Describe the first line of the request `parts` that differs from `expected`, or return "".
+
+    `other` is the same request in a second uninterrupted run. Lines that differ there too are
+    ignored, unless they are in `fixed`, the lines sent before the save.
+    """
     if len(parts) != len(expected):
         return f"{len(parts) - 1} messages, not {len(expected) - 1}"
     for index, (lines, wanted) in enumerate(zip(parts, expected, strict=True)):
@@ -214,7 +221,7 @@ class _CheckedRun(SingleRolloutTrainer):
         return await answer if inspect.isawaitable(answer) else answer
 
     async def finish(self, limit_s: float, work: Any) -> wire.RunReply:
-        """Await the run within the time limit, close the server, and return the run's reply."""
+        """Await `work`, the running rollout, for up to `limit_s`. Close the server in any case."""
         try:
             reply: wire.RunReply = await asyncio.wait_for(work, limit_s)
         finally:

@@ -22,7 +22,7 @@ STEP_US = 1_000_000  # how far the wall clock advances per request
 
 
 class DeterministicRequest:
-    """The fixed clock and randomness of a rollout's request `number`, as a value for `SESSION`."""
+    """A clock and randomness fixed by a request's `number`, for the context variable `SESSION`."""
 
     def __init__(self, number: int) -> None:
         beginning = Beginning(f"{number:064x}", AT_US, WALL_US + number * STEP_US)

@@ -55,7 +55,7 @@ async def list_tags(partition: str | None = None) -> dict[str, dict[str, Tag]]:
 
 
 async def write_cells(found: KeyLookup, values: Sequence[bytes]) -> None:
-    """Store one serialized value in each looked-up row, in the single column that holds it all."""
+    """Write one serialized row from `values` into the `PACKED` column of each row in `found`."""
     fields = TensorDict({PACKED: NonTensorStack(*values)}, batch_size=len(values))
     await tq.get_client().storage_manager.put_data(fields, found.meta)
 
@@ -97,7 +97,10 @@ async def read_cells(
         indexes = KeyLookup(tags, meta).indexes
         if not (keys := [key for key, index in indexes.items() if index in produced]):
             return {}
-    raise OSError(f"TransferQueue lists rows of {partition!r} that its storage units lack.")
+    raise OSError(
+        f"TransferQueue lists rows of {partition!r} that its storage units lack. "
+        "Those rows cannot be read. Check whether a storage unit has restarted."
+    )
 
 
 async def schema(partition: str) -> dict[str, dict[str, Any]]:
@@ -110,9 +113,8 @@ async def schema(partition: str) -> dict[str, dict[str, Any]]:
 async def plain_columns(partition: str, only: KeyLookup | None = None) -> dict[int, list[str]]:
     """Return the names of each row's ordinary columns, by row index, for rows that have any.
 
-    The column `PACKED`, which holds an entire encoded row, does not count.
-
-    With `only`, other rows may be left out.
+    The column `PACKED`, which holds an entire encoded row, does not count. Pass `only` if you need
+    just those rows. The result may still include others.
     """
     if only is not None and len(only.tags) == 1:  # Its lookup has listed its columns.
         names = [name for name in only.meta.field_names if name != PACKED]
@@ -122,7 +124,7 @@ async def plain_columns(partition: str, only: KeyLookup | None = None) -> dict[i
 
 
 async def _with_columns(partition: str, names: list[str]) -> dict[int, list[str]]:
-    """Return which of these columns each row has, by the index of each row that has any.
+    """Map each row's index to the columns among `names` that it has. Omit rows with none.
 
     The names must be in TransferQueue's own order, because its response uses that order.
     """

@@ -53,7 +53,8 @@ class RowCell(NamedTuple):
     def of(key: str, row: PackedRow, chunk_keys: Mapping[str, str]) -> RowCell:
         """Convert a row to the single value that TransferQueue stores for it.
 
-        Token ids become references to shared blocks. `chunk_keys` maps each block's id to its key.
+        Token ids become references to blocks that rows share. `key` is the row's TransferQueue key,
+        and `chunk_keys` has the TransferQueue key of each block, by the block's id.
         """
         columns, spans, chunk_ids = dict(row), {}, dict[str, str]()
         for name, value in row.items():
@@ -76,9 +77,10 @@ class RowCell(NamedTuple):
         }
 
     def mark(self, tag: Tag) -> str:
-        """Return the text that is put in the row's tag to mark the row as completely written.
+        """Return the marker to store in the row's metadata once the row is completely written.
 
-        It lists the row's version, its blocks of token ids, and the keys of the caller's `tag`.
+        The marker lists the row's version, its blocks of token ids, and the keys of `tag`, which is
+        the user's metadata.
         """
         names = json.dumps(list(tag)) if tag else "[]"
         return f"{_PACKED_MARK}{self.version} {chunk_names(self.chunk_ids)} {names}"
@@ -110,7 +112,10 @@ def decode(data: bytes) -> tuple[Any, ...]:
 
 
 def build_chunks(cells: Iterable[ChunkCell], chunks: MutableMapping[str, Chunk]) -> None:
-    """Rebuild stored blocks of token ids into `chunks` by key, unless an ancestor is missing."""
+    """Decode stored blocks of token ids, and add them to `chunks` by key.
+
+    A block is skipped if an earlier block of its token sequence is missing.
+    """
     for key, ancestors, start, data in sorted(cells, key=lambda cell: cell.start):
         if not ancestors or ancestors[0] in chunks:
             chunks[key] = Chunk(chunks[ancestors[0]] if ancestors else None, start, data)
@@ -158,7 +163,7 @@ def is_packed(stored: Tag) -> bool:
 
 
 def is_bare_mark(stored: Tag) -> bool:
-    """Return whether a row is stored as one encoded value, and its tag has no caller's entries."""
+    """Return whether a row's metadata has only quiesce's marker for a row stored as one value."""
     mark = stored.get(MARK)
     return len(stored) == 1 and type(mark) is str and mark.endswith(_NO_NAMES)
 

@@ -192,7 +192,10 @@ class TransferQueueSink:
         await (await self.joined()).put(key, row)
 
     async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        """Store a packed row like `put`, sending only the tokens that are not stored yet."""
+        """Store a row like `put`, but accept compact arrays and send only tokens not yet stored.
+
+        `base` names an earlier model call's row that begins with the same tokens, if there is one.
+        """
         await (await self.joined()).put_capture(key, row, base)
 
     async def joined(self) -> TransferQueuePlane:

@@ -116,13 +116,13 @@ def read_tag(stored: Mapping[str, Any]) -> tuple[dict[str, Any], Shape | None]:
 # put, and lists the tags of all rows at once.
 @functools.lru_cache
 def _encode_mark(shape: Shape, names: tuple[str, ...]) -> str:
-    """Encode a row's column types and its tag's entry names as the JSON of its commit mark."""
+    """Return the JSON marker of a fully written row: its column types and metadata keys `names`."""
     return json.dumps({"columns": dict(shape), "tag": names})
 
 
 @functools.lru_cache
 def _decode_mark(text: str) -> tuple[tuple[str, ...], Shape]:
-    """Parse a commit mark into the tag's entry names and the row's column types."""
+    """Parse the JSON marker of a fully written row into its metadata keys and column types."""
     mark = json.loads(text)
     return tuple(mark["tag"]), tuple(sorted(mark["columns"].items()))
 
@@ -223,7 +223,7 @@ def unpack(batch: TensorDict, shape: Shape | None) -> list[dict[str, Any]]:
 
 
 def stored_columns(shape: Shape) -> list[str]:
-    """Return the names among these (name, type) pairs, except columns that hold an empty list."""
+    """Return the names of a row's columns that TransferQueue stores, which excludes empty lists."""
     return [name for name, kind in shape if kind != NOTHING]
 
 
@@ -236,8 +236,8 @@ def cells_of(column: Any) -> list[Any]:
 def to_record(key: str, tag: Tag, row: Stored | PackedRow, tree: PrefixTree) -> RowRecord:
     """Convert a row to the record that is saved.
 
-    A row with plain columns becomes a `TypedRecord`, so that a restore gives it the same columns
-    again. The token ids in those columns are shared through `tree`.
+    A row stored as separate TransferQueue columns becomes a `TypedRecord`, which keeps their types
+    for the restore. `tree` deduplicates the token prefixes that rows have in common.
     """
     if not isinstance(row, Stored):
         if _is_json(dict(tag)):
@@ -372,7 +372,10 @@ def _cell(key: str, name: str, value: Any, kinds: dict[str, str]) -> Any:
 
 
 def _normalized(key: str, name: str, value: Any, kinds: dict[str, str]) -> Any:
-    """Return the value as it would be read back from a column, and check its type in `kinds`."""
+    """Return the value of row `key`, column `name`, as TransferQueue would give it back.
+
+    `kinds` has each column's dtype so far. A value of another dtype raises ValueError.
+    """
     if (kind := _obvious_type(value)) == NOTHING:
         return []
     if kind is None or kinds.setdefault(name, kind) != kind:

@@ -74,7 +74,7 @@ def read_contents(saved: SavedPart, snapshot: str) -> QueueContents:
 
 
 def inspect(saved: SavedPart) -> Mapping[str, Any]:
-    """Return the row counts and the topology, reading only the JSON document."""
+    """Return a snapshot's row counts and queue settings, reading only `transfer_queue.json`."""
     contents = read_contents(saved, INSPECTED)
     train, capture = contents.keys.get(TRAIN, []), contents.keys.get(CAPTURE, [])
     return {

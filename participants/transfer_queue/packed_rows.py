@@ -176,8 +176,9 @@ class ChunkIndex:
 async def sweep() -> int:
     """Delete the blocks of token ids (chunks) that no row uses, and return how many remain.
 
-    TransferQueue lists all partitions at one instant, and writers pin their chunks before they
-    write them. So a chunk that is unreachable in this listing is never referred to again.
+    Concurrent writes are safe. A writer lists its chunks in its row's metadata before it writes
+    them, and TransferQueue lists all partitions at one instant. So a chunk that no listed row needs
+    will never be used again.
     """
     # Take a lock. If two processes cleared the same key, the second might clear a new row that
     # reuses its index.
@@ -199,7 +200,7 @@ async def sweep() -> int:
 
 
 def _has_expired(lock: str) -> bool:
-    """Return whether the time in a sweep lock's key is more than `LOCK_EXPIRY_S` ago."""
+    """Return whether a garbage collection lock has expired, going by the timestamp in its key."""
     return time.time() - float(lock.split()[1]) > LOCK_EXPIRY_S
 
 
@@ -250,7 +251,7 @@ class PackedRows:
         Args:
             partition: Where to store them.
             rows: At most `BATCH_ROWS` rows, each with its tag.
-            base_key: A capture row that probably begins with the same tokens.
+            base_key: The key of an earlier model call's row that probably has the same prefix.
 
         Returns:
             The keys that were skipped because they already have plain columns, which TransferQueue
@@ -326,7 +327,7 @@ class PackedRows:
                         put.refused.set_result(refused & put.rows.keys())
 
     def _next_batch(self) -> list[_Put]:
-        """Take the oldest waiting puts of one partition, except those that were cancelled."""
+        """Dequeue the oldest `put` calls that share a partition, dropping any cancelled calls."""
         waiting = [put for put in self._waiting if not put.refused.done()]
         same_partition = (put for put in waiting if put.partition == waiting[0].partition)
         puts = list(islice(same_partition, BATCH_ROWS))
@@ -335,7 +336,10 @@ class PackedRows:
         return puts
 
     async def _write(self, partition: str, rows: TaggedRows, base_keys: set[str]) -> set[str]:
-        """Write rows, retrying until they are committed. Return the keys that were skipped."""
+        """Write rows, retrying until done. Return the keys skipped for having ordinary columns.
+
+        `base_keys` names stored rows that probably begin with the same tokens.
+        """
         unknown = [key for key in base_keys if not self._index.is_recent(key)]
         while True:
             # The tree has only weak references, so hold the base rows while packing.

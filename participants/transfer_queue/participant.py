@@ -145,7 +145,7 @@ class TransferQueue(_OnTransferQueue):
             )
 
     async def precopy(self, attempt: Attempt) -> None:  # noqa: ARG002
-        """Delete unused tokens, which the checkpoint would otherwise include."""
+        """Before the save pauses writers, delete token ids that no row uses, to save space."""
         await self.plane.sweep()
 
     async def describe(self) -> Mapping[str, Any]:
@@ -170,7 +170,10 @@ class TransferQueue(_OnTransferQueue):
         return await super().restore(restore)
 
     async def _load(self, restore: Restore) -> dict[str, dict[str, Location]]:
-        """Verify and load TransferQueue's checkpoint. Return {}, since no save can reuse it."""
+        """Verify and load TransferQueue's checkpoint.
+
+        Return no row locations, because later snapshots cannot reuse rows from this checkpoint.
+        """
         saved = restore.saved()
         contents = read_contents(saved, snapshot_id(restore))
         # Verify the pickles again, because time has passed since the store did so.
@@ -258,7 +261,7 @@ class TransferQueueRows(_OnTransferQueue):
 
     @property
     def _precopies(self) -> bool:
-        """Whether to write rows before the pause. Always true, since checksums reveal changes."""
+        """Always true: rows are copied before a save pauses writers, and again if they change."""
         return True
 
     async def _write(self, attempt: Attempt, part: PartWriter, listing: Listing) -> None:
@@ -298,10 +301,10 @@ class TransferQueueRows(_OnTransferQueue):
         partition: str,
         keys: Iterable[str],
     ) -> AsyncIterator[Mapping[str, Any]]:
-        """Yield rows from `read`, and mark any that differs from its checksum to be saved again.
+        """Yield rows from `read`. If a row no longer matches its checksum, have it saved again.
 
-        A row may change after its checksum was taken, and change back before the save blocks
-        writers.
+        Writers are still running. Without this check, a row that changed and then changed back
+        would look unchanged, although the snapshot has its intermediate value.
         """
         checksums = self._checksums[partition]
         async for rows in read(partition, keys):
@@ -323,7 +326,10 @@ class TransferQueueRows(_OnTransferQueue):
                     yield rows
 
     def _with_checksums(self, listing: Listing) -> Listing:
-        """Return the listing with checksums as the versions of rows that have plain columns."""
+        """Return the listing with each known checksum as its row's version, to detect changes.
+
+        Rows stored as ordinary columns need this, because they have no version of their own.
+        """
         versions = {}
         for name in PARTITIONS:
             salts, checksums = self._salts[name], self._checksums[name]
@@ -371,7 +377,7 @@ class TransferQueueRows(_OnTransferQueue):
 
 
 def _checksums(tags: Mapping[str, Tag], rows: Mapping[str, Stored | PackedRow]) -> dict[str, bytes]:
-    """Return a checksum of each row and its tag, skipping packed rows."""
+    """Return a checksum of each row and its metadata, except rows stored as one encoded value."""
     return {
         key: columns.digest(tags[key], row) for key, row in rows.items() if isinstance(row, Stored)
     }
@@ -380,7 +386,10 @@ def _checksums(tags: Mapping[str, Tag], rows: Mapping[str, Stored | PackedRow]) 
 def _split_packed_and_plain(
     records: Sequence[RowRecord], *, may_pack: bool
 ) -> tuple[TaggedRows, dict[str, tuple[Tag, Stored]]]:
-    """Split saved rows into those to store as one encoded value, and as ordinary columns."""
+    """Split saved rows in two: those to store as one encoded value, and those to store as columns.
+
+    If `may_pack` is false, all rows go in the second group.
+    """
     packed, plain = dict[str, tuple[Tag, PackedRow]](), dict[str, tuple[Tag, Stored]]()
     for record in records:
         if may_pack and not isinstance(record, TypedRecord):

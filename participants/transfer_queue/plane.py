@@ -369,7 +369,7 @@ class TransferQueuePlane:
     async def _get(
         self, partition: str, keys: list[str], shape: Shape | None
     ) -> dict[str, dict[str, Any]]:
-        """Read rows that share one shape as plain data. With no shape, read all their columns."""
+        """Read rows as Python values. `shape` has their column names and types, or None for all."""
         names = None if shape is None else columns.stored_columns(shape)
         if names == []:
             empty = TensorDict({}, batch_size=len(keys))
@@ -425,7 +425,11 @@ async def _list_stored_tags(partition: str | None) -> dict[str, dict[str, Tag]]:
 def _classify_tags(
     listed: Mapping[str, Tag], unreadable: Container[str]
 ) -> tuple[dict[str, Tag], tuple[str, ...], dict[str, Hashable]]:
-    """Return the callers' tags, the uncommitted keys, and the versions of the packed rows."""
+    """Split stored row metadata into (user metadata, keys of incomplete rows, row versions).
+
+    Only rows stored as one encoded value have a version. A row whose version is in `unreadable`
+    counts as incomplete.
+    """
     tags, half_born, versions = dict[str, Tag](), [], dict[str, Hashable]()
     for key, stored in listed.items():
         if unreadable and cells.is_packed(stored) and cells.version_of(stored) in unreadable:
@@ -451,9 +455,10 @@ def _shapes(
     *,
     missing_ok: bool = False,
 ) -> dict[str, Shape | None]:
-    """Return each row's column names and types by key, or None if other code wrote the row.
+    """Return each row's column names and types by key. None if quiesce did not write the row.
 
-    A row that is missing, partly written or unreadable raises KeyError, unless `missing_ok`.
+    `found` has the rows' metadata, and `packed` the rows already decoded from a single value. A row
+    that is missing, partly written or unreadable raises KeyError, unless `missing_ok`.
     """
     shapes: dict[str, Shape | None] = {}
     for key in keys:

@@ -209,8 +209,8 @@ class BlockingEngine:
     def hold_off(self, why: str) -> Iterator[None]:
         """Skip all saves while the block runs. See `Engine.hold_off`.
 
-        If a save is reading the trainer's state, it first waits for that, for at most
-        `cut_timeout_s`.
+        If a save is already reading the trainer's state, the block starts after that read has
+        ended. The wait is limited by `Config.cut_timeout_s`.
         """
         self.check()
         holding = self._engine.hold_off(why)
@@ -223,7 +223,10 @@ class BlockingEngine:
 
     @contextmanager
     def exclusive(self, what: str) -> Iterator[list[SaveOutcome]]:
-        """Keep other saves out of the block, and save when it ends. See `Engine.exclusive`."""
+        """Prevent saves while the block runs, then save once. See `Engine.exclusive`.
+
+        `what` is a label for the block's work. The yielded list receives the save's outcome.
+        """
         self.check()
         self._check_no_deadlock("exclusive")
         with self.entered(self._engine.exclusive(what)) as outcomes, self._inside("exclusive"):
@@ -233,9 +236,10 @@ class BlockingEngine:
     def paused(
         self, why: str, *, generations: Generations = "finish", timeout_s: Duration | None = None
     ) -> Iterator[BlockingPause]:
-        """Hold all rollouts while the block runs. See `Engine.paused`.
+        """Pause all rollouts while the block runs. See `Engine.paused` for the arguments.
 
-        The block may make blocking calls, because the engine's thread renews the leases.
+        The block may make blocking calls, because the engine's thread keeps the servers' pause from
+        timing out.
         """
         self.check()
         if "paused" in self._blocks:
@@ -280,8 +284,8 @@ class BlockingEngine:
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the engine's thread, and return its result.
 
-        Use it to call a controller, a pump or an actor that the trainer shares with participants. A
-        KeyboardInterrupt cancels the coroutine.
+        Use this method to call any async object that the trainer shares with participants, such as
+        the rollout controller. A KeyboardInterrupt cancels the coroutine.
 
         Raises:
             ValueError: The engine is closed.
@@ -329,10 +333,10 @@ class BlockingEngine:
             self._calls.discard(task)
 
     async def _cancel_calls_and_close(self) -> None:
-        """Cancel leftover calls, then close the engine.
+        """Cancel the coroutines that `call` left running, then close the engine.
 
-        The trainer is waiting only for this call. Any other one was interrupted by Ctrl-C at a
-        moment when `call` could not cancel it.
+        The trainer is blocked in `close`, so nothing waits for them. They remain when Ctrl-C
+        arrives at a moment when `call` cannot cancel them.
         """
         interrupted = [task for task in self._calls if task is not asyncio.current_task()]
         for task in interrupted:

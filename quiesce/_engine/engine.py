@@ -111,7 +111,7 @@ class Engine(SnapshotEngine):
             The outcome of the save, as for `save`.
 
         Raises:
-            ValueError: It was called inside `exclusive` or `paused`.
+            ValueError: This method was called inside an `exclusive` or `paused` block.
         """
         check_choice("then", then, Then)
         return await self._save_before(durations.seconds("seconds", seconds), then)
@@ -119,7 +119,10 @@ class Engine(SnapshotEngine):
     async def _save_before(
         self, seconds: float, then: Then, finish: Finish | None = None
     ) -> SaveOutcome:
-        """Save within `seconds`, reserving the estimated time for writing. Warn if skipped."""
+        """Save within `seconds`, reserving time for writing. Warn if the save is skipped.
+
+        `then` says whether rollouts resume afterwards. `finish` is awaited with the save's outcome.
+        """
         budget = SaveBudget(seconds)
         if estimate := await self._estimator.estimate(budget.response_timeout_s / 5):
             budget = evolve(budget, write_s=estimate.write_s)
@@ -130,7 +133,7 @@ class Engine(SnapshotEngine):
     async def hand_over(self, *servers: str, seconds: Duration = 60.0) -> SaveOutcome:
         """Take a snapshot, then move the rollouts of some Gym servers to their other replicas.
 
-        If the snapshot fails, the rollouts still move, as they would from a lost server (L11).
+        If the save fails, the rollouts are still moved, as if their server had crashed (L11).
 
         Args:
             *servers: The names of the servers to vacate, such as "tools/1".

@@ -88,7 +88,7 @@ def _worst(measured: Iterable[Phases], steps: tuple[str, ...]) -> float:
 
 
 def _logged_phases(root: Path) -> list[Phases]:
-    """Return the timings of the latest saves in the root's attempt history."""
+    """Return the step timings of the latest saves, from the log in the snapshot folder `root`."""
     found: list[Phases] = []
     for line in islice(save_entries(root), RECENT):
         with contextlib.suppress(msgspec.ValidationError):

@@ -95,9 +95,10 @@ class FailureCounter:
     def note(self, outcome: Outcome) -> None:
         """Log an outcome, and count it if it is a failed save, periodic or not.
 
-        Restores and pauses are not counted. A failure is logged as a warning with advice. A skip
-        that is not in `TRAINER_SKIPS`, or an abort because the trainer moved on, is a warning only
-        once the count has reached the limit.
+        Restores and pauses are not counted. Most failures are logged at once as warnings with
+        advice. Two kinds become warnings only when the count reaches the limit: skips that the
+        trainer's side did not cause, and aborts because the trainer's state changed during the
+        save.
         """
         if isinstance(outcome, Restored | RestoreToken | NotPaused):  # reported to the caller
             return

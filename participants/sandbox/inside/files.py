@@ -64,7 +64,7 @@ def stamp(status: os.stat_result) -> tuple[int, ...]:
 
 
 def _signature(path: bytes, status: os.stat_result) -> object:
-    """Return a value that changes with any saved property, except for a folder's entries."""
+    """Return a value to compare to detect a changed path. A folder's value ignores its contents."""
     if stat.S_ISDIR(status.st_mode):
         return status.st_mode, status.st_uid, status.st_gid, _xattrs(path)
     if stat.S_ISCHR(status.st_mode):  # using a device changes its times
@@ -138,7 +138,7 @@ class Baseline:
         return marshal.dumps((self.folders, self.links, self.tops, self.mounts))
 
     def add_top(self, top: Message) -> None:
-        """Record the metadata of a saved or watched root folder itself."""
+        """Record the metadata of `top`, a folder at which scans start, but not of its contents."""
         path = _stat_path(top)
         self.tops[path] = _signature(path, os.lstat(path))
 
@@ -200,7 +200,10 @@ def scan(request: Message, _: bytes) -> tuple[Message, bytes]:
 
 
 def _pages(changes: list[Change], known: dict[str, str], now_ns: int) -> Message:
-    """Group changes by folder into (digest, details) pages, omitting details already `known`."""
+    """Group changes by folder, and return (digest, changed files) by group number.
+
+    `known` has the digests that the host already has. The files of those groups are None.
+    """
     first: dict[tuple[int, int], bytes] = {}  # the first name found for each hard-linked file
     pages: dict[int, list[Any]] = {}
     for path, status, was in changes:
@@ -274,11 +277,11 @@ def _changes(
 def _changes_since(
     baseline: Baseline, root: bytes, excluded: Excluded, cleared: set[bytes]
 ) -> Iterator[Change]:
-    """Yield the differences from the baseline below `root`.
+    """Yield each path below `root` that changed since `baseline` listed the sandbox's files.
 
-    On an overlay, a recreated folder is reported as `replaced`. Unlike the image's folder it can be
-    renamed, so a restore must recreate it too. The `cleared` folders, which the setup or an earlier
-    turn deleted, are also reported as `replaced`.
+    A folder that was deleted and recreated on an overlay is reported as `replaced`. A restore must
+    recreate it too, because overlayfs can rename only the recreated one. Folders in `cleared`,
+    which the program is known to have deleted earlier, also count as `replaced`.
     """
     types = (baseline.mounts.get(at) for at in (root, *_ancestors(root), b"/"))
     layered = b"overlay" in next(filter(None, types), b"")
@@ -326,7 +329,10 @@ def _keeps_an_entry(folder: bytes, baseline: Baseline, excluded: Excluded) -> bo
 
 
 def _changes_in_upper(top: Message, excluded: Excluded) -> Iterator[Change]:
-    """Yield the differences from the image, using the overlay's upper folder."""
+    """Yield the paths in the tracked folder `top` that differ from the image.
+
+    They are found in the overlay's upper (writable) layer, which avoids a full scan.
+    """
     root, upper, lower = root_of(top), raw(top["upper"]), raw(top["lower"])
     above_mounts = {*excluded, *(above for folder in excluded for above in _ancestors(folder))}
     folders = [(b"", True)]
@@ -354,7 +360,10 @@ def _changes_in_upper(top: Message, excluded: Excluded) -> Iterator[Change]:
 
 
 def _describe_change(key: Any, status: os.stat_result | None) -> Message:
-    """Describe one changed path for the host: its metadata, change stamp and non-hole chunks."""
+    """Describe a changed path: its metadata, stat fields and, if sparse, chunks that hold data.
+
+    `key` is (path, its kind in the image, the first path with its inode, its stat fields).
+    """
     path, was, same, stamped = key
     seen: Message = {"node": {**_node(path, same, status), "was": was}, "stamp": str(stamped)}
     size = seen["node"].get("size", 0)
@@ -366,7 +375,8 @@ def _describe_change(key: Any, status: os.stat_result | None) -> Message:
 def _node(path: bytes, same: bytes, status: os.stat_result | None) -> Message:
     """Describe a file's type and metadata. A `status` of None means that it was deleted.
 
-    `same` is the first path found for its inode. If it is another path, this is a hard link.
+    `same` is the first path that the scan found with this inode. If `path` differs from `same`, it
+    is described as a hard link to `same`.
     """
     if status is None:
         return {"kind": "gone"}

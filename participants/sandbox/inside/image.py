@@ -35,8 +35,8 @@ _VARIES_BY_CONTAINER = re.compile(
 def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
     """Record a new sandbox's initial files for later scans, and return digests of its image.
 
-    In the response, `sizes` is a digest of the names and sizes in the workspace. `cache` lets the
-    next start skip reading an image on the host whose files have not changed.
+    In the response, `sizes` is a digest of the workspace's file names and sizes. `cache` has the
+    digests of host folders. Send it with the next request to avoid rereading unchanged ones.
     """
     tops, baseline, base = request["tops"], files.Baseline(), _BaseImage()
     for top in tops[1:]:
@@ -88,7 +88,10 @@ def _walk(root: bytes, excluded: Excluded) -> Iterator[tuple[bytes, Entries | No
 def _listed(
     source: bytes, root: bytes, excluded: Excluded
 ) -> list[tuple[bytes, bytes, os.stat_result]]:
-    """Return (relative name, path, status) for everything in `source`, the image of `root`."""
+    """Return (relative name, path, stat result) for everything below the folder `source`.
+
+    `source` holds the original files that the sandbox sees at the path `root`.
+    """
     below = {at[len(root) :]: names for at, names in excluded.items() if at.startswith(root)}
     return [
         (folder[len(source) :] + b"/" + name, folder + b"/" + name, status)
@@ -106,7 +109,11 @@ def _digest(values: Iterator[object]) -> str:
 
 
 def _sizes_digest(listed: list[tuple[bytes, bytes, os.stat_result]]) -> str:
-    """Hash names and sizes. Never change this: format 1 states identify their image by it alone."""
+    """Hash the files' names and sizes.
+
+    Never change this hash: sandbox states saved in format version 1 have no other way to identify
+    their image.
+    """
     digest = hashlib.sha256()
     for name, _, status in listed:
         varies = not set(name.split(b"/")).isdisjoint(files.VARYING)
@@ -146,7 +153,7 @@ def _content(path: bytes, status: os.stat_result) -> object:
 
 
 class _BaseImage:
-    """Digests of the rest of a container, in parts such as /usr/lib or /etc/passwd.
+    """Digests of a container's system files, in parts such as /usr/lib or /etc/passwd.
 
     Reading gigabytes at each start would be too slow, so a large part is hashed by its sizes and
     modification times.
@@ -173,7 +180,7 @@ class _BaseImage:
                 small.append((path, status))
 
     def digests(self) -> dict[str, str]:
-        """Return a digest for each part such as /usr/lib, by content if the part is small."""
+        """Return a digest by path: of the contents if small, or else of sizes and mtimes."""
         found = dict(self._by_times)
         for part, listed in self._small.items():
             if len(listed) <= SMALL_FILES and self._bytes[part] <= SMALL_BYTES:

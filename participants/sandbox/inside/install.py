@@ -17,7 +17,7 @@ VIRTUAL = re.compile(r"/(proc|sys)(/.*)? \S+|.* (devpts|devtmpfs|nsfs|proc|sysfs
 
 
 def identities(folders: list[str]) -> list[str]:
-    """Return an id for each existing folder that is the same in any process and under any path."""
+    """Return an id for each folder that exists. The id does not depend on the process or path."""
     with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
         boot = file.read().strip()
     found = [os.stat(folder) for folder in folders if os.path.isdir(folder)]
@@ -31,9 +31,11 @@ def home() -> str:
 
 
 def mounts(server_folders: list[str]) -> dict[str, list[str]]:
-    """Classify the mount points as `own` and writable, own and `read_only`, or `other` writable.
+    """Group the container's mount points by whether they are private and writable.
 
-    Only the root and overlays count as the container's own, because others may be shared (P23).
+    `own` is private and writable, `read_only` is private and read-only, and `other` is writable but
+    possibly shared. Only the root and overlays count as private, and only if they are not in
+    `server_folders`, the ids of the server's own folders (P23).
     """
     roles = {}
     with open("/proc/self/mountinfo", encoding="utf-8", errors="replace") as table:

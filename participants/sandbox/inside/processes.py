@@ -23,11 +23,11 @@ WAKERS = ("anon_inode:[eventfd]", "anon_inode:[timerfd]")
 
 
 def processes(request: Message, _: bytes) -> tuple[Message, bytes]:
-    """Describe every process.
+    """Describe every process in the sandbox.
 
-    In the request, `runner` is the name of the process that started the program, and `env` has the
-    variables that it added. `door` is the gateway URL, which is masked because it differs at each
-    start.
+    In the request, `runner` names the agent's launcher process, and `env` has the variables that
+    the launcher added. `door` is the URL at which the agent calls the model. That URL is masked in
+    the response, because it differs at each start.
     """
     found = _describe_all()
     runner = next(

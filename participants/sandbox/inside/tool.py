@@ -77,7 +77,8 @@ def run(request: Message, _: bytes) -> tuple[Message, bytes]:
 def _adopt_orphans(name: str) -> None:
     """Become a subreaper, so that the program's processes stay our descendants (P21).
 
-    The host finds this process by `name`, and takes no save point if it cannot.
+    This process is then renamed to `name`. The host saves the sandbox's files only if it finds a
+    process with that name.
     """
     with contextlib.suppress(ImportError):  # a Python without ctypes
         if _prctl(PR_SET_CHILD_SUBREAPER, 1) == 0:

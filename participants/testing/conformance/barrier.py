@@ -36,7 +36,7 @@ class BarrierConformance:
 
     @in_loop
     async def test_mutations_run_together(self, barrier: Barrier) -> None:
-        """Check that two writers can hold the barrier at the same time."""
+        """Check that two writers can hold the barrier, a lock that keeps saves out, at once."""
         both = asyncio.Barrier(2)
         await asyncio.gather(_mutate(barrier, both.wait), _mutate(barrier, both.wait))
 

@@ -227,7 +227,7 @@ class Bench:
         return await self.plugin.is_held(self.participant)
 
     async def assert_running(self, number: int) -> None:
-        """Assert that the participant is not paused, and that work changes its state."""
+        """Assert that the participant is not paused, and that `work(number)` changes its state."""
         rules.RELEASED.must(not await self.is_held())
         before = await self.observe()
         try:
@@ -292,7 +292,10 @@ class Benches:
         return self._bench(**config)
 
     async def split_restore(self, bench: Bench, **config: Any) -> tuple[Bench, RestoreToken]:
-        """Begin a restore and close its engine. Return a second process's bench and the token."""
+        """Begin a restore, then close its engine so that another process must finish the restore.
+
+        Return a new `Bench` that acts as that process, and the token for continuing the restore.
+        """
         token = await bench.restored(until="gym_restored")
         await self._close_engine()
         instance = await self._plugin.in_another_process(self._participant)
@@ -305,7 +308,7 @@ class Benches:
             await self._plugin.close(self._participant)
 
     def _bench(self, **how: Any) -> Bench:
-        """Create a bench with a new engine for the current participant."""
+        """Pair the current participant with a new engine. `how` has extra arguments of `Bench`."""
         bench = Bench(self._plugin, self._participant, self._store(), **how)
         self._engine = bench.engine
         return bench

@@ -116,7 +116,7 @@ class DataPlaneConformance:
     async def test_a_capture_row_is_committed_without_a_tag_of_its_own(
         self, plane: DataPlane
     ) -> None:
-        """Check that `put` stores a model call's tokens in the capture partition, untagged."""
+        """Check that `put` stores a row in the partition for model calls, with empty metadata."""
         await plane.put("p0_g0/call-1", ROW)
         assert await plane.keys(CAPTURE) == {"p0_g0/call-1": {}}
         assert await plane.keys(TRAIN) == {}

@@ -498,7 +498,7 @@ class Conformance(ConformanceBase):
             if attempt.participant != bench.participant.name:
                 return part(attempt)
             requested.append(attempt.participant)
-            raise OSError(errno.ENOSPC, "the suite fills the disk")
+            raise OSError(errno.ENOSPC, "the conformance suite simulates a full disk")
 
         await bench.work(1)
         with patch.object(Attempt, "part", full):
@@ -705,7 +705,7 @@ class Conformance(ConformanceBase):
         await other.assert_running(3)
 
     async def _changed_since_save(self, benches: Benches) -> tuple[Bench, Any]:
-        """Return a bench whose participant differs from its snapshot, and the saved state."""
+        """Save, change the participant and restart. Return the new `Bench` and the saved state."""
         bench = await benches.start()
         await bench.work(1)
         wanted = await bench.observe()
@@ -743,7 +743,10 @@ async def _run_failing_save(bench: Bench, step: str, how: How) -> SaveOutcome | 
 
 
 def _check_outcome(outcome: SaveOutcome | None, how: How) -> None:
-    """Assert that the save was cancelled, or aborted with every participant resumed."""
+    """Assert that the save aborted and resumed all participants, unless `how` is "cancelled".
+
+    A cancelled save must have no outcome.
+    """
     if how == "cancelled":
         assert outcome is None, outcome
         return
@@ -851,7 +854,11 @@ async def _saved(benches: Benches, works: int = 1) -> tuple[Bench, Any]:
 
 
 async def _fails_then_succeeds(bench: Bench, step: str, who: Who, wanted: Any) -> None:
-    """Check that a restore that fails in `step` is rolled back, and that a retry gives `wanted`."""
+    """Check that a restore that fails in the hook `step` is rolled back, and can be retried.
+
+    `who` says which participant fails: the tested one ("itself") or "another". `wanted` is the
+    state expected after the retry.
+    """
     if who == "another":
         bench.peer.at[step] = refuse
     elif bench.proxy.has(step):

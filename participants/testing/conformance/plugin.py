@@ -85,7 +85,10 @@ class ConformanceBase:
         raise NotImplementedError
 
     async def is_held(self, one: Any) -> bool:  # noqa: ARG002
-        """Return whether the participant is blocking work. It is not needed with `no_hold`."""
+        """Return whether the participant `one` is paused and blocking work.
+
+        You need not implement this method if your suite sets `no_hold` to say that it never pauses.
+        """
         if self.no_hold:
             return False
         raise NotImplementedError
@@ -96,10 +99,10 @@ class ConformanceBase:
         return await self.make()
 
     async def in_another_process(self, one: Any) -> Any:
-        """Return the instance that another process would have of this participant.
+        """Return the participant `one` as a second trainer process would create it.
 
-        It reaches the same servers, but shares no memory with `one`. Return `one` if that is itself
-        the server.
+        The new object talks to the same servers, but shares no memory with `one`. If `one` is
+        itself the server, not a client, return `one`.
         """
         raise NotImplementedError(
             "Implement in_another_process, or set no_hand_over to the reason why it does not apply."
@@ -113,9 +116,9 @@ class ConformanceBase:
         return [MemoryParticipant(name) for name in sorted(one.called_by | one.calls)]
 
     def barrier(self, one: Any) -> Callable[[], AbstractAsyncContextManager[None]] | None:  # noqa: ARG002
-        """Return the lock that keeps writers out while a snapshot is taken, or None if none does.
+        """Return the lock that blocks writes to the participant `one` during a save, or None.
 
-        An example is a data plane's `barrier.cut`. `one` is the participant under test.
+        An example is `barrier.cut` of a `DataPlane`.
         """
         return None
 

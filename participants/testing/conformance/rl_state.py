@@ -36,7 +36,7 @@ class RlStateConformance:
         raise NotImplementedError
 
     def is_open(self, rl: Any) -> bool:
-        """Return whether it would send a rollout now."""
+        """Return whether `rl`, the object under test, would dispatch a rollout now."""
         raise NotImplementedError
 
     def found(self, rl: Any) -> Found:  # noqa: ARG002
@@ -112,7 +112,7 @@ class RlStateConformance:
 
     @in_loop
     async def test_a_rollback_puts_it_back_as_it_was(self, rl: RlState) -> None:
-        """Check the rollback of a failed restore, which calls `load` with `found=None`."""
+        """Check that `load(earlier_records, None)` undoes a restore, as a rollback requires."""
         saved, found, _ = await self._saved(rl)
         await self.work(rl, 3)
         rl.stop_dispatch()
@@ -145,7 +145,7 @@ class RlStateConformance:
             assert self.observe(rl) == before
 
     async def _saved(self, rl: Any) -> tuple[dict[str, list[Any]], Found, object]:
-        """Do some work, and return the saved records, `found(rl)` and the state to expect."""
+        """Do some work. Return the two arguments for `load`, and the state that it should give."""
         rl.open_dispatch(frozenset())
         await self.work(rl, 1)
         await self.work(rl, 2)

@@ -157,7 +157,7 @@ class Served:
 
     @property
     def folder(self) -> str:
-        """The name of the current attempt's unpublished folder."""
+        """The name of the temporary folder into which the current save writes its snapshot."""
         return f"tmp_{self.fence.incarnation:06}-{self.fence.sequence:06}_abcdef01"
 
     def ask(self, operation: str, **changes: Any) -> httpx.Response:
@@ -245,7 +245,10 @@ class ServerConformance:
         """
 
     def _messages(self, *in_first_release: str) -> dict[str, hold.MessageRule]:
-        """Return the control messages to test: the named ones, or all with `every_message`."""
+        """Return the rules of the control messages to test, by name.
+
+        Only those named in `in_first_release` are tested, unless the suite sets `every_message`.
+        """
         names = hold.MESSAGES if self.every_message else in_first_release
         return {name: hold.MESSAGES[name] for name in names}
 

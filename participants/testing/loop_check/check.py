@@ -217,7 +217,11 @@ class DeterministicClock(RunClock):
         return self._at_us
 
     def stamp(self, timer: Timer | None, after_us: int) -> tuple[int, int]:
-        """Return the next event's monotonic and wall times: a step later, or the timer's."""
+        """Return the next event's monotonic and wall times, in microseconds.
+
+        The event is one fixed step after `after_us`, or at the deadline of `timer` if that is
+        later.
+        """
         at_us = after_us + STEP_US
         if timer is not None:
             at_us = max(at_us, int(timer.when() * 1e6))
@@ -343,14 +347,14 @@ class ServerSet(SingleRolloutTrainer):
         return self
 
     async def close(self) -> None:
-        """Retire the rollout and stop the apps, which may keep sessions in module globals."""
+        """Delete the rollout's sessions, which module globals might retain, and stop the apps."""
         retire = wire.Retire(incarnation=RESTORED.incarnation, rollouts=(ROLLOUT,))
         for server in self.client.of("resource"):
             await self.client.post_for_report(server, wire.RETIRE, retire, timeout_s=30.0)
         await self._apps.aclose()
 
     async def save(self, model: ScriptedModel) -> Reports:
-        """Save during a model call, which is answered once the agent server has begun to pause."""
+        """Begin to pause the agent server, let `model` answer its pending call, and then save."""
         closing = wire.Prepare(fence=SAVED, lease_s=60.0, straggler="start_over", **TIMED)
         # Close first, so that the loop's concurrent work gets no further than in an uninterrupted
         # run.
@@ -459,7 +463,10 @@ class LoopCheck:
         return RestoreResult(turn, WRONG if problem else EXACT, problem)
 
     def _ended_early(self, turn: int, reply: wire.RunReply) -> RestoreResult | None:
-        """Return "wrong" for a loop that ended before `turn`, or None if it depends on time."""
+        """Return a failing result for a loop that ended before the save planned at `turn`.
+
+        Return None if the user set `depends_on_time`, which allows runs to differ in length.
+        """
         if self.depends_on_time:
             return None
         end = f"failed: {reply.error}" if reply.error else f"returned {reply.result!r}"

@@ -40,7 +40,7 @@ def numbered(policy: App) -> App:
 
 
 class ScriptedModel:
-    """An ASGI app that acts as one rollout's model server, behind a `numbered` policy server.
+    """A fake model server (ASGI) for one rollout. Wrap the policy server's app in `numbered`.
 
     Args:
         model: The replies in order, or a function of the request and the call's number, which

@@ -78,7 +78,11 @@ def saved_act(history: History, matched_calls: int) -> Act:
 def _explain_call(
     stop: Stop, call: IssuedCall, left: Sequence[Entry], then: Act, now: Act
 ) -> Explanation:
-    """Explain an unexpected call. `left` has the saved run's remaining calls."""
+    """Explain why `call`, at which the replay stopped, does not match the saved run.
+
+    `left` has the saved calls not yet replayed. `then` is what the saved run did at this point, and
+    `now` is what the replay did.
+    """
     was, new = _mask_ids(then.what), _mask_ids(now.what)
     if stop.awaited is not None and stop.matched_calls >= stop.awaited.issued:
         event = _EVENT_NAMES.get(stop.awaited.kind, "another task")
@@ -151,11 +155,14 @@ def describe(server: str, method: str, route: str, _digest: str = "") -> str:
 
 
 def _mask_ids(what: str) -> str:
-    """Remove the query and mask the ids that are specific to one rollout."""
+    """Strip the URL query from a call's description, and replace rollout-specific ids with `*`."""
     return _ID.sub("*", what.partition("?")[0])
 
 
 def _masked_json_path(place: Place) -> str:
-    """Format a JSON path with indexes masked, except 0, which is the system prompt or the task."""
+    """Format a JSON path with list indexes as `[*]`, such as `messages[*].content`.
+
+    Index 0 is kept, because the first message is special: it is the system prompt or the task.
+    """
     steps = (f".{at}" if isinstance(at, str) else "[*]" if at else "[0]" for at in place)
     return "".join(steps).removeprefix(".")

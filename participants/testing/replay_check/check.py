@@ -127,7 +127,7 @@ def kinds_played_by(agent: Any) -> set[Kind]:
         except (TypeError, ValueError) as error:
             problem = problem or str(error)
     if not kinds:
-        raise TypeError(f"{_EXPECTED}; called with these two: {problem}")
+        raise TypeError(f"{_EXPECTED}; calling it with (task, http) would fail: {problem}")
     return kinds
 
 
@@ -183,8 +183,8 @@ def _verdict_for_reply(verdict: Verdict, history: History, reply: RunReply) -> V
 def _verdict_for_error(history: History, error: BaseException, end: Stop | RunReply) -> Verdict:
     """Return the check's result for a loop that raised during the replay.
 
-    `kept_turns` is None, because after going back the loop would get the same responses and raise
-    again.
+    The result's `kept_turns` is None, because resuming from an earlier turn would not help: the
+    loop would get the same responses and raise again.
     """
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

@@ -50,7 +50,7 @@ class DryScheduler(Scheduler):
 
 
 class DryJobs(ThreadJobs):
-    """Thread jobs that use the journal's names, and track which are still executing.
+    """Tracks the work that a replayed loop runs in threads, named as in the saved run.
 
     `in_threads` has the work that threads are executing. It is needed because a job counts as done
     as soon as nothing waits for it.
@@ -65,7 +65,7 @@ class DryJobs(ThreadJobs):
         return super().start(lambda job: submit(self._tracked(job)), work)
 
     def adopt(self, work: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap work for a thread that other code starts, listing it in `in_threads` meanwhile."""
+        """Wrap a thread's target function, so that it is listed in `in_threads` while it runs."""
         return self._tracked(super().adopt(work))
 
     def _tracked(self, work: Callable[..., Any]) -> Callable[..., Any]:
@@ -87,9 +87,9 @@ class DryJobs(ThreadJobs):
 
 
 def install(*, sources: bool) -> None:
-    """Patch HTTP clients and `time.sleep` for an offline replay. This is idempotent.
+    """Patch HTTP clients and `time.sleep` for an offline replay. Calling it again is harmless.
 
-    With `sources`, clocks and randomness are patched too.
+    If `sources` is true, also patch the sources of nondeterminism: clocks and random numbers.
     """
     http_clients.install()
     if sources:

@@ -63,7 +63,7 @@ class _JobTrackingLoop(asyncio.SelectorEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, func: Callable[..., Any], *args: Any
     ) -> Any:
-        """Run the function in a thread, and remember the job if it uses the caller's executor."""
+        """Run the function in a thread, and track the job unless it uses the default executor."""
         if executor is None:
             return super().run_in_executor(None, func, *args)
         self._jobs.append(job := executor.submit(func, *args))
@@ -95,7 +95,10 @@ class _DryRun(LocalRun):
         self._unanswered = {entry.digest for entry in entries if entry.outcome is None}
 
     def before_real_call(self, server: str, name: str, request: bytes, *, rerun: str) -> None:
-        """Note a call that has no saved reply, and cancel its task so that it is never made."""
+        """Note a call that has no saved reply, and cancel its task so that it is never made.
+
+        `rerun` is the reason why a restore must execute a saved environment call again, or "".
+        """
         self.rerun = self.rerun or rerun
         self.needs_unsaved_reply |= name in self._unanswered
         self.stopped_at.append(Act(_describe(server, name), recorded_body(request)))
@@ -206,7 +209,10 @@ def _verdict(history: History, run: _DryRun, limit_s: float) -> Verdict:
 
 
 def _explain_missed_call(history: History, entry: Entry, stopped_at: list[Act]) -> Explanation:
-    """Explain why the loop did not make this saved call."""
+    """Explain why the replayed loop did not make the saved call `entry`.
+
+    `stopped_at` has the calls that the loop tried to make instead.
+    """
     body = next(body for saved, body in requests_of(history.journal) if saved is entry)
     then = Act(_describe(entry.server, entry.route), body)
     now = next((act for act in stopped_at if act.what == then.what), None)

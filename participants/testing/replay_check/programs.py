@@ -65,7 +65,7 @@ class _DryServer(ProgramServer):
         self._context = evolve(self._context, patterns=real._context.patterns)
 
     def _warn(self, _: str) -> None:
-        """Stay silent, because the real server warns about its arguments."""
+        """Drop the warning, because the server being checked already reports its own settings."""
 
     async def try_method(self, history: History, method: ResumeMethod, limit_s: float) -> Verdict:
         """Start the program once, and return whether it gets to its last saved call."""
@@ -84,7 +84,7 @@ class _DryServer(ProgramServer):
         return Verdict(rollout_id=history.rollout_id, outcome=GOES_ON, turns=history.turns)
 
     def _restored(self, history: History) -> ProgramRun:
-        """Return the run that a restore would create, if the history ended at a save point."""
+        """Build a restored run from the history, as if it had been saved at its last model call."""
         journal, task = history.journal, history.task or {}
         request = wire.RunRequest(
             rollout_id=history.rollout_id, attempt_index=1, incarnation=1, lineage=0,
@@ -102,7 +102,7 @@ class _DryServer(ProgramServer):
         return self._attempt
 
     def _matched(self, history: History) -> int:
-        """Return how many entries precede the first model call that was not made again."""
+        """Return how many saved calls precede the first model call that was not replayed."""
         left = self._attempt.recorded.left
         return left[0].number - 1 if left else len(history.journal.entries)
 

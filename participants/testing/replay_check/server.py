@@ -118,7 +118,7 @@ class ReplayRun(LoopRun):
         return super().cancel(code, detail)
 
     def _note(self, outcome: Outcome, detail: str, where: str) -> bool:
-        """Record in `stop` why and where the run stops. Return False if it already has."""
+        """Record in `self.stop` why and where the replay stops. Return False if it has ended."""
         if self.stop is not None or self.over:
             return False
         work, journal = self.work, self.journal
@@ -136,7 +136,11 @@ class ReplayRun(LoopRun):
         return True
 
     def _on_idle(self) -> None:
-        """Once the replay is idle, stop an unfinished rollout or fire a finished one's timer."""
+        """Handle a loop that is still waiting after all recorded events were replayed.
+
+        If the rollout was saved unfinished, stop the replay as a success. Otherwise skip ahead to
+        the loop's next timer, so that it can reach its end.
+        """
         scheduler = self.scheduler
         if self.over or self.work is None or self.work.done() or not scheduler.replayed.is_set():
             return
@@ -275,7 +279,7 @@ class ReplayServer(AgentServer):
         return run.stop or running.result()
 
     def _restored(self) -> wire.RunRequest:
-        """Register the history as a restore does, and return the controller's run request."""
+        """Load the history into this server, and return the request that resumes its rollout."""
         history, task = self._history, self._history.task or {}
         number = 1 + max([history.run, *(at.attempt_index for at in history.journal.addresses)])
         journal, run = Journal(history.journal), wire.RunId(1, number)
@@ -315,9 +319,9 @@ class ReplayServer(AgentServer):
 
 
 def _placeholder_servers(history: History) -> tuple[dict[str, str], str]:
-    """Return placeholder URLs for the journal's services, and the name of the model's service.
+    """Return a dummy URL for each service that the saved run used, and the model service's name.
 
-    Calls to their real addresses are recognised by the digests in the journal.
+    The loop may still call a real URL, which is recognized by its hash in the saved history.
     """
     journal = history.journal
     calls = [entry for entry in journal.entries if entry.server != STEP]

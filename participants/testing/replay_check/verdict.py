@@ -97,7 +97,8 @@ def skipped(history: History, reason: str, hint: str) -> Verdict:
 def verdict_at(history: History, outcome: Outcome, matched: int, **details: Any) -> Verdict:
     """Return the check's result for a replay that went wrong after `matched` matching calls.
 
-    A turn begins with its model call.
+    If the first unmatched call is a model call, the result names the turn which that call begins.
+    `details` has further fields of the `Verdict`.
     """
     entries = history.journal.entries
     begins_turn = any(entry.call for entry in entries[matched : matched + 1])
@@ -108,7 +109,7 @@ def verdict_at(history: History, outcome: Outcome, matched: int, **details: Any)
 
 
 def turns_in(history: History, calls: int) -> int:
-    """Return how many turns are among the history's first `calls` calls."""
+    """Return how many of the history's first `calls` calls are completed model calls."""
     return sum(entry.committed or entry.supplied for entry in history.journal.entries[:calls])
 
 

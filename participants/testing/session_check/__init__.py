@@ -27,10 +27,10 @@ RESTART_LINEAGE = (
 def check_sessions(make: Make, play: Play, *, limit_s: float = 60.0) -> None:
     """Test that an environment's session is the same after a crash and a restore.
 
-    `play` runs three times: in one process; with the session restored into a new process for each
-    request; and in the first process again, as a rollout that starts over. All responses must be
-    equal. Clocks and random numbers are the same each time, so responses may contain them, and
-    random state is compared like any other.
+    `play` runs three times. The first run uses one server process. The second restores the session
+    into a new process before each request. The third starts the rollout over in the first process.
+    All three must get the same responses. Clocks and random numbers are the same in each run, so
+    responses may contain them, and lost random state is detected too.
 
     Args:
         make: `make(root, token)` returns the `ResourceServer` as you serve it. It must be a
@@ -62,7 +62,8 @@ class _Check:
         first = self._forks.begin()
         if first.mode == "restart_only":
             raise SessionCheckFailed(
-                "the server has no codec and no mode, so every rollout that uses it starts over"
+                "the server has no codec and no mode, so every rollout that uses it starts over "
+                "after a restore. Give the server a codec so that its sessions can be saved"
             )
         baseline = ComparingTransport(lambda: first)
         asyncio.run(baseline.play(play))
@@ -90,9 +91,10 @@ class _Check:
         return new
 
     def _check_replay_mode(self, first: ServerProcess, baseline: ComparingTransport) -> None:
-        """Check that replay mode can rebuild the session, in a new process and in the first one.
+        """Check that the server can rebuild a session by replaying its saved requests.
 
-        Any request to a restored session triggers the replay of its saved requests.
+        A dummy request triggers the replay, both in a new process and in `first`, the process that
+        served the uninterrupted run `baseline`.
         """
         records = first.export()
         for process, where in (

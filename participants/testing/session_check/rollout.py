@@ -36,7 +36,7 @@ class Exchange:
 
 
 class ComparingTransport(httpx.AsyncBaseTransport):
-    """The transport of one run of `play`.
+    """An HTTP transport that records a test rollout, and compares it with an earlier run.
 
     Args:
         where: Returns the process for the next request.
@@ -58,7 +58,7 @@ class ComparingTransport(httpx.AsyncBaseTransport):
         self._revision = "0"
 
     async def play(self, play: Play) -> None:
-        """Run `play` to its end, passing on its errors. Fail at the first wrong response."""
+        """Run the user's `play`, passing on its errors. Fail at the first wrong response."""
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         async with httpx.AsyncClient(transport=self, base_url="http://environment") as http:
             playing = asyncio.ensure_future(play(http))
@@ -102,7 +102,7 @@ class ComparingTransport(httpx.AsyncBaseTransport):
         return reply
 
     def with_identity(self, request: httpx.Request) -> httpx.Request:
-        """Add the headers that identify the request as this rollout's next one."""
+        """Add headers with the rollout's id and the request's sequence number."""
         number = len(self.exchanges) + 1
         marks = {
             "host": "127.0.0.1:8000",  # apps check it
