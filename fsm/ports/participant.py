@@ -582,7 +582,7 @@ class Observer:
     def watching(self) -> AbstractAsyncContextManager[None]:
         """Return a context manager that the engine enters for each save and restore.
 
-        The engine also enters it when a pause ends.
+        The engine also enters it when a pause begins, and again when the pause ends.
         """
         return nullcontext()
 
