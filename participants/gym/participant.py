@@ -53,6 +53,7 @@ from quiesce.participants.gym.servers.policy import ledger
 from quiesce.participants.gym.servers.program import saved as programs
 from quiesce.participants.gym.servers.resource import sessions
 from quiesce.participants.gym.servers.runs.saved import read_part as checked_agent
+from quiesce.participants.gym.shutdowns import ServerShutdowns
 from quiesce.participants.gym.versions import VersionHistory, WeightsLog
 from quiesce.storage.format import names
 
@@ -506,6 +507,10 @@ class Gym(Participant):
     async def leave(self, names: Sequence[str]) -> None:
         """Move the rollouts of these servers to their replicas, until the servers restart (L11)."""
         await self._call_actors(lambda actor: actor.leave(names))
+
+    # `until_preempted` learns from this which servers have got SIGTERM (S21).
+    def server_shutdowns(self) -> ServerShutdowns:
+        return ServerShutdowns(list(self._actors.values()))
 
     # -- both ----------------------------------------------------------------------------------
 

@@ -124,7 +124,7 @@ class BlockingEngine:
 
         The block cannot be cancelled, so leave it yourself once `Preemption.noticed` is true.
         """
-        poller = NoticePoller(notices, self._engine.save_before)
+        poller = NoticePoller(notices, self._engine.save_before, self._engine.participants)
         with poller.catching(), self.entered(poller.watching()):
             yield poller.preemption
 

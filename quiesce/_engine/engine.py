@@ -180,11 +180,14 @@ class Engine(SnapshotEngine):
         The code after the block then runs as usual. The yielded `Preemption` says whether a notice
         came and how the save ended.
 
+        Servers run by `quiesce.gym.serve` wait for a save if they get SIGTERM meanwhile. If all of
+        them get it, that is a notice too. Otherwise the block continues after the save (S21).
+
         Args:
             *notices: Each is a `Signal`, a `ray_drain()`, or a function that returns the seconds
                 left, or None if there is no notice. The default is SIGTERM with 30 s of grace.
         """
-        poller = NoticePoller(notices, self.save_before)
+        poller = NoticePoller(notices, self.save_before, self.participants)
         with poller.catching():
             try:
                 async with (

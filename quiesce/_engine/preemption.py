@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import math
 import os
 import signal
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from attrs import define, field
 
@@ -23,7 +25,12 @@ from quiesce.fsm.ports.config import Duration, seconds
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SaveOutcome
+from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.running.engine import Then
+from quiesce.fsm.running.timing import now_s
+
+if TYPE_CHECKING:
+    from quiesce.participants.gym.shutdowns import ServerShutdowns
 
 log = logger("quiesce")
 
@@ -153,7 +160,10 @@ class NoticePoller:
     """Polls notices, and starts a save for each that fires, as a later one may leave less time."""
 
     def __init__(
-        self, notices: Sequence[Notice], save: Callable[[float, Then], Awaitable[SaveOutcome]]
+        self,
+        notices: Sequence[Notice],
+        save: Callable[[float, Then], Awaitable[SaveOutcome]],
+        participants: Sequence[Participant] = (),
     ) -> None:
         for notice in notices:
             if isinstance(notice, type) or not callable(notice):
@@ -167,11 +177,14 @@ class NoticePoller:
         self._signals = [notice for notice in self._notices if isinstance(notice, Signal)]
         if len({each.number for each in self._signals}) < len(self._signals):
             raise ValueError(f"each signal may be passed only once, got {self._signals}")
-        self._fired = False
+        self._servers: list[ServerShutdowns] = [
+            each.server_shutdowns() for each in participants if hasattr(each, "server_shutdowns")
+        ]
+        self._end_s = math.inf  # the earliest deadline of the notices that have fired
 
     def _noticed(self) -> bool:
         """Return whether any preemption notice has arrived."""
-        return self._fired or any(each() is not None for each in self._signals)
+        return self._end_s < math.inf or any(each() is not None for each in self._signals)
 
     @contextlib.contextmanager
     def catching(self) -> Iterator[None]:
@@ -194,10 +207,10 @@ class NoticePoller:
         first = asyncio.Future[SaveOutcome]()
         inside = True
 
-        async def save_on_notice(notice: Notice) -> None:
+        async def save_on_notice(wait: Callable[[], Awaitable[float]]) -> None:
             """Wait for the notice, save, and report the result if it is the first."""
             try:
-                outcome = await self._save(await self._wait_for(notice), "stay_paused")
+                outcome = await self._save(await wait(), "stay_paused")
             except Exception as error:  # noqa: BLE001  raised where the block ends
                 if not first.done():
                     first.set_exception(error)
@@ -207,7 +220,10 @@ class NoticePoller:
                     first.set_result(outcome)
 
         first.add_done_callback(lambda _: inside and over())
-        tasks = [asyncio.create_task(save_on_notice(notice)) for notice in self._notices]
+        waits = [partial(self._wait_for, notice) for notice in self._notices]
+        waits += [partial(self._wait_for_servers, servers) for servers in self._servers]
+        tasks = [asyncio.create_task(save_on_notice(wait)) for wait in waits]
+        tasks += [asyncio.create_task(servers.watch()) for servers in self._servers]
         try:
             yield
         finally:
@@ -240,9 +256,26 @@ class NoticePoller:
             await asyncio.sleep(SIGNAL_EVERY_S if isinstance(notice, Signal) else POLL_EVERY_S)
         if isinstance(left_s, bool) or not isinstance(left_s, int | float):
             raise ValueError(f"{name} must return the seconds left or None, not {left_s!r:.80}")
-        self._fired = True
+        return self._fire(name, left_s)
+
+    async def _wait_for_servers(self, servers: ServerShutdowns) -> float:
+        """Wait until servers that got SIGTERM set the last save's deadline, and return its time."""
+        left_s = await servers.until_preempted(
+            lambda left_s: self._save(_clamped(left_s), "resume"), self._noticed
+        )
+        if self.preemption.outcome is not None or now_s() + left_s > self._end_s - MIN_NOTICE_S:
+            await asyncio.Future()  # The save for the trainer's own notice ends in time.
+        return self._fire("servers that got SIGTERM", left_s)
+
+    def _fire(self, name: object, left_s: float) -> float:
+        """Record that a notice has fired, and return the seconds for its save."""
+        self._end_s = min(self._end_s, now_s() + _clamped(left_s))
         log.warning("notice from %s: %.0f s are left for a last snapshot", name, left_s)
-        return min(max(left_s, MIN_NOTICE_S), MAX_NOTICE_S)
+        return _clamped(left_s)
+
+
+def _clamped(left_s: float) -> float:
+    return min(max(left_s, MIN_NOTICE_S), MAX_NOTICE_S)
 
 
 async def _poll(notice: Notice) -> Any:

@@ -35,6 +35,7 @@ from quiesce.participants.gym.client.client import (
 from quiesce.participants.gym.client.failover import Failover
 from quiesce.participants.gym.client.health import HealthChecker, Liveness
 from quiesce.participants.gym.client.retire_queue import RetireQueue
+from quiesce.participants.gym.client.shutdowns import Shutdowns, ShutdownWatcher
 from quiesce.participants.gym.protocol import branching, merge, placement, recovery, weights, wire
 from quiesce.participants.gym.protocol.deltas import (
     DeltaReceiver,
@@ -133,6 +134,7 @@ class GymCoordinator:
         self._failover = Failover(client, self._liveness, self._health)
         self._releasing: dict[str, tuple[Fence, asyncio.Task[None]]] = {}  # by server
         self._goes_back = False
+        self._shutdowns = ShutdownWatcher(client, self._liveness)
         self._held_servers = _HeldServers()
         # The fence of the last precopy, and `Liveness.without_state` at that time.
         self._settled: tuple[Fence | None, frozenset[str]] = None, frozenset()
@@ -531,6 +533,7 @@ class GymCoordinator:
             try:
                 report = await self._client.operate(operation, server, timed)
                 self._waits[server.name] = report.counts
+                self._shutdowns.note(server.name, report)
             except Refused as refusal:
                 if refusal.code not in success_codes:
                     raise
@@ -728,6 +731,7 @@ class GymCoordinator:
     async def close(self) -> None:
         """Stop the background work, and close the connections to the servers."""
         await cancel_all(task for _, task in self._releasing.values())
+        await self._shutdowns.aclose()
         await self._failover.aclose()
         await self._retire_queue.aclose()
         await self._client.aclose()
@@ -822,6 +826,20 @@ class GymCoordinator:
         # This also tells the new servers which replicas they must not call.
         while names & (await self.recover()).lost and left_s():  # noqa: ASYNC110
             await asyncio.sleep(UP_PAUSE_S)
+
+    # -- servers that get SIGTERM (S21) ----------------------------------------------------------
+
+    async def watch_shutdowns(self) -> None:
+        """Have servers that get SIGTERM wait for `allow_shutdown`, until this call is cancelled."""
+        await self._shutdowns.watch()
+
+    async def shutdowns(self, *, wait: bool = False) -> Shutdowns:
+        """Return which servers have got SIGTERM. With `wait`, first wait until there is one."""
+        return await self._shutdowns.shutdowns(wait=wait)
+
+    async def allow_shutdown(self, names: Sequence[str]) -> None:
+        """Let these servers exit if they have got SIGTERM. Unknown names are ignored."""
+        await self._shutdowns.release(names)
 
     # -- forks (specs/branch.md) -----------------------------------------------------------------
 

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import logging
 import signal
+import time
 from collections.abc import Iterable
 from typing import Any
 
+from quiesce.fsm.ports.config import Duration, seconds
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import hidden_from_children
 from quiesce.participants.gym.client import tls
+from quiesce.participants.gym.servers.hold.shutdown import ShutdownDelay
 from quiesce.participants.gym.servers.http.admission import SameOrigin
 from quiesce.participants.gym.servers.http.asgi import is_loopback
 from quiesce.participants.gym.servers.http.listening import (
@@ -34,6 +38,7 @@ def serve(
     *,
     names: Iterable[str] = (),
     stop_signal: int | None = None,
+    grace_s: Duration = 30.0,
 ) -> None:
     """Serve an ASGI app with one worker, until the process is told to stop.
 
@@ -51,14 +56,18 @@ def serve(
             loopback address it accepts requests for these names (W27).
         stop_signal: Stop at this signal only, quietly and without waiting for requests. SIGINT and
             SIGTERM then keep the handlers that they have.
+        grace_s: How long to keep serving after SIGTERM, at most, while a trainer that is inside
+            `until_preempted` saves. Without such a trainer, or with 0, it stops at once (S21).
 
     Raises:
         SystemExit: It cannot listen on that address. The exit code is 2.
+        ValueError: `grace_s` is not a duration.
     """
     import uvicorn
 
     from quiesce.participants.gym.servers.http.header_limits import configuration
 
+    grace_s = 0 if grace_s == 0 else seconds("grace_s", grace_s)
     try:
         context = None if host.startswith(UNIX) else tls.server_context()
     except ValueError as error:
@@ -72,7 +81,8 @@ def serve(
     configure_tokenless_access(app, host)
     # On many machines the host's own name resolves to 127.0.1.1, so allow that name too.
     named = [f"{host}:{port}", *([names] if isinstance(names, str) else names)]
-    app = SameOrigin(app, named, loopback=is_loopback(listener.getsockname()[0]))
+    delay = ShutdownDelay(app, grace_s) if grace_s and stop_signal is None else None
+    app = SameOrigin(delay or app, named, loopback=is_loopback(listener.getsockname()[0]))
     config = configuration(app, timeout_graceful_shutdown=SHUTDOWN_S)
     config.load()
     config.ssl = context
@@ -83,7 +93,32 @@ def serve(
         server = uvicorn.Server(config)
         if stop_signal is not None:
             _stop_at(stop_signal, server)
+        if delay is not None:
+            _delay_sigterm(delay, server, runner.get_loop())
         runner.run(server.serve(sockets=[listener]))
+
+
+def _delay_sigterm(delay: ShutdownDelay, server: Any, loop: asyncio.AbstractEventLoop) -> None:
+    """Pass SIGTERM to the uvicorn server only when `delay` allows it, and SIGINT at once."""
+
+    def disconnect() -> None:
+        # uvicorn would answer unfinished requests with 500, which callers take for the app's reply.
+        for connection in list(server.server_state.connections):
+            connection.transport.abort()
+
+    def handle_exit(number: int) -> None:
+        def stop() -> None:
+            type(server).handle_exit(server, number, None)
+            loop.call_soon_threadsafe(loop.call_later, SHUTDOWN_S, disconnect)
+
+        if number == signal.SIGTERM:
+            loop.call_soon_threadsafe(delay.begin, time.monotonic(), stop)
+        else:
+            stop()
+            loop.call_soon_threadsafe(delay.close)
+
+    # The signal may interrupt an agent loop, whose context has its own clock and scheduler.
+    server.handle_exit = lambda number, _frame: contextvars.Context().run(handle_exit, number)
 
 
 def _stop_at(number: int, server: Any) -> None:

@@ -16,10 +16,11 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.protocol import recovery, shutdown, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.servers.hold.gate import ServerGate
 from quiesce.participants.gym.servers.hold.part import trusted_json_line
+from quiesce.participants.gym.servers.hold.shutdown import delay_shutdown, with_shutdown_support
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.admission import Admission, SameOrigin
 from quiesce.participants.gym.servers.http.asgi import (
@@ -45,9 +46,10 @@ class Route:
     """A POST route: its request type, its handler, its body size limit and its response type."""
 
     message: type
-    work: Callable[[Any], Awaitable[Any]]
+    work: Callable[..., Awaitable[Any]]
     limit_bytes: int = limits.MESSAGE_BYTES
     response_type: type = wire.Report
+    takes_request: bool = False  # whether `work` gets the HTTP request after the message
 
 
 def inventory_route(rollouts_up_to: Callable[[int], Awaitable[Iterable[str]]]) -> Route:
@@ -95,6 +97,12 @@ class ControlPlane:
             f"{wire.CHECKPOINT}/capture": Route(wire.Commit, gate.capture, limits.LISTS_BYTES),
             f"{wire.CHECKPOINT}/sync": Route(wire.Control, gate.sync),
             wire.CHECK_ROOT: Route(wire.Control, gate.check_root),
+            shutdown.ROUTE: Route(
+                shutdown.DelayShutdown,
+                delay_shutdown,
+                response_type=shutdown.GraceLeft,
+                takes_request=True,
+            ),
             **extra,
         }
 
@@ -123,7 +131,11 @@ class ControlPlane:
             return await not_found(request)
         what = f"the body of {path}"
         message = await read_message(request, route.message, what, route.limit_bytes, _check)
-        report = await route.work(message)
+        report = await (
+            route.work(message, request) if route.takes_request else route.work(message)
+        )
+        if path == f"{wire.CHECKPOINT}/resume":
+            report = with_shutdown_support(report, request)
         return await offload_if_long(report, lambda: _json_response(report))
 
 
