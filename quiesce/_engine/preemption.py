@@ -40,6 +40,7 @@ POLL_EVERY_S = 1.0
 SIGNAL_EVERY_S = 0.05
 MIN_NOTICE_S = 1.0  # a save is worth trying even if the notice comes too late
 MAX_NOTICE_S = 3600.0
+ACTOR_START_S = 10.0
 
 
 _replaced: list[tuple[int, Any]] = []  # the handlers that `Signal.caught` has replaced, in order
@@ -113,6 +114,9 @@ class Signal:
 def ray_drain(nodes: Collection[str] | None = None, *, grace_s: Duration = 30.0) -> Notice:
     """Return a preemption notice that fires when Ray drains a node. Call it after `ray.init()`.
 
+    Ray ends a draining node at once if it has no task or actor, even if a driver runs there. So
+    while the notice exists, it keeps an idle actor on a watched driver's node.
+
     Args:
         nodes: The hex ids of the nodes to watch. The default is this process's node.
         grace_s: The time to assume for a drain that has no deadline.
@@ -128,7 +132,8 @@ def ray_drain(nodes: Collection[str] | None = None, *, grace_s: Duration = 30.0)
 
     if not ray.is_initialized():
         raise ValueError("ray_drain() needs a cluster: call ray.init() first")
-    watched = [ray.get_runtime_context().get_node_id()] if nodes is None else nodes
+    context = ray.get_runtime_context()
+    watched = [context.get_node_id()] if nodes is None else nodes
     draining = state.get_draining_nodes
 
     def ray_drain() -> float | None:
@@ -136,7 +141,25 @@ def ray_drain(nodes: Collection[str] | None = None, *, grace_s: Duration = 30.0)
         ends_ms = [end_ms for node, end_ms in draining().items() if node in watched]
         return min((ms / 1000 - time.time() if ms else usual_s for ms in ends_ms), default=None)
 
+    if context.worker.mode == ray.SCRIPT_MODE and context.get_node_id() in watched:
+        vars(ray_drain)["actor"] = _occupy(context.get_node_id())  # it ends with its last handle
     return ray_drain
+
+
+def _occupy(node: str) -> object:
+    """Start an actor that reserves no resources on this Ray node, and return its handle."""
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    placeholder: Any = ray.remote(type("QuiesceDrainPlaceholder", (), {}))
+    actor = placeholder.options(
+        num_cpus=0,
+        max_restarts=-1,
+        scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False),
+    ).remote()
+    # This raises no error if the node is already draining, which the notice then reports.
+    ray.wait([actor.__ray_ready__.remote()], timeout=ACTOR_START_S)
+    return actor
 
 
 @define

@@ -19,9 +19,8 @@ with pytest.raises(ValueError, match=r"call ray\.init\(\) first"):
 local_ray.start(Path(sys.argv[1]))
 context = ray.get_runtime_context()
 address, node = context.gcs_address, context.get_node_id()
-busy = ray.remote(num_cpus=1)(type("Busy", (), {})).remote()  # an idle node goes at once
-ray.get(busy.__ray_ready__.remote())
 ours, another = ray_drain(), ray_drain(["0" * len(node)])
+ray.get(ours.actor.__ray_ready__.remote())  # on a busy machine, ray_drain() stops waiting for it
 drain = (
     f"drain-node --address {address} --node-id {node} --reason-message spot "
     "--reason DRAIN_NODE_REASON_PREEMPTION --deadline-remaining-seconds 6000"
