@@ -63,7 +63,8 @@ clean: ## Remove environments, builds and caches
 
 # Suites. Where all cases take long, each commit tries some, and SAMPLE=all tries all of them.
 
-NO_OTHER_SUITE := not slow and not frameworks and not crashes and not install and not programs and not hosts and not cluster
+NO_OTHER_SUITE := not slow and not frameworks and not crashes and not install and not programs and not hosts
+NO_OTHER_SUITE += and not cluster and not launchers
 
 test: $(TEST_ENV)/test ## Run the fast tests of every package; ARGS="-n 0" in one process
 	$(TEST_ENV)/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --tmpfs \
@@ -80,7 +81,7 @@ test-all: export SAMPLE = all
 test-all: ## Run every case of every suite except test-vllm, which takes hours
 	$(MAKE) --no-print-directory test test-integration test-faults test-http-faults test-agents \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
-		test-model-servers test-weight-updates test-hosts test-cluster soak
+		test-model-servers test-weight-updates test-hosts test-cluster test-launchers soak
 	$(MAKE) --no-print-directory test-programs HARNESSES=all
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7
 
@@ -105,6 +106,13 @@ test-hosts: .venv/test ## Test a job on network namespaces; needs root
 
 test-cluster: .venv-cluster/ready ## Test a job on Ray nodes with private disks; needs root
 	.venv-cluster/bin/pytest tests/cluster_jobs $(ARGS)
+
+# Slurm calls setgroups, which ON_LOOPBACK's user namespace forbids, and resolves no address unless
+# the host has one besides 127.0.0.1. The PID namespace ends whatever a failed test leaves behind.
+test-launchers: .venv/demo ## Preempt the examples under Slurm and torchrun; needs root
+	unshare --net --pid --kill-child --mount-proc sh -c \
+		'ip link set lo up && ip address add 127.0.0.2/8 dev lo && "$$@"; exit' - \
+		$(BIN)/pytest tests/launchers $(ARGS)
 
 mutants: .venv/test ## Remove each safeguard, and expect its test to fail
 	$(BIN)/python -m tests.mutants $(ARGS)
