@@ -121,6 +121,7 @@ nav:
           - reference/restore.md
           - reference/weights.md
           - reference/preemption.md
+          - reference/launchers.md
           - reference/write-a-participant.md
       - NeMo Gym:
           - reference/nemo-gym.md
