@@ -96,7 +96,7 @@ def exact(column: Any) -> str:
 
 
 async def empty(plane: TransferQueuePlane) -> None:
-    await DataPlanePart(plane)._empty(await plane.listing())
+    await DataPlanePart(plane)._clear_all(await plane.listing())
 
 
 async def open_store(tmp_path: Path) -> FolderStore:

@@ -120,6 +120,6 @@ async def test_an_output_that_arrives_as_a_link_is_not_followed(new_lab, monkeyp
         await asyncio.to_thread(target.symlink_to, tmp_path / "of the host")
 
     monkeypatch.setattr(theirs, "download_file", download_file)
-    with pytest.raises(SandboxError, match="was replaced"):
+    with pytest.raises(SandboxError, match="regular file"):
         await box.sh("true")
     await lab.stop()
