@@ -1,7 +1,7 @@
 # Runs train.py with its servers on all nodes of a Ray cluster: kubectl apply -f rayjob.yaml
 #
-# Replace the image and the model's URL. The image needs Ray with its `default` extra, quiesce with
-# its `server` extra, and this folder at /app.
+# Replace the image and the model's URL. The image needs quiesce with its `cluster` extra, and
+# this folder at /app.
 #
 # This file was validated against the RayJob schema of KubeRay 1.7.0. It has not run on Kubernetes.
 apiVersion: v1
@@ -40,8 +40,6 @@ spec:
                 # How long Ray drains the node after SIGTERM. Keep it below the pod's grace period.
                 - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
                   value: "60"
-                - name: PYTHONPATH
-                  value: /app
               resources: &resources
                 limits:
                   cpu: "4"

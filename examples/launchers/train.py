@@ -13,23 +13,15 @@ import quiesce
 
 async def main(args):
     args.folder.mkdir(exist_ok=True)
-    notices, cluster = [quiesce.Signal(grace_s=args.grace_s)], {}
-    if args.ray:
-        import ray
-
-        ray.init(address="auto")
-        # Kubernetes signals `ray start`, and not the driver. Ray then drains the node.
-        notices.append(quiesce.ray_drain(grace_s=args.grace_s))
-        cluster = {"cluster": "ray"}
     async with quiesce.Job(
         args.folder / "rollouts",
         agent=partial(blackjack.play, model=args.model),
         model=args.model,
         group_size=2,
         workers=args.workers,
-        notices=notices,
+        cluster="ray" if args.ray else None,
+        notices=[quiesce.Signal(grace_s=args.grace_s)],
         config={"snapshot_attempt_interval_s": args.save_every},
-        **cluster,
     ) as job:
         # Load your checkpoint of `job.step` here.
         for step in range(job.step + 1, args.steps + 1):

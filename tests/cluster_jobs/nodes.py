@@ -7,6 +7,7 @@ import json
 import os
 import secrets
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -59,6 +60,10 @@ class Node(Host):
         wait_until(lambda: "block forever" in self.log.read_text() or self._ray.poll() is not None)
         assert self._ray.poll() is None, self.log.read_text()
 
+    def terminate_ray(self):
+        """Send SIGTERM to `ray start` alone, as Kubernetes does."""
+        os.kill(next(iter(descendants(self._ray.pid))), signal.SIGTERM)
+
     def processes(self):
         """Return the name of each process on this node, by its pid outside of the node."""
         return {pid: name for top in self._processes for pid, name in descendants(top.pid).items()}
@@ -88,6 +93,7 @@ class Cluster:
             "PATH": f"{BIN}:{os.environ['PATH']}",
             "PYTHONUNBUFFERED": "1",
             "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "1",
+            "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "300",
             "RAY_worker_niceness": "0",
             "RAY_raylet_start_wait_time_s": "300",
             "RAY_health_check_period_ms": "1000",

@@ -1,6 +1,7 @@
 """Jobs on a head and a worker node, with snapshots on the trainer's disk only."""
 
 import json
+import shutil
 import signal
 import subprocess
 from pathlib import Path
@@ -9,6 +10,7 @@ import httpx
 import pytest
 
 from tests.cluster_jobs.nodes import GCS_PORT, RELAY, Trainer
+from tests.fresh import REPOSITORY
 from tests.jobs.agents import TOOL
 from tests.jobs.model import wait_until
 from tests.jobs.support import expected, tasks_of
@@ -175,13 +177,16 @@ def test_a_module_that_the_nodes_lack_is_named_at_the_start(cluster, start):
     assert "runtime_env" in error
 
 
-def test_a_drain_of_the_trainers_node_ends_the_job_with_a_snapshot(cluster, model, start):
-    """This test comes last, because it takes the head away."""
+def test_the_kuberay_example_saves_when_every_node_gets_sigterm(cluster, model):
+    """This test comes last, because it ends the cluster."""
+    shutil.copytree(REPOSITORY / "examples/launchers", cluster.head.disk / "app")
     model.holds = lambda _, turn: turn >= 2
-    trainer = start("workers=2, config={'snapshot_attempt_interval_s': 1e4}")
-    trainer.call(f"play({TASKS})")
-    wait_until(lambda: len(model.held) == len(RESULTS))
-    trainer.send(f"drain({cluster.head.address!r})")
+    command = f"python app/train.py data --model {model.url}/v1 --ray --workers 2 --save-every 1h"
+    trainer = cluster.head.run(*command.split())
+    wait_until(lambda: len(model.held) == 4)
+    for node in cluster.nodes:
+        node.terminate_ray()
     assert trainer.wait() != 0
-    journals = [file.read_text() for file in trainer.root.glob("snapshot_*/gym/**/journals.jsonl")]
-    assert "".join(journals).count("\n") == len(RESULTS)
+    journals = cluster.head.disk.glob("data/rollouts/snapshot_*/gym/agent/*/*/journals.jsonl")
+    lines = [line for file in journals for line in file.read_text().splitlines()]
+    assert len({json.loads(line)["rollout_id"] for line in lines}) == 4

@@ -101,15 +101,10 @@ def serve(
 def _delay_sigterm(delay: ShutdownDelay, server: Any, loop: asyncio.AbstractEventLoop) -> None:
     """Pass SIGTERM to the uvicorn server only when `delay` allows it, and SIGINT at once."""
 
-    def disconnect() -> None:
-        # uvicorn would answer unfinished requests with 500, which callers take for the app's reply.
-        for connection in list(server.server_state.connections):
-            connection.transport.abort()
-
     def handle_exit(number: int) -> None:
         def stop() -> None:
             type(server).handle_exit(server, number, None)
-            loop.call_soon_threadsafe(loop.call_later, SHUTDOWN_S, disconnect)
+            loop.call_soon_threadsafe(loop.call_later, SHUTDOWN_S, _disconnect, server)
 
         if number == signal.SIGTERM:
             loop.call_soon_threadsafe(delay.begin, time.monotonic(), stop)
