@@ -66,7 +66,7 @@ class UnixSockets:
         return True
 
     def listener_of(self, server: str, app: App) -> tuple[App, str, int]:
-        """Return the app unchanged, and its socket as the host."""
+        """Return the arguments of `serve`: the app, "unix:PATH" as the host, and an unused port."""
         return app, UNIX + self.path_of(server), 0
 
     def transport_to(self, server: str) -> httpx.AsyncBaseTransport:
