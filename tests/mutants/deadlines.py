@@ -52,7 +52,7 @@ ROWS = (
     Safeguard("participants/gym/shutdowns.py", "(all_stop or noticed())", "all_stop",
               "S21: after a notice, no server is released before the last save",
               f"{OF_SHUTDOWNS}::test_a_server_with_less_time_than_the_trainer_sets_the_deadline"),
-    Safeguard("participants/gym/servers/serve.py", "connection.transport.abort()", "pass",
+    Safeguard("participants/gym/servers/http/listening.py", "connection.transport.abort()", "pass",
               "S21: a call that a server's exit interrupts is repeated, and does not fail",
               f"{OF_SIGTERM}::test_restarting_each_server_in_turn_saves_and_the_job_continues"),
 )

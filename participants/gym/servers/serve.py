@@ -19,16 +19,17 @@ from quiesce.participants.gym.servers.hold.shutdown import ShutdownDelay
 from quiesce.participants.gym.servers.http.admission import SameOrigin
 from quiesce.participants.gym.servers.http.asgi import is_loopback
 from quiesce.participants.gym.servers.http.listening import (
+    SHUTDOWN_S,
     UNIX,
     allowed_host,
     configure_tokenless_access,
+    disconnect_all,
     listening,
     print_notice,
 )
 from quiesce.participants.replay.event_loop import RunAwareLoop
 
 PORT_IN_USE = 2  # exit code
-SHUTDOWN_S = 2  # runs can last for hours, so a shutdown does not wait for them
 
 
 def serve(
@@ -104,7 +105,7 @@ def _delay_sigterm(delay: ShutdownDelay, server: Any, loop: asyncio.AbstractEven
     def handle_exit(number: int) -> None:
         def stop() -> None:
             type(server).handle_exit(server, number, None)
-            loop.call_soon_threadsafe(loop.call_later, SHUTDOWN_S, _disconnect, server)
+            loop.call_soon_threadsafe(loop.call_later, SHUTDOWN_S, disconnect_all, server)
 
         if number == signal.SIGTERM:
             loop.call_soon_threadsafe(delay.begin, time.monotonic(), stop)
@@ -125,17 +126,8 @@ def _stop_at(number: int, server: Any) -> None:
         server.config.timeout_graceful_shutdown, server.should_exit = 0, True
 
     async def shutdown(sockets: Any = None) -> None:
-        _disconnect(server)
+        disconnect_all(server)
         await type(server).shutdown(server, sockets)
 
     server.capture_signals, server.shutdown = contextlib.nullcontext, shutdown
     signal.signal(number, stop)
-
-
-def _disconnect(server: Any) -> None:
-    """Close all connections of the uvicorn server, as its death would.
-
-    It would otherwise answer unfinished requests with 500, which an agent takes for a real reply.
-    """
-    for connection in list(server.server_state.connections):
-        connection.transport.abort()

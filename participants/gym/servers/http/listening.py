@@ -19,6 +19,7 @@ from quiesce.participants.gym.servers.http.asgi import LOOPBACK, is_loopback
 
 UNIX = "unix:"
 BACKLOG = 2048
+SHUTDOWN_S = 2  # Runs can last for hours, so a shutdown does not wait for them.
 
 
 @contextlib.asynccontextmanager
@@ -34,7 +35,9 @@ async def serving(app: Any, port: int, host: str = LOOPBACK) -> AsyncIterator[st
 
     app = SameOrigin(app)
     with listening(host, port) as listener:
-        server = uvicorn.Server(configuration(app, lifespan="off"))
+        server = uvicorn.Server(
+            configuration(app, lifespan="off", timeout_graceful_shutdown=2 * SHUTDOWN_S)
+        )
         # Leave signals to the process. A trainer that is told to stop still takes a snapshot, and
         # rows keep arriving until that is done.
         server.capture_signals = contextlib.nullcontext  # type: ignore[assignment]
@@ -43,7 +46,19 @@ async def serving(app: Any, port: int, host: str = LOOPBACK) -> AsyncIterator[st
             yield f"http://{host}:{listener.getsockname()[1]}"
         finally:
             server.should_exit = True
+            # A peer that has lost power neither finishes its request nor closes its connection.
+            if not (await asyncio.wait([task], timeout=SHUTDOWN_S))[0]:
+                disconnect_all(server)
             await task
+
+
+def disconnect_all(server: Any) -> None:
+    """Close all connections of the uvicorn server, as its death would.
+
+    It would otherwise answer unfinished requests with 500, which an agent takes for a real reply.
+    """
+    for connection in list(server.server_state.connections):
+        connection.transport.abort()
 
 
 def configure_tokenless_access(app: Any, host: str) -> None:
