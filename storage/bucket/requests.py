@@ -269,6 +269,7 @@ class Bucket:
             place = os.fspath(place).strip()
             if not place:
                 raise ValueError("the bucket's URL is empty: is a variable unset?")
+        self.place = place
         self.name = redacted_url(place) if isinstance(place, str) else repr(place)
         try:
             self._store = create_client(place) if isinstance(place, str) else place
@@ -357,6 +358,16 @@ class Bucket:
             f"use a FolderStore"
         )
         return OSError(errno.EOPNOTSUPP, why, self.name)
+
+    def has(self, name: str) -> bool:
+        """Return whether an object is known to exist."""
+        # S3 returns 403 for a missing object if the caller may not list the whole bucket.
+        try:
+            with self._translating_errors("look up", name):
+                obstore.head(self._store, name)
+        except (FileNotFoundError, PermissionError):
+            return False
+        return True
 
     def read(self, name: str) -> bytes | None:
         """Return an object's content, or None if it does not exist.

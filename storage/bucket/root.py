@@ -345,13 +345,29 @@ class BucketRoot(Root):
             why = f"not what the manifest says, in {self.bucket.name}/{source}"
             raise SnapshotRejected(manifest.id, entry.path, why)
 
-    def upload(self, draft: FolderDraft, done: set[str]) -> None:
-        """Upload the draft's new files, and add the name of each complete object to `done`."""
+    def download_missing(self, snapshot: str, files: Sequence[FileEntry] | None) -> None:
+        """Download those of these files, by default all, that a snapshot's local copy lacks."""
+        manifest, copy = self.manifest(snapshot), self.path / snapshot
+        wanted = manifest.files if files is None else files
+        if not (missing := [entry for entry in wanted if not durable.exists(copy / entry.path)]):
+            return
+        folder = self._draft(manifest.fence).name
+        try:
+            run_parallel([partial(self._fetch, folder, manifest, entry) for entry in missing])
+            for entry in missing:
+                tree.move_within(self.path, f"{folder}/{entry.path}", f"{snapshot}/{entry.path}")
+        finally:
+            super().delete_folder(folder)
+
+    def new_objects(self, draft: FolderDraft) -> dict[str, FileEntry]:
+        """Return the draft's files that the bucket lacks, by the names of their objects."""
         wanted = {_data_name(draft.fence.incarnation, entry): entry for entry in draft.files}
-        new = wanted.keys() - self._uploaded
-        run_parallel(
-            [partial(self._upload, draft, name, wanted[name], done) for name in sorted(new)]
-        )
+        return {name: wanted[name] for name in sorted(wanted.keys() - self._uploaded)}
+
+    def upload(self, draft: FolderDraft, done: set[str]) -> None:
+        """Upload the draft's new objects that are not in `done`, and add each name to it."""
+        new = [item for item in self.new_objects(draft).items() if item[0] not in done]
+        run_parallel([partial(self._upload, draft, name, entry, done) for name, entry in new])
         durable.crash_point("uploaded")
 
     def uploaded(self, new: set[str]) -> None:

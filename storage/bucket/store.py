@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,8 @@ from attrs import frozen
 from obstore.store import ObjectStore
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.store import Draft, Fence, SavedSnapshot
+from quiesce.fsm.ports.store import Draft, Fence, FileEntry, SavedSnapshot
+from quiesce.storage.bucket.direct import BucketAddress, RemoteFiles
 from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.bucket.root import BucketRoot, commit_name
 from quiesce.storage.disk import durable
@@ -103,6 +104,7 @@ class BucketStore(FolderStore):
     """
 
     _root: BucketRoot
+    remote_files: RemoteFiles | None = None  # A job on a cluster sets this.
 
     def __init__(
         self,
@@ -131,6 +133,8 @@ class BucketStore(FolderStore):
         await super().seal(draft, body)
         own, done = self._checked_draft(draft), set[str]()
         try:
+            if self.remote_files is not None:
+                await self.remote_files.upload(own.name, self._root.new_objects(own), done)
             await self._executor.run_concurrently("upload", partial(self._root.upload, own, done))
         except BaseException as error:
             own.fail(f"uploading ended with {error!r}")
@@ -138,6 +142,17 @@ class BucketStore(FolderStore):
         finally:
             # An upload that ends later is not counted, because a sweep may delete its object.
             self._root.uploaded(done)
+
+    # These two serve a job on a cluster, whose nodes upload large files themselves (C7).
+    async def address_for_nodes(self) -> BucketAddress:
+        identity = await self._run(durable.read_file, self.root / "root.json", LIMIT_BYTES)
+        return BucketAddress(self._root.bucket.place, identity)
+
+    async def download_missing(
+        self, snapshot: str | None = None, files: Sequence[FileEntry] | None = None
+    ) -> None:
+        if snapshot := snapshot or self._parent:
+            await self._run(self._root.download_missing, snapshot, files)
 
     def _take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
         """Continue another process's restore, downloading its snapshot if it is not here."""

@@ -9,7 +9,7 @@ import shutil
 import stat
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import wait
 from functools import partial
 from pathlib import Path
@@ -82,24 +82,30 @@ def set_modes(path: Path, mode: int, opened_fd: int | None = None) -> None:
         durable.set_fd_mode(fd, mode)
 
 
-def fsync_tree(path: Path) -> None:
-    """Fsync `path` and every directory below it."""
-    run_all(directory_fsyncs(path))
+def fsync_tree(path: Path, skip: Collection[str] = ()) -> None:
+    """Fsync `path` and every directory below it, except for its children named in `skip`."""
+    run_all(directory_fsyncs(path, skip=skip))
 
 
-def directory_fsyncs(path: Path, *others: Path) -> list[Callable[[], None]]:
+def directory_fsyncs(
+    path: Path, *others: Path, skip: Collection[str] = ()
+) -> list[Callable[[], None]]:
     """Return one fsync function for each of `path`, the directories below it, and `others`."""
-    below = (directory for _, directory, _ in _walk(path))
+    below = (directory for _, directory, _ in _walk(path, skip=skip))
     return [partial(durable.fsync_directory, directory) for directory in (*below, *others)]
 
 
-def files_below(path: Path, opened_fd: int | None = None, *, strict: bool = True) -> dict[str, int]:
+def files_below(
+    path: Path, opened_fd: int | None = None, *, strict: bool = True, skip: Collection[str] = ()
+) -> dict[str, int]:
     """Return the size in bytes of every file below `path`, by relative path.
 
     A symlink, FIFO or other special file raises OSError if `strict`, and is otherwise listed as
-    `NOT_A_FILE`. `opened_fd` is as for `set_modes`.
+    `NOT_A_FILE`. `opened_fd` is as for `set_modes`, and `skip` as for `fsync_tree`.
     """
-    found = (file for files, _, _ in _walk(path, opened_fd, strict=strict) for file in files)
+    found = (
+        file for files, _, _ in _walk(path, opened_fd, strict=strict, skip=skip) for file in files
+    )
     return {file.relative_to(path).as_posix(): size_bytes for file, size_bytes in found}
 
 
@@ -133,7 +139,7 @@ def replace_file(folder: Path, name: str, data: bytes) -> None:
 
 
 def _walk(
-    path: Path, opened_fd: int | None = None, *, strict: bool = True
+    path: Path, opened_fd: int | None = None, *, strict: bool = True, skip: Collection[str] = ()
 ) -> Iterator[tuple[list[tuple[Path, int]], Path, int]]:
     """Yield (files with sizes, path, descriptor) for each directory, deepest first.
 
@@ -144,11 +150,11 @@ def _walk(
     with durable.error_context("list directory", path):
         fd = os.open(path if opened_fd is None else ".", durable.DIRECTORY, dir_fd=opened_fd)
     with durable.closing(fd):
-        yield from _walk_below(path, fd, MAX_LEVELS, strict=strict)
+        yield from _walk_below(path, fd, MAX_LEVELS, strict=strict, skip=skip)
 
 
 def _walk_below(
-    path: Path, fd: int, levels: int, *, strict: bool
+    path: Path, fd: int, levels: int, *, strict: bool, skip: Collection[str] = ()
 ) -> Iterator[tuple[list[tuple[Path, int]], Path, int]]:
     """Yield (files with sizes, path, descriptor) for the open directory `fd` and those below.
 
@@ -159,7 +165,7 @@ def _walk_below(
         raise OSError(errno.ELOOP, f"folders are nested more than {MAX_LEVELS} deep", str(path))
     files: list[tuple[Path, int]] = []
     with durable.error_context("list directory", path):
-        names = sorted(os.listdir(fd))
+        names = sorted(name for name in os.listdir(fd) if name not in skip)
     for name in names:
         child = path / name
         with durable.error_context("look at", child):

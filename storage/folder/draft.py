@@ -44,6 +44,8 @@ class FolderDraft(BaseDraft):
         logs: The store's logs, shared by all snapshots, by "<part>/<name>".
         used_logs: The keys in `logs` that this snapshot uses.
         compacted: The keys in `logs` that were already considered for compaction in this save.
+        reported_parts: The parts that sealing does not look at, because their files are known to
+            be as reported, and fsynced (C8).
     """
 
     def __init__(
@@ -57,6 +59,7 @@ class FolderDraft(BaseDraft):
         self.root, self.parts, self.logs = root, parts, logs
         self.used_logs: set[str] = set()
         self.compacted: set[str] = set()
+        self.reported_parts = frozenset[str]()
 
     @property
     def path(self) -> Path:
@@ -71,14 +74,16 @@ class FolderDraft(BaseDraft):
         return _FolderPrecopy(self, folder)
 
     def file_sizes(self) -> dict[str, int]:
-        """Return the size in bytes of each file that is on disk, by path."""
-        return tree.files_below(self.path)
+        """Return the size in bytes of each file that is on disk or in a reported part."""
+        folders = tuple(f"{part}/" for part in self.reported_parts)
+        reported = {f.path: f.size_bytes for f in self.files if f.path.startswith(folders)}
+        return tree.files_below(self.path, skip=self.reported_parts) | reported
 
     def write_manifest(self, data: bytes) -> None:
         """Write the manifest, then fsync all directories of the draft."""
         durable.write_file(self.path / names.MANIFEST, data)
         durable.crash_point("manifest_written")
-        tree.fsync_tree(self.path)
+        tree.fsync_tree(self.path, self.reported_parts)
         durable.crash_point("sealed")
 
 

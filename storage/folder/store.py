@@ -119,6 +119,7 @@ class FolderStore(BaseStore[FolderDraft]):
 
     _drafts = FolderDraft
     _root: Root
+    reported_parts = frozenset[str]()  # A job on a cluster sets this for its drafts.
 
     def __init__(
         self,
@@ -180,6 +181,7 @@ class FolderStore(BaseStore[FolderDraft]):
     def _new_draft(self, fence: Fence) -> FolderDraft:
         """Create the unpublished folder for the save with this fencing token."""
         draft = FolderDraft(self.root, fence, self._executor.parts, self._logs)
+        draft.reported_parts = self.reported_parts
         if durable.exists(self.root / draft.id):  # It appeared after the fence was issued.
             raise FileExistsError(
                 errno.EEXIST, names.foreign_ids_message([draft.id]), str(self.root)

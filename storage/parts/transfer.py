@@ -12,7 +12,7 @@ import hashlib
 import os
 import re
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -178,6 +178,12 @@ class FileCache:
         *parents, name = _path_in(folder, file)
         with durable.closing(durable.open_below(self._root, tuple(parents))) as parent_fd:
             return durable.open_file(name, parent_fd)
+
+
+def fsync_folders(draft: Path, files: Iterable[FileEntry]) -> None:
+    """Fsync every folder of a draft that leads to one of these files."""
+    folders = {folder for file in files for folder in Path(file.path).parents}
+    run_all([partial(durable.fsync_directory, draft / folder) for folder in folders])
 
 
 def _path_in(folder: str, file: FileEntry) -> tuple[str, ...]:
