@@ -11,8 +11,11 @@ from attrs import define, field
 
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.participant import Attempt, Restore
+from quiesce.fsm.ports.secrets import bearer
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.participants.gym.client.actor import GymCoordinator
+from quiesce.participants.gym.client.connections import MinimalClient
+from quiesce.participants.gym.client.fan_out import FanOut, deliver
 from quiesce.participants.gym.protocol import wire
 from tests.scripted_gym import RUN_TOKEN, TOKEN, ScriptedGym
 
@@ -156,3 +159,18 @@ def attempt_of(operation: Operation, draft: Draft | None = None) -> Attempt:
 
 def restore_of(operation: Operation, snapshot: Any = None) -> Restore:
     return Restore("gym", operation, snapshot)
+
+
+def relays_to(servers, transport, token=TOKEN, before=lambda _relay, _wave: asyncio.sleep(0)):
+    """Return a fan-out with one relay in this process for each server, under that server's name."""
+    urls, client = {it.name: it.url for it in servers}, MinimalClient(transport, bearer(token))
+
+    async def post(server, wave, body):
+        response = await client.request("POST", urls[server] + wave.route, body, **wave.headers)
+        return response.status_code, response.content
+
+    async def forward(relay, wave):
+        await before(relay, wave)
+        return await deliver(wave, post, forward)
+
+    return FanOut(str, forward)

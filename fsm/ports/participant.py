@@ -11,7 +11,14 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -96,6 +103,9 @@ class OperationView(Protocol):
 
         They exit when the save writes its manifest or aborts.
         """
+
+    def finish_later(self, participant: str, work: Callable[[], Awaitable[Facts]]) -> None:
+        """Run `work` before the save writes its manifest, and add the facts that it returns."""
 
     async def in_thread(self, function: Callable[[], T]) -> T:
         """Run a blocking function in a thread, and return its result."""
@@ -240,6 +250,20 @@ class Attempt(HookContext):
             yield await stack.enter_async_context(context)
             if self.releases_at_cut:
                 self._operation.defer(self.participant, stack.pop_all())
+
+    async def after_release(self, work: Callable[[], Awaitable[Facts]]) -> Facts:
+        """Leave the rest of a `commit` or `cut` hook until rollouts have resumed (S19).
+
+        Return the result of this method from the hook. Hooks do not see the facts of postponed
+        work, but work that is postponed later does. If `releases_at_cut` is false, it runs at once.
+
+        Args:
+            work: Returns further facts. It must read only copies that were made in the pause.
+        """
+        if not self.releases_at_cut:
+            return await work()
+        self._operation.finish_later(self.participant, work)
+        return {}
 
     def report_wait(self, mean_s: float) -> None:
         """Report how long the average rollout waited for this save. Call it in `resume`.

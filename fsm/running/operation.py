@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import AsyncExitStack
 from itertools import starmap
 from subprocess import SubprocessError
@@ -144,6 +144,7 @@ class Operation:
         self._renewing = set[str]()
         self.waits_s: list[float] = []  # the mean waits that participants reported
         self._deferred: list[tuple[str, AsyncExitStack]] = []  # with the participant's name
+        self._postponed: list[tuple[str, AsyncExitStack]] = []  # Their exits do the work.
         self.bug: BaseException | None = None
         self.rejected: SnapshotRejected | None = None
         self.left_behind: Callable[[str, asyncio.Future[Any]], None] = lambda *_: None
@@ -183,6 +184,15 @@ class Operation:
     def defer(self, participant: str, stack: AsyncExitStack) -> None:
         """Keep a participant's contexts open until `exit_deferred` is called."""
         self._deferred.append((participant, stack))
+
+    def finish_later(self, participant: str, work: Callable[[], Awaitable[Any]]) -> None:
+        """Have `exit_deferred` run `work` first, unless the save aborts, and keep its facts."""
+
+        async def finish() -> None:
+            self.add_facts(participant, await work())
+
+        (stack := AsyncExitStack()).push_async_callback(finish)
+        self._postponed.append((participant, stack))
 
     async def in_thread(self, function: Callable[[], T]) -> T:
         """Run the function in a daemon thread.
@@ -252,6 +262,9 @@ class Operation:
             finally:
                 self.waiting.pop(name, None)
 
+        postponed, self._postponed = self._postponed, []
+        for name, stack in postponed if error is None else ():
+            await exit_one(name, stack)
         deferred, self._deferred = self._deferred, []
         await gather_all(starmap(exit_one, deferred))
 

@@ -168,7 +168,7 @@ class Totals:
         return evolve(self, dropped=dropped)
 
 
-class _LazyRecords(Sequence[Any]):
+class LazyRecords(Sequence[Any]):
     """Serializes ledger entries lazily, because thousands at once would stall the trainer."""
 
     def __init__(self, entries: tuple[LedgerEntry, ...]) -> None:
@@ -224,6 +224,12 @@ class RolloutLedger:
         """Return the rollouts that have a run in flight."""
         return self._sent.keys()
 
+    def unfinished(self) -> dict[str, None]:
+        """Return the ids of the rollouts that are running or unsent, as a new ordered set."""
+        ids = self._sent.copy()
+        ids.update(self._expected | self._fresh)
+        return ids
+
     def unacknowledged(self) -> tuple[ResultRef, ...]:
         """Return the unacknowledged results, which Gym still retains."""
         entries = (self._entries[rollout_id] for rollout_id in self._acks)
@@ -240,15 +246,15 @@ class RolloutLedger:
         """Count the groups in each state. Raise `InvariantError` if siblings' states conflict."""
         counts = Counter({"trained": self.totals.trained})
         counts["dropped"] = sum(self.totals.dropped.values())
-        for name in self._groups:
-            state = _group_state(name, {entry.state for entry in self.group(name)})
+        for name, members in self._groups.items():
+            state = _group_state(name, {self._entries[member].state for member in members})
             if state not in CLOSED:
                 counts[state] += 1
         return {state: counts[state] for state in GROUP_STATES}
 
     def records(self) -> Sequence[Any]:
         """Return the entries as JSON records for a snapshot, serialized on access."""
-        return _LazyRecords(self.entries())
+        return LazyRecords(self.entries())
 
     @classmethod
     def read(cls, records: Iterable[object], totals: object) -> RolloutLedger:

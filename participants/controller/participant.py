@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, cast
 
@@ -13,7 +14,7 @@ from quiesce.fsm.ports.outcome import DAMAGED, Skip, SkipReason, SnapshotRejecte
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
 from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.ledger import references
+from quiesce.participants.controller.ledger import LazyRecords, references
 from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.restoring import REQUIRED_RECORDS, ControllerState
 from quiesce.participants.controller.state import (
@@ -112,14 +113,15 @@ class Controller(Participant):
         cut = self.rl.state()
         seen = self.rl.changes() if isinstance(self.rl, Watched) else None
         index = {"records": {n: len(r) for n, r in cut.records.items()}, "counts": dict(cut.counts)}
-        async with attempt.until_seal(attempt.part()) as part:
-            await attempt.in_thread(partial(_write, part, cut.records, index))
+        # The ledger's entries are immutable, so rollouts need not wait while they are encoded.
+        later = {name: lines for name, lines in cut.records.items() if type(lines) is LazyRecords}
+        now = {name: lines for name, lines in cut.records.items() if name not in later}
+        async with attempt.until_seal(_part_ending_with(attempt, later)) as part:
+            await attempt.in_thread(partial(_write, part, now, {INDEX: index}))
         self._saved = (attempt.fence, seen, attempt.anchor)
         facts = {**index, "_settled": list(cut.settled), "_train": list(cut.train)}
         if isinstance(self.rl, RlController):
-            facts["_open"] = {
-                entry.rollout_id for entry in self.rl.ledger.entries() if entry.unfinished
-            }
+            facts["_open"] = self.rl.ledger.unfinished().keys()
         return facts | ({"restarts": unsaved} if unsaved else {})
 
     async def resume(self, attempt: Attempt | Restore) -> None:
@@ -228,13 +230,22 @@ def check_index(facts: Facts, found: Facts) -> None:
         )
 
 
-def _write(part: PartWriter, records: Records, index: Mapping[str, Any]) -> None:
-    """Write each list of records, and then their index, into the snapshot."""
+@asynccontextmanager
+async def _part_ending_with(attempt: Attempt, records: Records) -> AsyncIterator[PartWriter]:
+    """Open the controller's part, and write `records` just before it is closed."""
+    async with attempt.part() as part:
+        yield part
+        await attempt.in_thread(partial(_write, part, records, {}))
+
+
+def _write(part: PartWriter, records: Records, documents: Mapping[str, Any]) -> None:
+    """Write these lists of records, and then these documents, into the snapshot."""
     for name, lines in records.items():
         write = part.records(name)
         for line in lines:
             write(line)
-    part.document(INDEX, index)
+    for name, document in documents.items():
+        part.document(name, document)
 
 
 def _read(saved: SavedPart) -> tuple[_Index, dict[str, list[Any]]]:

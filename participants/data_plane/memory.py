@@ -71,6 +71,14 @@ class MemoryDataPlane:
         self._error: Exception = OSError("the data plane failed")
         self._lose_tag = False
 
+    def clone(self) -> MemoryDataPlane:
+        """Return a plane with the current rows. It is fast, because stored rows are immutable."""
+        plane = MemoryDataPlane()
+        for name, partition in self._partitions.items():
+            plane._partitions[name].update(partition)
+            plane._partitions[name].versions = partition.versions.copy()
+        return plane
+
     # -- faults --------------------------------------------------------------------------------
 
     def lose_next_tag(self) -> None:

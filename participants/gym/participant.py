@@ -47,7 +47,7 @@ from quiesce.participants.gym.client.client import (
 from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.protocol import merge, placement, weights, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
-from quiesce.participants.gym.protocol.recovery import Recall
+from quiesce.participants.gym.protocol.recovery import Outlook, Recall
 from quiesce.participants.gym.servers.hold.part import Read
 from quiesce.participants.gym.servers.policy import ledger
 from quiesce.participants.gym.servers.program import saved as programs
@@ -105,6 +105,7 @@ class Gym(Participant):
         self._discover_timeout_s = discover_timeout_s
         self._phases: frozenset[str] = frozenset()
         self._saving: Fence | None = None  # from prepare to release
+        self._sealing: Fence | None = None  # a released save that is about to call `describe`
         self._files: tuple[FileEntry, ...] = ()  # the files of the last commit
         self._refused: Fence | None = None  # a restore that ended before any server was fenced
         self._versions, self._weights = VersionHistory(), WeightsLog()
@@ -116,7 +117,8 @@ class Gym(Participant):
 
         A service's replicas are included only if its state cannot be redistributed.
         """
-        limit_s, held = self._discover_timeout_s, self._saving
+        limit_s, held = self._discover_timeout_s, self._saving or self._sealing
+        self._sealing = None
         found = await self._call_and_merge(
             None, lambda actor: actor.discover_checkpoint_capabilities(limit_s, held)
         )
@@ -197,8 +199,14 @@ class Gym(Participant):
         self._phases, self._files = frozenset({hold.COMMITTED}), ()
         with _refusing_foreign_files():
             self._note_files(attempt, reports)
-            facts = await offload_if_long(reports, lambda: merge.commit_facts(reports, outlooks))
-        return facts | self._versions.facts()
+        return {**await self._merge(attempt, reports, outlooks), **self._versions.facts()}
+
+    async def _merge(
+        self, _: Attempt, reports: merge.Reports, outlooks: Sequence[Outlook], /
+    ) -> Facts:
+        """Check the servers' reports against each other, and return the facts of the save."""
+        with _refusing_foreign_files():
+            return await offload_if_long(reports, lambda: merge.commit_facts(reports, outlooks))
 
     @contextlib.asynccontextmanager
     async def _syncing(self, attempt: Attempt) -> AsyncIterator[None]:
@@ -208,6 +216,7 @@ class Gym(Participant):
         reports = await self._call_and_merge(attempt, lambda actor: actor.sync_checkpoint(message))
         with _refusing_foreign_files():
             self._note_files(attempt, reports)
+        self._sealing = attempt.fence
 
     def _note_files(self, attempt: Attempt, reports: Mapping[str, wire.Report]) -> None:
         """Register the servers' files with the save, and remember them for recovery."""
@@ -595,7 +604,7 @@ class Gym(Participant):
             )
         merged: dict[str, Any] = {}
         for result in results.values():
-            if twice := placement.services(merged).keys() & placement.services(result).keys():
+            if merged and (twice := placement.services(merged).keys() & placement.services(result)):
                 detail = (
                     f"Two coordinators list the service {min(twice)!r}. Rename one of the "
                     "services, or give all its replicas to one coordinator."

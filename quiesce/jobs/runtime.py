@@ -17,6 +17,7 @@ from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import Store
+from quiesce.jobs.cluster.parts import ClusterDataPlanePart, ClusterGym
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import Preempted
 from quiesce.jobs.local_launcher import local_servers
@@ -64,7 +65,7 @@ class Runtime:
         self.root, self.plane, self.barrier = root, MemoryDataPlane(), AsyncBarrier()
         self._store, self._specs, self._config = store, specs, config
         self._stack = contextlib.AsyncExitStack()
-        self._on_ray = None if cluster is None else _ray_servers(cluster, specs, root)
+        self._on_ray = None if cluster is None else _ray_servers(cluster, specs, root, store)
 
     async def __aenter__(self) -> Self:
         """Prepare the servers without starting them. They are stopped on exit."""
@@ -93,7 +94,8 @@ class Runtime:
         `participants` are extra components to save. `anchor` returns the trainer's latest
         checkpoint, and `kept_anchors` the training steps whose snapshots must be retained.
         """
-        ours = [Gym([self.gym]), DataPlanePart(self.plane), Controller(rl)]
+        gym, rows = (ClusterGym, ClusterDataPlanePart) if self._on_ray else (Gym, DataPlanePart)
+        ours = [gym([self.gym]), rows(self.plane), Controller(rl)]
         engine = Engine(
             self._config, self._store, [*ours, *participants],
             barrier=self.barrier, anchor=anchor, kept_anchors=kept_anchors,
@@ -104,6 +106,12 @@ class Runtime:
 
     async def start_servers(self) -> None:
         await self._servers.start()
+
+    async def readable_root(self) -> Path:
+        """Return the root, once its newest snapshot has the files that nodes sent to a bucket."""
+        if self._on_ray is not None and self._on_ray.transfer is not None:
+            await self._on_ray.transfer.complete_newest()
+        return self.root
 
     async def resize(self, engine: Engine, workers: int) -> None:
         """Change the number of agent servers. Raises ValueError unless they are on a cluster."""
@@ -129,13 +137,15 @@ class Runtime:
                 await cancel_all(tasks)
 
 
-def _ray_servers(cluster: RayCluster, specs: Sequence[ServerSpec], root: Path) -> RayServers:
+def _ray_servers(
+    cluster: RayCluster, specs: Sequence[ServerSpec], root: Path, store: Store
+) -> RayServers:
     """Return the launcher for a cluster. It is imported only now, because Ray is optional."""
     try:
         from quiesce.jobs.cluster.launcher import RayServers
     except ModuleNotFoundError as error:
         raise missing_extra("A job on a cluster", "cluster", error) from error
-    return RayServers(cluster, specs, root)
+    return RayServers(cluster, specs, root, store)
 
 
 def default_notices() -> list[Notice]:

@@ -12,6 +12,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import httpx
+
 from quiesce.demo.local_ray import environment, private_home
 from tests.fresh import REPOSITORY
 from tests.hosts.network import DIES_WITH_US, Host, Network
@@ -124,6 +126,15 @@ class Cluster:
         self.nodes = [self.head]
         for _ in range(size - 1):
             self.add_node()
+
+    def start_bucket(self):
+        """Start an S3 server, and return the option with which a `Trainer` uses it."""
+        services = self.services
+        services.run(sys.executable, "-m", "moto.server", "-H", services.address, "-p", S3_PORT)
+        wait_until(lambda: "Running on" in services.log.read_text())
+        bucket = f"http://{services.address}:{S3_PORT}/jobs"
+        httpx.put(bucket, timeout=None, trust_env=False).raise_for_status()
+        return "folder=quiesce.object_store.BucketStore('s3://jobs/run7', 'run')"
 
     def add_node(self):
         self.nodes.append(node := self._new_node())

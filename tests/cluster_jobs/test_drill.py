@@ -1,11 +1,8 @@
 """One job on a bucket loses, gains and drains a node, and is then restored on other machines."""
 
-import sys
-
-import httpx
 import pytest
 
-from tests.cluster_jobs.nodes import S3_PORT, Trainer
+from tests.cluster_jobs.nodes import Trainer
 from tests.jobs.model import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
@@ -13,7 +10,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 # The prompts are long, so that servers write segments, which snapshots share.
 TASKS = [{"name": f"{number} " + "word " * 6000, "turns": 10} for number in range(9)]
 ROLLOUTS = 2 * len(TASKS)
-BUCKET = "folder=quiesce.object_store.BucketStore('s3://jobs/run7', 'run')"
 
 
 def test_the_samples_equal_those_of_an_undisturbed_job(cluster, model):
@@ -24,12 +20,8 @@ def test_the_samples_equal_those_of_an_undisturbed_job(cluster, model):
         wait_until(lambda: trainer.call("save()") == [turn] * ROLLOUTS)
         saved.extend((call, count) for call, count in model.calls.items() if call[1] < turn)
 
-    services = cluster.services
-    services.run(sys.executable, "-m", "moto.server", "-H", services.address, "-p", S3_PORT)
     cluster.start(3)
-    wait_until(lambda: "Running on" in services.log.read_text())
-    bucket = f"http://{services.address}:{S3_PORT}/jobs"
-    httpx.put(bucket, timeout=None, trust_env=False).raise_for_status()
+    bucket = cluster.start_bucket()
 
     trainer = Trainer(cluster, "undisturbed", model, "cluster=None")
     trainer.call(f"play({TASKS})")
@@ -38,7 +30,7 @@ def test_the_samples_equal_those_of_an_undisturbed_job(cluster, model):
     model.calls.clear()
 
     model.holds = lambda *_: True
-    trainer = Trainer(cluster, "disturbed", model, f"{BUCKET}, workers=3")
+    trainer = Trainer(cluster, "disturbed", model, f"{bucket}, workers=3")
     trainer.call(f"play({TASKS})")
     play_until(2)
     assert all(node.servers() for node in cluster.nodes)
@@ -61,7 +53,7 @@ def test_the_samples_equal_those_of_an_undisturbed_job(cluster, model):
     wait_until(lambda: not model.held)
     cluster.start(2)
     model.release()
-    trainer = Trainer(cluster, "disturbed", model, f"{BUCKET}, workers=2")
+    trainer = Trainer(cluster, "disturbed", model, f"{bucket}, workers=2")
     trainer.call(f"play({TASKS})")
     assert trainer.call("played()") == undisturbed
     assert all(model.calls[call] == count for call, count in saved)

@@ -139,15 +139,18 @@ def test_quiesce_run_continues_after_a_kill(cluster, model, worker):
     assert not list(worker.disk.glob("quiesce-relays-*/*"))
 
 
-def test_a_program_gets_its_large_file_back_without_a_shared_folder(model, start, tmp_path):
+@pytest.mark.parametrize("store", ["disk", "bucket"])
+def test_a_program_gets_its_large_file_back(store, cluster, model, start, tmp_path):
     (tmp_path / "agent.py").write_text(Path(__file__).with_name("program.py").read_text())
     agent = f"'python3 agent.py {{name}}', image='{tmp_path}', check='sha256sum -c sum'"
     options = f"agent=quiesce.CommandAgent({agent}), tools=None, group_size=1"
+    options += f", {cluster.start_bucket()}" if store == "bucket" else ""
     model.holds = lambda _, turn: turn >= 2
     (trainer := start(options)).call(f"play({TASKS[:1]})")
     wait_until(lambda: trainer.call("save()") == [2])
     assert trainer.finish() == 0
-    assert max(file.stat().st_size for file in trainer.root.rglob("contents*")) > 40_000_000
+    files = max(trainer.root.glob("snapshot_*")).rglob("contents*")
+    assert any(file.stat().st_size > 40_000_000 for file in files) == (store == "disk")
 
     wait_until(lambda: not model.held)
     model.release()

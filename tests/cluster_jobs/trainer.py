@@ -4,6 +4,7 @@ Only the head has this script and the modules `agents` and `workload`.
 """
 
 import asyncio
+import contextlib
 import inspect
 import json
 import signal
@@ -66,7 +67,9 @@ class Commands:
         while True:
             outcome = await self.job.save()
             if isinstance(outcome, quiesce.Saved) and not outcome.left_out:
-                return [it.turns for it in quiesce.rollouts.read("run") if not it.finished]
+                root = await self.job._runtime.readable_root()
+                with contextlib.suppress(quiesce.SnapshotRejected):  # A newer one is incomplete.
+                    return [it.turns for it in quiesce.rollouts.read(root) if not it.finished]
             await asyncio.sleep(0.5)
 
     async def update_weights(self):

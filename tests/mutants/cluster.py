@@ -8,6 +8,8 @@ NETWORK = "quiesce/jobs/cluster/network.py"
 TRANSFER = "storage/parts/transfer.py"
 OF_NETWORK = "tests/unit/quiesce/jobs/cluster/test_network.py"
 OF_TRANSFER = "tests/unit/storage/parts/test_transfer.py"
+OF_FAN_OUT = "tests/unit/participants/gym/client/test_fan_out.py"
+OF_PARTS = "tests/unit/quiesce/jobs/cluster/test_parts.py"
 
 # fmt: off
 ROWS = (
@@ -29,6 +31,21 @@ ROWS = (
     Safeguard("quiesce/jobs/weights.py", "if now_s() >= end_s:", "if True:",
               "C4: a weight update waits for a policy server that restarts",
               "tests/jobs/test_job.py::test_a_weight_update_waits_for_a_policy_server_that_restarts"),
+    Safeguard("participants/gym/client/client.py", "if refusal.code == wire.IO_ERROR:", "if False:",
+              "C5: a write that failed is not repeated directly",
+              f"{OF_FAN_OUT}::test_a_write_that_failed_behind_a_relay_is_not_repeated"),
+    Safeguard("participants/gym/client/policy_index.py", "owners[-1] in self._were_lost", "False",
+              "C6: a policy server is told of the rollouts that have moved to it",
+              f"{OF_FAN_OUT}::test_a_policy_server_is_told_of_every_rollout_that_can_have_called_it"),
+    Safeguard("storage/bucket/direct.py", 'bucket.read("root.json") != self.identity', "False",
+              "C7: a node uploads only to the trainer's own bucket",
+              "tests/unit/storage/bucket/test_direct.py::test_a_node_that_sees_another_bucket_uploads_nothing"),
+    Safeguard("storage/folder/draft.py", " if f.path.startswith(folders)", "",
+              "C8: the seal still checks the other parts",
+              f"{OF_PARTS}::test_only_a_reported_part_is_sealed_without_a_look"),
+    Safeguard("quiesce/jobs/cluster/parts.py", "self.plane.clone()", "self.plane",
+              "C9: rows that change after the release are saved as they were at the cut",
+              f"{OF_PARTS}::test_the_rows_are_saved_and_checked_as_they_were_at_the_cut"),
     Safeguard("participants/gym/client/failover.py", " and await self._reset_stale_caches(server)", "",
               "U11: a policy server that missed an update resets its caches before it is used",
               "tests/jobs/test_job.py::test_a_policy_server_that_missed_an_update_resets_its_cache_when_back"),

@@ -117,7 +117,7 @@ ROWS = (
     Safeguard(STORE, 'own.fail(f"sealing', '(lambda _: None)(f"sealing',
               "F1.4: a seal that failed is not tried again",
               f"{OF_PUBLISH}::test_a_failed_seal_is_not_tried_again"),
-    Safeguard(DRAFT, "tree.fsync_tree(self.path)", "pass",
+    Safeguard(DRAFT, "tree.fsync_tree(self.path, self.reported_parts)", "pass",
               "F1.2: every directory is fsynced before the rename",
               f"{OF_FOLDER}::test_order_of_publish"),
     Safeguard(STORE, "if own.publishing is None:", "if True:",

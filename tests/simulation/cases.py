@@ -17,6 +17,7 @@ class Setup(Struct, omit_defaults=True, frozen=True):
         bad_prompt: The loop of the first prompt always raises.
         update_each_step: Each step is followed by a weight update.
         plane_survives: The data plane is not in the trainer's process.
+        has_relays: It saves as a job on a cluster does.
     """
 
     style: Literal["plain", "stream", "parallel", "program", "local"] = "plain"
@@ -35,6 +36,7 @@ class Setup(Struct, omit_defaults=True, frozen=True):
     save_each_step: bool = False
     update_each_step: bool = False
     plane_survives: bool = False
+    has_relays: bool = False
     plane_s: float = 0.001
 
     @property
@@ -110,6 +112,7 @@ def _setup(dice: random.Random) -> Setup:
         release_at=dice.choice(["publish", "cut"]),
         generations=dice.choice(["finish", "freeze"]),
         write_ahead=chance(0.5),
+        has_relays=chance(0.3),
         has_codec=chance(0.7),
         is_impatient=chance(0.7),
         bad_prompt=chance(0.05),

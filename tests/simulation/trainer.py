@@ -10,6 +10,8 @@ from attrs import define, field
 from quiesce import Anchor, AsyncBarrier, Config, Engine, FolderStore, PauseFailed, Refused
 from quiesce.controller import Controller, DataPlanePart, ListLoader, RlController, RolloutPump
 from quiesce.gym import Gym, GymCoordinator, GymServer
+from quiesce.jobs.cluster.parts import ClusterDataPlanePart, ClusterGym
+from tests.gym_support import relays_to
 from tests.harness.network import url_of
 from tests.harness.processes import Process
 from tests.simulation.cases import Setup
@@ -76,8 +78,9 @@ class SimulatedTrainer:
         servers = [GymServer(KINDS[it.split("/")[0]], it, url_of(it)) for it in setup.servers]
         lost_after_s, lease_s = (20, 15) if setup.is_impatient else (60, 60)
         self.actor = GymCoordinator(
-            servers, TOKEN, run_token=TOKEN, transport=cluster.wire, lost_after_s=lost_after_s
-        )
+            servers, TOKEN, run_token=TOKEN, transport=cluster.wire, lost_after_s=lost_after_s,
+            fan_out=relays_to(servers, cluster.wire, TOKEN) if setup.has_relays else None,
+        )  # fmt: skip
         self.plane, barrier, loader = cluster.new_plane(), AsyncBarrier(), tasks_of(setup)
         self.rl = RlController(
             self.plane, barrier, self.actor, ListLoader(loader),
@@ -89,7 +92,8 @@ class SimulatedTrainer:
             prepare_timeout_s=40, lease_s=lease_s, renew_every_s=lease_s / 3, restore_timeout_s=40,
             drain=setup.drain, release_at=setup.release_at, keep_latest=3,
         )  # fmt: skip
-        parts = [Gym([self.actor]), DataPlanePart(self.plane), Controller(self.rl)]
+        gym, rows = (ClusterGym, ClusterDataPlanePart) if setup.has_relays else (Gym, DataPlanePart)
+        parts = [gym([self.actor]), rows(self.plane), Controller(self.rl)]
         self.engine = Engine(
             config, store, [*parts, *witnesses(self)], barrier=barrier, anchor=lambda: self.anchor
         )

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -33,16 +33,13 @@ from quiesce.participants.gym.client.client import (
     gather_refusals,
 )
 from quiesce.participants.gym.client.failover import Failover
+from quiesce.participants.gym.client.fan_out import FanOut
 from quiesce.participants.gym.client.health import HealthChecker, Liveness
+from quiesce.participants.gym.client.policy_index import PolicyIndex
 from quiesce.participants.gym.client.retire_queue import RetireQueue
 from quiesce.participants.gym.client.shutdowns import Shutdowns, ShutdownWatcher
 from quiesce.participants.gym.protocol import branching, merge, placement, recovery, weights, wire
-from quiesce.participants.gym.protocol.deltas import (
-    DeltaReceiver,
-    DeltaSender,
-    TrackedDict,
-    expand_report,
-)
+from quiesce.participants.gym.protocol.deltas import DeltaReceiver, expand_report
 from quiesce.participants.gym.protocol.recovery import Outlook, Recall
 
 T = TypeVar("T")
@@ -61,6 +58,8 @@ POLL_PAUSE_S = 0.02  # between polls, to avoid a busy loop if a server responds 
 # These codes mean that the hold has ended or never began, so a release has succeeded (H1, H3).
 ALREADY_RELEASED = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
 OFFER_TIMEOUT_S = 60.0
+RELAY_WAIT_S = 2.0  # how long a stuck relay may delay a step of a pause
+UNPAUSED = frozenset({"precopy", "sync"})  # These may take long, and no rollout waits for them.
 
 
 class _HeldServers:
@@ -111,6 +110,7 @@ class GymCoordinator:
         lost_after_s: How long a replica may be unreachable before it is declared lost, and the
             other replicas take its rollouts.
         transfer: Copies snapshot files to and from the servers. `Job` passes one on a cluster.
+        fan_out: Sends the messages of a save through relays. `Job` passes one on a cluster.
     """
 
     def __init__(
@@ -123,11 +123,13 @@ class GymCoordinator:
         retry_pauses_s: tuple[float, ...] | None = None,
         lost_after_s: float = LOST_AFTER_S,
         transfer: FileTransfer | None = None,
+        fan_out: FanOut | None = None,
     ) -> None:
         pauses = {} if retry_pauses_s is None else {"retry_pauses_s": retry_pauses_s}
         client = GymClient(
-            servers, token, run_token=run_token, transport=transport, transfer=transfer, **pauses
-        )
+            servers, token, run_token=run_token, transport=transport, transfer=transfer,
+            fan_out=fan_out, **pauses,
+        )  # fmt: skip
         self._client, self._liveness = client, Liveness(client, lost_after_s)
         self._retire_queue = RetireQueue(client, self._liveness)
         self._health = HealthChecker(client, self._liveness)
@@ -139,17 +141,15 @@ class GymCoordinator:
         # The fence of the last precopy, and `Liveness.without_state` at that time.
         self._settled: tuple[Fence | None, frozenset[str]] = None, frozenset()
         self._capabilities: dict[str, wire.Capabilities] = {}  # the latest of each server
+        self._checked: dict[str, wire.Capabilities] | None = None  # the last that fit together
         self._waits: dict[str, Mapping[str, int]] = {}  # each server's counts at the last release
         self._captures = set[str]()  # the servers that supported `capture` at the last prepare
         # the servers that have yet to report their files
         self._captured: dict[Fence, set[str]] = {}
         self._draft = ""  # the unpublished folder of the last commit
         self._receivers = defaultdict[str, DeltaReceiver](DeltaReceiver)
-        self._index = TrackedDict[wire.Continuation]()  # the continuations of all agents
-        self._senders = {
-            policy.name: DeltaSender({"continuations": self._index})
-            for policy in self._client.of("policy")
-        }
+        policies = (policy.name for policy in client.of("policy"))
+        self._index = PolicyIndex(policies, by_home=fan_out is not None)
 
     async def discover_checkpoint_capabilities(
         self, timeout_s: float, held: Fence | None = None
@@ -166,6 +166,8 @@ class GymCoordinator:
                 message lists every problem and its fix.
         """
         servers, holders = self._liveness.members(held), self._held_servers.confirmed(held)
+        if held in self._captured:  # The snapshot describes the processes that wrote it.
+            holders = self._failover.writers
         by_name = {
             name: capabilities
             for name, capabilities in self._capabilities.items()
@@ -182,8 +184,10 @@ class GymCoordinator:
         modes = {placement.service_of(name): server.mode for name, server in found.items()}
         if stateless := sorted(name for name, mode in modes.items() if mode == "stateless"):
             self._client.context[wire.STATELESS] = ",".join(stateless)
-        if problems := topology.problems(self._client.servers, found):
-            raise Refused("not_checkpointable", "; ".join(problems))
+        if found != self._checked:
+            if problems := topology.problems(self._client.servers, found):
+                raise Refused("not_checkpointable", "; ".join(problems))
+            self._checked = found
         return found
 
     async def until_up(self, timeout_s: float) -> None:
@@ -256,12 +260,8 @@ class GymCoordinator:
             past_losses: Whether to complete the other requests after one has failed.
         """
         held = self._held_servers.confirmed(message.fence).keys() - self._liveness.leaving
-        return await (gather_all if past_losses else gather_or_cancel)(
-            {
-                name: self._client.operate("renew", self._client.servers[name], message)
-                for name in held
-            }
-        )
+        gather = gather_all if past_losses else gather_or_cancel
+        return await self._operate_all("renew", held, message, gather)
 
     async def commit_checkpoint(self, message: wire.Commit) -> Reports:
         """Have each server write its state to the snapshot, and return the reports by name.
@@ -299,13 +299,7 @@ class GymCoordinator:
 
         Call this after `capture_checkpoint`. Each report lists the server's files.
         """
-        operate, servers = self._client.operate, self._client.servers
-        reports = await gather_or_cancel(
-            {
-                name: operate("sync", servers[name], message)
-                for name in self._captured[message.fence]
-            }
-        )
+        reports = await self._operate_all("sync", self._captured[message.fence], message)
         return await self._fetch_files(reports)
 
     async def resume_checkpoint(self, message: wire.Release) -> tuple[Timing, ...]:
@@ -401,71 +395,88 @@ class GymCoordinator:
 
     # -- fan-out -------------------------------------------------------------------------------
 
-    async def _call_kind(
+    async def _relay(self, operation: str, messages: Mapping[str, wire.Control]) -> Reports:
+        """Send an operation through the relays, if any, and return the reports that arrive."""
+        if not messages:
+            return {}
+        wait_s = next(iter(messages.values())).timeout_s
+        if operation == "drain":
+            wait_s += RELAY_WAIT_S
+        else:
+            wait_s = wait_s / 2 if operation in UNPAUSED else min(wait_s / 2, RELAY_WAIT_S)
+        # A silent server may be on a dead node, whose relay would hold up its whole branch.
+        responsive = {name: m for name, m in messages.items() if not self._liveness.is_silent(name)}
+        return await self._client.relay(f"{wire.CHECKPOINT}/{operation}", responsive, wait_s)
+
+    async def _operate_all(
         self,
-        kind: wire.Kind,
-        left_s: LeftS,
-        message: M,
-        call: Callable[[GymServer, M], Coroutine[Any, Any, wire.Report]],
+        operation: str,
+        names: Iterable[str],
+        message: wire.Control,
+        gather: Callable[..., Coroutine[Any, Any, Reports]] = gather_or_cancel,
     ) -> Reports:
-        """Call all servers of one kind concurrently, with the remaining time as their timeout."""
-        timed = evolve(message, timeout_s=left_s())
-        return await gather_or_cancel(
-            {server.name: call(server, timed) for server in self._liveness.of(kind, message.fence)}
-        )
+        """Send an operation to these servers: directly to those that the relays do not reach."""
+        operate, servers = self._client.operate, self._client.servers
+        relayed = await self._relay(operation, messages := dict.fromkeys(names, message))
+        missed = [name for name in messages if name not in relayed]
+        return relayed | await gather({n: operate(operation, servers[n], message) for n in missed})
 
     async def _collect(self, operation_for: Callable[[str], str], message: P) -> Reports:
         """Have all servers write their state for a snapshot, and return their reports by name.
 
         `operation_for` maps a server's name to the operation to send, such as "precopy". Policy
-        servers go last, because they need to know at which model call each rollout was saved. Both
-        sides send only what the other does not have yet (W20).
+        servers go last, because they need to know at which model call each rollout was saved.
         """
 
-        async def request_report(server: GymServer, timed: P) -> wire.Report:
-            """Get one server's report, and retry once in full if a delta was not understood."""
+        async def collect(kind: wire.Kind) -> Reports:
+            names = [server.name for server in self._liveness.of(kind, message.fence)]
+            timed = evolve(message, timeout_s=left_s())
+            return await self._request_reports({name: operation_for(name) for name in names}, timed)
+
+        left_s = _countdown(message.timeout_s)
+        both = await gather_or_cancel({"agent": collect("agent"), "resource": collect("resource")})
+        self._index.update(merge.continuations(both["agent"]), self._liveness.were_lost)
+        policies = merge.drop_false_lineage_lost(await collect("policy"))
+        return both["agent"] | policies | both["resource"]
+
+    async def _request_reports(self, operations: Mapping[str, str], message: P) -> Reports:
+        """Send each server its operation, and return its complete report.
+
+        Both sides send only what the other does not have yet (W20).
+        """
+        operate, servers, reports = self._client.operate, self._client.servers, Reports()
+
+        def request_for(name: str) -> P:
+            request = evolve(message, known=self._receivers[name].now)
+            return self._index.attach(name, request) if servers[name].kind == "policy" else request
+
+        def receive(name: str, report: wire.Report) -> None:
+            reports[name] = expand_report(report, self._receivers[name])
+
+        def forget(name: str) -> None:
+            self._receivers[name].forget()
+            self._index.forget(name)
+
+        async def request_directly(name: str) -> None:
             try:
-                return await request_changes(server, timed)
+                receive(name, await operate(operations[name], servers[name], requests[name]))
             except Refused as refusal:
                 if refusal.code != wire.UNKNOWN_DELTA:
                     raise
-                return await request_changes(server, timed)  # it restarted, so send everything
+                forget(name)  # It has restarted, so send everything.
+                receive(name, await operate(operations[name], servers[name], request_for(name)))
 
-        async def request_changes(server: GymServer, timed: P) -> wire.Report:
-            """Request only what has changed on a server, and return its complete report."""
-            receiver, operation = self._receivers[server.name], operation_for(server.name)
-            request = evolve(timed, known=receiver.now)
-            if server.kind == "policy":
-                request = self._with_index(server.name, request)
-            try:
-                return expand_report(
-                    await self._client.operate(operation, server, request), receiver
-                )
-            except BaseException:
-                receiver.forget()  # it is unknown what arrived, so exchange everything next time
-                if server.kind == "policy":
-                    self._senders[server.name].forget()
-                raise
-
-        left_s = _countdown(message.timeout_s)
-        agents, resources = (
-            self._call_kind(kind, left_s, message, request_report) for kind in ("agent", "resource")
-        )
-        both = await gather_or_cancel({"agent": agents, "resource": resources})
-        lines = merge.continuations(both["agent"])
-        self._index.replace_all({line.rollout_id: line for line in lines})
-        policies = merge.drop_false_lineage_lost(
-            await self._call_kind("policy", left_s, message, request_report)
-        )
-        return both["agent"] | policies | both["resource"]
-
-    def _with_index(self, policy: str, message: P) -> P:
-        """Return the message with the last saved model call of each rollout, for a policy server.
-
-        Only the changes since the last message to the server named `policy` are included.
-        """
-        changed, delta = self._senders[policy].changes_since(self._senders[policy].now)
-        return evolve(message, continuations=tuple(changed["continuations"].values()), delta=delta)
+        requests = {name: request_for(name) for name in operations}
+        try:
+            for operation in {*operations.values()}:
+                wave = {name: requests[name] for name in requests if operations[name] == operation}
+                for name, report in (await self._relay(operation, wave)).items():
+                    receive(name, report)
+            await gather_or_cancel({n: request_directly(n) for n in requests if n not in reports})
+        finally:
+            for name in requests.keys() - reports.keys():
+                forget(name)  # It is unknown what arrived, so exchange everything next time.
+        return {name: reports[name] for name in requests}
 
     async def _call_in_order(
         self,
@@ -473,10 +484,17 @@ class GymCoordinator:
         call: Callable[[GymServer, M], Coroutine[Any, Any, wire.Report]],
     ) -> Reports:
         """Call the policy, agent and resource servers, in that order, under one deadline."""
-        left_s, reports = _countdown(message.timeout_s), Reports()
-        for kind in wire.STOP_ORDER:
-            reports |= await self._call_kind(kind, left_s, message, call)
+        reports = Reports()
+        for servers, timed in self._in_stop_order(message):
+            reports |= await gather_or_cancel({at.name: call(at, timed) for at in servers})
         return reports
+
+    def _in_stop_order(self, message: M) -> Iterator[tuple[list[GymServer], M]]:
+        """Yield the servers of each kind, and the message with the time that is left by then."""
+        left_s = _countdown(message.timeout_s)
+        for kind in wire.STOP_ORDER:
+            if servers := self._liveness.of(kind, message.fence):
+                yield servers, evolve(message, timeout_s=left_s())
 
     async def _hold(self, operation: str, message: wire.Control, **for_policies: Any) -> Reports:
         """Send all servers an operation that pauses them, and record which ones confirm it.
@@ -484,16 +502,25 @@ class GymCoordinator:
         `for_policies` overrides fields of `message` for the policy servers only.
         """
 
-        async def hold_one(server: GymServer, timed: wire.Control) -> wire.Report:
-            """Pause one server. Record it first, so that it is resumed even if this fails."""
-            # before sending, so no release misses it (S6)
-            self._held_servers.add(message.fence, server.name)
-            own = evolve(timed, **for_policies) if server.kind == "policy" else timed
-            report = await self._client.operate(operation, server, own)
-            self._held_servers.confirm(message.fence, server.name, report.instance)
-            return report
+        def confirm(name: str, report: wire.Report) -> None:
+            self._held_servers.confirm(message.fence, name, report.instance)
+            reports[name] = report
 
-        return await self._call_in_order(message, hold_one)
+        async def hold_directly(server: GymServer, own: wire.Control) -> None:
+            confirm(server.name, await self._client.operate(operation, server, own))
+
+        reports = Reports()
+        for servers, timed in self._in_stop_order(message):
+            own = evolve(timed, **for_policies) if servers[0].kind == "policy" else timed
+            for server in servers:  # This comes before sending, so no release misses one (S6).
+                self._held_servers.add(message.fence, server.name)
+            relayed = await self._relay(operation, {server.name: own for server in servers})
+            for name, report in relayed.items():
+                confirm(name, report)
+            await gather_or_cancel(
+                {at.name: hold_directly(at, own) for at in servers if at.name not in relayed}
+            )
+        return reports
 
     async def _drain(self, message: wire.Drain, code: str, advice: str = "") -> Reports:
         """Wait for all servers' calls in flight. At the deadline, raise `Refused` with `code`."""
@@ -504,6 +531,10 @@ class GymCoordinator:
             servers = [
                 server for kind in kinds for server in self._liveness.of(kind, message.fence)
             ]
+            poll = evolve(message, timeout_s=min(POLL_S, left_s()))
+            relayed = await self._relay("drain", {server.name: poll for server in servers})
+            reports |= {name: report for name, report in relayed.items() if report.quiet}
+            servers = [server for server in servers if server.name not in reports]
             reports |= await gather_or_cancel(
                 {server.name: self._poll_until_quiet(server, message, left_s) for server in servers}
             )
@@ -528,16 +559,19 @@ class GymCoordinator:
     ) -> tuple[Timing, ...]:
         """Resume the paused servers, kind by kind. Refusals with `success_codes` are ignored."""
 
+        def note_released(name: str, report: wire.Report) -> None:
+            self._waits[name] = report.counts
+            self._shutdowns.note(name, report)
+            self._held_servers.remove(message.fence, name)
+
         async def release_one(server: GymServer, timed: wire.Release) -> None:
             """Resume one server, and stop tracking it as paused."""
             try:
-                report = await self._client.operate(operation, server, timed)
-                self._waits[server.name] = report.counts
-                self._shutdowns.note(server.name, report)
+                note_released(server.name, await self._client.operate(operation, server, timed))
             except Refused as refusal:
                 if refusal.code not in success_codes:
                     raise
-            self._held_servers.remove(message.fence, server.name)
+                self._held_servers.remove(message.fence, server.name)
 
         targets = self._held_servers.to_release(message.fence, self._client.servers)
         targets -= self._liveness.lost  # their holds end when their leases expire
@@ -550,6 +584,11 @@ class GymCoordinator:
             servers = [server for server in self._client.of(kind) if server.name in targets]
             is_restore = operation == "rollback" or message.activate
             wait = release_one if is_restore else partial(self._while_responsive, release_one)
+            with contextlib.suppress(Refused):  # The direct request reports it.
+                relayed = await self._relay(operation, {server.name: timed for server in servers})
+                for name, report in relayed.items():
+                    note_released(name, report)
+                servers = [server for server in servers if server.name not in relayed]
             failures |= await gather_refusals(
                 {server.name: wait(server, timed) for server in servers}
             )
@@ -605,15 +644,22 @@ class GymCoordinator:
         """
         message = wire.Acknowledge(incarnation=incarnation, results=tuple(results))
 
-        async def acknowledge_on(agent: GymServer) -> None:
-            """Acknowledge to one agent, and have the other servers forget what it reports."""
-            report = await self._client.post_for_report(agent, wire.ACKNOWLEDGE, message, timeout_s)
+        def retire_finished(report: wire.Report) -> None:
             self._retire_queue.enqueue(
                 {result.rollout_id for result in report.finished}, incarnation
             )
 
+        async def acknowledge_on(agent: GymServer) -> None:
+            post = self._client.post_for_report
+            retire_finished(await post(agent, wire.ACKNOWLEDGE, message, timeout_s))
+
+        agents, wait_s = self._liveness.of("agent"), min(timeout_s / 2, RELAY_WAIT_S)
+        messages = {agent.name: message for agent in agents}
+        relayed = await self._client.relay(wire.ACKNOWLEDGE, messages, wait_s)
+        for report in relayed.values():
+            retire_finished(report)
         await gather_or_cancel(
-            {agent.name: acknowledge_on(agent) for agent in self._liveness.of("agent")}
+            {agent.name: acknowledge_on(agent) for agent in agents if agent.name not in relayed}
         )
 
     async def retire(self, rollouts: Sequence[str], timeout_s: float, incarnation: int) -> None:
@@ -703,6 +749,7 @@ class GymCoordinator:
                 "unknown_server",
                 f"There is no agent server {server_name!r}. The agent servers are: {agents}.",
             )
+        self._index.expect(request.rollout_id)
         if request.past is not None:
             await self.offer(request, OFFER_TIMEOUT_S)
             request = evolve(request, past={"journal": request.past.get("journal")})

@@ -10,11 +10,13 @@ import asyncio
 import heapq
 import json
 import os
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Protocol, TypeVar
 
 import httpx
+import msgspec
 from attrs import define, field, frozen
 
 from quiesce.fsm.ports import strict
@@ -25,6 +27,7 @@ from quiesce.fsm.ports.secrets import bearer, redacted_url
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import ConnectionPool, MinimalClient
+from quiesce.participants.gym.client.fan_out import FanOut
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
@@ -188,6 +191,7 @@ class GymClient:
         run_token: The bearer token of POST /run.
         transport: A transport in place of the network, for tests. It must tolerate being closed.
         transfer: Sends a server the snapshot files that a message tells it to read.
+        fan_out: Delivers a message to many servers at once.
 
     Attributes:
         on_response: Called with a server's name and instance id when it responds to a control
@@ -206,8 +210,9 @@ class GymClient:
         transport: httpx.AsyncBaseTransport | None = None,
         retry_pauses_s: tuple[float, ...] = RETRY_PAUSES_S,
         transfer: FileTransfer | None = None,
+        fan_out: FanOut | None = None,
     ) -> None:
-        self.transfer = transfer
+        self.transfer, self._fan_out = transfer, fan_out
         self.servers = {server.name: server for server in _check_servers(servers)}
         self.timings = Timings()
         self.on_response: Callable[[str, str], None] = lambda _server, _instance: None
@@ -260,6 +265,31 @@ class GymClient:
         slack_s = REPLY_SLACK_S if operation == "drain" else 0.0
         with self.timings.timing(message.fence, operation, server.name):
             return await self.post_for_report(server, route, message, message.timeout_s + slack_s)
+
+    async def relay(
+        self, route: str, messages: Mapping[str, Any], wait_s: float
+    ) -> dict[str, wire.Report]:
+        """POST each server's message through the relays, and return the reports that arrive.
+
+        Repeat the other messages directly, which is safe (H2) and tells why they failed. Only a
+        disk error is raised here, because a failed write must not be repeated (F1.4).
+        """
+        if self._fan_out is None or not messages:
+            return {}
+        distinct = {id(message): message for message in messages.values()}
+        encoded = {key: msgspec.json.encode(message) for key, message in distinct.items()}
+        bodies = {name: encoded[id(message)] for name, message in messages.items()}
+        responses, reports = await self._fan_out.post(route, self.context, bodies, wait_s), {}
+        for name, (status, body) in responses.items():
+            with suppress(ValueError, msgspec.DecodeError):
+                if status == httpx.codes.OK:
+                    reports[name] = msgspec.json.decode(body, type=wire.Report)
+                    self.on_response(name, reports[name].instance)
+                    continue
+                refusal = _refusal(status, loads(body), self.servers[name], route)
+                if refusal.code == wire.IO_ERROR:
+                    raise refusal
+        return reports
 
     async def post_for_report(
         self, server: GymServer, route: str, message: Any, timeout_s: float
@@ -402,10 +432,10 @@ async def gather_all(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T
 def _check_servers(servers: Iterable[GymServer]) -> tuple[GymServer, ...]:
     """Return the servers as a tuple. Raise ValueError for an invalid or conflicting name."""
     listed = tuple(servers)
-    names = [server.name for server in listed]
+    names = Counter(server.name for server in listed)
     for server in listed:
         placement.check_server(server.name)
-        if names.count(server.name) > 1:
+        if names[server.name] > 1:
             raise ValueError(f"two Gym servers are called {server.name!r}; give one another name")
     for service, replicas in placement.services(names).items():
         if len({server.kind for server in listed if server.name in replicas}) > 1:

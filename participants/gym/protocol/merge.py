@@ -83,6 +83,8 @@ def drop_false_lineage_lost(policies: Reports) -> dict[str, wire.Report]:
     Every policy server is asked about every rollout, and reports those that it does not know as
     lost. Such a claim is false if another policy server has the rollout's calls.
     """
+    if not any(report.restarts for report in policies.values()):
+        return dict(policies)
     known = {rollout for report in policies.values() for rollout in report.rows}
 
     def applies(restart: wire.Restart) -> bool:
@@ -223,8 +225,7 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     return {
         **({"recover": recover} if recover else {}),
         **({"displaced": displaced} if displaced else {}),
-        "_losses": losses,
-        "_runs": _runs(reports),
+        **facts_for_controller(reports, outlooks),
         "continuations": _count_saved(out, (report.continuations for report in reports.values())),
         "finished": _count_saved(out, (report.finished for report in reports.values())),
         "sessions": sum(len(report.revisions) for report in reports.values()),
@@ -234,14 +235,23 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     }
 
 
+def facts_for_controller(reports: Reports, outlooks: Sequence[Outlook]) -> dict[str, Any]:
+    """Return the facts of a save that the controller needs for its cut."""
+    return {"_losses": any(outlook.losses for outlook in outlooks), "_runs": _runs(reports)}
+
+
 def _runs(reports: Reports) -> dict[str, tuple[str, int] | None]:
     """Return the server and run of each saved rollout, and None for each that is left out."""
-    saved = {
+    saved: dict[str, tuple[str, int] | None] = {
         line.rollout_id: (name, line.attempt_index)
         for name, report in reports.items()
         for line in cast("Iterable[wire.ResultRef]", chain(report.continuations, report.finished))
     }
-    return {**saved, **dict.fromkeys(restarts(reports))}
+    lines = sum(len(report.continuations) + len(report.finished) for report in reports.values())
+    # If no rollout is listed twice, only the reports that name restarts can leave one out.
+    suspects = {name: it for name, it in reports.items() if it.restarts or lines > len(saved)}
+    saved.update(dict.fromkeys(restarts(suspects)))
+    return saved
 
 
 def _recoverable(reports: Reports, out: Mapping[str, str]) -> list[str]:

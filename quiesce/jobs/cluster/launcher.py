@@ -25,9 +25,10 @@ from quiesce._engine.engine import Engine
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Unavailable
+from quiesce.fsm.ports.store import Store
 from quiesce.jobs.cluster import nodes
 from quiesce.jobs.cluster.network import JobNetwork, ServerAddress
-from quiesce.jobs.cluster.relay import Relay, RelaySettings
+from quiesce.jobs.cluster.relay import Relay, RelayDirectory, RelaySettings, actor_name
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.cluster.transfer import RelayConnection, RelayTransfer
 from quiesce.jobs.errors import JobError
@@ -37,10 +38,13 @@ from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer, cancel_all
+from quiesce.participants.gym.client.fan_out import FanOut
 from quiesce.participants.gym.client.ray_handle import RemoteActor
+from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.policy.sink import receiver
+from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.parts.transfer import CACHES, FileCache
 
 log = logger("quiesce.job")
@@ -90,9 +94,12 @@ class RayServers:
 
     Attributes:
         gym: The client of all servers.
+        transfer: Moves their snapshot files, unless they have a shared folder.
     """
 
-    def __init__(self, cluster: RayCluster, specs: Sequence[ServerSpec], root: Path) -> None:
+    def __init__(
+        self, cluster: RayCluster, specs: Sequence[ServerSpec], root: Path, store: Store
+    ) -> None:
         self._cluster, self._specs, self._root = cluster, specs, root
         token = secrets.token_hex(32)
         variables = {k: v for k, v in os.environ.items() if k.startswith(FORWARDED_VARIABLES)}
@@ -107,10 +114,13 @@ class RayServers:
         self._version = self._sent_version = 0  # of the table of addresses
         self._sending, self._resizing, self._handing_over = (asyncio.Lock() for _ in range(3))
         self._actor_class: Any = ray.remote(Relay)
+        self.transfer = None if shared_root else RelayTransfer(self._connection_to, root, store)
+        if isinstance(store, FolderStore):
+            store.reported_parts = frozenset({Gym.name})
         self.gym = GymCoordinator(
             map(_gym_server, specs), token, run_token=token,
             transport=self._network.transport(server_at),
-            transfer=None if cluster.shared_folder else RelayTransfer(self._connection_to),
+            transfer=self.transfer, fan_out=FanOut(self._relay_of, RelayDirectory().forward),
         )  # fmt: skip
 
     @contextlib.asynccontextmanager
@@ -255,9 +265,9 @@ class RayServers:
     @contextlib.asynccontextmanager
     async def _new_relay(self, shard: _Shard, usable: Sequence[str]) -> AsyncIterator[Relay]:
         """Create a relay, and publish its addresses. After the block, stop and kill it."""
-        actor = self._actor_class.options(**self._actor_options(shard, usable)).remote()
+        relay_id, options = secrets.token_hex(8), self._actor_options(shard, usable)
+        actor = self._actor_class.options(name=actor_name(relay_id), **options).remote()
         relay = cast("Relay", RemoteActor(actor, f"the relay of {shard.names[-1]}"))
-        relay_id = secrets.token_hex(8)
         connection = RelayConnection(relay_id, relay, FileCache(self._root, relay_id))
         try:
             shard.node, shard.addresses = await relay.open(relay_id, shard.specs, self._settings)
@@ -309,6 +319,9 @@ class RayServers:
             broadcast = asyncio.gather(*sends, return_exceptions=True)
             await asyncio.wait([broadcast], timeout=RESPONSE_TIMEOUT_S)
             self._sent_version = version
+
+    def _relay_of(self, server: str) -> str | None:
+        return self._connections[server].id if server in self._connections else None
 
     def _connection_to(self, server: str) -> RelayConnection:
         """Return the connection to a server's relay, or raise `Unavailable` while it has none."""

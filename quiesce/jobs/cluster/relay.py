@@ -1,4 +1,4 @@
-"""The relay: a Ray actor that runs some servers of a job on its node, and transfers their files."""
+"""The relay: a Ray actor that runs a job's servers on one node, and connects them to the job."""
 
 from __future__ import annotations
 
@@ -12,22 +12,28 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import ray
 from attrs import field, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.secrets import bearer
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.jobs.cluster.network import NodeNetwork, ServerAddress
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.local_launcher import SupervisorProcess
-from quiesce.jobs.servers import ServerContext, ServerSpec
-from quiesce.participants.gym.client import tls
+from quiesce.jobs.servers import ServerContext, ServerSpec, placeholder_url
+from quiesce.participants.gym.client import fan_out, tls
+from quiesce.participants.gym.client.connections import MinimalClient
 from quiesce.participants.gym.client.failover import READ_TIMEOUT_S
 from quiesce.participants.sandbox.port import SandboxError
 from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
 from quiesce.storage.format import names
 from quiesce.storage.parts.transfer import ByteRange, FileCache
+
+if TYPE_CHECKING:
+    from quiesce.storage.bucket.direct import BucketAddress
 
 POLL_S = 0.05
 
@@ -48,6 +54,25 @@ class RelaySettings:
     argv: Sequence[str] = field(repr=False)
 
 
+def actor_name(relay_id: str) -> str:
+    """Return the name under which Ray knows a relay."""
+    return f"quiesce-relay-{relay_id}"
+
+
+class RelayDirectory:
+    """Calls relays by id. Sending their handles with each wave would cost more than the wave."""
+
+    def __init__(self) -> None:
+        self._actors: dict[str, Any] = {}
+
+    async def forward(self, relay_id: str, wave: fan_out.Wave) -> fan_out.Responses:
+        """Have this relay deliver a wave."""
+        if relay_id not in self._actors:
+            self._actors[relay_id] = await to_daemon(ray.get_actor, actor_name(relay_id))
+        responses: fan_out.Responses = await self._actors[relay_id].deliver.remote(wave)
+        return responses
+
+
 class Relay:
     """Runs servers under a supervisor process, and sends and receives their snapshot files.
 
@@ -59,6 +84,7 @@ class Relay:
         self._table_version = -1
         self._in_use_until_s: dict[str, float] = {}  # by received snapshot
         self._failures = asyncio.Queue[OSError]()
+        self._directory = RelayDirectory()
 
     async def open(
         self, relay_id: str, specs: Sequence[ServerSpec], settings: RelaySettings
@@ -72,8 +98,13 @@ class Relay:
         self._root.mkdir(0o700)
         self._cache = FileCache(self._root, relay_id)
         self._network = NodeNetwork(folder.path, relay_id, settings.token)
+        self._clients = {
+            spec.name: MinimalClient(self._network.transport_to(spec.name), bearer(settings.token))
+            for spec in specs
+        }
+        unused = NodeNetwork(folder.path, relay_id, settings.token)  # A used one cannot be pickled.
         context = ServerContext(
-            settings.shared_root or self._root, self._network, settings.token,
+            settings.shared_root or self._root, unused, settings.token,
             has_private_root=settings.shared_root is None,
         )  # fmt: skip
         self._supervisor = SupervisorProcess(specs, context)
@@ -121,6 +152,27 @@ class Relay:
     async def stop(self) -> None:
         """Stop the servers, and delete their files."""
         await self._stack.aclose()
+
+    # -- control messages ----------------------------------------------------------------------
+
+    async def deliver(self, wave: fan_out.Wave) -> fan_out.Responses:
+        """Send a wave's requests to this node's servers and to further relays (C5)."""
+        return await fan_out.deliver(wave, self._post, self._directory.forward)
+
+    async def _post(self, server: str, wave: fan_out.Wave, body: bytes) -> tuple[int, bytes]:
+        url = placeholder_url(server) + wave.route
+        response = await self._clients[server].request("POST", url, body, **wave.headers)
+        return response.status_code, response.content
+
+    # -- from the servers to the bucket --------------------------------------------------------
+
+    async def open_bucket(self, address: BucketAddress) -> None:
+        """Connect to the trainer's bucket with this node's credentials, or raise."""
+        self._uploader = await to_daemon(address.open, self._root)
+
+    async def upload(self, draft: str, files: Mapping[str, FileEntry]) -> None:
+        """Upload files of a save, which are given by the names of their objects (C7)."""
+        await to_daemon(self._uploader.upload, draft, files)
 
     # -- from the servers to the trainer -------------------------------------------------------
 

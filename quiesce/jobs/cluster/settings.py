@@ -11,7 +11,14 @@ from attrs import field, frozen
 
 _ADDRESS = re.compile(r"auto|[\w.-]+:\d{1,5}")
 # The job itself replaces a relay that has died, and a relay must not outlive its trainer.
-_RESERVED_OPTIONS = {"max_restarts", "max_task_retries", "lifetime", "name", "num_cpus"}
+_RESERVED_OPTIONS = {
+    "max_restarts",
+    "max_task_retries",
+    "lifetime",
+    "name",
+    "namespace",
+    "num_cpus",
+}
 
 
 @frozen

@@ -4,20 +4,33 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
 
 from attrs import define, field
 
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.outcome import Refused
-from quiesce.fsm.ports.store import FileEntry
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
+from quiesce.fsm.ports.store import FileEntry, Store
+from quiesce.fsm.running.timing import now_s
 from quiesce.jobs.cluster.relay import Relay
+from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.client import gather_or_cancel
 from quiesce.participants.gym.protocol import wire
-from quiesce.storage.parts.transfer import FileCache
+from quiesce.storage.parts.transfer import FileCache, fsync_folders
+
+if TYPE_CHECKING:
+    from quiesce.storage.bucket.store import BucketStore
 
 MAX_TRANSFERS = 32  # Each holds one batch of bytes in the trainer's memory.
+LARGE_BYTES = 1 << 20  # Files of this size go from their node straight to the bucket (C7).
+PROBE_TIMEOUT_S, PROBE_EVERY_S = 10.0, 600.0
 
 
 @define(eq=False)
@@ -27,49 +40,110 @@ class RelayConnection:
     Attributes:
         cache: The files in the trainer's root that this relay need not send again.
         lock: Held during a transfer, because one may evict what another has just stored.
+        uploads: Whether the relay has access to the bucket.
+        next_probe_s: If it has none, when to check again.
     """
 
     id: str
     relay: Relay
     cache: FileCache
     lock: asyncio.Lock = field(factory=asyncio.Lock)
+    uploads: bool = False
+    next_probe_s: float = -math.inf
 
 
 class RelayTransfer:
-    """The `FileTransfer` of a job on a cluster.
+    """The `FileTransfer` of a job on a cluster, and the `RemoteFiles` of its bucket.
 
     Args:
         connection_to: Returns the connection to a server's relay, or raises `Unavailable`.
     """
 
-    def __init__(self, connection_to: Callable[[str], RelayConnection]) -> None:
+    def __init__(
+        self, connection_to: Callable[[str], RelayConnection], root: Path, store: Store
+    ) -> None:
         self._connection_to, self._slots = connection_to, asyncio.Semaphore(MAX_TRANSFERS)
+        self._root, self._log = root, ThrottledLog(logger("quiesce.job"))
+        self._left_on: dict[FileEntry, RelayConnection] = {}  # the large files of the newest draft
+        self._draft = ""
+        # `isinstance` would import obstore, which is optional.
+        self._bucket = cast("BucketStore", store) if hasattr(store, "remote_files") else None
+        if self._bucket is not None:
+            self._bucket.remote_files = self
 
     async def fetch(self, draft: str, files: Mapping[str, Sequence[FileEntry]]) -> None:
         """Copy the files that each server wrote into the trainer's unpublished snapshot."""
+        if draft != self._draft:
+            self._draft, self._left_on = draft, {}
         by_relay = defaultdict[RelayConnection, list[FileEntry]](list)
         for server, written in files.items():
             if written:
                 by_relay[self._connection_to(server)] += written
-        await gather_or_cancel(
-            {source.id: self._fetch(source, draft, by_relay[source]) for source in by_relay}
-        )
+        if by_relay:
+            copied = await gather_or_cancel(
+                {source.id: self._fetch(source, draft, by_relay[source]) for source in by_relay}
+            )
+            await to_daemon(fsync_folders, self._root / draft, chain(*copied.values()))
 
-    async def _fetch(self, source: RelayConnection, draft: str, files: list[FileEntry]) -> None:
-        """Download what has changed on one relay, and link all its files into the draft."""
-        cache = source.cache
+    async def _fetch(
+        self, source: RelayConnection, draft: str, written: list[FileEntry]
+    ) -> list[FileEntry]:
+        """Download what has changed on one relay. Return the files that are then in the draft."""
+        large = [file for file in written if file.size_bytes >= LARGE_BYTES]
+        if large and await self._reaches_bucket(source):
+            self._left_on |= dict.fromkeys(large, source)
+        cache, files = source.cache, [file for file in written if file not in self._left_on]
         async with self._transferring(source):
             await to_daemon(cache.retain, files)
             ranges = await to_daemon(cache.missing, files)
-            await to_daemon(cache.store, ranges, await source.relay.offer(draft, files, ranges))
+            await to_daemon(cache.store, ranges, await source.relay.offer(draft, written, ranges))
             while ranges := await to_daemon(cache.missing, files):
                 await to_daemon(cache.store, ranges, await source.relay.read(draft, ranges))
             await to_daemon(cache.link_into, draft, files)
+        return files
+
+    async def _reaches_bucket(self, source: RelayConnection) -> bool:
+        """Return whether the relay can upload to the job's bucket itself."""
+        if self._bucket is not None and not source.uploads and now_s() >= source.next_probe_s:
+            source.next_probe_s = now_s() + PROBE_EVERY_S
+            try:
+                async with asyncio.timeout(PROBE_TIMEOUT_S):
+                    await source.relay.open_bucket(await self._bucket.address_for_nodes())
+                source.uploads = True
+            except Exception as error:  # noqa: BLE001  It may lack credentials, a route or obstore.
+                then = "Its large files pass through the trainer. Give it the bucket's credentials."
+                self._log.record("A node cannot use the bucket", error, then)
+        return source.uploads
+
+    async def upload(self, draft: str, files: Mapping[str, FileEntry], done: set[str]) -> None:
+        """Have the relays upload the files that `fetch` has left with them. Raises OSError."""
+
+        async def upload_from(source: RelayConnection) -> None:
+            try:
+                await source.relay.upload(draft, by_relay[source])
+            except (OSError, Refused) as error:
+                source.uploads, source.next_probe_s = False, now_s() + PROBE_EVERY_S
+                why = f"{source.relay} could not upload ({error}). The trainer will do it instead"
+                raise OSError(errno.EREMOTEIO, why) from error
+            done.update(by_relay[source])
+
+        by_relay = defaultdict[RelayConnection, dict[str, FileEntry]](dict)
+        for name, file in files.items():
+            if draft == self._draft and file in self._left_on:
+                by_relay[self._left_on[file]][name] = file
+        await gather_or_cancel({source.id: upload_from(source) for source in by_relay})
+
+    async def complete_newest(self) -> None:
+        """Download the files of the newest snapshot that only the bucket has."""
+        if self._bucket is not None:
+            await self._bucket.download_missing()
 
     async def send(self, server: str, snapshot: str, files: Sequence[FileEntry]) -> None:
         """Copy files of a published snapshot to the server's node, unless it has them."""
         target = self._connection_to(server)
         async with self._transferring(target):
+            if self._bucket is not None and any(file.size_bytes >= LARGE_BYTES for file in files):
+                await self._bucket.download_missing(snapshot, files)
             await to_daemon(target.cache.add_from, snapshot, files)
             ranges = await target.relay.receive(snapshot, files, [], [])
             while ranges:
@@ -82,7 +156,7 @@ class RelayTransfer:
         async with connection.lock, self._slots:
             try:
                 yield
-            except OSError as error:
+            except (OSError, SnapshotRejected) as error:
                 raise Refused(
                     wire.IO_ERROR,
                     f"Could not copy snapshot files between the trainer and {connection.relay} "

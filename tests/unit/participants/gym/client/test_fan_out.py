@@ -1,0 +1,88 @@
+"""Control messages that travel through relays (C5, C6)."""
+
+import asyncio
+
+import httpx
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.client import actor, fan_out
+from quiesce.participants.gym.client.policy_index import PolicyIndex
+from quiesce.participants.gym.protocol import placement, wire
+from tests.gym_support import commit, continuation, drain, five_servers, prepare, relays_to, release
+from tests.scripted_gym import TOKEN
+
+LONG_S = 600.0
+POLICIES = [f"policy/{number}" for number in range(5)]
+
+
+async def test_the_trainer_reaches_a_thousand_nodes_with_32_calls():
+    called = []
+
+    async def post(server, _wave, body):
+        return 200, server.encode() + body
+
+    async def forward(relay, wave):
+        assert wave.bodies[0][0] == relay
+        return await fan_out.deliver(wave, post, forward)
+
+    def from_trainer(relay, wave):
+        called.append(relay)
+        return forward(relay, wave)
+
+    bodies = {f"{kind}/{node}": b"%d" % node for kind in "ab" for node in range(1000)}
+    tree = fan_out.FanOut(lambda server: server[2:], from_trainer)
+    responses = await tree.post("/", {}, bodies, LONG_S)
+    assert responses == {name: (200, name.encode() + body) for name, body in bodies.items()}
+    assert len(called) == 32
+
+
+@pytest.mark.parametrize("fault", ["none", "dead", "stuck"])
+async def test_servers_behind_a_failed_relay_are_called_directly(fault, monkeypatch):
+    monkeypatch.setattr(actor, "RELAY_WAIT_S", 0.01 if fault == "stuck" else LONG_S)
+    gym, direct = five_servers(), []
+
+    async def before(relay, _wave):
+        if relay == "a0" and fault == "dead":
+            raise ConnectionError
+        if relay == "a0" and fault == "stuck":
+            await asyncio.Future()
+
+    async def directly(request):
+        direct.append(request.url.path.rpartition("/")[2])
+        return await gym.handle_async_request(request)
+
+    relays, transport = relays_to(gym.servers, gym, before=before), httpx.MockTransport(directly)
+    coordinator = actor.GymCoordinator(gym.servers, TOKEN, transport=transport, fan_out=relays)
+    assert len(await coordinator.prepare_checkpoint(prepare(LONG_S))) == 5
+    assert len(await coordinator.drain(drain(LONG_S))) == 5
+    assert len(await coordinator.commit_checkpoint(commit(LONG_S))) == 5
+    await coordinator.resume_checkpoint(release(LONG_S))
+    assert len(await coordinator.last_waits()) == 5
+    expected = set() if fault == "none" else {"prepare", "drain", "commit", "resume"}
+    assert {*direct} - {"capabilities"} == expected
+
+
+async def test_a_write_that_failed_behind_a_relay_is_not_repeated(monkeypatch):
+    monkeypatch.setattr(actor, "RELAY_WAIT_S", LONG_S)
+    gym, error = five_servers(), {"error": {"code": wire.IO_ERROR}}
+    relays = relays_to(gym.servers, httpx.MockTransport(lambda _: httpx.Response(500, json=error)))
+    coordinator = actor.GymCoordinator(gym.servers, TOKEN, transport=gym, fan_out=relays)
+    with pytest.raises(Refused) as refused:
+        await coordinator.commit_checkpoint(commit(LONG_S))
+    assert refused.value.code == wire.IO_ERROR
+
+
+@given(st.lists(st.sets(st.sampled_from(POLICIES), max_size=4), max_size=3))
+def test_a_policy_server_is_told_of_every_rollout_that_can_have_called_it(losses):
+    index, names = PolicyIndex(POLICIES, by_home=True), [f"p{number}" for number in range(30)]
+    were_lost, told = set(), set()
+    for lost in [set(), *losses]:
+        were_lost |= lost
+        index.update(map(continuation, names), were_lost)
+        for policy in POLICIES:
+            told |= {(it.rollout_id, policy) for it in index.attach(policy, commit()).continuations}
+        called = {(name, placement.home(name, {*POLICIES} - lost)) for name in names}
+        assert told >= called if were_lost else told == called
