@@ -16,6 +16,7 @@ from attrs import evolve
 
 from benchmarks import pages
 from benchmarks.ahead import written_ahead
+from benchmarks.cluster import cluster
 from benchmarks.fleet import Size
 from benchmarks.garbage import garbage
 from benchmarks.intervals import intervals
@@ -55,6 +56,7 @@ def sections_of(*, rollouts: int, turns: int, tokens: int, call_s: float) -> Sec
         "garbage": lambda: garbage([10_000]),
         "short-rollouts": lambda: growth([Size(n) for n in (250, 1000, 10_000)], repeats=5),
         "servers": lambda: scale_out([Size(1000, agents=n) for n in (4, 16, 64)]),
+        "cluster": lambda: cluster((10, 100, 1000)),
         "parked": lambda: parked([Size(n, agents=8) for n in (10_000, 100_000)]),
         "ahead": lambda: written_ahead([Size(1), Size(250)]),
         "waits": lambda: waits((0.1, 1.0, 30.0)),

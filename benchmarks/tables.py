@@ -9,6 +9,7 @@ from typing import Any
 from attrs import field, frozen
 
 PHASES = ("prepare", "drain", "commit", "cut", "seal", "publish", "resume")
+PAUSED_PHASES = ("prepare", "drain", "commit", "cut", "resume")  # with release_at="cut"
 
 
 @frozen
@@ -93,6 +94,19 @@ LAYOUTS = {
         "are CPU time during the pause: in the trainer with its `GymCoordinator`, in all servers "
         "together and in the busiest server.",
         ("agent servers", "pause", *PHASES, "unpaused", "trainer", "servers", "busiest", "floor"),
+    ),
+    "cluster": Layout(
+        "A job on Ray: real servers",
+        "Medians in ms, with 1,000 rollouts on 4 relays, after 1% took a turn. `trainer`, `relays` "
+        "and `all servers` are CPU time from the pause's start to the last resume. `call` is what "
+        "one call to a relay costs its caller.",
+        ("servers", "pause", *PAUSED_PHASES, "trainer", "relays", "all servers", "call"),
+    ),
+    "simulated nodes": Layout(
+        "A job on Ray: simulated nodes",
+        "Medians in ms, with the costs of the real servers, 1 ms of latency each way, and 10 ms "
+        "fsyncs. 1% of the rollouts take a turn after the precopy. `save` is the whole save.",
+        ("nodes", "rollouts", "pause", *PAUSED_PHASES, "save"),
     ),
     "parked": Layout(
         "Parked rollouts of {size_kb} kB on {agents} agent servers",

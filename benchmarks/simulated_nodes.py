@@ -1,0 +1,173 @@
+"""A real trainer that saves simulated nodes, each with an agent server and a policy server.
+
+The engine, coordinator, controller, data plane and store are the product's, and run in real time.
+Relays and servers are replaced by their responses, which arrive after a calculated delay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import pickle
+import time
+import zlib
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any
+from unittest.mock import patch
+
+import httpx
+import msgspec
+from attrs import frozen
+
+from benchmarks.measure import temporary_folder
+from quiesce import Attempt, Engine, FolderStore, Participant, Saved
+from quiesce.fsm.ports.store import FileEntry
+from quiesce.fsm.tables import hold
+from quiesce.jobs.cluster.parts import ClusterDataPlanePart, ClusterGym
+from quiesce.jobs.runtime import config_of
+from quiesce.jobs.servers import placeholder_url, server_at
+from quiesce.participants.controller.controller import RlController
+from quiesce.participants.controller.loader import ListLoader
+from quiesce.participants.controller.participant import Controller
+from quiesce.participants.data_plane.barrier import AsyncBarrier
+from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.participants.data_plane.packed import GENERATED, PROMPT
+from quiesce.participants.gym.client.actor import GymCoordinator
+from quiesce.participants.gym.client.client import GymServer
+from quiesce.participants.gym.client.fan_out import FanOut, Responses, Wave
+from quiesce.participants.gym.protocol import placement, recovery, wire
+
+LATENCY_S, FSYNC_S = 0.001, 0.01
+ROLLOUTS_PER_NODE, GROUP_SIZE, TURNS = 100, 10, 2
+FSYNCS = {"precopy": 1, "sync": 2}  # that a server makes in a row
+PHASES = {"prepare": hold.CLOSING, "drain": hold.HELD, "capture": hold.COMMITTED}
+PHASES["renew"] = hold.COMMITTED
+KINDS: tuple[wire.Kind, ...] = ("agent", "policy")
+
+
+@frozen
+class Costs:
+    """CPU seconds: for the caller of a relay, and for a relay and a server per request."""
+
+    call_s: float
+    relay_s: float
+    server_s: float
+
+
+def _home(rollout_id: str, replicas: Sequence[str]) -> str:
+    """Stands in for rendezvous hashing, which a real job does when it starts a rollout."""
+    return replicas[zlib.crc32(rollout_id.encode()) % len(replicas)]
+
+
+class Nodes(Participant):
+    """The servers' responses. As a participant, it plays turns that the precopy has missed."""
+
+    name = "nodes"
+
+    def __init__(self, count: int, costs: Costs, plane: MemoryDataPlane) -> None:
+        self._costs, self._plane = costs, plane
+        names = [(kind, f"{kind}/{number}") for kind in KINDS for number in range(count)]
+        self.servers = {name: GymServer(kind, name, placeholder_url(name)) for kind, name in names}
+        self._policies = placement.services(self.servers)["policy"]
+        self.agent_of: dict[str, str] = {}
+        self._rows = defaultdict[str, tuple[str, ...]](tuple)
+        self._unreported = defaultdict[str, dict[str, None]](dict)
+
+    async def take_turns(self, rollouts: Sequence[str]) -> None:
+        for name in rollouts:
+            key = f"{name}/call-{len(self._rows[name]) + 1}"
+            self._rows[name] += (key,)
+            await self._plane.put(key, {PROMPT: [1] * 8, GENERATED: [2] * 8})
+            for server in (self.agent_of[name], _home(name, self._policies)):
+                self._unreported[server][name] = None
+
+    async def pause(self, attempt: Attempt) -> None:
+        began_s = time.perf_counter()
+        await self.take_turns(list(self.agent_of)[attempt.fence.sequence % 100 :: 100])
+        self.playing_s = time.perf_counter() - began_s
+
+    async def forward(self, _relay: str, wave: Wave) -> Responses:
+        """Respond when a relay would, whose other nodes are its direct children."""
+        costs, operation = self._costs, wave.route.rpartition("/")[2]
+        busy_until_s = time.thread_time() + costs.call_s
+        while time.thread_time() < busy_until_s:
+            pass
+        pickle.dumps(wave)
+        (_, own), *others = wave.bodies
+        node_s = 2 * LATENCY_S + costs.call_s + len(own) * costs.relay_s + costs.server_s
+        children_s = len(others) * costs.call_s + node_s if others else 0.0
+        await asyncio.sleep(node_s + children_s + FSYNCS.get(operation, 0) * FSYNC_S)
+        return {
+            server: (200, self._respond(server, operation, body))
+            for _, bodies in wave.bodies
+            for server, body in bodies.items()
+        }
+
+    def respond_directly(self, request: httpx.Request) -> httpx.Response:
+        """Answer the requests that do not go through relays."""
+        server, operation = self.servers[server_at(request.url)], request.url.path.split("/")[-1]
+        if request.url.path == recovery.LINKS:
+            return httpx.Response(200, json={"unreachable": []})
+        if request.method == "POST":
+            body = self._respond(server.name, operation, request.content)
+        else:
+            facts = wire.Capabilities(
+                1, server.kind, server.name, "export", "per_session", 1, hold.OPEN, "1", 0
+            )
+            body = msgspec.json.encode(facts)
+        return httpx.Response(200, content=body)
+
+    def _respond(self, server: str, operation: str, body: bytes) -> bytes:
+        request = msgspec.json.decode(body, type=wire.Precopy)
+        fields: dict[str, Any] = {"counts": {wire.CAPTURES: 1, wire.LEDGERS: 1}}
+        if operation in ("precopy", "capture"):
+            rows = {name: self._rows[name] for name in self._unreported.pop(server, ())}
+            fields |= {"rows": rows, "delta": wire.Delta(request.known, f"{request.known}+")}
+            if self.servers[server].kind == "agent":
+                fields["continuations"] = tuple(
+                    wire.Continuation(1, name, 0, name, f"call-{len(keys)}", {})
+                    for name, keys in rows.items()
+                )
+        elif operation == "sync":
+            folder = placement.part_folder(self.servers[server].kind, server)
+            digest = hashlib.sha256().hexdigest()
+            fields["files"] = tuple(FileEntry(f"{folder}/{n}.jsonl", 0, digest) for n in "abc")
+        phase = PHASES.get(operation, hold.OPEN)
+        return msgspec.json.encode(wire.Report(phase, request.fence, instance="1", **fields))
+
+
+async def simulate(count: int, costs: Costs, repeats: int) -> list[tuple[Saved, float, float]]:
+    """Return each save after the first, with its pause and its whole duration in seconds."""
+    plane, barrier, saves = MemoryDataPlane(), AsyncBarrier(), []
+    nodes = Nodes(count, costs, plane)
+    gym = GymCoordinator(
+        nodes.servers.values(), None, transport=httpx.MockTransport(nodes.respond_directly),
+        fan_out=FanOut(lambda server: server.partition("/")[2], nodes.forward),
+    )  # fmt: skip
+    loader = ListLoader([{}] * (count * ROLLOUTS_PER_NODE // GROUP_SIZE))
+    rl = RlController(plane, barrier, gym, loader, group_size=GROUP_SIZE)
+    with (
+        temporary_folder() as folder,
+        patch.object(os, "fsync", lambda _: time.sleep(FSYNC_S)),
+        patch.object(placement, "home", _home),
+    ):
+        store = FolderStore(folder / "root")
+        store.reported_parts = frozenset({ClusterGym.name})
+        parts = [ClusterGym([gym]), ClusterDataPlanePart(plane), Controller(rl), nodes]
+        engine = Engine(config_of(None), store, parts, barrier=barrier)
+        while await rl.draw():
+            pass
+        async with rl.mutation("dispatch") as permit:
+            for name in list(rl.ledger.unsent()):
+                nodes.agent_of[name] = rl.ledger.dispatch(permit, name).server
+        await nodes.take_turns([*nodes.agent_of] * TURNS)
+        for _ in range(1 + repeats):
+            began_s, saved = time.perf_counter(), await engine.save()
+            if not isinstance(saved, Saved) or saved.left_out:
+                raise RuntimeError(f"A simulated save did not save every rollout: {saved}")
+            saves.append((saved, saved.pause_s - nodes.playing_s, time.perf_counter() - began_s))
+        await engine.close()
+    await gym.close()
+    return saves[1:]
