@@ -1,0 +1,1 @@
+"""Token mode: render a request to tokens, generate from tokens, and write the reply once."""
