@@ -80,8 +80,9 @@ $(GYM_VENV)/ready: VENV_PYTHON = $(GYM_PYTHON)
 define AFTER_vllm
 $(INSTALL) 'triton==3.9.0; sys_platform == "linux" and platform_machine == "x86_64"'
 $(@D)/bin/python examples/trl/model.py $(@D)/model --small
+$(@D)/bin/python tests/model_servers/programs/reasoning_model.py $(@D)/model $(@D)/reasoning-model
 endef
-.venv-vllm/ready: examples/trl/model.py
+.venv-vllm/ready: examples/trl/model.py $(wildcard tests/model_servers/programs/reasoning_*)
 
 .venv-vllm/sglang: requirements/sglang.txt .venv-vllm/ready
 	$(INSTALL) -r $<

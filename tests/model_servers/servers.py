@@ -52,6 +52,7 @@ class Servers(contextlib.ExitStack):
     def __init__(self, folder: Path, max_tokens: int) -> None:
         super().__init__()
         self._folder, self._max_tokens, self._ports = folder, max_tokens, dict[str, int]()
+        self._pids = dict[str, int]()
 
     def url(self, name: str) -> str:
         return f"http://{HOST}:{self.port(name)}"
@@ -63,9 +64,15 @@ class Servers(contextlib.ExitStack):
             self._ports[name] = port
         return self._ports[name]
 
+    def kill(self, name: str) -> None:
+        """Send SIGKILL to all processes of a server. The next request for it starts a new one."""
+        del self._ports[name]
+        os.killpg(self._pids.pop(name), signal.SIGKILL)
+
     def _program(self, name: str, port: int) -> Program:
         return {
             "vllm": lambda: _vllm(port, self._max_tokens),
+            "reasoning": lambda: _vllm_with_reasoning(port),
             "worker0": lambda: _vllm_for_training(port),
             "worker1": lambda: _vllm_for_training(port),
             "router": lambda: _router(port, [self.url("worker0"), self.url("worker1")]),
@@ -81,6 +88,7 @@ class Servers(contextlib.ExitStack):
         env = {**ENVIRONMENT, **program.env}
         arguments = map(str, program.arguments)
         process = group.start(name, program.module, *arguments, env=env, python=python)
+        self._pids[name] = process.pid
         try:
             while not _is_up(port):
                 assert not group.exited(), group.tail(name, 60)
@@ -146,6 +154,20 @@ def _vllm_for_training(port: int) -> Program:
     plain = _vllm(port, CONTEXT_TOKENS)
     arguments = [*plain.arguments, "--enable-prefix-caching", "--enable-prompt-tokens-details"]
     return evolve(plain, arguments=arguments, env={**plain.env, "VLLM_SERVER_DEV_MODE": "1"})
+
+
+def _vllm_with_reasoning(port: int) -> Program:
+    """Return vLLM with the model of programs/reasoning_model.py, and no grammar for tools."""
+    base = _vllm_for_training(port)
+    replaced = ("--model", "--served", "--chat", "--max-model", "--tool-strict", "--over", "--hf")
+    arguments = [
+        *(argument for argument in base.arguments if not str(argument).startswith(replaced)),
+        f"--model={WITH_TORCH / 'reasoning-model'}",
+        *("--served-model-name", MODEL, "policy"),
+        "--reasoning-parser=qwen3",
+        "--no-enable-prefix-caching",
+    ]
+    return evolve(base, arguments=arguments)
 
 
 def _router(port: int, workers: Sequence[str]) -> Program:

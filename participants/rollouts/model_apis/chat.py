@@ -177,7 +177,7 @@ def messages(reply: Any) -> list[Message]:
 
 def reply(generation: Generation) -> dict[str, Any]:
     """Build the chat completion body for a scripted reply."""
-    calls = [_function(*call) for call in generation.numbered_calls()]
+    calls = [tool_call(*call) for call in generation.numbered_calls()]
     message: dict[str, Any] = {"role": "assistant", "content": generation.text or None}
     message |= {"tool_calls": calls} if calls else {}
     return {
@@ -192,7 +192,7 @@ def events(generation: Generation) -> Iterator[dict[str, Any] | str]:
     chunk = head(generation, "chat.completion.chunk")
     first = {"index": 0, "delta": {"role": "assistant", "content": ""}, "finish_reason": None}
     yield chunk | {"choices": [first]}
-    calls = [{"index": n} | _function(*call) for n, call in enumerate(generation.numbered_calls())]
+    calls = [{"index": n} | tool_call(*call) for n, call in enumerate(generation.numbered_calls())]
     delta = ({"content": generation.text} if generation.text else {}) | {"tool_calls": calls}
     yield chunk | {"choices": [_choice(generation, delta=delta)]}
     yield chunk | {"choices": [], "usage": usage(generation)}
@@ -212,7 +212,11 @@ def head(generation: Generation, kind: str) -> dict[str, Any]:
 
 def usage(generation: Generation) -> dict[str, int]:
     """Return the token counts of a scripted reply."""
-    prompt, generated = len(generation.prompt_ids), len(generation.ids)
+    return token_counts(len(generation.prompt_ids), len(generation.ids))
+
+
+def token_counts(prompt: int, generated: int) -> dict[str, int]:
+    """Return the fields that every server has in `usage`."""
     return {
         "prompt_tokens": prompt,
         "completion_tokens": generated,
@@ -231,13 +235,18 @@ def _choice(generation: Generation, **message_or_delta: Any) -> dict[str, Any]:
     }
 
 
-def _function(call_id: str, name: str, arguments: str) -> dict[str, Any]:
+def tool_call(call_id: str, name: str, arguments: str) -> dict[str, Any]:
     """Build one entry of a message's `tool_calls`."""
     return {
         "id": call_id,
         "type": "function",
         "function": {"name": name, "arguments": arguments},
     }
+
+
+def function(name: str, **definition: Any) -> dict[str, Any]:
+    """Build one entry of a request's `tools`, or a `tool_choice` that names it."""
+    return {"type": "function", "function": {"name": name, **definition}}
 
 
 API = ModelApi(

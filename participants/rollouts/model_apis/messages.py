@@ -116,20 +116,26 @@ def events(generation: Generation) -> Iterator[dict[str, Any]]:
     whole = reply(generation)
     yield {"type": "message_start", "message": _head(generation)}
     for index, block in enumerate(whole["content"]):
-        if block["type"] == "text":
-            begun: dict[str, Any] = {"text": ""}
-            delta = {"type": "text_delta", "text": block["text"]}
-        else:
-            arguments = json.dumps(block["input"])
-            begun = {"input": {}}
-            delta = {"type": "input_json_delta", "partial_json": arguments}
-        yield {"type": "content_block_start", "index": index, "content_block": block | begun}
-        yield {"type": "content_block_delta", "index": index, "delta": delta}
-        yield {"type": "content_block_stop", "index": index}
+        yield from block_events(index, block, json.dumps(block.get("input")))
     tokens = {name: whole[name] for name in ("usage", "token_ids", "logprobs")}
     ended = {"stop_reason": whole["stop_reason"], "stop_sequence": None}
     yield {"type": "message_delta", "delta": ended, **tokens}
     yield {"type": "message_stop"}
+
+
+def block_events(index: int, block: dict[str, Any], arguments: str) -> Iterator[dict[str, Any]]:
+    """Yield the events that stream one content block. `arguments` is a tool call's JSON text."""
+    kind = block["type"]
+    if kind == "tool_use":
+        empty = block | {"input": {}}
+        deltas = [{"type": "input_json_delta", "partial_json": arguments}] if arguments else []
+    else:
+        empty = {"type": kind, kind: ""}
+        deltas = [{"type": f"{name}_delta", name: block[name]} for name in block if name != "type"]
+    yield {"type": "content_block_start", "index": index, "content_block": empty}
+    for delta in deltas:
+        yield {"type": "content_block_delta", "index": index, "delta": delta}
+    yield {"type": "content_block_stop", "index": index}
 
 
 def _head(generation: Generation) -> dict[str, Any]:
@@ -167,7 +173,7 @@ API = ModelApi(
     hides_aborts=True,  # SGLang reports an abort as "end_turn"
     asks=(chat.ALL_OPTIONS, {}),
     brought=chat.BROUGHT,
-    hint="few servers give token ids in this API: use one that does, or, if the agent can, have it "
-    "call /v1/chat/completions or /v1/responses of the same model",
+    hint="few servers give token ids in this API. Use token mode on vLLM, or have the agent call "
+    "/v1/chat/completions. See docs/reference/token-mode.md",
     is_last=is_event("message_stop", DONE),
 )

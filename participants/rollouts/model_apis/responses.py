@@ -151,23 +151,28 @@ def _events(generation: Generation) -> Iterator[dict[str, Any]]:
         empty: dict[str, Any] = {"content": []} if "content" in item else {"arguments": ""}
         begun = item | {"status": "in_progress"} | empty
         yield {"type": "response.output_item.added", "item": begun, **place}
-        yield from _item_events(item, {"item_id": item["id"], **place})
+        yield from content_events(item, {"item_id": item["id"], **place})
         yield {"type": "response.output_item.done", "item": item, **place}
     yield {"type": "response.completed", "response": whole}
 
 
-def _item_events(item: dict[str, Any], place: dict[str, Any]) -> Iterator[dict[str, Any]]:
+def content_events(item: dict[str, Any], place: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield the events that stream one item's content. `place` has the fields that locate it."""
     if item["type"] == "function_call":
         kind, arguments = "response.function_call_arguments", item["arguments"]
-        yield {"type": f"{kind}.delta", "delta": arguments, **place}
+        if arguments:
+            yield {"type": f"{kind}.delta", "delta": arguments, **place}
         yield {"type": f"{kind}.done", "arguments": arguments, "name": item["name"], **place}
         return
+    if item["type"] == "custom_tool_call":
+        yield {"type": "response.custom_tool_call_input.delta", "delta": item["input"], **place}
+        yield {"type": "response.custom_tool_call_input.done", "input": item["input"], **place}
+        return
     [part], place = item["content"], place | {"content_index": 0}
-    more = {"logprobs": part["logprobs"], **place}
-    yield {"type": "response.content_part.added", "part": part | {"text": ""}, **place}
-    yield {"type": "response.output_text.delta", "delta": part["text"], **more}
-    yield {"type": "response.output_text.done", "text": part["text"], **more}
+    logprobs = {"logprobs": part["logprobs"] or []} if "logprobs" in part else {}
+    yield {"type": "response.content_part.added", "part": part | logprobs | {"text": ""}, **place}
+    yield {"type": f"response.{part['type']}.delta", "delta": part["text"], **logprobs, **place}
+    yield {"type": f"response.{part['type']}.done", "text": part["text"], **logprobs, **place}
     yield {"type": "response.content_part.done", "part": part, **place}
 
 

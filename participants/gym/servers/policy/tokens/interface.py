@@ -20,6 +20,10 @@ class Unsupported(Exception):
     """Token mode cannot serve this request, so it is forwarded. The message is a fixed phrase."""
 
 
+class UnknownServer(Unsupported):
+    """Token mode does not know this kind of model server, so no option would turn it on."""
+
+
 class Send(Protocol):
     """Sends a request to a healthy model server, with the headers of the agent's call."""
 
@@ -31,7 +35,7 @@ class Send(Protocol):
 
 
 @frozen
-class Chunk:
+class TokenChunk:
     """Consecutive generated tokens: those of one stream event, or of a complete generation.
 
     Attributes:
@@ -102,10 +106,10 @@ class RenderedCall(Protocol):
         `prefix` is shorter than `max_tokens`. Later calls of `parse_event` belong to this request.
         """
 
-    def parse_event(self, data: bytes) -> Chunk:
+    def parse_event(self, data: bytes) -> TokenChunk:
         """Return the new tokens in an event's data, which is not `[DONE]`. Raises ValueError."""
 
-    async def write_reply(self, send: Send, generated: Chunk) -> WrittenReply:
+    async def write_reply(self, send: Send, generated: TokenChunk) -> WrittenReply:
         """Turn all generated tokens into the agent's reply. Raises Unsupported."""
 
 

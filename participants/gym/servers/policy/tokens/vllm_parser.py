@@ -1,0 +1,198 @@
+"""Turns generated tokens into a message, with vLLM's own tokenizer and parsers."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+from attrs import frozen
+
+from quiesce.participants.gym.servers.policy.tokens.interface import Send, TokenChunk
+from quiesce.participants.gym.servers.policy.tokens.routes import CHAT, JsonObject, post
+from quiesce.participants.gym.servers.policy.tokens.stop_strings import first_stop
+from quiesce.participants.rollouts.json_values import json_of, mapping
+from quiesce.participants.rollouts.model_apis import chat
+
+DERENDER = f"{CHAT}/derender"
+CONTEXT_TOKENS = 8  # The end of the prompt decides whether the text begins with a space.
+
+
+def random_id(prefix: str) -> str:
+    return prefix + uuid.uuid4().hex[:16]
+
+
+class ParsedCall(msgspec.Struct):
+    """A tool call. Its `arguments` are text, which need not be valid JSON."""
+
+    id: str
+    name: str
+    arguments: str
+
+    @property
+    def input(self) -> Any:
+        """The parsed arguments, or None if they are invalid."""
+        return json_of(self.arguments.encode())
+
+
+@frozen
+class ParsedMessage:
+    """What the parsers made of a generation."""
+
+    reasoning: str | None = None
+    content: str | None = None
+    calls: Sequence[ParsedCall] = ()
+
+    @property
+    def text(self) -> str:
+        """Its reasoning, content and arguments together."""
+        arguments = (call.arguments for call in self.calls)
+        return "".join([self.reasoning or "", self.content or "", *arguments])
+
+
+@frozen(kw_only=True)
+class ParsedGeneration:
+    """All that a reply says, in any API. A count is None if this server does not report it.
+
+    Attributes:
+        stop_reason: The stop string or the stop token, unless that is the end of text.
+        logprobs: As in a chat completion, if the agent requested them.
+    """
+
+    id: str
+    model: str
+    sampling: Mapping[str, Any]
+    message: ParsedMessage
+    prompt_ids: Sequence[int]
+    ids: Sequence[int]
+    finish_reason: str
+    stop_reason: str | int | None
+    cached_tokens: int | None
+    reasoning_tokens: int | None
+    logprobs: Any
+    routed_experts: Any
+
+
+async def tokenize(send: Send, text: str) -> list[int]:
+    body = {"prompt": text, "add_special_tokens": False}
+    return list((await post(send, "/tokenize", body, JsonObject))["tokens"])
+
+
+async def decode(
+    send: Send, ids: Sequence[int], *, skip_special_tokens: bool, after: Sequence[int] = ()
+) -> str:
+    """Return the text of tokens that were generated `after` a prompt."""
+    if not ids:
+        return ""
+    context = list(after[-CONTEXT_TOKENS:]) or None
+    generation = {"choices": [{"index": 0, "token_ids": ids}], "prompt_token_ids": context}
+    request = {"prompt": "x", "skip_special_tokens": skip_special_tokens}
+    body = {"generate_responses": [generation], "completion_request": request}
+    return str(
+        (await post(send, "/v1/completions/derender", body, JsonObject))["choices"][0]["text"]
+    )
+
+
+@frozen
+class VllmParser:
+    """Parses the tokens of one call.
+
+    vLLM's derender parses every token that it is given, while its ordinary routes first remove stop
+    tokens, stop strings and special tokens. This class removes them too.
+
+    Attributes:
+        request: The agent's request in the form of a chat completion, without its history.
+        has_parsers: Whether the server has a parser for tools or for reasoning.
+    """
+
+    send: Send
+    request: JsonObject
+    sampling: Mapping[str, Any]
+    prompt_ids: Sequence[int]
+    prompt_json: msgspec.Raw
+    has_parsers: bool
+
+    async def parse(self, generated: TokenChunk) -> tuple[ParsedMessage, int, str | int | None]:
+        """Return the message, how many of the tokens belong to it, and its stop reason."""
+        ids, length, reason = (
+            generated.ids,
+            len(generated.ids),
+            generated.details.get("stop_reason"),
+        )
+        shows_stop = self.sampling.get("include_stop_str_in_output")
+        ends_in_stop_token = generated.finish_reason == "stop" and not isinstance(reason, str)
+        if ends_in_stop_token and not shows_stop:
+            ids = ids[:-1]
+        if stop := await first_stop(ids, self.sampling.get("stop") or (), self._text):
+            length, reason = stop.length, stop.string
+            ids = await tokenize(self.send, stop.text_before + (reason if shows_stop else ""))
+        message = await self._message(ids)
+        # Special tokens have brackets, so most replies need no further requests.
+        if self.has_parsers and self._skips_special_tokens and {*message.text} & {"<", "["}:
+            text = await self._text(ids)
+            if text != await decode(
+                self.send, ids, skip_special_tokens=False, after=self.prompt_ids
+            ):
+                message = await self._message(await tokenize(self.send, text))
+        return message, length, reason
+
+    async def logprobs(self, ids: Sequence[int], logprobs: Sequence[float | None]) -> Any:
+        """Return the `logprobs` of a chat completion, which name each token."""
+        pairs = zip(ids, logprobs, strict=False)
+        content = [{"token_id": token, "logprob": logprob} for token, logprob in pairs]
+        return (await self._derender(ids, logprobs={"content": content}))["logprobs"]
+
+    @property
+    def _skips_special_tokens(self) -> bool:
+        return bool(self.sampling.get("skip_special_tokens", True))
+
+    async def _text(self, ids: Sequence[int]) -> str:
+        skips = self._skips_special_tokens
+        return await decode(self.send, ids, skip_special_tokens=skips, after=self.prompt_ids)
+
+    async def _message(self, ids: Sequence[int]) -> ParsedMessage:
+        if not ids:  # Derender rejects that.
+            return ParsedMessage(content=None if self.has_parsers else "")
+        if not self.request.get("stream"):
+            return await self._complete_message(ids)
+        streamed = await self._streamed_message(ids)
+        if not self.request.get("tools"):
+            return streamed
+        # A streaming parser that expects one token at a time may miss calls in a single chunk.
+        complete = await self._complete_message(ids)
+        found = [(call.name, call.input) for call in streamed.calls]
+        has_all = all((call.name, call.input) in found for call in complete.calls)
+        return streamed if has_all and len(found) >= len(complete.calls) else complete
+
+    async def _complete_message(self, ids: Sequence[int]) -> ParsedMessage:
+        message = (await self._derender(ids))["message"]
+        functions = [call["function"] for call in message.get("tool_calls") or ()]
+        calls = [
+            ParsedCall(random_id("chatcmpl-tool-"), function["name"], function["arguments"])
+            for function in functions[
+                : 1 if self.request.get("parallel_tool_calls") is False else None
+            ]
+        ]
+        return ParsedMessage(message.get("reasoning"), message.get("content"), calls)
+
+    async def _streamed_message(self, ids: Sequence[int]) -> ParsedMessage:
+        """Use the streaming parsers, which treat white space and unfinished calls differently."""
+        body = {
+            "stream": True,
+            "generate_chunk": {
+                "choices": [{"index": 0, "token_ids": ids, "finish_reason": "stop"}]
+            },
+            "prompt_token_ids": self.prompt_json,
+            "chat_request": self.request,
+        }
+        chunk = (await post(self.send, DERENDER, body, JsonObject))["chunk"]
+        message = chat.fold_messages([chunk])["choices"][0]["message"]
+        calls = [ParsedCall(**call) for call in message["tool_calls"] if call["name"]]
+        return ParsedMessage(message["reasoning"], message["content"], calls)
+
+    async def _derender(self, ids: Sequence[int], **fields: Any) -> Mapping[str, Any]:
+        choices = [{"index": 0, "token_ids": ids, **fields}]
+        generation = {"choices": choices, "prompt_token_ids": self.prompt_json}
+        body = {"generate_response": generation, "chat_request": self.request}
+        return mapping((await post(self.send, DERENDER, body, JsonObject))["choices"][0])
