@@ -43,6 +43,7 @@ INTEGRATION = (
     "tests/samples/",
     "tests/security/test_sandboxes.py",
     "tests/simulation/",
+    "tests/token_mode/test_continuing.py",
     "tests/unit/participants/gym/servers/program/test_history_guard.py",
     "tests/unit/participants/gym/servers/program/test_restoring.py",
     "tests/unit/participants/local/test_kills.py",

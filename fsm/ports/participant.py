@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 # The values must fit in a snapshot, except under keys that begin with `_` (S12).
 Facts = Mapping[str, Any]
-Generations = Literal["finish", "freeze"]
+Generations = Literal["finish", "freeze", "abort"]
 
 IfDiverged = Literal["start_over", "go_back"]
 
@@ -266,8 +266,8 @@ class Pause(Attempt):
 
     Attributes:
         why: The label that was passed to `Engine.paused`.
-        generations: Whether model calls in flight have finished or are frozen when `drain` returns.
-            The attribute `drain` is "calls" for "finish", and "none" for "freeze".
+        generations: Whether model calls in flight are finished, frozen or aborted when `drain`
+            returns. The attribute `drain` is "calls" for "finish", and otherwise "none".
         policy_version: The last version that the trainer set in this pause.
     """
 

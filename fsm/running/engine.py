@@ -636,7 +636,8 @@ class SnapshotEngine:
         Args:
             why: A label for logs and status, such as "weights".
             generations: "finish" waits for the model calls in flight. "freeze" pauses the model
-                servers in the middle of them (U6).
+                servers in the middle of them (U6). "abort" ends them. In token mode they continue
+                after the pause, and otherwise they are generated again (G7).
             timeout_s: How long rollouts may take to stop. The default is `prepare_timeout_s`.
 
         Raises:

@@ -154,7 +154,7 @@ class Gym(Participant):
         await self._call_and_merge(
             attempt, lambda actor: actor.prepare_checkpoint(message, **for_policies)
         )
-        if _freezes(attempt):
+        if _generations(attempt) != "finish":
             control = wire.Control(**_control(attempt))
             await gather_or_cancel(
                 {name: at.stop_clocks(control) for name, at in self._actors.items()}
@@ -175,9 +175,11 @@ class Gym(Participant):
             await self._before_update(attempt, reports)
         # Freeze the models only after the drain, because a tool may need one to finish its turn
         # (H7).
-        if _freezes(attempt):
-            control = wire.Control(**_control(attempt))
+        control = wire.Control(**_control(attempt))
+        if _generations(attempt) == "freeze":
             await self._call_and_merge(attempt, lambda actor: actor.freeze_models(control))
+        elif _generations(attempt) == "abort":
+            await self._call_and_merge(attempt, lambda actor: actor.abort_generations(control))
         self._updating = attempt.fence if isinstance(attempt, Pause) else None
 
     async def commit(self, attempt: Attempt) -> Facts:
@@ -710,9 +712,9 @@ def _refusing_foreign_files() -> Iterator[None]:
         raise Refused(wire.BAD_ANSWER, detail) from error
 
 
-def _freezes(attempt: Attempt) -> bool:
-    """Return whether this is a pause that freezes the generations in flight."""
-    return isinstance(attempt, Pause) and attempt.generations == "freeze"
+def _generations(attempt: Attempt) -> str:
+    """Return what happens to the generations in flight. A save never interrupts them."""
+    return attempt.generations if isinstance(attempt, Pause) else "finish"
 
 
 def _control(attempt: Attempt | Restore) -> dict[str, Any]:

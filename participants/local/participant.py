@@ -134,14 +134,14 @@ class LocalRollouts(HistoryStore, Participant):
     async def drain(self, attempt: Attempt) -> None:
         """If the trainer is pausing, wait for the recorded calls in flight to finish.
 
-        With `generations="freeze"`, warn and remember the calls instead, because the weights may
+        With "freeze" or "abort", warn and remember the calls instead, because the weights may
         change while they run.
         """
         if not isinstance(attempt, Pause):
             return
-        if attempt.generations == "freeze":
+        if (verb := attempt.generations) != "finish":
             warn_once(
-                'paused(generations="freeze") does not freeze the model calls of local rollouts',
+                f'paused(generations="{verb}") does not {verb} the model calls of local rollouts',
                 "those in flight continue unless you pause the model server yourself. Pass "
                 'generations="finish" to wait for them',
             )

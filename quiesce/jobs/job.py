@@ -89,7 +89,8 @@ class Job:
         config: Keys of `Config` to change, or a complete `Config` in place of the job's defaults.
         participants: Additional state to save in the same snapshots.
         notices: What announces a preemption. The default is SIGTERM with 30 seconds of grace.
-        policy_options: Additional arguments of `PolicyServer`, such as `pause_routes`.
+        policy_options: Additional arguments of `PolicyServer`, such as `pause_routes`. In a job,
+            `token_mode` is "auto" by default.
         agent_options: Additional arguments of `AgentServer`, such as `write_ahead`.
 
     Raises:
@@ -254,7 +255,8 @@ class Job:
         Args:
             step: The step of the weights, if you play the next step while you train.
             generations: "finish" waits for model calls in flight. "freeze" pauses them, and needs
-                `policy_options={"pause_routes": ...}`.
+                `policy_options={"pause_routes": ...}`. "abort" ends them at once. In token mode
+                they continue on the new weights, and otherwise they are generated again.
             timeout_s: How long rollouts get to stop, including any wait for a server that restarts.
 
         Raises:

@@ -7,6 +7,7 @@ Policy servers reach the model through `HostedApi`, which handles API keys and r
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -19,6 +20,7 @@ import httpx
 from attrs import field, frozen
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.secrets import bearer, redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, loop_of, program_options
 from quiesce.jobs.serializing import Serializer, loads
@@ -33,6 +35,7 @@ from quiesce.participants.gym.servers.hold.routes import ControlPlane
 from quiesce.participants.gym.servers.http.asgi import App, encoded
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.policy.sink import HttpSink
+from quiesce.participants.gym.servers.policy.tokens import generation
 from quiesce.participants.gym.servers.program.server import ProgramServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.rollouts.reply import reply_headers
@@ -260,10 +263,13 @@ def server_specs(
     # Each model server gets the same number of policy servers, and so the same load.
     policies = models * -(-workers // len(models))
     urls = {f"policy/{number}": url for number, url in enumerate(policies)}
-    specs = [
-        ServerSpec("policy", name, dumps(_Policy(url, api_key, policy_options), "policy_options"))
-        for name, url in urls.items()
-    ]
+    token_mode = "off" if policy_options.get("tokens") == "given" else "auto"
+    policy_options = {"token_mode": token_mode, **policy_options}
+    check_choice("token_mode", policy_options["token_mode"], generation.TokenMode)
+    specs = []
+    for name, url in urls.items():
+        policy = _Policy(list(dict.fromkeys([url, *models])), api_key, policy_options)
+        specs.append(ServerSpec("policy", name, dumps(policy, "policy_options")))
     for name, tool in named.items():
         _check_codec(name, tool, serializer)
         builder = dumps(_Resource(tool), f"the tool {name}", imports_state=True)
@@ -317,7 +323,7 @@ def _check_addresses(models: Sequence[str], tools: Mapping[str, Tool]) -> None:
 class _Policy:
     """Builds the app of a policy server."""
 
-    upstream: str
+    upstream: Sequence[str]
     api_key: str | None = field(repr=False)
     options: Mapping[str, Any]
 
@@ -329,6 +335,10 @@ class _Policy:
             timeout_s=SINK_TIMEOUT_S,
             inner=context.network.transport_to(TRAINER),
         )
+        if not generation.log.hasHandlers():  # Without one, a worker prints only warnings.
+            generation.log.addHandler(logging.StreamHandler())
+        if name == "policy/0":  # One server says whether token mode is on.
+            generation.log.setLevel(logging.INFO)
         inner = HostedApi(ConnectionPool(retries=2), self.api_key)
         return PolicyServer(
             name, self.upstream, sink, context.root, context.token, inner=inner, **self.options

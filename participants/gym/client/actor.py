@@ -948,6 +948,11 @@ class GymCoordinator:
         policies = self._liveness.of("policy", message.fence)
         return await self._post_to_all(policies, weights.FREEZE, message)
 
+    async def abort_generations(self, message: wire.Control) -> dict[str, wire.Report]:
+        """End the generations in flight. Their calls are sent again after the pause (G7)."""
+        policies = self._liveness.of("policy", message.fence)
+        return await self._post_to_all(policies, weights.ABORT_GENERATIONS, message)
+
     async def set_policy_version(self, message: weights.NewWeights) -> dict[str, wire.Report]:
         """Have the policy servers label new model calls with this version (U8)."""
         # One that was declared lost during the pause learns it with its next request (U9).

@@ -186,7 +186,7 @@ class Failover:
     async def _send_recalls(self, *, wanted: bool = False) -> None:
         """Readmit lost servers that respond again, and have replicas load lost servers' state.
 
-        Resource servers load first, so that tool sessions are ready before agents call them.
+        Agent servers load last, so that sessions and tokens are ready before agents need them.
 
         Args:
             wanted: Whether a run is waiting to be recovered. If so, the snapshot is loaded even if
@@ -198,10 +198,10 @@ class Failover:
         back = [servers[name] for name in liveness.lost if liveness.is_healthy(name)]
         await gather_or_cancel({server.name: self._readmit(server) for server in back})
         reads = wanted or self._has_lost_state()
-        for kind in ("resource", "agent"):
+        for kinds in (("resource", "policy"), ("agent",)):
             for name, server in liveness.present().items():
                 if (
-                    server.kind == kind
+                    server.kind in kinds
                     and liveness.is_healthy(name)
                     and name not in self._recalls_in_flight()
                 ):
@@ -293,6 +293,8 @@ class Failover:
         own = [name] * (server.kind == "resource" or name in liveness.without_state)
         files = self._parts(server, [*lost, *own]) if reads else ()
         if sent is not None and sent.lost == lost and files in ((), sent.files):
+            return
+        if server.kind == "policy" and not files:  # It needs only the tokens in flight (G2).
             return
         among = {*liveness.services[placement.service_of(name)]} - liveness.lost
         message = evolve(self._newest, files=files, lost=lost, among=tuple(sorted(among)))

@@ -220,7 +220,12 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     for name in recover:
         del out[name]
     displaced = sorted(set[str]().union(*(outlook.displaced for outlook in outlooks)))
+    token_counts = {
+        name: sum(report.counts.get(name, 0) for report in reports.values())
+        for name in wire.TOKEN_COUNTS
+    }
     return {
+        **({"token_mode": token_counts} if any(token_counts.values()) else {}),
         **({"recover": recover} if recover else {}),
         **({"displaced": displaced} if displaced else {}),
         "_losses": losses,

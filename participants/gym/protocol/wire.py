@@ -44,6 +44,11 @@ ABANDON = "/x-quiesce/abandon"
 # Counts that let a server write its part after the release (H23).
 CAPTURES = "captures"  # in the response to prepare: the server supports `capture` and `sync`
 LEDGERS = "ledgers"  # in the response to capture: its files will include a ledger
+# What policy servers have counted in token mode since they started.
+TOKEN_COUNTS = (
+    "token_mode_calls", "token_mode_fallbacks", "calls_continued", "tokens_continued",
+    "calls_regenerated", "tokens_regenerated",
+)  # fmt: skip
 
 # Counts in the response to a release (H22).
 WAITED_US = "waited_us"  # the total waiting time of all calls that the hold has stopped

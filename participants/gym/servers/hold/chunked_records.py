@@ -233,6 +233,8 @@ def key_of(record: Any) -> str:
             return _key(name, number)
         case {"rollout_id": str(name), "digest": str(digest)}:  # a file of a program's sandbox
             return f"{name}/{digest}"
+        case {"rollout_id": str(name), "tokens": str(block)}:  # tokens of a call in flight
+            return f"{name}/{block}"
         case {"rollout_id": str(name)}:
             return name
     return ""

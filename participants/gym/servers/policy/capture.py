@@ -13,7 +13,7 @@ import math
 from array import array
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Any
 
 from attrs import evolve, frozen
@@ -32,9 +32,9 @@ from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.request_rewrite import best_effort
 from quiesce.participants.gym.servers.policy.response_parser import ModelReply
 from quiesce.participants.rollouts.json_values import json_of
-from quiesce.participants.rollouts.model_apis import gaps
-from quiesce.participants.rollouts.model_apis.api import Output
-from quiesce.participants.rollouts.reply import parse_unsigned
+from quiesce.participants.rollouts.model_apis import gaps, sse
+from quiesce.participants.rollouts.model_apis.api import Output, VersionSpan
+from quiesce.participants.rollouts.reply import Reply, parse_unsigned
 
 log = logger("quiesce.gym.policy")
 
@@ -73,7 +73,13 @@ class CallVersions:
 
 def version_columns(outputs: Sequence[Output], call: CallVersions) -> dict[str, Any]:
     """Return the row columns that say which weight version generated each span of tokens."""
-    spans = [span for output in outputs for span in _spans(output, call) if span[1]]
+    by_output = (version_spans(output.versions, len(output.ids or ()), call) for output in outputs)
+    return span_columns(chain.from_iterable(by_output), call)
+
+
+def span_columns(spans: Iterable[tuple[int, int]], call: CallVersions) -> dict[str, Any]:
+    """Return the version columns for these pairs of a weight version and a token count."""
+    spans = [span for span in spans if span[1]]
     merged = [
         (version, sum(length for _, length in same))
         for version, same in groupby(spans, key=lambda span: span[0])
@@ -88,21 +94,23 @@ def version_columns(outputs: Sequence[Output], call: CallVersions) -> dict[str, 
     }
 
 
-def _spans(output: Output, call: CallVersions) -> Iterator[tuple[int, int]]:
+def version_spans(
+    reported: Sequence[VersionSpan], tokens: int, call: CallVersions
+) -> Iterator[tuple[int, int]]:
     """Yield (weight version, token count) for each span of a generation's tokens.
 
     The model server labels each span. If a label is not a number, such as "default", the version is
     inferred from `call`, the versions at the call's start and end.
     """
-    if not output.versions:
-        yield call.certain, len(output.ids or ())
-    for index, (name, length) in enumerate(output.versions):
+    if not reported:
+        yield call.certain, tokens
+    for index, (name, length) in enumerate(reported):
         if (version := parse_unsigned(name)) is not None:
             yield version, length
-        elif len(output.versions) == 1:
+        elif len(reported) == 1:
             yield call.certain, length
         else:
-            ends = {0: call.first, len(output.versions) - 1: call.last}
+            ends = {0: call.first, len(reported) - 1: call.last}
             is_ours = call.first != call.last  # otherwise the weights changed unnoticed
             yield (ends.get(index, UNKNOWN_VERSION) if is_ours else UNKNOWN_VERSION), length
 
@@ -137,12 +145,27 @@ class Capture:
         def read() -> PackedRow:
             """Extract the row from the reply, with any `keep_fields`."""
             row = build_row(request, reply.data, versions, has_gaps=_has_gaps(reply))
-            if not self._paths:
-                return row
-            sources = (self._paths, json_of(request.body), reply.data, reply.events)
-            return {**row, "fields": json.dumps(loop_request.named_fields(*sources), default=list)}
+            return self._with_fields(row, request, reply.data, reply.events) if self._paths else row
 
         return await offload_if(reply.is_long, read)
+
+    def row_of_tokens(self, request: LoopRequest, reply: Reply, output: Output) -> PackedRow:
+        """Count a call of token mode, and return its row without versions and finish reason."""
+        self.counts[ROWS] += 1
+        row = _token_columns(request, [output])
+        if not self._paths:
+            return row
+        if not sse.is_stream(dict(reply.headers)):
+            return self._with_fields(row, request, json_of(reply.body), None)
+        events = list(map(sse.data_of, sse.split_events(reply.body)))
+        return self._with_fields(row, request, None, events)
+
+    def _with_fields(
+        self, row: PackedRow, request: LoopRequest, reply: Any, events: Sequence[Any] | None
+    ) -> PackedRow:
+        """Add the `keep_fields` of a request, and of its parsed reply or events."""
+        fields = loop_request.named_fields(self._paths, json_of(request.body), reply, events)
+        return {**row, "fields": json.dumps(fields, default=list)}
 
     def check(self, path: str, reply: ModelReply, row: PackedRow) -> None:
         """Count a model call's row, and check that the row has token ids and logprobs.
@@ -243,6 +266,14 @@ def build_row(
     outputs = best_effort(lambda: request.format.outputs(reply)) or []
     if has_gaps:
         outputs = [evolve(output, ids=None, logprobs=None) for output in outputs]
+    return {
+        **_token_columns(request, outputs),
+        "finish_reason": " ".join(request.format.finish_reasons(reply)).strip(),
+        **version_columns(outputs, versions),
+    }
+
+
+def _token_columns(request: LoopRequest, outputs: Sequence[Output]) -> PackedRow:
     prompts = _prompts(request, outputs)
     ids = [output.ids or [] for output in outputs]
     logprobs, lost = _logprobs(outputs)
@@ -258,8 +289,6 @@ def build_row(
         "choice_lengths": list(map(len, ids)),
         **_finite(logprobs),
         "missing": " ".join(name for name, is_missing in missing.items() if is_missing),
-        "finish_reason": " ".join(request.format.finish_reasons(reply)).strip(),
-        **version_columns(outputs, versions),
         "routed_experts": json.dumps([output.routed_experts for output in outputs]),
         **request.image_columns,
         "fields": "{}",

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import itertools
 from array import array
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from attrs import define, evolve, field, frozen
+from attrs import define, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.participants.data_plane.packed import GENERATED, PROMPT, PackedRow, SharedPrefix
@@ -31,6 +32,8 @@ from quiesce.participants.gym.servers.hold.part import (
 )
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
+from quiesce.participants.gym.servers.policy.tokens.progress import RolloutTokens
+from quiesce.participants.gym.servers.policy.tokens.saved import TokenRecords, read_tokens
 from quiesce.participants.rollouts.deltas import GrowingList
 from quiesce.participants.rollouts.reply import Reply, call_id, call_number
 
@@ -77,6 +80,7 @@ class LedgerCall:
         task: Produces the reply. It is None once the caller is known to have the reply.
         stream: The reply as it is streamed. Its `head` stays None if the reply is not streamed.
         image_ids: The images in its prompt, once the call is recorded.
+        last_version: If a pause has aborted generations, the version of the weights before it.
     """
 
     digest: str
@@ -85,6 +89,7 @@ class LedgerCall:
     task: asyncio.Task[Reply] | None = None
     stream: ReplyStream = field(factory=ReplyStream)
     image_ids: frozenset[str] = frozenset()
+    last_version: int | None = None
 
 
 @define(eq=False)
@@ -94,6 +99,8 @@ class CallLedger:
     Attributes:
         recent: The calls that are in flight, or whose replies may be requested again.
         lines: Its records in the snapshot that it was restored from, by file.
+        tokens: What token mode needs to continue its calls.
+        replica: The position of the model server that has its prefix cache.
     """
 
     run: wire.RunId
@@ -104,6 +111,8 @@ class CallLedger:
     recorded: int = 0  # counts changes; together with `number`, it versions what is saved
     number: int = field(factory=itertools.count().__next__)
     prompts: _PromptCache = field(factory=_PromptCache)  # only in memory
+    tokens: RolloutTokens = field(factory=RolloutTokens, repr=False)
+    replica: int = 0
 
     def begin(self, number: int, call: LedgerCall) -> None:
         """Add a call, replacing any call of a lost run that had the same number."""
@@ -134,9 +143,11 @@ class CallLedger:
         if call is not None and call.waiting_for == "upstream" and call.task is not None:
             call.task.cancel()
             self.drop(call)
+        self.tokens.progress.pop(number, None)
 
     def forget_replies(self, after: int) -> None:
         """Free the replies up to call `after`, which the caller has and will not request again."""
+        self.tokens.forget_up_to(after)
         for number, call in list(self.recent.items()):
             if number <= after and not call.waiting_for:
                 call.task = None
@@ -191,18 +202,23 @@ class LedgerPart(ExportCache):
     """Builds what a policy server saves: each rollout's list of model calls (its ledger).
 
     Each ledger is saved up to the last model call that the rollout's agent server has saved.
+    Reports include the server's `counts`.
     """
 
     def __init__(
-        self, ledgers: TrackedDict[CallLedger], index: TrackedDict[wire.Continuation]
+        self,
+        ledgers: TrackedDict[CallLedger],
+        index: TrackedDict[wire.Continuation],
+        counts: Mapping[str, int],
     ) -> None:
         super().__init__(ledgers, index)
-        self._ledgers, self._index = ledgers, index
+        self._ledgers, self._index, self._counts = ledgers, index, counts
         # By rollout: the version, the lineage, and the calls that are saved.
         self._selected: dict[str, tuple[_Version, int, tuple[_Numbered, ...]]] = {}
         self._rows = TrackedDict[tuple[str, ...]]()
         self._lines = GrowingRecords(self._calls_of, self._line)
         self._index_lines = GrowingRecords(self._rows_of, _index_line)
+        self._tokens = TokenRecords(self._lines.versions)
 
     def _refresh(self, name: str) -> None:
         """Update which model calls of the rollout `name` the next snapshot saves.
@@ -216,6 +232,8 @@ class LedgerPart(ExportCache):
         elif not self._select_calls(name, ledger, line):
             self._forget(name)
             self._restarts[name] = wire.Restart(name, wire.LINEAGE_LOST)
+        elif ledger is not None:
+            self._tokens.put(name, _tokens_after(ledger, self._selected[name][2]))
 
     def _select_calls(self, name: str, ledger: CallLedger | None, line: wire.Continuation) -> bool:
         """Choose which model calls of the rollout `name` go into the snapshot.
@@ -239,6 +257,7 @@ class LedgerPart(ExportCache):
     def _forget(self, name: str) -> None:
         """Remove the rollout from what is saved."""
         self._selected.pop(name, None)
+        self._tokens.put(name, None)
         for tracked in (self._rows, self._lines, self._index_lines):
             tracked.drop(name)
 
@@ -281,15 +300,17 @@ class LedgerPart(ExportCache):
             }
         )
 
+    def _ledger_line(self, key: str) -> tuple[Any, bytes]:
+        return self._tokens.line(key) if key in self._tokens else self._lines.line(key)
+
     def export(self) -> PartExport:
         """Return each rollout's model calls and token row keys for a snapshot."""
         records = {
-            "ledger": KeyedRecords(self._lines.versions, self._lines.line),
+            "ledger": KeyedRecords(self._lines.versions, self._ledger_line),
             "rows": KeyedRecords(self._index_lines.versions, self._index_lines.line),
         }
-        report = evolve(
-            _report(self._rows.entries), rows={}, restarts=tuple(self._restarts.values())
-        )
+        counts = {**_report(self._rows.entries).counts, **self._counts}
+        report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
         return PartExport(records, report, {"rows": self._rows}, without=self.without)
 
 
@@ -309,6 +330,17 @@ def _calls_up_to(ledger: CallLedger, line: wire.Continuation) -> tuple[_Numbered
             for position in sorted(calls)
             if position <= last and not calls[position].waiting_for
         ]
+    )
+
+
+def _tokens_after(ledger: CallLedger, saved: tuple[_Numbered, ...]) -> RolloutTokens | None:
+    """Return the tokens that a rollout needs in order to continue after its `saved` calls."""
+    if not (tokens := ledger.tokens):
+        return None
+    finished = dict(saved)
+    return RolloutTokens(
+        {number: item for number, item in tokens.progress.items() if number not in finished},
+        {call.row: tokens.turns[call.row] for _, call in saved[-1:] if call.row in tokens.turns},
     )
 
 
@@ -344,10 +376,15 @@ def _report(rows: Mapping[str, tuple[str, ...]]) -> wire.Report:
 
 def _ledgers(records: Iterable[Any]) -> Iterator[tuple[str, CallLedger]]:
     """Parse the records of ledger.jsonl, and yield each rollout's id and ledger."""
+    token_records = defaultdict[str, dict[str, Any]](dict)
 
     def lines() -> Iterator[tuple[str, int, _SavedLedger, GrowingList[_Numbered]]]:
         """Yield each line's rollout id, part number, parsed record and calls."""
         for number, record in enumerate(records, start=1):
+            match record:
+                case {"rollout_id": str(rollout_id), "tokens": str(name), "data": data}:
+                    token_records[rollout_id][name] = data
+                    continue
             line, part, (kept,) = parse_increment(record, 1)
             saved = strict.read(_SavedLedger, line, f"ledger.jsonl:{number}")
             calls = [
@@ -358,7 +395,10 @@ def _ledgers(records: Iterable[Any]) -> Iterator[tuple[str, CallLedger]]:
 
     for saved, parts in join_increments(lines()):
         run, calls = wire.RunId(0, saved.attempt_index), dict(parts.complete.items)
-        yield saved.rollout_id, CallLedger(run, saved.lineage, calls, lines={"ledger": parts})
+        ledger = CallLedger(run, saved.lineage, calls, lines={"ledger": parts})
+        if saved.rollout_id in token_records:
+            ledger.tokens = read_tokens(saved.rollout_id, token_records[saved.rollout_id])
+        yield saved.rollout_id, ledger
 
 
 def _rows(records: Iterable[Any]) -> Iterator[tuple[str, SavedIncrements[GrowingList[str]]]]:

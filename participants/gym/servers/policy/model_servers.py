@@ -217,9 +217,7 @@ class ModelServer:
         timeout_s: float = ANSWER_TIMEOUT_S,
     ) -> Mapping[str, Any]:
         """Send an administrative request, and return its JSON object. Raises CallFailed."""
-        # These routes are not below /v1, which OpenAI base URLs usually end with.
-        base = self._url.raw_path.rstrip(b"/").removesuffix(b"/v1")
-        url, what = self._url.copy_with(raw_path=base + path.encode()), f"{method} {path}"
+        url, what = url_at_root(self._url, path), f"{method} {path}"
         try:
             async with asyncio.timeout(timeout_s):
                 response = await self._client.request(
@@ -235,6 +233,11 @@ class ModelServer:
             status = response.status_code
             raise CallFailed(f"{what.partition('?')[0]}: HTTP {status}", status)
         return mapping(json_of(response.content))
+
+
+def url_at_root(base: httpx.URL, path: str) -> httpx.URL:
+    """Return the URL of a route, ignoring the /v1 that OpenAI base URLs usually end with."""
+    return base.copy_with(raw_path=base.raw_path.rstrip(b"/").removesuffix(b"/v1") + path.encode())
 
 
 def model_servers_at(

@@ -50,9 +50,17 @@ from quiesce.participants.gym.servers.policy.model_servers import (
     model_servers_at,
     routes_of,
 )
+from quiesce.participants.gym.servers.policy.replicas import ModelReplicas
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.gym.servers.policy.request_rewrite import generates
 from quiesce.participants.gym.servers.policy.response_parser import ModelReply
+from quiesce.participants.gym.servers.policy.tokens.generation import (
+    NOT_SERVED,
+    CallAttempt,
+    TokenGenerator,
+    TokenMode,
+    TokenReply,
+)
 from quiesce.participants.gym.servers.policy.updates import Freezer, Updates
 from quiesce.participants.gym.servers.policy.upstream import Upstream
 from quiesce.participants.rollouts.json_values import mapping
@@ -71,7 +79,8 @@ class PolicyServer(Part[CallLedger]):
 
     Args:
         name: The server's name in the trainer's list, such as "policy" or "policy/0".
-        upstream: The URL of the model server, or of a router in front of several.
+        upstream: The URL of the model server, or of a router in front of several. In a list, the
+            others are replicas that take its rollouts while the first is unreachable.
         sink: Receives each call's token-capture row before the reply is sent.
         root: The snapshot root.
         token: The bearer token of the control routes.
@@ -79,6 +88,8 @@ class PolicyServer(Part[CallLedger]):
             name may be set at any time.
         tokens: "wanted" passes on replies without token ids or logprobs, and marks their rows.
             "required" refuses them. "given" adds nothing to requests, and captures what is there.
+        token_mode: "auto" generates from token ids if the model server can, so that interrupted
+            replies continue. "append_only" also builds each prompt from the previous call's tokens.
         pause_routes: How to pause the model servers for `engine.paused(generations="freeze")`.
         model_servers: If `upstream` is a router, the URLs of the model servers behind it. Each of
             them is paused, and has its cache reset.
@@ -94,13 +105,14 @@ class PolicyServer(Part[CallLedger]):
     def __init__(
         self,
         name: str,
-        upstream: str,
+        upstream: str | Sequence[str],
         sink: CaptureSink,
         root: Path | str,
         token: str | None,
         *,
         policy_version: int = 0,
         tokens: Tokens = "wanted",
+        token_mode: TokenMode = "off",
         pause_routes: Known | PauseRoutes | None = None,
         model_servers: Sequence[str] = (),
         reset_cache: bool = True,
@@ -109,16 +121,27 @@ class PolicyServer(Part[CallLedger]):
         inner: httpx.AsyncBaseTransport | None = None,
     ) -> None:
         check_choice("tokens", tokens, Tokens)
+        check_choice("token_mode", token_mode, TokenMode)
         self.name = name
         self._capture = Capture(name, sink, tokens=tokens, keep_fields=keep_fields)
-        self._upstream = Upstream(upstream, adds_fields=tokens != "given", inner=inner)
+        self._generator = TokenGenerator(
+            name, token_mode, self._capture.counts, versioned_fields or ()
+        )
+        self._abortable_calls = dict[asyncio.Timeout, None]()  # in order
+        urls: Sequence[Any] = upstream if isinstance(upstream, list | tuple) else [upstream]
+        upstreams = [
+            Upstream(url, adds_fields=tokens != "given", inner=inner) for url in urls or [""]
+        ]
+        self._upstream = upstreams[0]
         self._ledgers = TrackedDict[CallLedger]()
         self._staged = {}
         # Calls in flight, in order, so that a drain need not scan all ledgers.
         self._in_flight: dict[LedgerCall, None] = {}
         self._oldest_incarnation = 0
         self._received = DeltaReceiver()
-        self._part = ledgers.LedgerPart(self._ledgers, self._received.lists["continuations"])
+        self._part = ledgers.LedgerPart(
+            self._ledgers, self._received.lists["continuations"], self._capture.counts
+        )
         self.gate, self._reply_cache = ServerGate(self, root), ReplyCache()
         routes = routes_of(pause_routes)
         servers = model_servers_at(model_servers, self._upstream.client, routes)
@@ -126,9 +149,19 @@ class PolicyServer(Part[CallLedger]):
         self._updates = Updates(
             self.gate, servers, policy_version, versioned_fields or {}, reset_cache=reset_cache
         )
+        self._replicas = ModelReplicas(
+            upstreams,
+            lambda new: self._updates.add_servers(model_servers_at((), new.client, routes)),
+        )
         self.gate.on_weights = self._follow_weights
-        self._recovery_cache = RecoveryCache[CallLedger](self.gate, self._on_recall)
-        extra = {
+        self._recovery_cache = RecoveryCache[CallLedger](
+            self.gate, self._on_recall, lambda saved: saved.tokens
+        )
+        self.app = ControlPlane(self._serve, self.gate, self.capabilities, token, self._routes())
+
+    def _routes(self) -> dict[str, Route]:
+        """Return the control routes that a policy server adds or replaces."""
+        return {
             recovery.RECALL: self._recovery_cache.route,
             recovery.LINKS: Route(
                 recovery.CheckLinks, self._check_links, response_type=recovery.Links
@@ -136,13 +169,13 @@ class PolicyServer(Part[CallLedger]):
             recovery.INVENTORY: inventory_route(self._inventory),
             f"{wire.CHECKPOINT}/resume": Route(wire.Release, self._freezer.resume),
             weights.FREEZE: Route(wire.Control, self._freezer.freeze),
+            weights.ABORT_GENERATIONS: Route(wire.Control, self._abort_generations),
             weights.BEFORE_UPDATE: Route(weights.BeforeUpdate, self._before_update),
             weights.AFTER_UPDATE: Route(wire.Control, self._updates.after_update),
             weights.POLICY_VERSION: Route(weights.NewWeights, self._new_weights),
             f"{wire.CHECKPOINT}/status": Route(wire.Control, self._status),
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
         }
-        self.app = ControlPlane(self._serve, self.gate, self.capabilities, token, extra)
 
     @property
     def policy_version(self) -> int:
@@ -160,7 +193,8 @@ class PolicyServer(Part[CallLedger]):
     async def aclose(self) -> None:
         """Close the connections to the upstream."""
         self._freezer.close()
-        await self._upstream.client.aclose()
+        for upstream in self._replicas.upstreams:
+            await upstream.client.aclose()
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
         """Handle an ASGI request: a rollout's model call, its cancellation, or any other."""
@@ -288,6 +322,9 @@ class PolicyServer(Part[CallLedger]):
         older = self._ledgers.entries.get(caller.rollout_id)
         if older is not None and older is not ledger:
             older.close()
+        recalled = self._recovery_cache.by_rollout.pop(caller.rollout_id, None)
+        if recalled is not None and older is None and recalled.lineage == caller.lineage:
+            ledger.tokens = recalled.tokens  # They were saved by a policy server that is lost.
         if after is not None:
             if after not in ledger.calls:
                 detail = (
@@ -369,53 +406,85 @@ class PolicyServer(Part[CallLedger]):
         gate, version = self.gate.seen_by(caller.during_pause), self._updates.current()
         after, after_row = call_in(request.headers, wire.AFTER), request.headers.get(wire.ROW, "")
         is_turn = generates(request.scope)
-        loop_request = await offload_if(
-            len(body) > LONG_REQUEST_BYTES,
-            partial(
-                read_request, request.scope["path"] if is_turn else "", body, ledger.prompts.parser,
-                self._updates.versioned_fields() if is_turn else {},
-                ledger.images_up_to(after, after_row),
-            ),
-        )  # fmt: skip
-        model_reply = await self._generate(caller, call, request, loop_request, version)
-        if not (is_turn or (request.method == "POST" and mapping(model_reply.data).get("choices"))):
+        async with self._abortable() if is_turn else contextlib.nullcontext():
+            loop_request = await offload_if(
+                len(body) > LONG_REQUEST_BYTES,
+                partial(
+                    read_request, request.scope["path"] if is_turn else "", body,
+                    ledger.prompts.parser, self._updates.versioned_fields() if is_turn else {},
+                    ledger.images_up_to(after, after_row),
+                ),
+            )  # fmt: skip
+            model_reply = await self._generate(
+                caller, ledger, call, request, loop_request, version=version
+            )
+        if isinstance(model_reply, TokenReply):
+            row = self._capture.row_of_tokens(loop_request, model_reply.reply, model_reply.output)
+            row = {**row, **model_reply.columns}
+        elif is_turn or (request.method == "POST" and mapping(model_reply.data).get("choices")):
+            model_reply.check_finished()
+            if not model_reply.succeeded:
+                return model_reply.for_the_caller()
+            version = self._label(loop_request, version)
+            row = await self._capture.row(loop_request, model_reply, CallVersions(version, version))
+            self._capture.check(request.scope["path"], model_reply, row)
+        else:
             return model_reply.reply
-        model_reply.check_finished()
-        if not model_reply.succeeded:
-            return model_reply.for_the_caller()
-        if self._updates.is_superseded(str((loop_request.options or {}).get("model"))):
-            version = weights.UNKNOWN_VERSION
-        row = await self._capture.row(loop_request, model_reply, CallVersions(version, version))
-        self._capture.check(request.scope["path"], model_reply, row)
         await gate.until(lambda: not gate.holds_replies)
         call.waiting_for = "row"
         # Only now is it known whether a pause that this call overlapped has changed the weights.
-        if (last := self._updates.current()) != version:
+        last = call.last_version if is_turn else None
+        last = self._updates.current() if last is None else last
+        if isinstance(model_reply, ModelReply) and last != version:
             row = await self._capture.row(loop_request, model_reply, CallVersions(version, last))
-        row = {**row, "incarnation": caller.run.incarnation}
+        row = {"incarnation": caller.run.incarnation, **row}
         base = ledger.prompts.shared_with(after_row, row)
         await self._capture.put(call.row, row, base)
         ledger.prompts.remember(call.row, row)
         call.image_ids = frozenset(row["image_ids"].split())
         return _with_row(model_reply.reply, call)
 
+    def _label(self, request: LoopRequest, version: int) -> int:
+        """Return `version`, unless the request names a model that an update has replaced."""
+        is_outdated = self._updates.is_superseded(str((request.options or {}).get("model")))
+        return weights.UNKNOWN_VERSION if is_outdated else version
+
+    @contextlib.asynccontextmanager
+    async def _abortable(self) -> AsyncIterator[None]:
+        """Let `_abort_generations` interrupt the block, and have its call sent again."""
+        try:
+            async with asyncio.timeout(None) as scope:
+                self._abortable_calls[scope] = None
+                yield
+        except TimeoutError:
+            if not scope.expired():
+                raise
+            raise self._parked_error() from None
+        finally:
+            del self._abortable_calls[scope]
+
     async def _generate(
         self,
         caller: CallingRun,
+        ledger: CallLedger,
         call: LedgerCall,
         request: Request,
         loop_request: LoopRequest,
+        *,
         version: int,
-    ) -> ModelReply:
-        """Send a call to the model server, and return the reply.
+    ) -> ModelReply | TokenReply:
+        """Send a call to the rollout's model server, and return the reply.
 
         `version` is the weight version when the call began. If that has changed before a try, or an
         update is in progress, raise Refused so that the caller sends the call again.
         """
-        gate, stream = self.gate.seen_by(caller.during_pause), call.stream
-        if self._capture.required and not stream.correctable:
-            # Do not stream to the caller, because the reply may still be refused.
-            stream = ReplyStream(correctable=True)
+        gate, number = self.gate.seen_by(caller.during_pause), call_in(request.headers, wire.CALL)
+        assert number is not None
+        evaluating = self.gate.is_held_by(caller.during_pause)
+        if evaluating and self._freezer.is_freezing():
+            replica = 0  # Only this server's own model server is thawed.
+        else:
+            replica = ledger.replica = self._replicas.choose(caller.rollout_id, ledger.replica)
 
         def before_send() -> None:
             """Have the caller resend, rather than retry during or after an update (U10)."""
@@ -423,16 +492,49 @@ class PolicyServer(Part[CallLedger]):
             if updating or self._updates.current() != version:
                 raise Refused(wire.PARKED, "the weights are being updated: send the call again")
 
-        evaluating = self.gate.is_held_by(caller.during_pause)
-        async with self._freezer.thawed() if evaluating else contextlib.nullcontext():
-            model_reply = await self._upstream.generate(request, loop_request, stream, before_send)
-            # A paused model server finishes nothing, so this must be an abort reported as success.
-            if (
-                model_reply.format.hides_aborts
-                and model_reply.succeeded
-                and await self._freezer.is_paused()
-            ):
-                raise Refused(wire.GENERATION_ABORTED, "a paused model server ended the generation")
+        def is_unfrozen() -> bool:
+            return not (gate.closed and self._freezer.is_freezing())
+
+        attempt = CallAttempt(
+            request=request, loop_request=loop_request, upstream=self._replicas.upstreams[replica],
+            stream=call.stream, tokens=ledger.tokens, number=number,
+            incarnation=caller.run.incarnation, row=call.row, before_send=before_send,
+            version=lambda: self._label(loop_request, self._updates.current()),
+            until_unfrozen=partial(gate.until, is_unfrozen),
+            on_change=partial(self._ledgers.mark_dirty, caller.rollout_id),
+        )  # fmt: skip
+        try:
+            async with self._freezer.thawed() if evaluating else contextlib.nullcontext():
+                return await self._generator.generate(attempt) or await self._forward(attempt, call)
+        except Refused as refusal:
+            if refusal.code != wire.UNREACHABLE or not generates(request.scope):
+                raise
+            if self._replicas.mark_lost(replica) or self._generator.is_on or attempt.has_prefix:
+                # The agent server repeats an aborted call, so it keeps its number and its tokens.
+                raise Refused(wire.GENERATION_ABORTED, refusal.detail) from refusal
+            raise
+
+    async def _forward(self, attempt: CallAttempt, call: LedgerCall) -> ModelReply:
+        """Send a call to the route that the agent has chosen."""
+        stream = call.stream
+        if self._capture.required and not stream.correctable:
+            # Do not stream to the caller, because the reply may still be refused.
+            stream = ReplyStream(correctable=True)
+        try:
+            model_reply = await attempt.upstream.generate(
+                attempt.request, attempt.loop_request, stream, attempt.before_send
+            )
+        except asyncio.CancelledError:
+            if call.last_version is not None:
+                self._generator.count_regeneration(0, NOT_SERVED)
+            raise
+        # A paused model server finishes nothing, so this must be an abort reported as success.
+        if (
+            model_reply.format.hides_aborts
+            and model_reply.succeeded
+            and await self._freezer.is_paused()
+        ):
+            raise Refused(wire.GENERATION_ABORTED, "a paused model server ended the generation")
         return model_reply
 
     async def _abandon(self, request: Request) -> Response:
@@ -468,6 +570,20 @@ class PolicyServer(Part[CallLedger]):
                     self.name,
                 )
         await self._updates.before_update()
+        return self.gate.status()
+
+    async def _abort_generations(self, message: wire.Control) -> wire.Report:
+        """Close the requests of all generations, which makes model servers abort them (G7)."""
+        self._freezer.check_held(message, "abort the generations")
+        for call in self._in_flight:
+            if call.last_version is None:
+                call.last_version = self._updates.current()
+        scopes = list(self._abortable_calls)
+        for scope in scopes:
+            if scope.when() is None:
+                scope.reschedule(0.0)
+        while self._abortable_calls.keys() & scopes:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
         return self.gate.status()
 
     async def _status(self, _: wire.Control) -> wire.Report:
@@ -565,9 +681,7 @@ class PolicyServer(Part[CallLedger]):
     def _export(self) -> PartExport:
         """Return the recorded calls to save, with the capture counters in the report."""
         self._part.refresh_changed()
-        export = self._part.export()
-        counts = export.report.counts | self._capture.counts
-        return evolve(export, report=evolve(export.report, counts=counts))
+        return self._part.export()
 
     def before_ahead(self, message: wire.Precopy) -> Iterator[None]:
         """Refresh what is saved of each rollout before a pause, yielding after each one."""
@@ -586,6 +700,7 @@ class PolicyServer(Part[CallLedger]):
         """Cancel all calls, and replace the recorded model calls with the restored ones."""
         for ledger in self._ledgers.entries.values():
             ledger.close()
+        self._recovery_cache.clear()
         self._oldest_incarnation, self._reply_cache = incarnation, ReplyCache()
         for ledger in self._staged.values():
             ledger.run = wire.RunId(incarnation, ledger.run.attempt_index + 1)

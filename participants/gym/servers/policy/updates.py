@@ -85,6 +85,10 @@ class Updates:
         elif (before.version, before.fence.incarnation) != (now.version, now.fence.incarnation):
             self.version = now.version
 
+    def add_servers(self, servers: Sequence[ModelServer]) -> None:
+        """Reset the caches of these model servers too, after later updates."""
+        self._servers = [*self._servers, *servers]
+
     def current(self) -> int:
         """Return the version of the weights that the model servers generate with now.
 
@@ -206,6 +210,10 @@ class Freezer:
         if self._freeze is not None:
             self._freeze.resuming.cancel()
 
+    def is_freezing(self) -> bool:
+        """Return whether a pause that freezes generations is in force, even if it is thawed."""
+        return self._freeze is not None and self._is_held(self._freeze.fence)
+
     async def is_paused(self) -> bool:
         """Return whether a model server is known to be paused, by this process or another."""
         return self.frozen or any(await asyncio.gather(*(s.is_paused() for s in self._servers)))
@@ -245,18 +253,22 @@ class Freezer:
                 f"this policy server does not know how to pause {self._names}: start it with "
                 "pause_routes='vllm' or 'sglang', or pause with generations='finish'",
             )
-        if not self._is_held(fence := message.fence):
-            raise Refused(
-                wire.INVALID_PHASE,
-                "Cannot pause the model servers, because this policy server is not paused for "
-                f"{message.label}.",
-            )
+        self.check_held(message, "pause the model servers")
+        fence = message.fence
         if self._freeze is None or self._freeze.fence != fence:
             self._freeze = freeze = _Freeze(fence)
             freeze.pausing = self._enqueue(partial(self._adjust, freeze))
             freeze.resuming = asyncio.create_task(self._resume_after(freeze))
         await wait_before_timeout(message, self._freeze.pausing, self._timeout_error("paused"))
         return self._gate.status()
+
+    def check_held(self, message: wire.Control, action: str) -> None:
+        """Raise Refused unless the message's pause is in force. `action` is what it asks for."""
+        if not self._is_held(message.fence):
+            raise Refused(
+                wire.INVALID_PHASE,
+                f"Cannot {action}, because this policy server is not paused for {message.label}.",
+            )
 
     async def resume(self, message: wire.Release) -> wire.Report:
         """End this server's pause at once, and return when the model servers run again too."""

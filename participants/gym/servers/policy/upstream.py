@@ -38,6 +38,7 @@ from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.servers.http import correction
 from quiesce.participants.gym.servers.http.asgi import encoded, join_url
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
+from quiesce.participants.gym.servers.policy.model_servers import url_at_root
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.gym.servers.policy.request_rewrite import (
     ModelRequest,
@@ -181,6 +182,7 @@ class Upstream:
         self._adds_fields = adds_fields
         self._headers = [(name.lower(), value) for name, value in self.client.headers.raw]
         self._url_below = functools.lru_cache(MAX_KINDS)(self._url_below_upstream)
+        self._url_at_root = functools.cache(partial(url_at_root, self.client.base_url))
         self._accepted_level = functools.lru_cache(MAX_KINDS)(lambda *_: _AcceptedLevel())
         self._connection_errors = ThrottledLog(log)
         self._outside_calls = self._outside_calls_ended = 0  # calls without a rollout
@@ -204,7 +206,7 @@ class Upstream:
                     return self._streamed(response, self._counted_events(response, api))
                 if "ndjson" in response.headers.get("content-type", ""):
                     return self._streamed(response, response.aiter_bytes())
-                content = await _content_of(response)
+                content = await content_of(response)
                 if not await offload_if_long(content, partial(is_aborted, api, content)):
                     forwarded = Response(content, response.status_code)
                     forwarded.raw_headers += encoded(self._head_of(response).headers)
@@ -215,6 +217,21 @@ class Upstream:
             f"{self.name} aborts every generation, even on retries. "
             "Check whether it is paused, and read its log.",
         )
+
+    async def open_route(self, request: Request, path: str, body: bytes | None) -> httpx.Response:
+        """POST a JSON body, or GET without one, with the headers of an agent's `request`.
+
+        `path` starts at the server's root, and must be safe to repeat. The response is not read.
+        Raises Refused(upstream_unreachable).
+        """
+        headers = [pair for pair in request.headers.raw if not pair[0].startswith(b"content-")]
+        headers.append((b"content-type", b"application/json"))
+        method, url = "GET" if body is None else "POST", self._url_at_root(path)
+        send = partial(self._send_to, method, url, headers, body or b"")
+        try:
+            return await self._with_retries(send, lambda: True)
+        except httpx.RequestError as error:
+            raise _unreachable(error) from error
 
     async def until_outside_calls_end(self) -> None:
         """Wait until model calls outside rollouts, such as a tool's, have stopped for IDLE_S."""
@@ -350,13 +367,21 @@ class Upstream:
     async def _send(self, request: Request, body: bytes, new_connection: bool) -> httpx.Response:
         """Send a request to the model server once, and return the unread response."""
         url = self._url_of(request)
-        headers = [pair for pair in request.headers.raw if pair[0].decode("latin-1") not in _OURS]
+        return await self._send_to(request.method, url, request.headers.raw, body, new_connection)
+
+    async def _send_to(
+        self,
+        method: str,
+        url: httpx.URL,
+        headers: list[tuple[bytes, bytes]],
+        body: bytes,
+        new_connection: bool,
+    ) -> httpx.Response:
+        headers = [pair for pair in headers if pair[0].decode("latin-1") not in _OURS]
         own_headers = dict(headers)
         headers = [pair for pair in self._headers if pair[0] not in own_headers] + headers
         extensions = {"timeout": _NO_TIMEOUT, NEW_CONNECTION: new_connection}
-        outgoing = httpx.Request(
-            request.method, url, headers=headers, content=body, extensions=extensions
-        )
+        outgoing = httpx.Request(method, url, headers=headers, content=body, extensions=extensions)
         response = await self._transport.handle_async_request(with_login(outgoing))
         response.request = outgoing
         return response
@@ -396,7 +421,7 @@ class Upstream:
         return location
 
 
-async def _content_of(response: httpx.Response) -> bytes:
+async def content_of(response: httpx.Response) -> bytes:
     """Read the body and close the response. Raises Refused if the connection fails."""
     try:
         async with aclosing(response):

@@ -1,0 +1,127 @@
+"""Model servers that never sample the same token twice, and remember where each one came from."""
+
+import asyncio
+import json
+from array import array
+from typing import NamedTuple
+
+import httpx
+from attrs import frozen
+
+from quiesce.participants.gym.servers.policy.tokens.interface import (
+    TokenChunk,
+    Unsupported,
+    WrittenReply,
+)
+from quiesce.participants.rollouts.model_apis import sse
+from quiesce.participants.rollouts.reply import Reply
+
+LENGTH = 20  # tokens in a reply, at one per second
+
+
+class Sampled(NamedTuple):
+    context: list[int]
+    version: int
+    host: str
+
+
+class Models(httpx.AsyncBaseTransport):
+    """A token's id is its position in `sampled`, and its logprob is minus that id.
+
+    Attributes:
+        faults: By the id of a token, how the stream ends after it.
+        statuses: Those of the next responses.
+    """
+
+    def __init__(self):
+        self.sampled, self.faults, self.statuses, self.down = [], {}, [], set()
+        self.version, self.template, self.has_token_routes = 0, [7], True
+        self.resets, self.running = [], asyncio.Event()
+        self.running.set()
+
+    async def handle_async_request(self, request):
+        host, path, body = request.url.host, request.url.path, json.loads(request.content or "{}")
+        if host in self.down:
+            raise httpx.ConnectError("refused")
+        if self.statuses:
+            return httpx.Response(self.statuses.pop(0))
+        if path == "/render" and self.has_token_routes:
+            return httpx.Response(200, json=self.template)
+        if path == "/generate":
+            headers = {"content-type": "text/event-stream"}
+            return httpx.Response(200, headers=headers, content=self._events(host, **body))
+        if path == "/v1/chat/completions":
+            return await self._chat(host)
+        actions = {
+            "/pause": self.running.clear,
+            "/resume": self.running.set,
+            "/reset_prefix_cache": lambda: self.resets.append(host),
+        }
+        actions.get(path, lambda: None)()
+        return httpx.Response(200 if path in actions else 404)
+
+    async def _sample(self, host, context):
+        await asyncio.sleep(1)
+        await self.running.wait()
+        if host in self.down:
+            raise httpx.ReadError("reset")
+        self.sampled.append(Sampled(list(context), self.version, host))
+        context.append(len(self.sampled) - 1)
+        return context[-1]
+
+    async def _events(self, host, context, count):
+        assert count > 0
+        for _ in range(count):
+            token = await self._sample(host, context)
+            yield sse.event_of({"ids": [token], "logprobs": [-token]})
+            if (fault := self.faults.get(token)) == "reset":
+                raise httpx.ReadError("reset")
+            if fault is not None:
+                yield sse.event_of({"finish_reason": fault})
+                return
+        yield sse.event_of({"finish_reason": "length"}) + sse.event_of("[DONE]")
+
+    async def _chat(self, host):
+        context = list(self.template)
+        ids = [await self._sample(host, context) for _ in range(LENGTH)]
+        logprobs = [{"token": f"token_id:{token}", "logprob": -token} for token in ids]
+        choice = {"message": {"content": json.dumps(ids)}, "logprobs": {"content": logprobs}}
+        return httpx.Response(200, json={"choices": [choice], "prompt_token_ids": self.template})
+
+
+async def detect(send, *, append_only):
+    if not (await send("/render")).is_success:
+        raise Unsupported("it has no token routes")
+    return ModelsApi(append_only)
+
+
+@frozen
+class ModelsApi:
+    append_only: bool
+
+    async def render(self, send, path, request, previous):
+        response = await send("/render")
+        if "n" in request.options or not response.is_success:
+            raise Unsupported("it cannot be rendered")
+        ids = array("i", [*(previous.ids if previous else ()), *response.json()])
+        return ModelsCall(ids, "grammar" not in request.options, "memo" * self.append_only)
+
+
+@frozen
+class ModelsCall:
+    prompt_ids: array
+    can_continue: bool
+    memo: str
+    max_tokens: int = LENGTH
+
+    def generate_request(self, prefix):
+        body = {"context": [*self.prompt_ids, *prefix], "count": LENGTH - len(prefix)}
+        return "/generate", json.dumps(body).encode()
+
+    def parse_event(self, data):
+        return TokenChunk(**json.loads(data))
+
+    async def write_reply(self, send, generated):
+        body = json.dumps({"choices": [{"message": {"content": json.dumps(generated.ids)}}]})
+        reply = Reply(200, (("content-type", "application/json"),), body.encode())
+        return WrittenReply(reply, len(generated.ids), generated.finish_reason, 1, self.memo)

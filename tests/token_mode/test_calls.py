@@ -1,0 +1,133 @@
+"""One policy server in token mode, called as an agent server calls it, on virtual time."""
+
+import asyncio
+import json
+from itertools import pairwise
+
+import pytest
+
+from quiesce import Job
+from quiesce.fsm.running.timing import now_s
+from quiesce.gym import PolicyServer
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.http import correction
+from quiesce.participants.gym.servers.policy.ledger import read_and_check
+from quiesce.participants.gym.servers.policy.tokens.generation import DETECT_EVERY_S
+from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.testing.virtual_time import VirtualTimeLoop
+from tests.gym_world import TOKEN, Rows, code, commit, control, fence, prepare, send
+from tests.token_mode.model import LENGTH, Models
+
+CHAT = "/v1/chat/completions"
+CALLER = {wire.ROLLOUT: "p1_g0", wire.RUN: "1.0", wire.LINEAGE: "0", wire.CALL: "call-1"}
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio", {"loop_factory": VirtualTimeLoop}
+
+
+class TokenPolicy:
+    def __init__(self, root, **options):
+        self.models, self.sink = Models(), Rows()
+        self.server = PolicyServer(
+            "policy", "http://a", self.sink, root, TOKEN,
+            token_mode="auto", inner=self.models, **options,
+        )  # fmt: skip
+        self.http = control(self.server)
+
+    async def call(self, headers=(), **body):
+        return await self.http.post(CHAT, headers=CALLER | dict(headers), json=body)
+
+    async def interrupted(self):
+        """Leave the tokens 0 to 9 of an aborted call."""
+        self.models.faults = {9: "abort"}
+        assert code(await self.call()) == (503, wire.GENERATION_ABORTED)
+        return self
+
+    @property
+    def row(self):
+        [row] = self.sink.rows.values()
+        return row
+
+    def records(self):
+        """Return the files of a snapshot in which the agent waits for its first reply."""
+        line = wire.Continuation(wire.SCHEMA_VERSION, "p1_g0", 0, "p1_g0", None, {})
+        export = self.server.export(commit(fence(1), (line,)))
+        return {name: records.read() for name, records in export.records.items()}
+
+
+@pytest.mark.parametrize(
+    ("headers", "body", "continues"),
+    [
+        pytest.param({}, {}, True, id="repeat"),
+        pytest.param({wire.RUN: "1.1"}, {"metadata": {"session": 2}}, True, id="next run"),
+        pytest.param({wire.ROLLOUT: "p1_g1"}, {}, False, id="sibling or fork"),
+        pytest.param({wire.CALL: "call-2"}, {}, False, id="next call"),
+        pytest.param({wire.RUN: "1.1", wire.LINEAGE: "1"}, {}, False, id="start-over"),
+        pytest.param({wire.RUN: "2.0"}, {}, False, id="new trainer without a restore"),
+        pytest.param({}, {"temperature": 0}, False, id="other sampling"),
+    ],
+)
+async def test_only_the_same_call_continues(tmp_path, headers, body, continues):
+    policy = await TokenPolicy(tmp_path).interrupted()
+    await policy.call(headers, **body)
+    first = 0 if continues else 10
+    assert list(policy.row["token_ids"]) == list(range(first, first + LENGTH))
+
+
+async def test_a_finished_reply_that_a_save_holds_back_is_saved_too(tmp_path):
+    """Otherwise a restore would sample only the short replies again."""
+    policy = TokenPolicy(tmp_path)
+    calling = asyncio.create_task(policy.call())
+    await asyncio.sleep(1)
+    await send(policy.http, "prepare", prepare(fence(1), drain="none"))
+    await asyncio.sleep(LENGTH)
+    ledgers, _ = read_and_check(policy.records().get)
+    progress = ledgers["p1_g0"].tokens.progress[1]
+    assert (list(progress.ids), progress.finish_reason) == (list(range(LENGTH)), "length")
+    await calling
+
+
+async def test_an_abandoned_call_leaves_no_tokens(tmp_path):
+    policy = await TokenPolicy(tmp_path).interrupted()
+    assert len(policy.records()["ledger"]) > 1
+    await policy.http.delete(wire.ABANDON, headers=CALLER)
+    assert len(policy.records()["ledger"]) == 1
+
+
+@pytest.mark.parametrize("name", ["index", "ids.1.4", "logprobs.1.8"])
+@pytest.mark.parametrize("data", ["", "AAAA", "?", 3, {}])
+async def test_damaged_tokens_are_rejected(tmp_path, name, data):
+    records = (await TokenPolicy(tmp_path).interrupted()).records()
+    next(record for record in records["ledger"] if record.get("tokens") == name)["data"] = data
+    with pytest.raises(ValueError, match="p1_g0"):
+        read_and_check(records.get)
+
+
+async def test_a_stream_is_kept_alive_and_then_replaced_by_the_reply(tmp_path):
+    policy = TokenPolicy(tmp_path, keep_fields=["request.stream", "reply.choices"])
+    headers, times_s, body = CALLER | {correction.HEADER: "yes"}, [now_s()], b""
+    async with policy.http.stream("POST", CHAT, headers=headers, json={"stream": True}) as response:
+        async for piece in response.aiter_bytes():
+            times_s.append(now_s())
+            body += piece
+    assert max(after - before for before, after in pairwise(times_s)) < 2
+    choices = json.loads(correction.apply(Reply(200, (), body)).body)["choices"]
+    assert json.loads(policy.row["fields"]) == {"request.stream": True, "reply.choices": choices}
+
+
+async def test_a_model_server_that_gains_token_routes_is_noticed(tmp_path):
+    policy = TokenPolicy(tmp_path)
+    policy.models.has_token_routes = False
+    assert (await policy.call()).is_success
+    policy.models.has_token_routes = True
+    await asyncio.sleep(DETECT_EVERY_S)
+    await policy.call({wire.CALL: "call-2"})
+    assert policy.server._capture.counts["token_mode_calls"] == 1
+
+
+@pytest.mark.parametrize("mode", [True, "on", None])
+def test_a_job_refuses_an_unknown_mode_before_it_starts(tmp_path, mode):
+    with pytest.raises(ValueError, match="token_mode"):
+        Job(tmp_path, agent="a:b", model="http://127.0.0.1", policy_options={"token_mode": mode})

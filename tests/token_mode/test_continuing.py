@@ -1,0 +1,259 @@
+"""G1 to G8: whole jobs in token mode, in simulated processes on virtual time.
+
+All rollouts send the same request at every turn, so only their identity can keep them apart.
+"""
+
+import asyncio
+import json
+from collections import Counter
+
+import pytest
+from attrs import evolve
+
+from quiesce.controller import trajectories
+from quiesce.gym import PolicyServer
+from tests.gym_world import TOKEN
+from tests.harness.job import ask
+from tests.recovery.job import RecoveryJob, simulated
+from tests.token_mode.model import LENGTH, Models
+
+ROLLOUTS, TURNS = 4, 2
+ONE, TWO = ("agent", "policy/0"), ("agent", "policy/0", "policy/1")
+
+
+class TokenJob(RecoveryJob):
+    tasks, group_size = ({},), ROLLOUTS
+    config = evolve(RecoveryJob.config, drain="none")
+
+    def __init__(self, root, names=ONE, *, request=None, hosts="a", **options):
+        self.models, self.request, self.hosts = Models(), request or {}, hosts
+        self.options = {"token_mode": "auto", "pause_routes": "vllm"} | options
+        super().__init__(root, names)
+
+    def _server(self, kind, name, neighbours):
+        if kind != "policy":
+            return super()._server(kind, name, neighbours)
+        urls = [f"http://{host}" for host in self.hosts]
+        return PolicyServer(name, urls, self, self.root, TOKEN, inner=self.models, **self.options)
+
+    async def loop(self, task, http):
+        return {"reward": 1.0, "replies": [await self.call(http) for _ in range(TURNS)]}
+
+    async def call(self, http):
+        body = {"messages": [{"content": "hello"}], **self.request}
+        reply = await ask(http, "http://policy/v1/chat/completions", body)
+        return json.loads(reply["choices"][0]["message"]["content"])
+
+    async def play(self, tokens):
+        """Start, and return when each rollout has sampled so many tokens."""
+        await self.start_trainer().restore()
+        await self.until_sampled(tokens)
+        return self
+
+    async def until_sampled(self, tokens):
+        while len(self.models.sampled) < tokens * ROLLOUTS:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+    async def update(self, generations, version=1):
+        async def update():
+            async with self.trainer.engine.paused("weights", generations=generations) as pause:
+                before, self.models.version = len(self.models.sampled), version
+                await asyncio.sleep(100)
+                await pause.set_policy_version(version)
+                assert len(self.models.sampled) == before
+
+        await self.trainer.does(update())
+
+    @property
+    def counts(self):
+        policies = [server for server in self.servers.values() if server.kind == "policy"]
+        return sum((server._capture.counts for server in policies), Counter())
+
+    async def audit(self, *, unknown_versions=False):
+        """Check each trained token against its origin, and return how many tokens were wasted."""
+        await self.ended()
+        self.rows, used = list((await self.trainer.rows()).values()), []
+        assert (len(self.rows), self.start_overs()) == (ROLLOUTS, [])
+        for row in self.rows:
+            replies = json.loads(row["result"])["replies"]
+            assert list(row["token_ids"]) == [token for reply in replies for token in reply]
+            for sequence in trajectories(row):
+                prompt, ids = sequence.prompt_ids, sequence.completion_ids
+                for at in (at for at, is_trained in enumerate(sequence.mask) if is_trained):
+                    origin, label = self.models.sampled[ids[at]], sequence.policy_versions[at]
+                    assert (origin.context, sequence.logprobs[at]) == (prompt + ids[:at], -ids[at])
+                    assert label == origin.version or (unknown_versions and label == -1)
+                    used.append(ids[at])
+        assert len(set(used)) == len(used) == ROLLOUTS * TURNS * LENGTH
+        return len(self.models.sampled) - len(used)
+
+
+@pytest.mark.parametrize("fault", ["reset", "abort", "error", ""])
+@simulated
+async def test_a_broken_stream_continues(root, fault):
+    job = TokenJob(root)
+    job.models.faults = dict.fromkeys([0, 41, ROLLOUTS * TURNS * LENGTH - 1], fault)
+    await job.play(0)
+    assert await job.audit() == 0
+    assert job.counts["tokens_continued"] > LENGTH
+
+
+@pytest.mark.parametrize("tokens", [5, LENGTH + 5])
+@pytest.mark.parametrize(("before", "after"), [(ONE, ONE), (ONE, TWO), (TWO, ONE)])
+@simulated
+async def test_a_restore_continues_from_the_saved_tokens(root, tokens, before, after):
+    job = await TokenJob(root, before).play(tokens - 2)
+    await job.save()
+    await job.until_sampled(tokens)
+    await job.save()
+    await job.until_sampled(tokens + 3)
+    for name in before:
+        job.kill(name)
+        del job.network.hosts[name]
+    job.actors = ({name: name.partition("/")[0] for name in after},)
+    job.start_servers()
+    await job.crash()
+    assert await job.audit() == 3 * ROLLOUTS
+    assert (await job.save()).facts["gym"]["token_mode"]["tokens_continued"] == 5 * ROLLOUTS
+
+
+@simulated
+async def test_restored_tokens_are_saved_again_before_they_are_used(root):
+    job = await TokenJob(root).play(5)
+    await job.save()
+    job.models.down = {"a"}
+    await job.crash()
+    await asyncio.sleep(3)
+    await job.save()
+    await job.crash()
+    job.models.down = set()
+    assert await job.audit() == 0
+
+
+@simulated
+async def test_parallel_calls_with_one_request_keep_their_own_tokens(root):
+    class Parallel(TokenJob):
+        async def loop(self, task, http):
+            calls = [self.call(http) for _ in range(TURNS)]
+            return {"reward": 1.0, "replies": await asyncio.gather(*calls)}
+
+    job = await Parallel(root).play(10)
+    await job.save()
+    await job.crash()
+    assert await job.audit() == 0
+
+
+@simulated
+async def test_a_replica_continues_what_a_lost_policy_server_had_saved(root):
+    job = await TokenJob(root, TWO).play(5)
+    await job.save()
+    moved = job.servers["policy/1"].live_runs()
+    job.kill("policy/1")
+    assert await job.audit() == 0
+    assert job.counts["calls_continued"] == moved > 0
+
+
+@pytest.mark.parametrize("change", ["template", "grammar", "routes", "mode"])
+@simulated
+async def test_a_call_that_cannot_continue_is_generated_again_and_counted(root, change):
+    job = await TokenJob(root, request={change: 1}).play(5)
+    await job.save()
+    job.models.template = [8] if change == "template" else job.models.template
+    job.models.has_token_routes = change != "routes"
+    job.options |= {"token_mode": "off"} if change == "mode" else {}
+    await job.crash()
+    assert await job.audit() == job.counts["tokens_regenerated"] == 5 * ROLLOUTS
+    assert (job.counts["calls_regenerated"], job.counts["calls_continued"]) == (ROLLOUTS, 0)
+
+
+@simulated
+async def test_a_request_that_token_mode_cannot_serve_is_forwarded(root):
+    job = await TokenJob(root, request={"n": 1}).play(0)
+    assert await job.audit() == 0
+    assert job.counts["token_mode_fallbacks"] == ROLLOUTS * TURNS
+
+
+@simulated
+async def test_tokens_wait_for_a_model_server_that_restarts(root):
+    job = await TokenJob(root).play(5)
+    job.models.down = {"a"}
+    await asyncio.sleep(30)
+    job.models.down, job.models.statuses = set(), [503] * 10
+    assert await job.audit() == 0
+
+
+@pytest.mark.parametrize(("mode", "wasted"), [("auto", 0), ("off", 5 * ROLLOUTS)])
+@simulated
+async def test_a_rollout_moves_once_when_its_model_server_is_lost(root, monkeypatch, mode, wasted):
+    monkeypatch.setattr("quiesce.participants.gym.servers.policy.replicas.AVOID_S", 5)
+    job = await TokenJob(root, hosts="abc", token_mode=mode).play(5)
+    job.models.down = {"a"}
+    await job.until_sampled(8)
+    job.models.down = set()
+    assert await job.audit() == wasted
+    for row in job.rows:
+        assert {job.models.sampled[token].host for token in row["token_ids"][5:]} in ({"b"}, {"c"})
+    await job.update("finish")
+    assert set(job.models.resets) == {origin.host for origin in job.models.sampled}
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@simulated
+async def test_an_aborting_update_labels_each_token_with_its_own_weights(root, stream):
+    class Impatient(TokenJob):
+        async def call(self, http):
+            return await asyncio.wait_for(super().call(http), 2 * LENGTH)
+
+    options = {"pause_routes": None, "versioned_fields": {"model": "adapter-{version}"}}
+    job = await Impatient(root, request={"stream": stream}, **options).play(5)
+    await job.update("abort", 1)
+    await job.until_sampled(12)
+    await job.update("abort", 2)
+    assert await job.audit() == 0
+    for row in job.rows:
+        assert (row["span_versions"], row["span_lengths"]) == ([0, 1, 2, 2], [5, 7, 8, LENGTH])
+        assert (row["policy_version"], row["min_policy_version"]) == ([-1, 2], [0, 2])
+
+
+@simulated
+async def test_an_aborting_update_repeats_forwarded_calls(root):
+    job = await TokenJob(root, token_mode="off").play(5)
+    await job.update("abort")
+    assert await job.audit() == 5 * ROLLOUTS
+    assert job.counts["calls_regenerated"] == ROLLOUTS
+
+
+@simulated
+async def test_tokens_that_arrive_during_a_freeze_never_get_the_old_version(root):
+    job = await TokenJob(root).play(5)
+
+    async def update():
+        async with job.trainer.engine.paused("weights", generations="freeze") as pause:
+            job.models.version = 1
+            job.models.running.set()  # The trainer's own update resumes the model server.
+            await asyncio.sleep(100)
+            await pause.set_policy_version(1)
+
+    await job.trainer.does(update())
+    assert await job.audit(unknown_versions=True) == 0
+
+
+@simulated
+async def test_a_prefix_from_weights_that_a_crash_lost_marks_its_call(root):
+    job = await TokenJob(root).play(5)
+    await job.update("abort", 1)
+    await job.until_sampled(10)
+    await job.save()
+    await job.crash()
+    await job.update("abort", 0)
+    assert await job.audit() == 0
+    assert [row["rolled_back"] for row in job.rows] == [[1, 0]] * ROLLOUTS
+
+
+@simulated
+async def test_an_append_only_rollout_stays_one_sequence_across_a_restore(root):
+    job = await TokenJob(root, token_mode="append_only").play(LENGTH + 5)
+    await job.save()
+    await job.crash()
+    assert await job.audit() == 0
+    assert [len(trajectories(row)) for row in job.rows] == [1] * ROLLOUTS

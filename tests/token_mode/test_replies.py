@@ -1,0 +1,109 @@
+"""Stop strings, append-only prompts and parsing, with a tokenizer whose tokens are characters."""
+
+import json
+from array import array
+
+import httpx
+import msgspec
+import pytest
+
+from quiesce.participants.gym.servers.policy.tokens.append_only import find_end_of_turn, next_prompt
+from quiesce.participants.gym.servers.policy.tokens.detection import detect
+from quiesce.participants.gym.servers.policy.tokens.interface import (
+    PreviousTurn,
+    TokenChunk,
+    Unsupported,
+)
+from quiesce.participants.gym.servers.policy.tokens.stop_strings import first_stop
+from quiesce.participants.gym.servers.policy.tokens.vllm_parser import VllmParser
+from quiesce.participants.rollouts.model_apis.content import message
+
+END = "$"
+
+
+def ids_of(text):
+    return array("i", map(ord, text))
+
+
+async def decode(ids):
+    return "".join(map(chr, ids)).replace(END, "")
+
+
+def template(user=END, assistant=END):
+    async def render(messages):
+        ends = {"user": user, "assistant": assistant}
+        return ids_of(
+            "".join(f"{m['role'][0]}:{m['content']}{ends[m['role']]}" for m in messages) + "a:"
+        )
+
+    return render
+
+
+async def prompt_for(texts, previous=None):
+    items = [
+        {"role": ("user", "assistant")[n % 2], "content": text} for n, text in enumerate(texts)
+    ]
+    ids = await template()(items)
+    return await next_prompt(items, ids, previous, template(), end_of_turn=ord(END), max_length=30)
+
+
+@pytest.mark.parametrize("after", range(9))
+async def test_a_reply_ends_at_the_stop_string_that_is_complete_first(after):
+    assert await first_stop(ids_of("abcd" + "e" * after), ["bcde", "cd"], decode) == ("cd", "ab", 4)
+
+
+@pytest.mark.parametrize(
+    ("sampled", "history", "prompt"),
+    [
+        pytest.param("YES$", ["q", "yes", "r"], "u:q$a:YES$u:r$a:", id="appended"),
+        pytest.param("YES", ["q", "yes", "r"], "u:q$a:YES$u:r$a:", id="cut short"),
+        pytest.param(" YES$", ["q", "yes", "r"], "u:q$a: YES$u:r$a:", id="stripped"),
+        pytest.param("Y$S$", ["q", "y$s", "r"], "u:q$a:Y$S$u:r$a:", id="quotes the end of turn"),
+        pytest.param("YES$", ["p", "yes", "r"], "u:p$a:yes$u:r$a:", id="other question"),
+        pytest.param("YES$", ["q", "no", "r"], "u:q$a:no$u:r$a:", id="other reply"),
+        pytest.param("$", ["q"], "u:q$a:", id="sent again"),
+        pytest.param(" " * 30 + "Y$", ["q", "y", "r"], "u:q$a:y$u:r$a:", id="too long"),
+    ],
+)
+async def test_only_an_unchanged_history_is_appended_to(sampled, history, prompt):
+    first, mark = await prompt_for(["q"])
+    memo = mark.memo(message("assistant", sampled.removesuffix(END).lower()))
+    second, _ = await prompt_for(history, PreviousTurn(first + ids_of(sampled), memo))
+    assert second == ids_of(prompt)
+
+
+@pytest.mark.parametrize(
+    ("user", "assistant", "found"), [("$\n", "$\n", ord(END)), ("]", END, None), ("\n", "\n", None)]
+)
+async def test_a_template_must_end_each_message_with_one_special_token(
+    user, assistant, found, caplog
+):
+    assert await find_end_of_turn(template(user, assistant), decode) == found
+    assert bool(caplog.records) == (found is None)
+
+
+async def test_a_stream_has_the_calls_that_its_parser_misses_in_a_single_chunk():
+    async def send(path, body):
+        calls = [{"function": {"name": "look", "arguments": "{}"}}]
+        if json.loads(body).get("stream"):
+            return httpx.Response(200, json={"chunk": {"choices": [{"index": 0, "delta": {}}]}})
+        return httpx.Response(200, json={"choices": [{"message": {"tool_calls": calls}}]})
+
+    parser = VllmParser(send, {"stream": True, "tools": [{}]}, {}, [1], msgspec.Raw(b"[1]"), True)
+    parsed, _, _ = await parser.parse(TokenChunk([5, 6], finish_reason="stop"))
+    assert [call.name for call in parsed.calls] == ["look"]
+
+
+@pytest.mark.parametrize(
+    ("owner", "advice"), [("vllm", "--enable-scale-out"), ("sglang", "--sampling-defaults")]
+)
+async def test_a_server_with_default_settings_is_told_which_flag_it_needs(owner, advice):
+    async def send(path, body=None):
+        routes = {
+            "/v1/models": {"data": [{"id": "demo", "owned_by": owner, "max_model_len": 99}]},
+            "/server_info": {"sampling_defaults": "model"},
+        }
+        return httpx.Response(200, json=routes[path]) if path in routes else httpx.Response(403)
+
+    with pytest.raises(Unsupported, match=advice):
+        await detect(send, append_only=False)
