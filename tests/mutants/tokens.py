@@ -49,7 +49,7 @@ ROWS = (
     Safeguard(f"{POLICY}/tokens/stop_strings.py", "while middle > too_few:", "while False:",
               "G10: tokens after a stop string are not trained on",
               f"{OF_REPLIES}::test_a_reply_ends_at_the_stop_string_that_is_complete_first"),
-    Safeguard(f"{POLICY}/tokens/append_only.py", ".tobytes()) != digest:", ".tobytes()) is None:",
+    Safeguard(f"{POLICY}/tokens/append_only.py", "!= digest for prompt", "is None for prompt",
               "G11: the model sees a rewritten history",
               f"{OF_REPLIES}::test_only_an_unchanged_history_is_appended_to"),
     Safeguard(f"{POLICY}/tokens/append_only.py", "if new_content != content or", "if",

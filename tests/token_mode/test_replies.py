@@ -86,7 +86,8 @@ async def test_a_stream_has_the_calls_that_its_parser_misses_in_a_single_chunk()
     async def send(path, body):
         calls = [{"function": {"name": "look", "arguments": "{}"}}]
         if json.loads(body).get("stream"):
-            return httpx.Response(200, json={"chunk": {"choices": [{"index": 0, "delta": {}}]}})
+            chunk = {"choices": [{"index": 0, "delta": {}}]}
+            return httpx.Response(200, json={"chunk": chunk, "stream_state": {}})
         return httpx.Response(200, json={"choices": [{"message": {"tool_calls": calls}}]})
 
     parser = VllmParser(send, {"stream": True, "tools": [{}]}, {}, [1], msgspec.Raw(b"[1]"), True)

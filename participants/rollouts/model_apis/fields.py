@@ -50,7 +50,7 @@ def output(places: Iterable[Any], text: Any) -> Output:
     lists = [numbers for numbers in map(_logprobs, logprobs) if numbers is not None]
     fitting = [numbers for numbers in lists if found is not None and len(numbers) == len(found)]
     best = next(iter([*fitting, *lists]), None)
-    versions = _version_spans(next(filter(None, spans), None), len(found or ()))
+    versions = reported_spans(next(filter(None, spans), None), len(found or ()))
     routing = next(filter(None, experts), None)
     return Output(found, best, first_ids(prompts), text_length(text), versions, routing)
 
@@ -113,7 +113,7 @@ def tokens_of(logprobs: Any) -> list[dict[str, Any]]:
     return mappings(tokens) or [{"logprob": number} for number in bare]
 
 
-def _version_spans(reported: Any, tokens: int) -> tuple[VersionSpan, ...]:
+def reported_spans(reported: Any, tokens: int) -> tuple[VersionSpan, ...]:
     """Read `weight_versions` of vLLM or SGLang. Spans that do not cover the tokens are ignored."""
     spans, covered = list[VersionSpan](), 0
     for span in mappings(reported):

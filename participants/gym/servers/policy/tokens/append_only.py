@@ -32,9 +32,12 @@ _QUESTION = {"role": "user", "content": "x"}
 
 
 async def find_end_of_turn(
-    render: RenderMessages, is_special: Callable[[int], Awaitable[bool]]
+    render: RenderMessages, decode: Callable[[Sequence[int]], Awaitable[str]]
 ) -> int | None:
-    """Return the special token that follows each message. Warn if the chat template has none."""
+    """Return the special token that follows each message. Warn if the chat template has none.
+
+    `decode` must skip special tokens.
+    """
 
     async def rendered(question: str, answer: str) -> Sequence[int]:
         return await render(
@@ -46,8 +49,8 @@ async def find_end_of_turn(
         pairs = zip(reversed(base), reversed(other), strict=False)
         common_suffix = list(takewhile(lambda pair: pair[0] == pair[1], pairs))
         followers.add(base[-len(common_suffix)])
-    if len(followers) == 1 and await is_special(token := followers.pop()):
-        return token
+    if len(followers) == 1 and not await decode([*followers]):
+        return followers.pop()
     log.warning(
         "Append-only tokens are off, because the chat template does not end user and assistant "
         'messages with the same special token. Use another template, or token_mode="auto".'
@@ -61,11 +64,13 @@ class HistoryMark(NamedTuple):
     Attributes:
         items: The number of its messages or input items.
         length: The number of its rendered tokens, without the header of the reply.
-        digest: Of all its rendered tokens.
+        full_length: The same with that header.
+        digest: Of all those tokens.
     """
 
     items: int
     length: int
+    full_length: int
     digest: str
 
     def memo(self, reply: Message) -> str:
@@ -73,8 +78,29 @@ class HistoryMark(NamedTuple):
         return json.dumps([*self, *_digests(reply)])
 
 
+async def next_prompt(
+    items: Any,
+    ids: array[int],
+    previous: PreviousTurn | None,
+    render: RenderMessages,
+    *,
+    end_of_turn: int | None,
+    max_length: int,
+) -> tuple[array[int], HistoryMark | None]:
+    """Return the prompt for messages that render to `ids`, and their mark for the next call.
+
+    Without `end_of_turn`, nothing is appended. A sequence that exceeds `max_length` starts again.
+    """
+    if end_of_turn is None:
+        return ids, None
+    history = _RenderedHistory(items if isinstance(items, list) else [items], ids, end_of_turn)
+    mark = history.mark()
+    appended = await history.appended_to(previous, render) if mark and previous else ids
+    return appended if len(appended) <= max_length else ids, mark
+
+
 @frozen
-class RenderedHistory:
+class _RenderedHistory:
     """A request's messages or input items, and the prompt that the chat template made of them."""
 
     items: list[Any]
@@ -85,19 +111,23 @@ class RenderedHistory:
         """Return None if the reply would not be a turn of its own."""
         if not self.items or _is_reply(self.items[-1]) or self.end_of_turn not in self.ids:
             return None
-        return HistoryMark(len(self.items), self._header_start(), _digest(self.ids.tobytes()))
+        return HistoryMark(
+            len(self.items), self._header_start(), len(self.ids), _digest(self.ids.tobytes())
+        )
 
     async def appended_to(self, previous: PreviousTurn, render: RenderMessages) -> array[int]:
         """Return the previous tokens and the new ones, or `ids` if the history was rewritten."""
-        items, length, digest, content, reasoning = json.loads(previous.memo)
+        items, length, full_length, digest, content, reasoning = json.loads(previous.memo)
         reply_items = list(takewhile(_is_reply, self.items[items:]))
         reply = joined(ASSISTANT, [part for item in reply_items for part in messages_of(item)])
         new_content, new_reasoning = _digests(reply)
         if new_content != content or (reply["reasoning"] and new_reasoning != reasoning):
             return self.ids
+        # Some templates open the reasoning in the last header only.
+        earlier = self.ids[:full_length], self.ids[:length] + self.ids[self._header_start() :]
+        if all(_digest(prompt.tobytes()) != digest for prompt in earlier):
+            return self.ids
         try:
-            if _digest((self.ids[:length] + self.ids[self._header_start() :]).tobytes()) != digest:
-                return self.ids
             turns = await self._count_turns(reply_items, render)
             for _ in range(turns):
                 length = self.ids.index(self.end_of_turn, length) + 1

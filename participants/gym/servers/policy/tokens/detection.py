@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from quiesce.participants.gym.servers.policy.tokens.interface import Send, TokenApi, UnknownServer
+from quiesce.participants.gym.servers.policy.tokens.sglang import SglangApi
 from quiesce.participants.gym.servers.policy.tokens.vllm import VllmApi
 from quiesce.participants.rollouts.json_values import json_of, mapping, mappings
 
@@ -11,6 +12,9 @@ async def detect(send: Send, *, append_only: bool) -> TokenApi:
     """Return the server's token routes, or raise Unsupported. Nothing is generated."""
     listed = mapping(json_of((await send("/v1/models")).content))
     models = mappings(listed.get("data"))
-    if models and models[0].get("owned_by") == "vllm" and models[0].get("max_model_len"):
+    owner = models[0].get("owned_by") if models and models[0].get("max_model_len") else None
+    if owner == "vllm":
         return await VllmApi.connect(send, models, append_only=append_only)
-    raise UnknownServer("GET /v1/models does not list a model of vLLM")
+    if owner == "sglang":
+        return await SglangApi.connect(send, models, append_only=append_only)
+    raise UnknownServer("GET /v1/models does not list a model of vLLM or SGLang")

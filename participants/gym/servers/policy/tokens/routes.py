@@ -34,6 +34,11 @@ async def post(send: Send, path: str, body: bytes | Mapping[str, Any], kind: typ
         raise Unsupported(f"POST {path} returned an unknown kind of response") from None
 
 
+async def tokenize(send: Send, text: str) -> list[int]:
+    body = {"prompt": text, "add_special_tokens": False}
+    return list((await post(send, "/tokenize", body, JsonObject))["tokens"])
+
+
 def reject_options(request: Mapping[str, Any], names: Iterable[str]) -> None:
     """Raise Unsupported if the request turns on one of these options."""
     for name in names:

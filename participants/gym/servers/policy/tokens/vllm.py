@@ -15,8 +15,8 @@ from quiesce.participants.gym.servers.policy.loop_request import LoopRequest, im
 from quiesce.participants.gym.servers.policy.tokens import vllm_chat, vllm_messages, vllm_responses
 from quiesce.participants.gym.servers.policy.tokens.append_only import (
     HistoryMark,
-    RenderedHistory,
     find_end_of_turn,
+    next_prompt,
 )
 from quiesce.participants.gym.servers.policy.tokens.interface import (
     STREAM_INTERVAL,
@@ -34,13 +34,13 @@ from quiesce.participants.gym.servers.policy.tokens.routes import (
     post,
     reject_options,
     stream_reply,
+    tokenize,
 )
 from quiesce.participants.gym.servers.policy.tokens.vllm_parser import (
     DERENDER,
     ParsedGeneration,
     VllmParser,
     decode,
-    tokenize,
 )
 from quiesce.participants.rollouts.json_values import json_of, mapping, mappings
 from quiesce.participants.rollouts.model_apis import api_of
@@ -115,7 +115,7 @@ class VllmApi:
 
     Attributes:
         model: The name in its replies. `aliases` are all the names of that model.
-        think_ids: The tokens of `<think></think>`.
+        think_ids: The tokens `<think>` and `</think>`, if the model has them.
         can_disable_thinking: Whether the chat template knows the reasoning effort "none".
         end_of_turn: The token after each message, if prompts are append-only.
     """
@@ -144,13 +144,14 @@ class VllmApi:
             ) from None
         # A server with a store looks for the previous response. Any other rejects `background`.
         stored = {"input": "x", "background": True, "previous_response_id": "resp_none"}
+        think_ids = await tokenize(send, "<think></think>")
         return cls(
             model=models[0]["id"],
             aliases=frozenset(model["id"] for model in models if not model.get("parent")),
             context_tokens=models[0]["max_model_len"],
             has_parsers=(await send(DERENDER, encode(probe))).is_error,  # They need `chat_request`.
             stores_responses=(await send(RESPONSES, encode(stored))).status_code != 400,
-            think_ids=await tokenize(send, "<think></think>"),
+            think_ids=think_ids if len(think_ids) == 2 else (),
             can_disable_thinking=await _can_disable_thinking(send),
             end_of_turn=await _end_of_turn(send) if append_only else None,
         )
@@ -176,29 +177,22 @@ class VllmApi:
         rendered = await post(send, f"{path}/render", body, JsonObject)  # This validates `fields`.
         _check_rendered(fields, rendered)
         chat_request = WRITERS[path].chat_options(fields) | STUB
-        prompt_ids = array(TOKEN_TYPE, rendered.pop("token_ids"))
+        key = request.format.prompt
+        prompt_ids, mark = await next_prompt(
+            fields.pop(key), array(TOKEN_TYPE, rendered.pop("token_ids")), previous,
+            lambda stub: _prompt_ids(send, path, fields | {key: stub}),
+            end_of_turn=self.end_of_turn, max_length=self.context_tokens - 1,
+        )  # fmt: skip
         max_tokens = rendered["sampling_params"].get("max_tokens", DEFAULT_MAX_TOKENS)
-        items, mark = fields.pop(request.format.prompt), None
-        if self.end_of_turn is not None:
-            history = RenderedHistory(
-                items if isinstance(items, list) else [items], prompt_ids, self.end_of_turn
-            )
-            if (mark := history.mark()) and previous:
-                appended = await history.appended_to(
-                    previous,
-                    lambda stub: _prompt_ids(send, path, fields | {request.format.prompt: stub}),
-                )
-                if (room := self.context_tokens - len(appended)) > 0:
-                    prompt_ids, max_tokens = appended, min(max_tokens, room)
+        if mark:
+            max_tokens = min(max_tokens, self.context_tokens - len(prompt_ids))
         return VllmCall(self, path, fields, chat_request, rendered, mark, prompt_ids, max_tokens)
 
 
 async def _end_of_turn(send: Send) -> int | None:
-    async def is_special(token: int) -> bool:
-        return not await decode(send, [token], skip_special_tokens=True)
-
     return await find_end_of_turn(
-        lambda stub: _prompt_ids(send, CHAT, {"messages": stub}), is_special
+        lambda stub: _prompt_ids(send, CHAT, {"messages": stub}),
+        lambda ids: decode(send, ids, skip_special_tokens=True),
     )
 
 
@@ -305,7 +299,13 @@ class VllmCall:
         api, prompt_json = self._api, msgspec.Raw(encode(self.prompt_ids.tolist()))
         request = self._chat_request | {"stream": self._rendered["stream"]}
         parser = VllmParser(
-            send, request, self._sampling, self.prompt_ids, prompt_json, api.has_parsers
+            send,
+            request,
+            self._sampling,
+            self.prompt_ids,
+            prompt_json,
+            api.has_parsers,
+            *api.think_ids[1:],
         )
         message, length, stop_reason = await parser.parse(generated)
         ids, cached = generated.ids[:length], generated.details.get("cached_tokens")
@@ -335,7 +335,7 @@ class VllmCall:
             return None
         if not text:
             return 0
-        if len(self._api.think_ids) != 2:
+        if not self._api.think_ids:
             return min(len(ids), len(await tokenize(send, text)))
         start, end = self._api.think_ids
         return sum(token != start for token in (ids[: ids.index(end)] if end in ids else ids))

@@ -10,7 +10,7 @@ import msgspec
 from attrs import frozen
 
 from quiesce.participants.gym.servers.policy.tokens.interface import Send, TokenChunk
-from quiesce.participants.gym.servers.policy.tokens.routes import CHAT, JsonObject, post
+from quiesce.participants.gym.servers.policy.tokens.routes import CHAT, JsonObject, post, tokenize
 from quiesce.participants.gym.servers.policy.tokens.stop_strings import first_stop
 from quiesce.participants.rollouts.json_values import json_of, mapping
 from quiesce.participants.rollouts.model_apis import chat
@@ -74,11 +74,6 @@ class ParsedGeneration:
     routed_experts: Any
 
 
-async def tokenize(send: Send, text: str) -> list[int]:
-    body = {"prompt": text, "add_special_tokens": False}
-    return list((await post(send, "/tokenize", body, JsonObject))["tokens"])
-
-
 async def decode(
     send: Send, ids: Sequence[int], *, skip_special_tokens: bool, after: Sequence[int] = ()
 ) -> str:
@@ -104,6 +99,7 @@ class VllmParser:
     Attributes:
         request: The agent's request in the form of a chat completion, without its history.
         has_parsers: Whether the server has a parser for tools or for reasoning.
+        end_think_id: The token `</think>`, if the model has it.
     """
 
     send: Send
@@ -112,6 +108,7 @@ class VllmParser:
     prompt_ids: Sequence[int]
     prompt_json: msgspec.Raw
     has_parsers: bool
+    end_think_id: int | None = None
 
     async def parse(self, generated: TokenChunk) -> tuple[ParsedMessage, int, str | int | None]:
         """Return the message, how many of the tokens belong to it, and its stop reason."""
@@ -178,16 +175,21 @@ class VllmParser:
 
     async def _streamed_message(self, ids: Sequence[int]) -> ParsedMessage:
         """Use the streaming parsers, which treat white space and unfinished calls differently."""
-        body = {
+        # Each request replays the earlier ones, so cut only where the next parser takes over.
+        cut = ids.index(self.end_think_id) + 1 if self.end_think_id in ids else 0
+        pieces = [{"token_ids": ids[:cut]}, {"token_ids": ids[cut:], "finish_reason": "stop"}]
+        body: JsonObject = {
             "stream": True,
-            "generate_chunk": {
-                "choices": [{"index": 0, "token_ids": ids, "finish_reason": "stop"}]
-            },
             "prompt_token_ids": self.prompt_json,
             "chat_request": self.request,
         }
-        chunk = (await post(self.send, DERENDER, body, JsonObject))["chunk"]
-        message = chat.fold_messages([chunk])["choices"][0]["message"]
+        chunks = []
+        for piece in pieces if cut else pieces[1:]:
+            body["generate_chunk"] = {"choices": [{"index": 0, **piece}]}
+            parsed = await post(self.send, DERENDER, body, JsonObject)
+            body["stream_state"] = parsed["stream_state"]
+            chunks.append(parsed["chunk"])
+        message = chat.fold_messages(chunks)["choices"][0]["message"]
         calls = [ParsedCall(**call) for call in message["tool_calls"] if call["name"]]
         return ParsedMessage(message["reasoning"], message["content"], calls)
 
