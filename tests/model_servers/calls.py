@@ -41,7 +41,7 @@ class Call:
         return f"{self.kind}: {self.variant}"
 
 
-def _calls(
+def variants_of(
     api: str, path: str, plain: dict[str, Any], variants: dict[str, Any], stream_path: str = ""
 ) -> Iterator[Call]:
     """variants: what each changes in the plain request."""
@@ -58,10 +58,11 @@ def _says(text: str) -> dict[str, Any]:
 
 _GREEDY = {"model": MODEL, "temperature": 0}
 _SHORT = _GREEDY | {"max_tokens": FEW_TOKENS}
+_RESPONSE = _GREEDY | {"input": PROMPT, "max_output_tokens": 16}
 _WRONG = {"unknown model": {"model": "nobody"}, "bad parameter": {"temperature": "hot"}}
 
 COMMON = (
-    *_calls("chat", "/v1/chat/completions", _SHORT | _says(PROMPT), {
+    *variants_of("chat", "/v1/chat/completions", _SHORT | _says(PROMPT), {
         "tools": {
             "tools": [{"type": "function", "function": TOOL | {"parameters": SCHEMA}}],
             "tool_choice": {"type": "function", "function": {"name": "look"}},
@@ -77,13 +78,13 @@ COMMON = (
         "usage": {"stream_options": {"include_usage": True, "continuous_usage_stats": True}},
         "too long": _says(TOO_LONG), **_WRONG,
     }),
-    *_calls("completions", "/v1/completions", _SHORT | {"prompt": PROMPT}, {
+    *variants_of("completions", "/v1/completions", _SHORT | {"prompt": PROMPT}, {
         "own logprobs": {"logprobs": 1},
         "own ids": {"return_token_ids": True},
         "echo": {"echo": True},
         "too long": {"prompt": TOO_LONG}, **_WRONG,
     }),
-    *_calls("responses", "/v1/responses", _GREEDY | {"input": PROMPT, "max_output_tokens": 16}, {
+    *variants_of("responses", "/v1/responses", _RESPONSE, {
         "tools": {
             "tools": [TOOL | {"type": "function", "parameters": SCHEMA}],
             "tool_choice": {"type": "function", "name": "look"}, "max_output_tokens": CALL_TOKENS,
@@ -91,7 +92,7 @@ COMMON = (
         "own logprobs": {"include": ["message.output_text.logprobs"]},
         "too long": {"input": TOO_LONG}, **_WRONG,
     }),
-    *_calls("messages", "/v1/messages", _SHORT | _says(PROMPT), {
+    *variants_of("messages", "/v1/messages", _SHORT | _says(PROMPT), {
         "tools": {
             "tools": [TOOL | {"input_schema": SCHEMA}],
             "tool_choice": {"type": "tool", "name": "look"}, "max_tokens": CALL_TOKENS,
@@ -110,24 +111,24 @@ HEALTH = Call(NOTHING, "health", "/health")
 
 # Each server's own API.
 _SAMPLING = {"temperature": 0, "max_tokens": FEW_TOKENS}
-VLLM = tuple(_calls(
+VLLM = tuple(variants_of(
     "generate", "/inference/v1/generate", {"token_ids": [11, 12], "sampling_params": _SAMPLING}, {
         "own logprobs": {"sampling_params": _SAMPLING | {"logprobs": 1}},
         "too long": {"token_ids": [11] * (CONTEXT_TOKENS + 1)},
         "bad parameter": {"sampling_params": {"temperature": -1}},
     },
 ))  # fmt: skip
-SGLANG = tuple(_calls("generate", "/generate", {"text": PROMPT}, {
+SGLANG = tuple(variants_of("generate", "/generate", {"text": PROMPT}, {
     "own logprobs": {"return_logprob": True},
     "too long": {"text": TOO_LONG},
     "bad parameter": {"sampling_params": {"temperature": -1}},
 }))  # fmt: skip
-LLAMA = tuple(_calls("generate", "/completion", _SHORT | {"prompt": PROMPT}, {
+LLAMA = tuple(variants_of("generate", "/completion", _SHORT | {"prompt": PROMPT}, {
     "own logprobs": {"n_probs": 1},
     "too long": {"prompt": TOO_LONG},
     "bad parameter": {"grammar": "no grammar"},
 }))  # fmt: skip
-TGI = tuple(_calls("generate", "/generate", {"inputs": PROMPT, "parameters": {}}, {
+TGI = tuple(variants_of("generate", "/generate", {"inputs": PROMPT, "parameters": {}}, {
     "own logprobs": {"parameters": {"details": True}},
     "too long": {"inputs": TOO_LONG},
     "bad parameter": {"parameters": {"temperature": -1}},

@@ -1,4 +1,4 @@
-"""Prints the table: a line for the calls of one server and API that ended alike."""
+"""Starts the servers, and prints a line for the calls of one server and API that ended alike."""
 
 from __future__ import annotations
 
@@ -6,8 +6,22 @@ from collections import defaultdict
 
 import pytest
 
+from tests.model_servers.calls import CALL_TOKENS
+from tests.model_servers.servers import Servers
+
 COLUMNS = ("server", "API", "answers", "status", "captured", "calls")
 SHOWN_AS = {"sglang": "sglang (scripted)", "tgi": "tgi (imitation)"}
+
+
+@pytest.fixture(scope="module")
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.fixture(scope="package")
+def servers(tmp_path_factory):
+    with Servers(tmp_path_factory.mktemp("servers"), CALL_TOKENS) as started:
+        yield started
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

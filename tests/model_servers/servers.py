@@ -78,6 +78,7 @@ class Servers(contextlib.ExitStack):
             "router": lambda: _router(port, [self.url("worker0"), self.url("worker1")]),
             "litellm": lambda: _litellm(port, self.url("vllm"), self._folder / "litellm.yaml"),
             "sglang": lambda: _sglang(port, self._folder),
+            "sglang-tokens": lambda: _sglang_for_token_mode(port, self._folder),
             "llama.cpp": lambda: _llama(port),
             "tgi": lambda: _tgi(port),
         }[name]()
@@ -195,6 +196,18 @@ def _sglang(port: int, folder: Path) -> Program:
         "TMPDIR": str(folder),  # it leaves its sockets behind
     }
     return Program(f"{PROGRAMS}.sglang_server", arguments, env, WITH_TORCH)
+
+
+def _sglang_for_token_mode(port: int, folder: Path) -> Program:
+    plain = _sglang(port, folder)
+    arguments = [
+        *plain.arguments,
+        f"--model={WITH_TORCH / 'reasoning-model'}",
+        "--reasoning-parser=qwen3",
+        "--sampling-defaults=openai",
+        "--incremental-streaming-output",
+    ]
+    return evolve(plain, arguments=arguments)
 
 
 def _llama(port: int) -> Program:

@@ -7,19 +7,18 @@ from __future__ import annotations
 
 import json
 import re
-import uuid
 from contextlib import AsyncExitStack, aclosing
 
 import pytest
-from attrs import evolve, frozen
+from attrs import evolve
 
-from quiesce.gym import AgentServer, GymCoordinator, GymServer, PolicyServer, RunRequest
-from quiesce.participants.gym.protocol import wire
+from quiesce.gym import AgentServer, GymCoordinator, GymServer, RunRequest
 from quiesce.participants.gym.servers.http.listening import serving
-from tests.gym_world import TOKEN, Rows
-from tests.model_servers.calls import CALL_TOKENS, CALLS
-from tests.model_servers.expected import MARKED, NO_PROMPT, NO_ROW, expected
-from tests.model_servers.servers import Servers, chosen
+from tests.gym_world import TOKEN
+from tests.model_servers.calls import CALLS
+from tests.model_servers.expected import NO_PROMPT, NO_ROW, expected
+from tests.model_servers.servers import chosen
+from tests.model_servers.ways import captured, through, verdict, ways_to
 
 if not chosen():
     pytest.skip("run by make test-model-servers", allow_module_level=True)
@@ -31,29 +30,7 @@ pytestmark = [
     pytest.mark.timeout(900),  # for hangs; the first test starts the servers
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),  # openai's, of completions
 ]
-COLUMNS = {"ids": "token_ids", "logprobs": "logprobs", "prompt": "prompt_token_ids"}
 IN_A_LOOP = ("health", "models", "plain", "too long")
-
-
-@frozen
-class Ways:
-    """To one model server. One policy server hears all calls: what it learns from one of them
-    must not cost another its tokens."""
-
-    direct: str
-    policy: str
-    rows: dict
-
-
-@pytest.fixture(scope="module")
-def anyio_backend():
-    return "asyncio"
-
-
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with Servers(tmp_path_factory.mktemp("servers"), CALL_TOKENS) as started:
-        yield started
 
 
 @pytest.fixture(scope="module")
@@ -61,11 +38,8 @@ async def all_ways(servers, tmp_path_factory):
     async with AsyncExitStack() as stack:
         found = {}
         for name in chosen():
-            direct, sink = servers.url(name), Rows()
-            policy = PolicyServer("policy", direct, sink, tmp_path_factory.mktemp("root"), TOKEN)
-            stack.push_async_callback(policy.aclose)
-            url = await stack.enter_async_context(serving(policy.app, 0))
-            found[name] = Ways(direct, url, sink.rows)
+            ways = ways_to(servers.url(name), tmp_path_factory.mktemp("root"))
+            found[name] = await stack.enter_async_context(ways)
         yield found
 
 
@@ -82,24 +56,6 @@ def each_call(wanted=lambda server, call: True):
         if wanted(server, call)
     ]
     return pytest.mark.parametrize(("server", "call"), cases)
-
-
-async def through(ways, client, call):
-    """As the first call of a new rollout. Returns what was heard, and the row."""
-    rollout = uuid.uuid4().hex
-    marks = {wire.ROLLOUT: rollout, wire.RUN: "1.0", wire.LINEAGE: "0", wire.CALL: "call-1"}
-    return await client(ways.policy, call, marks), ways.rows.get(f"{rollout}/call-1")
-
-
-def captured(row):
-    if row is None:
-        return NO_ROW
-    whole = {name for name in COLUMNS.values() if row[name]} - {*row["missing"].split()}
-    return " ".join(word for word, name in COLUMNS.items() if name in whole) or MARKED
-
-
-def verdict(heard, direct):
-    return "same" if heard == direct else "DIFFERENT"
 
 
 @pytest.mark.sampled(50)

@@ -1,7 +1,8 @@
 """SGLang's own HTTP server, tokenizer and parsers, with a script in place of its GPU processes.
 
 It takes the arguments of `sglang serve`. Whatever the prompt, the script says `GREETING`, or `CALL`
-if the prompt has tools.
+if the prompt has tools. It begins with `THOUGHT` if reasoning is required, and it continues a reply
+that the prompt has begun.
 """
 
 import asyncio
@@ -15,6 +16,7 @@ from transformers.utils import is_torchvision_available
 
 GREETING = "Hello 🦀 there"  # the crab is several tokens, of which only the last gives a text
 CALL = '<tool_call>\n{"name": "look", "arguments": {"where": "left"}}\n</tool_call>'
+THOUGHT = "<think>\nWhere to?\n</think>\n\n"
 # Imported on the way to the HTTP server, but only images, sound and GPUs need them.
 UNUSED = (
     "sglang.srt.entrypoints.openai.serving_transcription",
@@ -50,6 +52,9 @@ class Scripted(TokenizerManager):
         """There are no GPU processes to wait for."""
         asyncio.get_running_loop().remove_signal_handler(signal.SIGTERM)
 
+    async def get_internal_state(self):
+        return []
+
     async def _generate(self, request):
         state = self.rid_to_state[request.rid]
         for step in self._steps(request):
@@ -62,7 +67,10 @@ class Scripted(TokenizerManager):
         """What the detokenizer would send, token by token."""
         tokenizer, end = self.tokenizer, self.tokenizer.eos_token_id
         script = CALL if "<tools>" in tokenizer.decode(list(request.input_ids)) else GREETING
-        ids = [*tokenizer.encode(script), end][: request.sampling_params.max_new_tokens or 1]
+        ids = [*tokenizer.encode(THOUGHT * request.require_reasoning + script), end]
+        thought = len(tokenizer.encode(THOUGHT.strip())) * request.require_reasoning
+        begun = max(n for n in range(len(ids)) if not n or [*request.input_ids[-n:]] == ids[:n])
+        ids = ids[begun:][: request.sampling_params.max_new_tokens or 1]
         stop, length = {"type": "stop", "matched": end}, {"type": "length", "length": len(ids)}
         reason, said = stop if ids[-1] == end else length, ""
         stats = filled(
@@ -81,7 +89,7 @@ class Scripted(TokenizerManager):
                 output_ids_flat=array("q", [token]),
                 output_ids_offsets=[0, 1],
                 completion_tokens=[count],
-                reasoning_tokens=[0],
+                reasoning_tokens=[min(count, thought)],
                 output_token_logprobs_val=[[-1 / count]],
                 output_token_logprobs_idx=[[token]],
                 output_top_logprobs_val=[[[-1 / count]]],
