@@ -94,6 +94,7 @@ AFTER_programs = LITELLM_LOCAL_MODEL_COST_MAP=True MSWEA_SILENT_STARTUP=1 MSWEA_
 .venv-programs/ready: VENV_PYTHON = $(BIN)/python
 .venv-programs/ready .venv-stores/ready: requirements/npm.mk
 
-.venv-programs/all: .venv-programs/ready
+# Claude Code and Codex are also tested on vLLM.
+.venv-programs/all: .venv-programs/ready | .venv-vllm/ready
 	$(NPM_INSTALL) $(NPM_HARNESSES)
 	touch $@

@@ -15,6 +15,7 @@ from quiesce.sandbox import OverlaySandbox
 from tests.fresh import REPOSITORY
 
 INSTALLED = (REPOSITORY / ".venv-programs").resolve()
+NODE = Path(shutil.which("node") or "node").resolve().parent  # not always below /usr
 PI, MINI = "pi", "mini_swe_agent"
 NEEDS_HARNESSES = [
     pytest.mark.programs,
@@ -26,7 +27,6 @@ NEEDS_HARNESSES = [
 def options(harness: str, image: Path, **of_sandbox: Any) -> dict[str, Any]:
     """Those of the example, with a sandbox that has the harness."""
     given = import_module(f"examples.programs.{harness}").options(INSTALLED)
-    node = Path(shutil.which("node") or "node").resolve().parent  # not always below /usr
-    sandbox = OverlaySandbox(image, read_only=[INSTALLED, node], **of_sandbox)
-    env = {"PATH": f"{ENV['PATH']}:{node}", **given.get("env", {})}
+    sandbox = OverlaySandbox(image, read_only=[INSTALLED, NODE], **of_sandbox)
+    env = {"PATH": f"{ENV['PATH']}:{NODE}", **given.get("env", {})}
     return {**given, "env": env, "sandbox": sandbox}
