@@ -112,7 +112,7 @@ async def test_a_stream_is_kept_alive_and_then_replaced_by_the_reply(tmp_path):
         async for piece in response.aiter_bytes():
             times_s.append(now_s())
             body += piece
-    assert max(after - before for before, after in pairwise(times_s)) < 2
+    assert max(after - before for before, after in pairwise(times_s)) < 3
     choices = json.loads(correction.apply(Reply(200, (), body)).body)["choices"]
     assert json.loads(policy.row["fields"]) == {"request.stream": True, "reply.choices": choices}
 

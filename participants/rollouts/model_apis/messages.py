@@ -127,7 +127,7 @@ def block_events(index: int, block: dict[str, Any], arguments: str) -> Iterator[
     """Yield the events that stream one content block. `arguments` is a tool call's JSON text."""
     kind = block["type"]
     if kind == "tool_use":
-        empty = block | {"input": {}}
+        empty: dict[str, Any] = block | {"input": {}}
         deltas = [{"type": "input_json_delta", "partial_json": arguments}] if arguments else []
     else:
         empty = {"type": kind, kind: ""}

@@ -209,7 +209,7 @@ class LedgerPart(ExportCache):
         self,
         ledgers: TrackedDict[CallLedger],
         index: TrackedDict[wire.Continuation],
-        counts: Mapping[str, int],
+        counts: Mapping[str, int] = {},
     ) -> None:
         super().__init__(ledgers, index)
         self._ledgers, self._index, self._counts = ledgers, index, counts

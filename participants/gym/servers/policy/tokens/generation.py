@@ -58,7 +58,7 @@ NOT_SERVED = "token mode does not serve it"
 
 DETECT_TIMEOUT_S = 30.0
 DETECT_EVERY_S = 60.0  # A server without token routes may be replaced by one that has them.
-KEEP_ALIVE_S = 0.25
+KEEP_ALIVE_S = 1.0
 MAX_LOGGED = 64  # distinct messages, each of which is logged once
 # Request fields that name a session or a run, and those that the prompt's ids already cover.
 _LABELS = ("user", "metadata", "client_metadata", "prompt_cache_key", *IDENTITY_FIELDS)

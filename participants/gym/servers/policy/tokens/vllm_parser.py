@@ -177,7 +177,10 @@ class VllmParser:
         """Use the streaming parsers, which treat white space and unfinished calls differently."""
         # Each request replays the earlier ones, so cut only where the next parser takes over.
         cut = ids.index(self.end_think_id) + 1 if self.end_think_id in ids else 0
-        pieces = [{"token_ids": ids[:cut]}, {"token_ids": ids[cut:], "finish_reason": "stop"}]
+        pieces: list[JsonObject] = [
+            {"token_ids": ids[:cut]},
+            {"token_ids": ids[cut:], "finish_reason": "stop"},
+        ]
         body: JsonObject = {
             "stream": True,
             "prompt_token_ids": self.prompt_json,

@@ -93,7 +93,9 @@ def body(request: JsonObject, generation: ParsedGeneration) -> JsonObject:
 
 def events(request: JsonObject, generation: ParsedGeneration) -> Iterator[Any]:
     head, response = _head(request, generation), body(request, generation)
-    stream = [{"type": f"response.{kind}", "response": head} for kind in ("created", "in_progress")]
+    stream: list[JsonObject] = [
+        {"type": f"response.{kind}", "response": head} for kind in ("created", "in_progress")
+    ]
     for index, item in enumerate(response["output"]):
         stream += (event | {"output_index": index} for event in _item_events(item))
     stream.append({"type": "response.completed", "response": response})
