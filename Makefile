@@ -138,9 +138,10 @@ test-agents: .venv-agents/ready ## Test agents and environments of other framewo
 
 # HARNESSES=all adds Codex, Claude Code and OpenCode.
 HARNESSES ?=
+ALL_HARNESSES_ONLY := tests/programs/test_examples.py tests/programs/test_token_mode.py
 test-programs: .venv/test .venv-programs/$(or $(HARNESSES),ready) ## Test coding agents in sandboxes
 	HARNESSES=$(HARNESSES) $(ON_LOOPBACK) \
-		$(BIN)/pytest tests/programs $(if $(HARNESSES),,--ignore tests/programs/test_examples.py) $(ARGS)
+		$(BIN)/pytest tests/programs $(if $(HARNESSES),,$(ALL_HARNESSES_ONLY:%=--ignore %)) $(ARGS)
 
 # The trainer of the drills runs in .venv.
 test-nemo-gym: .venv/demo ## Test wrapped NeMo Gym servers; SHORT=1 runs one drill, not its own tests
@@ -183,8 +184,12 @@ test-vllm: .venv/test $(GYM_VENV)/ready .venv-vllm/ready ## Kill and restore a j
 	QUIESCE_MODEL_SERVERS=vllm QUIESCE_GYM_PYTHON=$(CURDIR)/$(GYM_BIN)/python \
 		$(BIN)/pytest tests/vllm/test_drill.py $(ARGS)
 
-test-weight-updates: .venv/test .venv-vllm/ready ## Test aborts, prefix caches and freezes on real vLLM
-	QUIESCE_MODEL_SERVERS=vllm $(ON_LOOPBACK) $(BIN)/pytest tests/vllm/test_weight_updates.py $(ARGS)
+test-weight-updates: .venv/test .venv-vllm/ready ## Test updates and interrupted replies on real vLLM
+	QUIESCE_MODEL_SERVERS=vllm $(ON_LOOPBACK) $(BIN)/pytest tests/vllm/test_weight_updates.py \
+		tests/vllm/test_token_mode.py $(ARGS)
+
+bench-token-mode: .venv/test .venv-vllm/ready ## Measure tokens redone and CPU per token on real vLLM
+	$(ON_LOOPBACK) $(BIN)/python -m tests.vllm.token_costs
 
 SERVERS ?= vllm litellm sglang llama.cpp tgi
 NEEDS_vllm := .venv-vllm/ready

@@ -1,124 +1,25 @@
 """Weight updates on two real vLLM servers and vLLM's router (make test-weight-updates)."""
 
 import asyncio
-import contextlib
-import re
-import shutil
-import subprocess
 
 import httpx
 import pytest
 
-from quiesce import Config, Engine, FolderStore, PauseFailed
-from quiesce.controller import MemoryDataPlane
-from quiesce.gym import AgentServer, Gym, GymCoordinator, GymServer, PolicyServer
+from quiesce import PauseFailed
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.testing.in_process import ByHost
-from quiesce.rollouts import Runner
-from tests.model_servers.servers import MODEL, WITH_TORCH, Servers, chosen
+from tests.model_servers.servers import chosen
+from tests.vllm.support import LIMIT_S, LONG, MESSAGES, in_mid_generation, job, load, post
 
-LIMIT_S, TOKEN = 600.0, "token"
-LONG = 600  # tokens: a reply that is still being generated when the test steps in
-MESSAGES = [{"role": "user", "content": "Count with me. " * 80}]  # several blocks of the cache
 LONG_CALLS = {
     "/v1/chat/completions": {"messages": MESSAGES, "max_tokens": LONG},
     "/v1/messages": {"messages": MESSAGES, "max_tokens": LONG},
     "/v1/responses": {"input": MESSAGES, "max_output_tokens": LONG},
 }
 SHORT_CALL = {"messages": MESSAGES, "max_tokens": 4, "logprobs": True}
-PERTURB = """
-import sys, torch
-from safetensors.torch import load_file, save_file
-torch.manual_seed(1)
-weights = {k: v + torch.randn_like(v) / 10 for k, v in load_file(sys.argv[1]).items()}
-save_file(weights, sys.argv[1], {"format": "pt"})
-"""
 pytestmark = [
     pytest.mark.timeout(LIMIT_S),
     pytest.mark.skipif("vllm" not in chosen(), reason="run by make test-vllm"),
 ]
-
-
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with Servers(tmp_path_factory.mktemp("vllm"), LONG) as started:
-        yield started
-
-
-@pytest.fixture(scope="module")
-def checkpoints(tmp_path_factory):
-    """The folders of two models, by version."""
-    other = tmp_path_factory.mktemp("weights") / "model"
-    shutil.copytree(WITH_TORCH / "model", other)
-    python = WITH_TORCH / "bin" / "python"
-    subprocess.run([python, "-c", PERTURB, other / "model.safetensors"], check=True)
-    return [WITH_TORCH / "model", other]
-
-
-@pytest.fixture
-async def worker(servers, checkpoints):
-    """A client of the first vLLM, which has version 0 and an empty cache."""
-    async with httpx.AsyncClient(base_url=servers.url("worker0"), timeout=LIMIT_S) as client:
-        await load(client, checkpoints[0])
-        await post(client, "/update_weight_version", new_version="default")
-        await post(client, "/reset_prefix_cache")
-        yield client
-
-
-async def post(client, path, **body):
-    return (await client.post(path, json=body)).raise_for_status()
-
-
-async def load(client, folder):
-    kwargs = {"weights_path": str(folder)}
-    await post(client, "/collective_rpc", method="reload_weights", kwargs=kwargs)
-
-
-async def generated_tokens(client):
-    metrics = (await client.get("/metrics")).text
-    return float(re.search(r"(?m)^vllm:generation_tokens_total\S* (.*)", metrics)[1])
-
-
-async def one_call(task, http):
-    body = {"model": MODEL, "temperature": 0, **task["body"]}
-    return (await http.post(f"http://policy{task['path']}", json=body)).raise_for_status().json()
-
-
-@contextlib.asynccontextmanager
-async def job(root, upstream, **options):
-    """Yield an engine, a function that plays one model call, and the policy server's counts."""
-    plane = MemoryDataPlane()
-    policy = PolicyServer("policy", str(upstream), plane, root, TOKEN, **options)
-    network = ByHost({"policy": policy.app})
-    agent = AgentServer(
-        "agent", one_call, {"policy": "http://policy"}, root, TOKEN, run_token=TOKEN, inner=network
-    )
-    listed = [GymServer(name, name, f"http://{name}") for name in ("agent", "policy")]
-    hosts = ByHost({"agent": agent.app, "policy": policy.app})
-    actor = GymCoordinator(listed, TOKEN, run_token=TOKEN, transport=hosts)
-    engine = Engine(Config(), FolderStore(root), [Gym([actor])])
-    await engine.restore(if_none="start")
-    runner = Runner(actor, plane, incarnation=engine.store.incarnation)
-
-    async def play(body, path="/v1/chat/completions"):
-        history = await runner.run({"path": path, "body": body})
-        assert history.error is None
-        [row] = history.rows.values()
-        return history.result, row
-
-    try:
-        yield engine, play, policy._capture.counts
-    finally:
-        await engine.close()
-        await actor.close()
-        await policy.aclose()
-
-
-async def in_mid_generation(worker, playing):
-    before, task = await generated_tokens(worker), asyncio.create_task(playing)
-    while await generated_tokens(worker) < before + 2:  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
-    return task
 
 
 @pytest.mark.parametrize("path", LONG_CALLS)
