@@ -114,6 +114,7 @@ nav:
           - reference/sandboxes.md
           - reference/local-sessions.md
           - reference/model-servers.md
+          - reference/token-mode.md
       - The parts:
           - reference/assemble.md
           - reference/embed.md
