@@ -80,8 +80,9 @@ $(GYM_VENV)/ready: VENV_PYTHON = $(GYM_PYTHON)
 define AFTER_vllm
 $(INSTALL) 'triton==3.9.0; sys_platform == "linux" and platform_machine == "x86_64"'
 $(@D)/bin/python examples/trl/model.py $(@D)/model --small
+$(@D)/bin/python tests/model_servers/programs/reasoning_model.py $(@D)/model $(@D)/reasoning-model
 endef
-.venv-vllm/ready: examples/trl/model.py
+.venv-vllm/ready: examples/trl/model.py $(wildcard tests/model_servers/programs/reasoning_*)
 
 .venv-vllm/sglang: requirements/sglang.txt .venv-vllm/ready
 	$(INSTALL) -r $<
@@ -93,6 +94,7 @@ AFTER_programs = LITELLM_LOCAL_MODEL_COST_MAP=True MSWEA_SILENT_STARTUP=1 MSWEA_
 .venv-programs/ready: VENV_PYTHON = $(BIN)/python
 .venv-programs/ready .venv-stores/ready: requirements/npm.mk
 
-.venv-programs/all: .venv-programs/ready
+# Claude Code and Codex are also tested on vLLM.
+.venv-programs/all: .venv-programs/ready | .venv-vllm/ready
 	$(NPM_INSTALL) $(NPM_HARNESSES)
 	touch $@
