@@ -8,17 +8,24 @@ from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.nemo_gym import NemoGymProvider
 from quiesce.participants.sandbox.overlay import OverlaySandbox
 from quiesce.participants.sandbox.port import (
+    CommandSandbox,
+    ExecRequest,
+    ExecResult,
     Exit,
     IncompleteState,
     Launch,
     Program,
     Sandbox,
+    SandboxDied,
     SandboxError,
     State,
 )
 
 __all__ = [
+    "CommandSandbox",
     "Contents",
+    "ExecRequest",
+    "ExecResult",
     "ExecSandbox",
     "Exit",
     "IncompleteState",
@@ -28,6 +35,7 @@ __all__ = [
     "Program",
     "Provider",
     "Sandbox",
+    "SandboxDied",
     "SandboxError",
     "State",
 ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 import msgspec
 from attrs import field, frozen
@@ -18,6 +18,10 @@ Send = Callable[[bytes], Awaitable[bytes]]  # sends a request to the tool and re
 
 class SandboxError(Exception):
     """A sandbox operation failed. The message says why."""
+
+
+class SandboxDied(SandboxError):
+    """The sandbox is gone, with all its processes. Stop it, and start another from a saved state."""
 
 
 class IncompleteState(SandboxError):
@@ -35,23 +39,23 @@ class Launch:
     Attributes:
         name: A name that is unique to this start. The other `Sandbox` methods get it too.
         task: The rollout's task.
-        command: The program and its arguments.
-        env: The program's environment variables.
+        command: The program and its arguments. It may be empty for a `CommandSandbox`.
+        env: The environment variables of the program and of other commands.
         files: Text to write before the start, by path relative to the home folder.
-        door: The URL of the server's gateway, which the program must be able to reach.
+        door: The URL of the server's gateway, which the program must be able to reach, or "".
     """
 
     name: str
     task: Mapping[str, Any]
-    command: Sequence[str]
-    env: Mapping[str, str] = field(repr=False)
-    files: Mapping[str, str] = field(repr=False)
-    door: str = field(repr=False)
+    command: Sequence[str] = ()
+    env: Mapping[str, str] = field(factory=dict, repr=False)
+    files: Mapping[str, str] = field(factory=dict, repr=False)
+    door: str = field(default="", repr=False)
 
 
 @frozen
 class State:
-    """A sandbox's files at one instant.
+    """A sandbox's files at one instant, and its processes if the sandbox saves those too.
 
     Attributes:
         value: Any JSON, such as the id of a snapshot in a sandbox service.
@@ -91,7 +95,7 @@ class Program(Protocol):
             Its exit code and the end of its output.
 
         Raises:
-            SandboxError: The sandbox died first.
+            SandboxDied: The sandbox died first.
         """
 
     async def run(self, command: Sequence[str]) -> Exit:
@@ -110,6 +114,10 @@ class Sandbox(Protocol):
 
     `save` and `put` are called only while the program waits for the model, and never at the same
     time. The `contents` argument holds the bytes of the state that was last passed in or returned.
+
+    A sandbox with memory snapshots has the attribute `saves_processes = True`. Its `start` from a
+    state continues the saved program instead of running the command, and sends the requests that
+    were unanswered at the save to the new `Launch.door`.
     """
 
     async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
@@ -154,6 +162,86 @@ class Sandbox(Protocol):
 
         No snapshot needs these states any more. A state may be passed more than once.
         """
+
+
+def saves_processes(sandbox: Sandbox) -> bool:
+    """Return whether the sandbox's states include its processes, with their memory."""
+    return bool(getattr(sandbox, "saves_processes", False))
+
+
+@frozen
+class ExecRequest:
+    """A command for `CommandSandbox.exec`.
+
+    Attributes:
+        command: The executable and its arguments.
+        cwd: The working directory. The default is the workspace.
+        env: Variables to add to those of the image and the `Launch`.
+        user: A name or id, optionally with `:group`. The default is the image's user.
+        stdin: The command's input.
+        timeout_s: When to kill the command's process group.
+        id: If a command with this id was running in the state that the sandbox started from, wait
+            for its result instead of starting another.
+    """
+
+    command: Sequence[str]
+    cwd: str | None = field(default=None, kw_only=True)
+    env: Mapping[str, str] = field(factory=dict, kw_only=True, repr=False)
+    user: str | None = field(default=None, kw_only=True)
+    stdin: bytes = field(default=b"", kw_only=True, repr=False)
+    timeout_s: float | None = field(default=None, kw_only=True)
+    id: str = field(default="", kw_only=True)
+
+    def __attrs_post_init__(self) -> None:
+        if isinstance(self.command, str) or not self.command:
+            raise ValueError(f"command must be a list such as ['ls', '-l'], not {self.command!r}")
+        if self.timeout_s is not None and not self.timeout_s > 0:
+            raise ValueError(f"timeout_s must be positive or None, not {self.timeout_s}")
+
+
+@frozen
+class ExecResult:
+    """How a command of `CommandSandbox.exec` ended.
+
+    Attributes:
+        code: The exit code. It is negative if a signal ended the command, and 126 or 127 if the
+            command could not start.
+        stdout: Its output.
+        stderr: Its error output.
+        timed_out: Whether it was killed at its time limit.
+        truncated: Whether the beginning of a very long output was dropped.
+    """
+
+    code: int
+    stdout: bytes = b""
+    stderr: bytes = b""
+    timed_out: bool = False
+    truncated: bool = False
+
+
+@runtime_checkable
+class CommandSandbox(Sandbox, Protocol):
+    """A `Sandbox` that an agent outside it can use as a tool.
+
+    Start it with an empty `Launch.command`. Unless it saves processes, `save` then raises
+    `IncompleteState` while any process is alive. Each method takes the sandbox's `Launch.name`, and
+    raises `SandboxDied` if the sandbox is gone.
+    """
+
+    async def exec(self, name: str, request: ExecRequest) -> ExecResult:
+        """Run a command until it exits. Processes that it leaves behind keep running."""
+
+    async def read_file(self, name: str, path: str) -> bytes:
+        """Return a file's bytes, or raise SandboxError. A relative path is in the workspace."""
+
+    async def write_file(self, name: str, path: str, data: bytes) -> None:
+        """Create or overwrite a file and any missing parents, or raise SandboxError."""
+
+    async def processes(self, name: str) -> list[str]:
+        """Return the sorted command lines of the live processes, except the sandbox's own."""
+
+    async def save_files(self, name: str, contents: Contents) -> State:
+        """Return a state that starts with the current files and no process, whatever is running."""
 
 
 # -- requests to the tool inside a sandbox (P11) ---------------------------------------------------
