@@ -64,7 +64,7 @@ clean: ## Remove environments, builds and caches
 # Suites. Where all cases take long, each commit tries some, and SAMPLE=all tries all of them.
 
 NO_OTHER_SUITE := not slow and not frameworks and not crashes and not install and not programs and not hosts
-NO_OTHER_SUITE += and not cluster and not launchers
+NO_OTHER_SUITE += and not cluster and not launchers and not terminal
 
 test: $(TEST_ENV)/test ## Run the fast tests of every package; ARGS="-n 0" in one process
 	$(TEST_ENV)/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --tmpfs \
@@ -82,7 +82,7 @@ test-all: ## Run every case of every suite except test-vllm, which takes hours
 	$(MAKE) --no-print-directory test test-integration test-faults test-http-faults test-agents \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
 		test-model-servers test-weight-updates test-hosts test-cluster test-launchers soak
-	$(MAKE) --no-print-directory test-programs HARNESSES=all
+	$(MAKE) --no-print-directory test-programs test-terminal HARNESSES=all
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7
 
 test-security: .venv/test ## Test the rules of SECURITY.md, and print case counts
@@ -141,6 +141,11 @@ HARNESSES ?=
 test-programs: .venv/test .venv-programs/$(or $(HARNESSES),ready) ## Test coding agents in sandboxes
 	HARNESSES=$(HARNESSES) $(ON_LOOPBACK) \
 		$(BIN)/pytest tests/programs $(if $(HARNESSES),,--ignore tests/programs/test_examples.py) $(ARGS)
+
+# Podman needs the real root user. The PID namespace ends whatever a failed test leaves behind.
+test-terminal: .venv-terminal/ready .venv-containers/ready ## Kill terminal tasks on Podman and gVisor; needs root
+	unshare --net --pid --kill-child --mount-proc sh -c 'ip link set lo up && "$$@"; exit' - \
+		.venv-terminal/bin/pytest tests/terminal $(ARGS)
 
 # The trainer of the drills runs in .venv.
 test-nemo-gym: .venv/demo ## Test wrapped NeMo Gym servers; SHORT=1 runs one drill, not its own tests

@@ -96,3 +96,10 @@ AFTER_programs = LITELLM_LOCAL_MODEL_COST_MAP=True MSWEA_SILENT_STARTUP=1 MSWEA_
 .venv-programs/all: .venv-programs/ready
 	$(NPM_INSTALL) $(NPM_HARNESSES)
 	touch $@
+
+# Harbor needs Python 3.12.
+.venv-terminal/ready: VENV_PYTHON = $(lastword $(PYTHONS))
+
+.venv-containers/ready: requirements/containers.sh
+	$< $(@D)
+	touch $@
