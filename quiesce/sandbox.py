@@ -4,7 +4,9 @@ See docs/reference/sandboxes.md.
 """
 
 from quiesce.participants.sandbox.by_exec import ExecSandbox, Provider
+from quiesce.participants.sandbox.container import ContainerSandbox
 from quiesce.participants.sandbox.contents import Contents
+from quiesce.participants.sandbox.gvisor import GvisorSandbox
 from quiesce.participants.sandbox.nemo_gym import NemoGymProvider
 from quiesce.participants.sandbox.overlay import OverlaySandbox
 from quiesce.participants.sandbox.port import (
@@ -23,11 +25,13 @@ from quiesce.participants.sandbox.port import (
 
 __all__ = [
     "CommandSandbox",
+    "ContainerSandbox",
     "Contents",
     "ExecRequest",
     "ExecResult",
     "ExecSandbox",
     "Exit",
+    "GvisorSandbox",
     "IncompleteState",
     "Launch",
     "NemoGymProvider",

@@ -6,6 +6,7 @@ The suites:
 
 - `Conformance` tests a participant (docs/reference/write-a-participant.md).
 - `ServerConformance` tests a Gym server in another language (specs/wire.md).
+- `SandboxConformance` tests a sandbox (docs/reference/write-a-sandbox.md).
 - The others test a trainer's own `RlState`, `DataPlane`, `CaptureSink` or `Barrier`
   (docs/reference/embed.md).
 
@@ -32,6 +33,7 @@ try:
     )
     from quiesce.participants.testing.conformance.plugin import IN_PROCESS
     from quiesce.participants.testing.conformance.rl_state import RlStateConformance
+    from quiesce.participants.testing.conformance.sandbox import SandboxConformance
     from quiesce.participants.testing.conformance.servers import ServerConformance
 except ModuleNotFoundError as error:
     raise missing_extra("the conformance suite", "testing", error) from error
@@ -53,6 +55,7 @@ __all__ = [
     "LoopReport",
     "ProgramReport",
     "RlStateConformance",
+    "SandboxConformance",
     "ServerConformance",
     "ToolCall",
     "Verdict",

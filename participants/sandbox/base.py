@@ -1,49 +1,50 @@
-"""The base class of the built-in sandboxes, which work through inside/tool.py ("the tool").
+"""The base classes of the built-in sandboxes, which work through inside/tool.py ("the tool").
 
-It starts programs, saves and restores them, and removes the sandboxes of servers that died.
+They start programs, save and restore them, and remove the sandboxes of servers that died.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import posixpath
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
+from typing import Generic, TypeVar
 
 from attrs import define, evolve, frozen
-from msgspec import Struct
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import (
-    Exit,
+    ExecRequest,
+    ExecResult,
     IncompleteState,
     Launch,
     Program,
     SandboxError,
     Send,
     State,
-    call_tool,
 )
-from quiesce.participants.sandbox.processes import ProcessWatch, runner_name
+from quiesce.participants.sandbox.processes import INITS, ProcessWatch, list_processes
+from quiesce.participants.sandbox.running import PROGRAM_ID, RunningSandbox
 from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
 from quiesce.participants.sandbox.workspace import Layout, Workspace
 
 log = logger("quiesce.sandbox")
+Opened = TypeVar("Opened")
+Running = TypeVar("Running", bound=RunningSandbox)
 
 # Inside a sandbox, this folder holds our scripts, the real shells and a link to Python.
 INSTALL_DIR = "/.quiesce"
 # Python runs under another name, so that an agent's `pkill python` does not kill our scripts.
 INTERPRETER = "quiesce"
-SCRIPTS = {
-    name: Path(__file__).with_name("inside") / name
-    for name in ("files.py", "image.py", "processes.py", "shell.py", "tool.py")
-}
+SCRIPTS = {path.name: path for path in Path(__file__).with_name("inside").glob("[a-z]*.py")}
 
 
-def shell_wrapper(shell: str) -> str:
+def shell_wrapper(shell: str, python: str = f"{INSTALL_DIR}/{INTERPRETER}") -> str:
     """Return the wrapper script that replaces a shell, so that its commands are recorded.
 
     Shells that a recorded command starts go straight to the real shell, without starting Python.
@@ -53,7 +54,7 @@ def shell_wrapper(shell: str) -> str:
         # With -p, only the real shell reads BASH_ENV, and this wrapper does not.
         f"#!{real}{' -p' if keeps_name else ''}\n"
         '[ -z "${QUIESCE_DOOR-}" ] || [ -n "${QUIESCE_COMMAND-}" ] ||\n'
-        f'  exec {INSTALL_DIR}/{INTERPRETER} -ISB {INSTALL_DIR}/shell.py {real} "$0" "$@"\n'
+        f'  exec {python} -ISB {INSTALL_DIR}/shell.py {real} "$0" "$@"\n'
         f"""exec {'-a "$0" ' if keeps_name else ""}{real} "$@"\n"""
     )
 
@@ -79,19 +80,17 @@ class SandboxConnection:
 
     Attributes:
         relayed: Returns how many connections were relayed from the sandbox's network to the host.
+        user: Who runs commands by default, or "" for the user of the helper script.
     """
 
     send: Send
     layout: Layout
     relayed: Callable[[], int] = lambda: 0
     records_commands: bool = True
+    user: str = ""
 
 
-class _RunResponse(Struct):
-    code: int
-
-
-class _Program:
+class _Program(RunningSandbox):
     """A running program, with the trackers of its files and processes.
 
     Args:
@@ -107,40 +106,56 @@ class _Program:
         *,
         new: bool,
     ) -> None:
-        self._opened, self.records_commands = opened, opened.records_commands
-        self._workspace, home = workspace, opened.layout.home
-        # With TMPDIR here, the program's temporary files count as its private files.
-        self._env = {"HOME": home, "TMPDIR": f"{home}/.tmp", **launch.env}
-        env = {"PWD": opened.layout.tops[0].path, **self._env, "QUIESCE_DOOR": launch.door}
-        self.main = asyncio.create_task(
-            self._run(launch.command, env, launch.files, runner_name(launch))
-        )
-        self.main.add_done_callback(lambda task: task.cancelled() or task.exception())
+        layout = opened.layout
+        super().__init__(opened.send, launch, layout.tops[0].path, layout.home, opened.user)
+        self._workspace, self.records_commands = workspace, opened.records_commands
         self._processes = ProcessWatch(
-            opened.send, launch, env=env, stateless=stateless, relayed=opened.relayed,
-            has_ended=self.main.done,
+            opened.send, launch, env=self._program_env, stateless=stateless,
+            relayed=opened.relayed, has_ended=self.main.done,
         )  # fmt: skip
+        self._commands = 0
         self._in_setup, self._setup_is_unknown, self._changes_are_setup = True, False, new
         # A saved state that is written only after the setup has run again.
         self.pending_state: tuple[State, Contents] | None = None
 
-    async def wait(self) -> Exit:
-        """Wait until the program exits. Raise SandboxError if the sandbox is stopped first."""
-        await asyncio.wait([self.main])
-        if self.main.cancelled():
-            raise SandboxError("the sandbox was stopped")
-        return self.main.result()
+    async def note_inits(self) -> None:
+        """Record the processes that only keep a new container alive."""
+        found, _ = await list_processes(self._send)
+        self._inits = {proc.key for proc in found if proc.name in INITS}
 
-    async def run(self, command: Sequence[str]) -> Exit:
-        """Run another command in the workspace, first writing any pending restored files."""
-        # A restore does not repeat this command, so its changes must not count as setup.
-        self._changes_are_setup = False
+    async def _sender(self, command_id: str = "", /) -> Send:
+        """Write any pending restored files before a command other than the program runs."""
+        if command_id != PROGRAM_ID:
+            # A restore does not repeat this command, so its changes must not count as setup.
+            self._changes_are_setup = False
+            self._commands += 1
+            if self.pending_state:
+                await self.put(*self.pending_state)
+        return self._send
+
+    async def save_files(self, contents: Contents) -> State:
+        """Return the state of the files, whatever is running."""
         if self.pending_state:
             await self.put(*self.pending_state)
-        return await self._run(command, self._env, {}, "")
+        return await self._workspace.save(contents)
+
+    async def _save_if_idle(self, contents: Contents) -> State:
+        """Save a sandbox that has no program, unless it holds more than files (P26)."""
+        commands = self._commands
+        found, ipc = await list_processes(self._send)
+        if alive := [proc for proc in found if proc.key not in self._inits]:
+            raise IncompleteState(f"a restore would lose the running process {alive[0].label}")
+        if ipc:
+            raise IncompleteState(f"a restore would lose the System V object {ipc[0]}")
+        state = await self._workspace.save(contents)
+        if commands != self._commands:
+            raise IncompleteState("a command started while the files were being saved")
+        return state
 
     async def save(self, contents: Contents) -> State:
         """Return the state of the files and processes, or raise IncompleteState."""
+        if not self._launch.command:
+            return await self._save_if_idle(contents)
         if self.pending_state:
             await self.put(*self.pending_state)
         if self._in_setup:  # the first save comes with the first model call
@@ -182,45 +197,45 @@ class _Program:
         await self._workspace.put(state, contents, running)
         await self._processes.note_restored_files()
 
-    async def _run(
-        self, command: Sequence[str], env: Mapping[str, str], files: Mapping[str, str], runner: str
-    ) -> Exit:
-        """Write `files` to the home folder, then run a command in the sandbox until it exits.
-
-        `runner` is a name for the command's parent process, by which to find it later, or "".
-        """
-        ended, output = await call_tool(
-            self._opened.send, _RunResponse, operation="run", command=list(command), runner=runner,
-            cwd=self._opened.layout.tops[0].path, env=dict(env), files=dict(files),
-        )  # fmt: skip
-        return Exit(ended.code, output.decode(errors="replace"))
-
 
 @define
-class _Started:
+class _Started(Generic[Opened, Running]):
     claim: LockedFolder
-    opening: asyncio.Task[SandboxConnection]
-    program: _Program | None = None
+    stack: contextlib.AsyncExitStack
+    opening: asyncio.Task[Opened]
+    program: Running | None = None
 
 
-class ToolSandbox(ABC):
-    """A `Sandbox` whose states are stored in snapshots. Subclasses open and close sandboxes."""
+class BaseSandbox(ABC, Generic[Opened, Running]):
+    """A `CommandSandbox` whose states are stored in snapshots. Subclasses create the sandboxes."""
 
-    def __init__(self, scratch: Scratch, max_bytes: int, stateless: str | Iterable[str]) -> None:
+    def __init__(self, scratch: Scratch, max_bytes: int) -> None:
         if max_bytes <= 0:
             raise ValueError(f"max_bytes must be positive, not {max_bytes}")
         self._scratch, self._max_bytes = scratch, max_bytes
-        self._stateless = as_list(stateless)
-        self._started: dict[str, _Started] = {}
+        self._started: dict[str, _Started[Opened, Running]] = {}
         self._swept = False
 
     @abstractmethod
-    async def _open(self, launch: Launch, folder: Path) -> SandboxConnection:
-        """Create a sandbox, using `folder` as its own host folder. This is never cancelled."""
+    async def _open(
+        self, launch: Launch, folder: Path, stack: contextlib.AsyncExitStack, /
+    ) -> Opened:
+        """Create a sandbox, using `folder` as its own host folder. This is never cancelled.
+
+        `stack` is closed when the sandbox is stopped.
+        """
 
     @abstractmethod
+    async def _begin(
+        self, opened: Opened, launch: Launch, state: State | None, contents: Contents
+    ) -> Running:
+        """Bring a new sandbox to `state`, and start its program."""
+
     async def _close(self, folder: Path) -> None:
-        """Destroy the sandbox, even if its `_open` failed or ran in a process that has died."""
+        """Remove what outlives this process, even if `_open` failed or its process has died."""
+
+    async def _remove_orphans(self) -> None:
+        """Remove the sandboxes whose host folder is gone."""
 
     async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
         """Create a sandbox with the files of `state`, and start the program in it.
@@ -230,33 +245,38 @@ class ToolSandbox(ABC):
         if not self._swept:
             self._swept = True
             await self._remove_abandoned()
-        claim = self._scratch.claim(launch.name)
-        opening = asyncio.create_task(self._open(launch, claim.path))
-        self._started[launch.name] = started = _Started(claim, opening)
+        claim, stack = self._scratch.claim(launch.name), contextlib.AsyncExitStack()
+        opening = asyncio.create_task(self._open(launch, claim.path, stack))
+        self._started[launch.name] = started = _Started[Opened, Running](claim, stack, opening)
         # If this were cancelled, a thread or service would still create the sandbox, and nothing
         # could remove it (P12).
         opened = await asyncio.shield(opening)
-        workspace = Workspace(opened.send, opened.layout, self._max_bytes, launch.door)
-        await workspace.begin(state, contents)
-        started.program = _Program(opened, launch, workspace, self._stateless, new=state is None)
-        if state is not None and workspace.writes_late:
-            started.program.pending_state = state, contents
+        started.program = await self._begin(opened, launch, state, contents)
         return started.program
 
     async def save(self, name: str, contents: Contents) -> State:
         """Return the named sandbox's state, and add its changed files' bytes to `contents`."""
         return await self._program(name).save(contents)
 
-    async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
-        """Split the last saved state into the program's folders and the task's folders (P20).
+    async def save_files(self, name: str, contents: Contents) -> State:
+        """Return a state that starts with the named sandbox's current files and no process."""
+        return await self._program(name).save_files(contents)
 
-        Examples are the home folder and the workspace, respectively.
+    async def exec(self, name: str, request: ExecRequest) -> ExecResult:
+        """Run a command in the named sandbox until it exits."""
+        return await self._program(name).exec(request)
 
-        Returns:
-            The program's state and the task's state. None if processes of the setup are running, or
-            if a hard link joins the two.
-        """
-        return await self._program(name).split(contents)
+    async def read_file(self, name: str, path: str) -> bytes:
+        """Return the bytes of a file in the named sandbox."""
+        return await self._program(name).read_file(path)
+
+    async def write_file(self, name: str, path: str, data: bytes) -> None:
+        """Create or overwrite a file in the named sandbox."""
+        await self._program(name).write_file(path, data)
+
+    async def processes(self, name: str) -> list[str]:
+        """Return the sorted command lines of the named sandbox's processes."""
+        return await self._program(name).processes()
 
     async def put(self, name: str, state: State, contents: Contents) -> None:
         """Reset the named sandbox's files to a saved state."""
@@ -269,14 +289,17 @@ class ToolSandbox(ABC):
             running = [started.program.main] if started.program else []
             for task in running:
                 task.cancel()
-            await self._remove(started.claim)
+            try:
+                await started.stack.aclose()
+            finally:
+                await self._remove(started.claim)
             # Wait last, because a provider's `exec` may not return until its container is gone.
             await asyncio.gather(*running, return_exceptions=True)
 
-    async def forget(self, states: Sequence[State]) -> None:  # noqa: B027
+    async def forget(self, states: Sequence[State]) -> None:
         """Do nothing, because these states are deleted with their snapshots."""
 
-    def _program(self, name: str) -> _Program:
+    def _program(self, name: str) -> Running:
         """Return the program in the named sandbox, or raise SandboxError if none runs."""
         started = self._started.get(name)
         if started is None or started.program is None:
@@ -305,3 +328,38 @@ class ToolSandbox(ABC):
                 )
             else:
                 log.info("Removed the sandbox %s, left by a server that died.", claim.path.name)
+        try:
+            await self._remove_orphans()
+        except SandboxError as error:
+            log.warning("Could not remove the containers of servers that died: %s", error)
+
+
+class ToolSandbox(BaseSandbox[SandboxConnection, _Program]):
+    """A sandbox that saves only files, which the tool reads and writes."""
+
+    def __init__(self, scratch: Scratch, max_bytes: int, stateless: str | Iterable[str]) -> None:
+        super().__init__(scratch, max_bytes)
+        self._stateless = as_list(stateless)
+
+    async def _begin(
+        self, opened: SandboxConnection, launch: Launch, state: State | None, contents: Contents
+    ) -> _Program:
+        workspace = Workspace(opened.send, opened.layout, self._max_bytes, launch.door)
+        await workspace.begin(state, contents, has_program=bool(launch.command))
+        program = _Program(opened, launch, workspace, self._stateless, new=state is None)
+        if state is not None and workspace.writes_late:
+            program.pending_state = state, contents
+        if not launch.command:
+            await program.note_inits()
+        return program
+
+    async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
+        """Split the last saved state into the program's folders and the task's folders (P20).
+
+        Examples are the home folder and the workspace, respectively.
+
+        Returns:
+            The program's state and the task's state. None if processes of the setup are running, or
+            if a hard link joins the two.
+        """
+        return await self._program(name).split(contents)

@@ -14,6 +14,7 @@ from pathlib import Path
 from attrs import evolve
 
 from quiesce.participants.sandbox.base import INSTALL_DIR, INTERPRETER, SCRIPTS, shell_wrapper
+from quiesce.participants.sandbox.local import check_hidden
 from quiesce.participants.sandbox.port import SandboxError
 from quiesce.participants.sandbox.workspace import TrackedFolder
 
@@ -87,12 +88,7 @@ def prepare(
             image), or None to start empty. The workspace comes first.
         copy: The function that copies an image, or None to mount an overlay.
     """
-    for seen in filter(None, [*layers.values(), *read_only]):
-        if folder.resolve().is_relative_to(seen.resolve()):
-            raise SandboxError(
-                f"programs would see each other in {seen}, which every sandbox can read. "
-                "Set `scratch`, where sandboxes keep their files, to a folder outside it."
-            )
+    check_hidden(folder, filter(None, [*layers.values(), *read_only]))
     python = Path(sys.executable).resolve()
     mounts, tops = [*system_mounts(), *_generated_files(folder)], []
     for number, (place, image) in enumerate(layers.items()):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -118,7 +119,9 @@ class ExecSandbox(ToolSandbox):
         self._folders = [inside_path("workspace", workspace), *more]
         self._provider, self._python, self._records = provider, python, record_commands
 
-    async def _open(self, launch: Launch, folder: Path) -> SandboxConnection:
+    async def _open(
+        self, launch: Launch, folder: Path, _stack: contextlib.AsyncExitStack
+    ) -> SandboxConnection:
         """Create a container, and install quiesce's scripts in it."""
         await to_daemon(_write_container_id, folder, launch.name)
         try:

@@ -1,4 +1,4 @@
-"""Sandboxes that run on this host with bubblewrap, and their host checks, images and relays."""
+"""Sandboxes that run on this host with bubblewrap, and their host checks and images."""
 
 from __future__ import annotations
 
@@ -13,15 +13,14 @@ import stat
 import subprocess
 import tempfile
 import threading
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.participants.sandbox import bubblewrap
+from quiesce.participants.sandbox import bubblewrap, local
 from quiesce.participants.sandbox.base import (
     INSTALL_DIR,
     INTERPRETER,
@@ -29,16 +28,12 @@ from quiesce.participants.sandbox.base import (
     ToolSandbox,
     inside_path,
 )
+from quiesce.participants.sandbox.local import Folder
 from quiesce.participants.sandbox.port import Launch, SandboxError
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout
 
 PROC = Path("/proc")
-# Per port and sandbox. Further connections wait, and use no descriptor on the host.
-MAX_CONNECTIONS = 256
-PIECE_BYTES = 1 << 16
-Folder = Path | str
-RESPONSE_BYTES = 1 << 29  # limit on the tool's response, enough to list about two million files
 
 
 # -- checking the host (P25) -----------------------------------------------------------------------
@@ -196,61 +191,6 @@ class ImageCopier:
         return done.stdout
 
 
-# -- relaying connections to the host's loopback ---------------------------------------------------
-
-
-async def relay(listener: socket.socket, accepted: Callable[[], None] = lambda: None) -> None:
-    """Relay the listener's connections until cancelled, calling `accepted` for each."""
-    room = asyncio.Semaphore(MAX_CONNECTIONS)
-    listener.setblocking(False)
-    async with asyncio.TaskGroup() as connections:
-        while await room.acquire():
-            try:
-                inner = await _accepted(listener)
-            except OSError:  # out of descriptors for now
-                room.release()
-                await asyncio.sleep(0.1)
-                continue
-            accepted()
-            task = connections.create_task(_relay_connection(inner, listener.getsockname()))
-            task.add_done_callback(lambda _, inner=inner: inner.close())  # type: ignore[misc]
-            task.add_done_callback(lambda _: room.release())
-
-
-async def _accepted(listener: socket.socket) -> socket.socket:
-    """Accept a connection. `loop.sock_accept` would leak one that arrives as it is cancelled."""
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(listener, ready.set)
-    try:
-        await ready.wait()
-    finally:
-        loop.remove_reader(listener)
-    inner, _ = listener.accept()
-    inner.setblocking(False)
-    return inner
-
-
-async def _relay_connection(inner: socket.socket, address: tuple[str, int]) -> None:
-    """Connect to `address`, and copy bytes both ways between it and `inner` until both end."""
-    with contextlib.suppress(OSError), socket.socket() as outer:
-        outer.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(outer, address)
-        async with asyncio.TaskGroup() as both:
-            both.create_task(_pump(inner, outer))
-            both.create_task(_pump(outer, inner))
-
-
-async def _pump(source: socket.socket, sink: socket.socket) -> None:
-    """Copy bytes from `source` to `sink` until EOF or an error, then send EOF to `sink`."""
-    loop = asyncio.get_running_loop()
-    with contextlib.suppress(OSError):
-        sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        while piece := await loop.sock_recv(source, PIECE_BYTES):
-            await loop.sock_sendall(sink, piece)
-    with contextlib.suppress(OSError):
-        sink.shutdown(socket.SHUT_WR)
-
-
 # -- the sandbox -----------------------------------------------------------------------------------
 
 
@@ -300,50 +240,31 @@ class OverlaySandbox(ToolSandbox):
         self._layers: dict[str, Path | None] = {bubblewrap.HOME: None, "/tmp": None}
         for place, folder in (layers or {}).items():
             self._layers[inside_path("layers", place)] = self._layer("layers", folder)
-        paths = [read_only] if isinstance(read_only, str | os.PathLike) else read_only
-        self._read_only = [_existing("read_only", path) for path in paths]
+        self._read_only = local.read_only_paths(read_only)
         self._bwrap = bubblewrap.find()
         check(self._bwrap, self._scratch.path.parent, overlay=not copy_image)
         self._copy = ImageCopier(self._bwrap).copy if copy_image else None
         self._digests = defaultdict[Path, dict[str, str]](dict)  # by image
-        self._running: dict[Path, contextlib.AsyncExitStack] = {}
 
-    async def _open(self, launch: Launch, folder: Path) -> SandboxConnection:
+    async def _open(
+        self, launch: Launch, folder: Path, stack: contextlib.AsyncExitStack
+    ) -> SandboxConnection:
         """Start a bubblewrap sandbox in `folder`, and relay its allowed ports to the host."""
-        gateway = urlsplit(launch.door)
-        if gateway.hostname != "127.0.0.1" or gateway.port is None:
-            raise SandboxError(
-                "OverlaySandbox can reach the server's gateway only on 127.0.0.1. Do not pass "
-                "door_host to ProgramServer"
-            )
+        ports = local.relayed_ports(launch, self._ports)
         image = self._image
         image = self._layer("image", image(launch.task)) if callable(image) else image
         layers = {self._place: image, **self._layers} | {self._place: image}
         command, tops = await to_daemon(
             bubblewrap.prepare, self._bwrap, folder, layers, self._read_only, self._copy
         )
-        self._running[folder] = stack = contextlib.AsyncExitStack()
-        ports = list({gateway.port, *self._ports})
-        host, baseline, listeners = await self._spawn(stack, command, ports, folder)
-        relayed = Counter[str]()
-        for listener in listeners:
-            task = asyncio.create_task(relay(listener, lambda: relayed.update(["accepted"])))
-            stack.push_async_callback(asyncio.wait, [task])
-            stack.callback(task.cancel)
-        layout = Layout(tops, bubblewrap.HOME, baseline, cache=self._digests[image])
-        return SandboxConnection(partial(_send, host), layout, relayed.total)
+        tool = await self._spawn(stack, command, ports, folder / "errors")
+        layout = Layout(tops, bubblewrap.HOME, "", cache=self._digests[image])
+        return SandboxConnection(tool.send, layout, lambda: tool.relayed)
 
     async def _spawn(
-        self, stack: contextlib.AsyncExitStack, command: list[str], ports: list[int], folder: Path
-    ) -> tuple[socket.socket, str, list[socket.socket]]:
-        """Start the sandbox's first process.
-
-        Returns:
-            A socket to that process, the path at which it keeps its initial file listing, and a
-            listener for each port. Closing the socket ends the process. Programs in the sandbox
-            cannot reach the listing.
-        """
-        errors, baseline_path = folder / "errors", folder / "baseline"
+        self, stack: contextlib.AsyncExitStack, command: list[str], ports: list[int], errors: Path
+    ) -> local.ToolSocket:
+        """Start the sandbox's first process, which runs until `stack` closes."""
         host, inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
         stack.enter_context(host)
         tool = (
@@ -353,61 +274,21 @@ class OverlaySandbox(ToolSandbox):
             inside.fileno(),
             *ports,
         )
-        with inside, open(errors, "wb") as stderr, open(baseline_path, "wb") as file:  # noqa: ASYNC230  new
-            baseline = f"/proc/self/fd/{file.fileno()}"
+        with inside, open(errors, "wb") as stderr:  # noqa: ASYNC230  new
             process = await asyncio.create_subprocess_exec(
                 *command, *map(str, tool), env=bubblewrap.ENV,
                 stdin=asyncio.subprocess.DEVNULL, stdout=stderr, stderr=stderr,
-                pass_fds=[inside.fileno(), file.fileno()], start_new_session=True,
+                pass_fds=[inside.fileno()], start_new_session=True,
             )  # fmt: skip
         # Once this returns, every process in the sandbox has ended.
         stack.push_async_callback(process.wait)
         stack.callback(host.shutdown, socket.SHUT_RDWR)
-        _, fds, _, _ = await to_daemon(socket.recv_fds, host, 1, len(ports))
-        if not fds:
+        connection = local.ToolSocket(host)
+        if not await connection.start_relays(stack, len(ports)):
             await process.wait()
             output = await to_daemon(errors.read_text, "utf-8", "replace")
             raise failure(self._bwrap, output)
-        for fd in fds:
-            os.set_inheritable(fd, False)
-        host.setblocking(False)
-        return host, baseline, [stack.enter_context(socket.socket(fileno=fd)) for fd in fds]
-
-    async def _close(self, folder: Path) -> None:
-        """Stop the processes and port relays of the sandbox in this folder, if it runs."""
-        if (stack := self._running.pop(folder, None)) is not None:
-            await stack.aclose()
-
-
-async def _send(host: socket.socket, request: bytes) -> bytes:
-    """Send a request to quiesce's helper process in the sandbox, and return its response.
-
-    Each request gets a new socket pair, one end of which is passed over `host`.
-    """
-    loop, response = asyncio.get_running_loop(), bytearray()
-    ours, theirs = socket.socketpair()
-    try:
-        with ours:
-            with theirs:
-                socket.send_fds(host, [b"."], [theirs.fileno()])
-            ours.setblocking(False)
-            await loop.sock_sendall(ours, request)
-            ours.shutdown(socket.SHUT_WR)
-            while len(response) < RESPONSE_BYTES and (piece := await loop.sock_recv(ours, 1 << 20)):
-                response += piece
-    except OSError as error:
-        raise SandboxError(f"the sandbox has died: {error.strerror}") from None
-    if not response:
-        raise SandboxError("the sandbox has died, or its processes were killed")
-    return bytes(response)
-
-
-def _existing(argument: str, value: Folder) -> Path:
-    """Return the absolute path, or raise a ValueError naming `argument` if it does not exist."""
-    path = Path(os.path.abspath(os.path.expanduser(value)))
-    if not str(value) or not path.exists():
-        raise ValueError(f"{argument}: {str(value)!r} does not exist (looked for {path})")
-    return path
+        return connection
 
 
 def _layer(argument: str, value: Folder, *, copied: bool) -> Path:
@@ -416,7 +297,7 @@ def _layer(argument: str, value: Folder, *, copied: bool) -> Path:
     A ValueError names the user's option `argument`. The current user must own the folder, unless
     the sandbox runs on a copy of it (`copied`).
     """
-    path = _existing(argument, value).resolve()
+    path = local.existing(argument, value).resolve()
     if not path.is_dir():
         raise ValueError(f"{argument}: {path} must be a folder; unpack it first")
     if not copied and (path.stat().st_uid, path.stat().st_gid) != (os.geteuid(), os.getegid()):

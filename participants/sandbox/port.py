@@ -21,7 +21,7 @@ class SandboxError(Exception):
 
 
 class SandboxDied(SandboxError):
-    """The sandbox is gone, with all its processes. Stop it, and start another from a saved state."""
+    """The sandbox is gone, with all its processes. Stop it, and start another from a state."""
 
 
 class IncompleteState(SandboxError):
@@ -262,7 +262,7 @@ async def call_tool(
     Raises:
         SandboxError: The operation failed, or the response is malformed.
     """
-    response = await send(json.dumps(request).encode() + b"\n" + data)
+    response = await send(json.dumps({**request, "data_bytes": len(data)}).encode() + b"\n" + data)
     return await to_daemon(parse_response, response, kind)
 
 

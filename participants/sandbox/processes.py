@@ -164,6 +164,18 @@ def runner_name(launch: Launch) -> str:
     return f"quiesce{zlib.crc32(launch.name.encode()):08x}"
 
 
+async def list_processes(send: Send) -> tuple[list[Process], list[str]]:
+    """Return a sandbox's processes, except ours and their parents, and its System V objects."""
+    table, _ = await call_tool(send, _Table, operation="processes")
+    others = {proc.pid: proc for proc in table.processes}
+    for proc in table.processes:
+        if proc.is_quiesce_script and "/.quiesce/tool.py" in proc.command:
+            pid = proc.pid
+            while pid in others:
+                pid = others.pop(pid).parent
+    return [proc for proc in others.values() if not proc.is_quiesce_script], table.ipc
+
+
 class _ClassifiedProcesses:
     """A sandbox's processes at one instant, classified by what a restore does with each.
 

@@ -239,7 +239,8 @@ class RestorePlan:
 
     def _contains_gateway_url(self, node: Node) -> bool:
         """Return whether the file contains the model URL given to the restarted program."""
-        return any(self.door.encode() in self.contents.get(digest) for _, digest in node.chunks)
+        url = self.door.encode()
+        return bool(url) and any(url in self.contents.get(digest) for _, digest in node.chunks)
 
     def _without_numbers(self, node: Node) -> list[bytes]:
         """Return the file's chunks without digits, because times and pids vary between logs."""

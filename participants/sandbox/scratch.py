@@ -54,20 +54,20 @@ class Scratch:
 
     def claim(self, name: str) -> LockedFolder:
         """Create a private subfolder with this name, and return the lock on it."""
-        with self._locked():
+        with self.locked():
             (self.path / name).mkdir(0o700)
             return LockedFolder(self.path / name)
 
     def abandoned(self) -> Iterator[LockedFolder]:
         """Lock and yield each folder whose process is gone. The caller removes or releases it."""
-        with self._locked():
+        with self.locked():
             names = os.listdir(self.path)
         for name in names:
             with contextlib.suppress(BlockingIOError, FileNotFoundError, NotADirectoryError):
                 yield LockedFolder(self.path / name)
 
     @contextlib.contextmanager
-    def _locked(self) -> Iterator[None]:
+    def locked(self) -> Iterator[None]:
         """Lock the scratch folder, so that no cleanup sees a new folder before it is claimed."""
         self.path.mkdir(0o700, parents=True, exist_ok=True)
         with durable.closing(os.open(self.path, durable.DIRECTORY)) as fd:

@@ -54,12 +54,14 @@ class TrackedFolder:
             saved, so a change there makes the state incomplete.
         upper: The path at which the tool sees the changes, if the folder is an overlay.
         lower: The path at which the tool sees the image.
+        nested: Whether it is scanned as part of another tracked folder, and only has its own role.
     """
 
     path: str
     role: Literal["task", "program", "watched"] = "task"
     upper: str = ""
     lower: str = ""
+    nested: bool = False
 
 
 @frozen
@@ -68,10 +70,11 @@ class Layout:
 
     Attributes:
         tops: The saved and watched folders. The workspace comes first.
-        baseline: The file in which the tool stores its listing of the image.
+        baseline: The file in which the tool stores its listing of the image, or "" for its memory.
         read_only: Further folders that belong to the image.
         ignored: Paths that are neither saved nor watched.
         cache: The tool's digests of this image from an earlier start. Each start updates it.
+        image_digest: Identifies the image, so that its files need not be compared.
     """
 
     tops: Sequence[TrackedFolder]
@@ -80,6 +83,7 @@ class Layout:
     read_only: Sequence[str] = ()
     ignored: Sequence[str] = ()
     cache: dict[str, str] = field(factory=dict)
+    image_digest: str = ""
 
 
 class _ScanEntry(Struct, gc=False):
@@ -189,6 +193,7 @@ class Workspace:
         tops = [
             asdict(top) | {"path": _latin(top.path), "watched": top.role == "watched"}
             for top in layout.tops
+            if not top.nested
         ]
         ignored = [_latin(path) for path in layout.ignored]
         self._where: dict[str, Any] = {
@@ -207,7 +212,7 @@ class Workspace:
         self._watched_after_setup: dict[str, str] = {}
         self._halves: dict[str, tuple[_Page, _Page]] = {}  # by the digest of the unsplit page
 
-    async def begin(self, state: State | None, contents: Contents) -> None:
+    async def begin(self, state: State | None, contents: Contents, *, has_program: bool) -> None:
         """Record a new sandbox's initial files, before the program starts.
 
         The saved files in `state`, if any, are written now, unless the program must first repeat
@@ -219,6 +224,7 @@ class Workspace:
             _BeginResponse,
             operation="begin",
             cache=cache,
+            image_digest=self._layout.image_digest,
             read_only=read_only,
             **self._where,
         )
@@ -229,6 +235,7 @@ class Workspace:
             return
         saved = await to_daemon(self._read_state, state, contents)
         self._origin, self._removed = saved.origin or self._origin, set(saved.removed)
+        self._origin.from_image &= has_program
         if not self._origin.from_image:
             await self._write(saved.tree, contents)
             await self._scan(contents, saved.tree)
@@ -396,6 +403,10 @@ class Workspace:
             raise SandboxError(f"this sandbox cannot read the saved files: {error}") from None
         differing = origin.image.items() ^ self._origin.image.items() if origin else set()
         if differing or value.image != self._sizes:
+            if self._layout.image_digest:
+                raise SandboxError(
+                    f"the sandbox was saved with another image: {value.image}, not {self._sizes}"
+                )
             where = min(differing)[0] if differing else _latin(self._layout.tops[0].path)
             raise SandboxError(
                 f"the image has other files than when the rollout was saved, "

@@ -125,6 +125,8 @@ class Baseline:
         tops: The `_signature` of each top itself.
     """
 
+    _in_memory: Baseline
+
     def __init__(self, stored: bytes = b"") -> None:
         self.folders: dict[bytes, tuple[int, list[bytes], bytes] | None]
         self.links: dict[int, list[bytes]]
@@ -133,9 +135,20 @@ class Baseline:
         parts: Any = marshal.loads(stored) if stored else ({}, {}, {}, mounts())
         self.folders, self.links, self.tops, self.mounts = parts
 
-    def stored(self) -> bytes:
-        """Serialize the listing to bytes that the constructor accepts."""
-        return marshal.dumps((self.folders, self.links, self.tops, self.mounts))
+    def store(self, path: str) -> None:
+        """Keep the listing in a file, or in this process if `path` is empty."""
+        Baseline._in_memory = self
+        if path:
+            with open(path, "wb") as file:
+                marshal.dump((self.folders, self.links, self.tops, self.mounts), file)
+
+    @classmethod
+    def load(cls, path: str) -> Baseline:
+        """Return the listing that was stored under `path`."""
+        if not path:
+            return cls._in_memory
+        with open(path, "rb") as file:
+            return cls(file.read())
 
     def add_top(self, top: Message) -> None:
         """Record the metadata of `top`, a folder at which scans start, but not of its contents."""
@@ -183,8 +196,7 @@ def scan(request: Message, _: bytes) -> tuple[Message, bytes]:
     belongs to the first tracked folder that has one of its names. Changed mounts, and changes in
     folders that are watched but not saved, are listed separately.
     """
-    with open(request["baseline"], "rb") as file:
-        baseline = Baseline(file.read())
+    baseline = Baseline.load(request["baseline"])
     excluded, now_ns = excluded_names(request), time.time_ns()
     cleared = set(map(raw, request["cleared"]))
     changes: list[Change] = []
@@ -482,6 +494,10 @@ def _make(path: bytes, node: Message) -> None:
             os.chmod(path, os.lstat(path).st_mode | 0o700)  # `_set_metadata` sets the final mode
             return
         _remove_folder(path)
+    if kind == "file" and node.get("was") == "dir" and path in mounts():  # such as /etc/hosts
+        os.truncate(path, 0)
+        os.truncate(path, node.get("size", 0))
+        return
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
         os.unlink(path)
     if kind != "gone":

@@ -45,15 +45,16 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
     excluded = files.excluded_names(request)
     digests: dict[str, str] = {}
     cache: dict[str, str] = {}
+    sizes, is_identified = request["image_digest"], bool(request["image_digest"])
     for top in tops:
         baseline.add_top(top)
         root, is_exact = files.root_of(top), top is tops[0] or top["lower"]
         walked = os.path.isdir(files.raw(top["path"])) and not top["upper"]
         for folder, entries in _walk(root, excluded) if walked else ():
             baseline.add_folder(folder, entries)
-            if not is_exact and not top["watched"]:
+            if not (is_exact or top["watched"] or is_identified):
                 base.add(folder, entries or {})
-        if is_exact:
+        if is_exact and not is_identified:
             listed = _listed(files.raw(top["lower"]) or root, root, excluded)
             # A container's inode numbers and times may repeat in another image.
             key = _digest(files.stamp(status) for _, _, status in listed) if top["lower"] else ""
@@ -64,8 +65,7 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
     for root in request["read_only"]:
         for folder, entries in _walk(files.raw(root).rstrip(b"/"), excluded):
             base.add(folder, entries or {})
-    with open(request["baseline"], "wb") as file:
-        file.write(baseline.stored())
+    baseline.store(request["baseline"])
     cache.pop("", None)
     return {"sizes": sizes, "digests": {**base.digests(), **digests}, "cache": cache}, b""
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import sys
 
 # The files of these mounts belong to the kernel, not to the container.
@@ -44,7 +43,7 @@ def mounts(server_folders: list[str]) -> dict[str, list[str]]:
             point = re.sub(r"\\([0-7]{3})", lambda of: chr(int(of[1], 8)), point)
             kind = line.partition(" - ")[2].split()[0]
             own = point == "/" or ("overlay" in kind and part == "/")
-            own = own and not set(identities([point])) & set(server_folders)
+            own = own and not (server_folders and set(identities([point])) & set(server_folders))
             if VIRTUAL.fullmatch(f"{point} {kind}") or not os.path.exists(point):
                 roles[point] = ""
             elif options.startswith("rw"):
@@ -63,12 +62,30 @@ def write(path: str, text: str) -> None:
     os.replace(f"{path}.new", path)
 
 
+def _shell_paths(name: str) -> list[str]:
+    """Return where a shell is on PATH and then in /bin, or nothing if it is not installed."""
+    paths = (os.path.join(folder, name) for folder in os.get_exec_path())
+    found = next((at for at in paths if os.path.isfile(at) and os.access(at, os.X_OK)), None)
+    return [found, f"/bin/{name}"] if found else []
+
+
+def replace_shells(folder: str, wrappers: dict[str, str]) -> None:
+    """Copy the installed shells to `folder`/real, and put their wrappers in their place."""
+    import shutil
+
+    places = {name: paths for name in wrappers if (paths := _shell_paths(name))}
+    for name, paths in places.items():  # copy all first, because sh may be a link to bash
+        shutil.copy(paths[0], f"{folder}/real/{name}")
+    for name, paths in places.items():
+        for path in paths:
+            write(path, wrappers[name])
+
+
 def main() -> None:
     """Install the scripts and shell wrappers from stdin, and print the home folder and mounts."""
     request = json.load(sys.stdin)
-    shells = {name: text for name, text in request["stand_ins"].items() if shutil.which(name)}
-    places = {name: {f"/bin/{name}", shutil.which(name) or ""} for name in shells}
-    shell_folders = sorted(os.path.dirname(place) for name in shells for place in places[name])
+    shells = request["stand_ins"]
+    shell_folders = sorted(os.path.dirname(at) for name in shells for at in _shell_paths(name))
     # Refuse to write to folders that are shared with the server (P11).
     for written in (*shell_folders, *request["saved"], home(), "/tmp"):
         if set(identities([written])) & set(request["server"]):
@@ -78,11 +95,7 @@ def main() -> None:
     os.symlink(os.path.realpath(sys.executable), f"{folder}/{request['interpreter']}")
     for name, text in request["scripts"].items():
         write(f"{folder}/{name}", text)
-    for name in shells:  # copy all before replacing any, because sh may be a link to bash
-        shutil.copy(shutil.which(name) or "", f"{folder}/real/{name}")
-    for name, text in shells.items():
-        for place in places[name]:
-            write(place, text)
+    replace_shells(folder, shells)
     print(json.dumps({"home": home(), **mounts(request["server"])}))
 
 

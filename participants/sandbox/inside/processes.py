@@ -9,6 +9,7 @@ import stat
 
 TYPE_CHECKING = False  # importing typing would slow down every start
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from typing import Any
 
     Message = dict[str, Any]
@@ -27,9 +28,12 @@ def processes(request: Message, _: bytes) -> tuple[Message, bytes]:
 
     In the request, `runner` names the agent's launcher process, and `env` has the variables that
     the launcher added. `door` is the URL at which the agent calls the model. That URL is masked in
-    the response, because it differs at each start.
+    the response, because it differs at each start. Without `runner`, details are left out.
     """
     found = _describe_all()
+    alive = [proc for proc in found.values() if proc["state"] not in "ZX" or proc["threads"] > 1]
+    if "runner" not in request:
+        return {"processes": alive, "accepted": None, "ipc": _ipc()}, b""
     runner = next(
         (pid for pid, process in found.items() if process["name"] == request["runner"]), ""
     )
@@ -39,8 +43,9 @@ def processes(request: Message, _: bytes) -> tuple[Message, bytes]:
         inherited.update(_environment(runner).items() if runner else ())
     sockets, gateway = _sockets(request["door_port"]), request["door"].encode()
     for pid, process in found.items():
-        process["command"] = process["command"].replace(request["door"], "{url}")
-        with contextlib.suppress(OSError):  # it is another user's process, or non-dumpable
+        if gateway:
+            process["command"] = process["command"].replace(request["door"], "{url}")
+        with contextlib.suppress(OSError), _as_owner(pid):  # it may be non-dumpable
             env = _environment(pid)
             process["marked"] = MARK in env and (MARK, env[MARK]) not in inherited
             process["env"] = {
@@ -52,12 +57,19 @@ def processes(request: Message, _: bytes) -> tuple[Message, bytes]:
                 _descriptors(pid, sockets), cwd=_text(os.readlink(f"/proc/{pid}/cwd".encode()))
             )
             process["io"] = _io(pid)
-    alive = [
-        process
-        for process in found.values()
-        if process["state"] not in "ZX" or process["threads"] > 1
-    ]
     return {"processes": alive, "accepted": _accepted(), "ipc": _ipc()}, b""
+
+
+@contextlib.contextmanager
+def _as_owner(pid: str) -> Iterator[None]:
+    """Act as the process's user, because a container's root may not inspect other users."""
+    with contextlib.ExitStack() as stack:
+        if os.geteuid() == 0 and (owner := os.stat(f"/proc/{pid}")).st_uid:
+            stack.callback(os.setegid, os.getegid())
+            os.setegid(owner.st_gid)
+            stack.callback(os.seteuid, 0)
+            os.seteuid(owner.st_uid)
+        yield
 
 
 def _describe_all() -> dict[str, Message]:

@@ -1,8 +1,12 @@
 """Serves the host's requests inside a sandbox.
 
-A request or a response is a line of JSON followed by bytes. Without arguments, the script handles
-one request from stdin. Given a descriptor and ports, it is the sandbox's first process, and forks
-for each connection that the host passes to it. It exits when the host dies, and the kernel then
+A request or a response is a line of JSON followed by bytes. The script has three modes:
+
+    tool.py                    handle one request from stdin
+    tool.py SOCKET PORT...     handle each connection that the host passes over a socket
+    tool.py stdio              handle requests that multiplexer.py receives
+
+In the last two it is the sandbox's first process. It exits when the host dies, and the kernel then
 kills all other processes.
 """
 
@@ -12,117 +16,96 @@ import array
 import contextlib
 import json
 import os
-import select
 import signal
 import socket
-import subprocess
 import sys
 
 TYPE_CHECKING = False  # importing typing would slow down every start
 if TYPE_CHECKING:
-    from typing import Any, BinaryIO
+    from typing import Any, NoReturn
 
-    from quiesce.participants.sandbox.inside import files, image, processes
+    from quiesce.participants.sandbox.inside import (
+        commands,
+        files,
+        image,
+        install,
+        multiplexer,
+        processes,
+    )
 
     Message = dict[str, Any]
 else:
     sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
+    import commands
     import files
     import image
+    import install
+    import multiplexer
     import processes
 
-OUTPUT_BYTES = 1 << 20  # how much of the end of a command's output is returned
-PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36
 PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL = 47, 4
 
 
-def run(request: Message, _: bytes) -> tuple[Message, bytes]:
-    """Run a command until it exits, without waiting for processes that it leaves running."""
-    env = {**os.environ, "PWD": request["cwd"], **request["env"]}  # some programs trust PWD
-    os.makedirs(env["TMPDIR"], exist_ok=True)
-    for name, content in request["files"].items():
-        path = os.path.join(env["HOME"], name)
-        os.makedirs(os.path.dirname(path), exist_ok=True)
-        with open(path, "w", encoding="utf-8") as file:
-            file.write(content)
-    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):  # `&` and nohup ignore these
-        signal.signal(number, signal.SIG_DFL)
-    if request["runner"]:
-        _adopt_orphans(request["runner"])
-    (reading, writing), (woken, waking) = os.pipe(), os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    signal.set_wakeup_fd(waking)
-    signal.signal(signal.SIGCHLD, lambda *_: None)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
-    process = subprocess.Popen(
-        request["command"], cwd=request["cwd"], env=env, start_new_session=True,
-        stdin=subprocess.DEVNULL, stdout=writing, stderr=writing,
-    )  # fmt: skip
-    os.close(writing)
-    output, sources = bytearray(), [reading, woken]
-    while process.returncode is None:
-        for source in select.select(sources, [], [])[0]:
-            piece = os.read(source, OUTPUT_BYTES)
-            if source == woken:
-                _reap(process)
-            elif piece:
-                output += piece
-                del output[:-OUTPUT_BYTES]
-            else:
-                sources.remove(source)
-    if select.select([reading], [], [], 0)[0]:
-        output += os.read(reading, OUTPUT_BYTES)
-    return {"code": process.returncode}, bytes(output[-OUTPUT_BYTES:])
+def ping(_request: Message, _: bytes) -> tuple[Message, bytes]:
+    """Show that the sandbox is alive."""
+    return {}, b""
 
 
-def _adopt_orphans(name: str) -> None:
-    """Become a subreaper, so that the program's processes stay our descendants (P21).
-
-    This process is then renamed to `name`. The host saves the sandbox's files only if it finds a
-    process with that name.
-    """
-    with contextlib.suppress(ImportError):  # a Python without ctypes
-        if _prctl(PR_SET_CHILD_SUBREAPER, 1) == 0:
-            _prctl(PR_SET_NAME, name.encode())
-
-
-def _reap(program: subprocess.Popen[bytes]) -> None:
-    """Reap the children that have exited, setting `program.returncode` if it is one of them."""
-    while program.returncode is None:
-        child = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        if child is None:
-            return
-        if child.si_pid == program.pid:
-            program.wait()
-        else:
-            os.waitpid(child.si_pid, 0)
+def prepare(request: Message, _: bytes) -> tuple[Message, bytes]:
+    """Set up a new container, and return its workspace, home folder and writable mounts."""
+    uid, gids, home = commands.account(request["user"] or "0")
+    home = request["home"] or home
+    if not os.path.isdir(request["workspace"]):
+        os.makedirs(request["workspace"])
+        os.chown(request["workspace"], uid, gids[0])
+    if not os.path.isdir("/tmp"):
+        os.mkdir("/tmp")
+        os.chmod("/tmp", 0o1777)
+    install.replace_shells(request["folder"], request["stand_ins"])
+    mounts = install.mounts([])
+    return {
+        "workspace": os.path.realpath(request["workspace"]),
+        "home": os.path.realpath(home) if home != "/" and os.path.isdir(home) else "/tmp",
+        "mounts": mounts["own"] + mounts["other"],
+    }, b""
 
 
-def _prctl(option: int, argument: int | bytes) -> int:
-    """Call Linux's prctl(2) with one argument, and return its result."""
-    import ctypes
-
-    return int(ctypes.CDLL(None).prctl(option, argument, 0, 0, 0))
-
-
-OPERATIONS = {
-    work.__name__: work
-    for work in (image.begin, files.scan, files.read, files.write, processes.processes, run)
-}
+# The first process runs these itself. That is faster, lets it remember the last scan, and keeps
+# saves from changing the process ids that later commands get.
+UNFORKED = (ping, image.begin, files.scan, files.read, processes.processes)
+FORKED = (commands.run, commands.execute, commands.read_file, commands.write_file, files.write)
+OPERATIONS = {work.__name__: work for work in (*UNFORKED, *FORKED, prepare)}
 
 
-def answer(source: BinaryIO, sink: BinaryIO) -> None:
-    """Read one request from `source`, run its operation, and write the response to `sink`."""
-    request, data = json.loads(source.readline()), source.read()
+def answer(request: Message, data: bytes) -> bytes:
+    """Run a request's operation, and return the response."""
     try:
+        if len(data) != request["data_bytes"]:
+            raise ValueError("the request is incomplete")
         response, data = OPERATIONS[request["operation"]](request, data)
     except OSError as error:
         where = f"{os.fsdecode(error.filename)[:300]!r}: " if error.filename else ""
         response, data = {"error": f"{where}{error.strerror}"}, b""
-    except ValueError as error:  # such as a null byte in an argument
-        response, data = {"error": str(error)}, b""
-    sink.write(json.dumps(response).encode() + b"\n")
-    sink.write(data)
-    sink.flush()
+    except Exception as error:  # noqa: BLE001  a failed request must not end the sandbox
+        response, data = {"error": str(error) or repr(error)}, b""
+    return json.dumps(response).encode() + b"\n" + data
+
+
+def parse(message: bytes) -> tuple[Message, bytes]:
+    """Split a request into its JSON and its bytes."""
+    line, _, data = message.partition(b"\n")
+    return json.loads(line), data
+
+
+def answer_and_exit(message: bytes, connection: socket.socket) -> NoReturn:
+    """Handle a request in a forked process."""
+    try:
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        with contextlib.suppress(OSError), connection:
+            connection.sendall(answer(*parse(message)))
+        commands.discard_output()
+    finally:
+        os._exit(0)
 
 
 def serve(host: socket.socket, ports: list[int]) -> None:
@@ -131,27 +114,48 @@ def serve(host: socket.socket, ports: list[int]) -> None:
     The listeners are the only way out of the sandbox's network, and only the host accepts on them.
     """
     # This process may read every file of the sandbox; the programs that it starts may not.
-    _prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL)
+    commands.prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL)
     with contextlib.ExitStack() as stack:
         listeners = [stack.enter_context(socket.create_server(("127.0.0.1", at))) for at in ports]
         passed = array.array("i", [listener.fileno() for listener in listeners])
         host.sendmsg([b"."], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, passed)])
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # PID 1 gets no signal that it does not handle
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps orphans
     while received := socket.recv_fds(host, 1, 1)[1]:
-        with socket.socket(fileno=received[0]) as connection:
-            if os.fork() == 0:
-                try:
-                    host.close()
-                    connection.setblocking(True)
-                    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                    answer(connection.makefile("rb"), connection.makefile("wb"))
-                finally:
-                    os._exit(0)
+        # The host may cancel a request at any point, and a fork fails at the process limit.
+        with socket.socket(fileno=received[0]) as peer, contextlib.suppress(OSError, ValueError):
+            peer.setblocking(True)
+            with peer.makefile("rb") as source:
+                message = source.read()
+            request, data = parse(message)
+            if OPERATIONS[request["operation"]] in UNFORKED:
+                peer.sendall(answer(request, data))
+            elif os.fork() == 0:
+                host.close()
+                answer_and_exit(message, peer)
+
+
+def main(channel: str = "", *ports: str) -> None:
+    """Run in the mode that the arguments select. A socket is a descriptor or a path."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # PID 1 gets no signal that it does not handle
+    with open("/proc/self/environ", "rb") as file:
+        if b"LC_CTYPE=" not in file.read() and channel:
+            os.environ.pop("LC_CTYPE", None)  # Python has added it, and commands would inherit it
+    if channel == "stdio":
+        multiplexer.Multiplexer(answer_and_exit, commands.child_exit_pipe()).serve()
+    elif channel.isdigit():
+        serve(socket.socket(fileno=int(channel)), list(map(int, ports)))
+    elif channel:
+        host = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        host.connect(channel)
+        serve(host, list(map(int, ports)))
+    else:
+        sys.stdout.buffer.write(answer(*parse(sys.stdin.buffer.read())))
+        sys.stdout.buffer.flush()
+        if commands.open_pipes and os.fork() == 0:
+            os.closerange(0, 3)
+            commands.discard_output()
+            os._exit(0)
 
 
 if __name__ == "__main__":
-    if sys.argv[1:]:
-        serve(socket.socket(fileno=int(sys.argv[1])), [int(port) for port in sys.argv[2:]])
-    else:
-        answer(sys.stdin.buffer, sys.stdout.buffer)
+    main(*sys.argv[1:])

@@ -1,0 +1,169 @@
+"""Sandboxes that run a container image on this host's Podman or Docker."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+from collections.abc import Iterable
+from pathlib import Path
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.sandbox import engines, local, runtime
+from quiesce.participants.sandbox.base import (
+    INSTALL_DIR,
+    SandboxConnection,
+    ToolSandbox,
+    shell_wrapper,
+)
+from quiesce.participants.sandbox.engines import PerTask, container_name
+from quiesce.participants.sandbox.local import Folder
+from quiesce.participants.sandbox.port import Launch, SandboxError
+from quiesce.participants.sandbox.scratch import Scratch
+from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, TrackedFolder
+from quiesce.storage.disk import durable
+
+POLL_S = 5.0  # between checks that a container that has not connected yet is still running
+
+
+class ContainerSandbox(ToolSandbox):
+    """Runs each program in a container, and saves all changes to the container's files.
+
+    The image needs no Python, and its entry point does not run. `image`, `workspace`, `network` and
+    the three limits may each be a function of the task.
+
+    Args:
+        image: The image's name. A missing image is pulled.
+        engine: The name or path of `podman` or `docker`. The default is whichever is installed.
+        workspace: The folder in which commands start. The default is the image's.
+        cpus: The most CPU time to use, in cores.
+        memory_bytes: The most memory to use.
+        max_processes: The most processes and threads.
+        network: Connect the container to the engine's default network.
+        read_only: Host paths that appear at the same place, such as the program's installation.
+        ports: Ports on the host's loopback that the container may reach, besides the gateway.
+        scratch: A host folder for quiesce's own files.
+        max_bytes: The most bytes of changes to save.
+        stateless_processes: As for `OverlaySandbox`.
+
+    Raises:
+        SandboxError: The engine is not installed.
+        ValueError: An argument is invalid.
+    """
+
+    def __init__(
+        self,
+        image: PerTask[str],
+        *,
+        engine: Path | str | None = None,
+        workspace: PerTask[str | None] = None,
+        cpus: PerTask[float | None] = None,
+        memory_bytes: PerTask[int | None] = None,
+        max_processes: PerTask[int | None] = engines.MAX_PROCESSES,
+        network: PerTask[bool] = False,
+        read_only: Folder | Iterable[Folder] = (),
+        ports: Iterable[int] = (),
+        scratch: Folder | None = None,
+        max_bytes: int = MAX_BYTES,
+        stateless_processes: str | Iterable[str] = (),
+    ) -> None:
+        self._settings = engines.settings_by_task(
+            image=image, workspace=workspace, cpus=cpus, memory_bytes=memory_bytes,
+            max_processes=max_processes, network=network,
+        )  # fmt: skip
+        self._read_only, self._ports = local.read_only_paths(read_only), list(map(int, ports))
+        self._engine, self._runtimes = engines.ContainerEngine(engine), Scratch(scratch, "runtime")
+        kind = "podman" if self._engine.is_podman else "docker"
+        super().__init__(Scratch(scratch, kind), max_bytes, stateless_processes)
+        local.check_hidden(self._scratch.path, self._read_only)
+
+    async def _open(
+        self, launch: Launch, folder: Path, stack: contextlib.AsyncExitStack
+    ) -> SandboxConnection:
+        """Start a container whose first process is the tool, and connect to that."""
+        settings, ports = self._settings(launch.task), local.relayed_ports(launch, self._ports)
+        image, name = await self._engine.image(settings.image), container_name(folder)
+        mounts = {
+            INSTALL_DIR: await to_daemon(runtime.build, self._runtimes),
+            f"{INSTALL_DIR}/host": folder / "host",
+            **{str(path): path for path in self._read_only},
+        }
+        with _listen(folder / "host") as listener:
+            await self._engine(
+                "run", "--detach", *self._engine.identity(folder), *self._flags(settings),
+                *(f"--volume={source}:{place}:ro" for place, source in mounts.items()),
+                f"--entrypoint={runtime.TOOL[0]}", image.digest, *runtime.TOOL[1:],
+                f"{INSTALL_DIR}/host/socket", *ports,
+            )  # fmt: skip
+            tool = local.ToolSocket(stack.enter_context(await self._accept(listener, name)))
+        if not await tool.start_relays(stack, len(ports)):
+            raise SandboxError(f"the container of {settings.image} cannot listen on ports {ports}")
+        shells = ("sh", "bash") if launch.command else ()
+        wrappers = {shell: shell_wrapper(shell, " ".join(runtime.PYTHON)) for shell in shells}
+        paths = await engines.prepare(tool.send, image, settings, wrappers)
+        layout = Layout(_tracked(paths), paths.home, "", image_digest=image.digest)
+        return SandboxConnection(tool.send, layout, lambda: tool.relayed, user=image.user)
+
+    def _flags(self, settings: engines.ContainerSettings) -> list[str]:
+        flags = [
+            *("--user=0:0", "--workdir=/", "--no-healthcheck", "--init=false"),
+            f"--hostname={engines.HOSTNAME}",
+            f"--add-host={engines.HOSTNAME}:127.0.0.1",
+            f"--tmpfs={INSTALL_DIR}/real:exec,mode=755",
+            f"--pids-limit={int(settings.max_processes or -1)}",
+        ]
+        if self._engine.is_podman:
+            flags.append("--http-proxy=false")  # the host's proxy variables may hold passwords
+        if not settings.network:
+            flags.append("--network=none")
+        if settings.cpus:
+            flags.append(f"--cpus={settings.cpus}")
+        if settings.memory_bytes:
+            flags += [f"--{key}={int(settings.memory_bytes)}" for key in ("memory", "memory-swap")]
+        return flags
+
+    async def _accept(self, listener: socket.socket, name: str) -> socket.socket:
+        """Wait for the tool's connection, or raise SandboxError if the container exits first."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(POLL_S):
+                    return await local.accept(listener)
+            if await self._engine("inspect", "--format={{.State.Running}}", name) != "true":
+                logs = await engines.run_program(self._engine.path, "logs", name, with_stderr=True)
+                raise SandboxError(
+                    f"the container exited before it connected to quiesce: {logs[-500:]!r}. The "
+                    f"engine must run on this host, and let containers use {self._scratch.path}"
+                )
+
+    async def _close(self, folder: Path) -> None:
+        await self._engine.remove(container_name(folder))
+
+    async def _remove_orphans(self) -> None:
+        await self._engine.remove_orphans(self._scratch.path)
+
+
+def _listen(folder: Path) -> socket.socket:
+    """Create the folder, and a listening socket in it. The folder's parent keeps others out."""
+    folder.mkdir()
+    folder.chmod(0o755)
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+    with durable.closing(os.open(folder, durable.DIRECTORY)) as fd:
+        listener.bind(f"/proc/self/fd/{fd}/socket")  # an address has at most 107 bytes
+    (folder / "socket").chmod(0o666)
+    listener.listen()
+    return listener
+
+
+def _tracked(paths: engines.ContainerPaths) -> list[TrackedFolder]:
+    """Return the folders to save. No writable mount is shared, so only devices are left out."""
+    mounts = [path for path in paths.mounts if not path.startswith(INSTALL_DIR)]
+    tops: dict[str, TrackedFolder] = {}
+    for path in (paths.workspace, paths.home, "/tmp", *mounts):
+        if Path(path).is_relative_to("/dev") and path != "/dev/shm":
+            tops[path] = TrackedFolder(path, "watched")
+        else:
+            is_task = path == paths.workspace or path == "/tmp" != paths.home
+            nested = path not in mounts
+            tops[path] = TrackedFolder(path, "task" if is_task else "program", nested=nested)
+    return list(tops.values())

@@ -1,0 +1,205 @@
+"""Podman and Docker, and the settings that all sandboxes of container images share."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import math
+import os
+import posixpath
+import shutil
+import subprocess
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, TypeVar
+
+from attrs import field, frozen
+from msgspec import Struct
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.sandbox.base import INSTALL_DIR
+from quiesce.participants.sandbox.port import SandboxError, Send, call_tool
+
+T = TypeVar("T")
+PerTask = T | Callable[[Mapping[str, Any]], T]
+
+LABEL = "quiesce.scratch"
+HOSTNAME = "sandbox"
+MAX_PROCESSES = 4096
+MIN_MEMORY_BYTES = 1 << 26
+COMMAND_TIMEOUT_S, PULL_TIMEOUT_S = 600.0, 3600.0
+
+
+def _is_at_least(least: float) -> Callable[[Any], bool]:
+    return lambda value: (
+        value is None or (type(value) in (int, float) and least <= value < math.inf)
+    )
+
+
+_RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
+    "image": (
+        lambda value: isinstance(value, str) and value[:1].isalnum() and " " not in value,
+        "the name of a container image, such as 'docker.io/library/debian:12'",
+    ),
+    "workspace": (lambda value: value is None or str(value).startswith("/"), "an absolute path"),
+    "cpus": (_is_at_least(0.01), "a number of at least 0.01"),
+    "memory_bytes": (_is_at_least(MIN_MEMORY_BYTES), f"a number of at least {MIN_MEMORY_BYTES}"),
+    "max_processes": (_is_at_least(8), "a number of at least 8"),
+    "network": (lambda value: isinstance(value, bool), "True or False"),
+}
+
+
+@frozen(kw_only=True)
+class ContainerSettings:
+    """The settings of one task's container."""
+
+    image: str
+    workspace: str | None
+    cpus: float | None
+    memory_bytes: int | None
+    max_processes: int | None = None
+    network: bool = False
+
+
+def settings_by_task(**options: Any) -> Callable[[Mapping[str, Any]], ContainerSettings]:
+    """Validate options that are values or functions of a task, and return their resolver."""
+
+    def checked(name: str, value: Any) -> Any:
+        is_valid, expected = _RULES[name]
+        if not is_valid(value):
+            raise ValueError(f"{name} must be {expected}, not {value!r}")
+        return value
+
+    functions = {name: value for name, value in options.items() if callable(value)}
+    fixed = {name: checked(name, value) for name, value in options.items() if name not in functions}
+    return lambda task: ContainerSettings(
+        **fixed, **{name: checked(name, function(task)) for name, function in functions.items()}
+    )
+
+
+@frozen
+class ContainerImage:
+    """An image's configuration. Its `digest` also covers its layers, and is equal on all hosts."""
+
+    digest: str
+    workspace: str
+    user: str
+    env: Mapping[str, str] = field(repr=False)
+
+
+class ContainerPaths(Struct):
+    """The real paths of a container's workspace, home folder and writable mounts."""
+
+    workspace: str
+    home: str
+    mounts: list[str]
+
+
+async def prepare(
+    send: Send, image: ContainerImage, settings: ContainerSettings, shells: Mapping[str, str]
+) -> ContainerPaths:
+    """Create a new container's workspace, and replace its shells with the scripts in `shells`."""
+    paths, _ = await call_tool(
+        send, ContainerPaths, operation="prepare", user=image.user, home=image.env.get("HOME", ""),
+        workspace=posixpath.normpath(settings.workspace or image.workspace),
+        folder=INSTALL_DIR, stand_ins=shells,
+    )  # fmt: skip
+    return paths
+
+
+def find_program(argument: str, *names: Path | str) -> str:
+    """Return the path of the first of these programs that exists, or raise SandboxError."""
+    for name in names:
+        if path := shutil.which(os.path.expanduser(name)):
+            return os.path.abspath(path)
+    raise SandboxError(
+        f"cannot find {' or '.join(map(str, names))}. Install it, or pass its path as `{argument}`"
+    )
+
+
+async def run_program(
+    *command: object, timeout_s: float = COMMAND_TIMEOUT_S, with_stderr: bool = False
+) -> str:
+    """Run a program on the host, and return its stdout or raise SandboxError."""
+    words = list(map(str, command))
+    action = next((word for word in words[1:] if not word.startswith("-")), words[-1])
+    what = f"{os.path.basename(words[0])} {action}"
+
+    def run() -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            words, stdin=subprocess.DEVNULL, capture_output=True, errors="replace",
+            timeout=timeout_s, check=False, start_new_session=True,
+        )  # fmt: skip
+
+    try:
+        done = await to_daemon(run)
+    except subprocess.TimeoutExpired:
+        raise SandboxError(f"`{what}` did not finish within {timeout_s:g} s") from None
+    if done.returncode:
+        raise SandboxError(f"`{what}` failed: {done.stderr.strip()[:800]}")
+    return (done.stdout + done.stderr * with_stderr).strip()
+
+
+def container_name(folder: Path) -> str:
+    """Return the name of the container that belongs to a sandbox's host folder."""
+    return f"quiesce-{hashlib.sha256(bytes(folder)).hexdigest()[:24]}"
+
+
+class ContainerEngine:
+    """The command line of Podman or Docker.
+
+    Args:
+        program: Its name or path, or None for whichever is installed.
+    """
+
+    def __init__(self, program: Path | str | None) -> None:
+        self.path = find_program("engine", *([program] if program else ["podman", "docker"]))
+        self.is_podman = "docker" not in os.path.basename(os.path.realpath(self.path))
+        self._images: dict[str, ContainerImage] = {}
+        self._pulls = defaultdict[str, asyncio.Lock](asyncio.Lock)
+
+    async def __call__(self, *arguments: object) -> str:
+        return await run_program(self.path, *arguments)
+
+    async def image(self, name: str) -> ContainerImage:
+        """Resolve a name once, so that a moving tag cannot change a job. Pull a missing image."""
+        async with self._pulls[name]:
+            if name not in self._images:
+                try:
+                    self._images[name] = await self._inspect(name)
+                except SandboxError:
+                    await run_program(self.path, "pull", "-q", name, timeout_s=PULL_TIMEOUT_S)
+                    self._images[name] = await self._inspect(name)
+        return self._images[name]
+
+    async def _inspect(self, name: str) -> ContainerImage:
+        found = json.loads(await self("image", "inspect", name))[0]
+        config = found.get("Config") or {}
+        return ContainerImage(
+            digest=f"sha256:{found['Id'].removeprefix('sha256:')}",
+            workspace=config.get("WorkingDir") or "/",
+            user=config.get("User") or "",
+            env=dict(pair.partition("=")[::2] for pair in config.get("Env") or ()),
+        )
+
+    def identity(self, folder: Path) -> list[str]:
+        """Return the flags by which a sandbox's container is found again."""
+        return [f"--name={container_name(folder)}", f"--label={LABEL}={folder.parent}"]
+
+    async def remove(self, name: str) -> None:
+        """Kill and remove a container and its volumes, if it exists."""
+        try:
+            await self("rm", "--force", "--volumes", *["--time=0"] * self.is_podman, name)
+        except SandboxError as error:
+            if "no such container" not in str(error).lower():
+                raise
+
+    async def remove_orphans(self, scratch: Path) -> None:
+        """Remove the labelled containers whose host folder is gone, as after a reboot (P12)."""
+        names = await self("ps", "-a", f"--filter=label={LABEL}={scratch}", "--format={{.Names}}")
+        # A folder is created before its container, so the folders must be listed second.
+        owned = await to_daemon(lambda: set(map(container_name, scratch.iterdir())))
+        for name in set(names.split()) - owned:
+            await self.remove(name)

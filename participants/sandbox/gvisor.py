@@ -1,0 +1,359 @@
+"""Sandboxes on gVisor, whose checkpoints hold processes and their memory as well as files (P27)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+import shutil
+import tempfile
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+from attrs import evolve, frozen
+from msgspec import Meta, Struct
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.sandbox import engines, local, runtime
+from quiesce.participants.sandbox.base import INSTALL_DIR, BaseSandbox
+from quiesce.participants.sandbox.bubblewrap import GENERATED_FILES
+from quiesce.participants.sandbox.channel import Channel, ChannelState
+from quiesce.participants.sandbox.contents import Contents
+from quiesce.participants.sandbox.engines import PerTask, container_name, run_program
+from quiesce.participants.sandbox.local import Folder
+from quiesce.participants.sandbox.port import (
+    Launch,
+    SandboxDied,
+    SandboxError,
+    Send,
+    State,
+    call_tool,
+)
+from quiesce.participants.sandbox.running import RunningSandbox
+from quiesce.participants.sandbox.scratch import Scratch
+from quiesce.participants.sandbox.workspace import MAX_BYTES
+
+PAGE_BYTES, MEAN_CHUNK_PAGES, MAX_CHUNK_BYTES = 4096, 32, 1 << 20
+CPU_PERIOD_US = 100_000
+EXIT_TIMEOUT_S = 10.0
+OLDEST_RELEASE = "20240729"
+CHANNEL_FILE = "channel"
+PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+# These are Docker's defaults. They apply only to gVisor's own kernel.
+CAPABILITIES = (
+    *("AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD"),
+    *("NET_BIND_SERVICE", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT"),
+)
+_Index = dict[Annotated[str, Meta(pattern=r"^\w[\w.-]*$")], list[str]]  # chunks by file name
+
+
+class _CheckpointValue(Struct):
+    """The JSON value of a saved `State`.
+
+    Attributes:
+        index: The digest of an `_Index` in `Contents`.
+        requires: What must be the same at a restore, such as the image.
+        end_processes: Whether a restore keeps only the files.
+    """
+
+    index: str
+    requires: dict[str, str]
+    paths: engines.ContainerPaths
+    end_processes: bool = False
+
+
+@frozen
+class _Bundle:
+    """A folder from which runsc can start a sandbox, with the command `runsc`."""
+
+    folder: Path
+    runsc: list[str]
+    image: engines.ContainerImage
+    settings: engines.ContainerSettings
+    requires: dict[str, str]
+    stack: contextlib.AsyncExitStack
+
+
+class _RunningGvisor(RunningSandbox):
+    def __init__(
+        self,
+        bundle: _Bundle,
+        channel: Channel,
+        launch: Launch,
+        paths: engines.ContainerPaths,
+        max_bytes: int,
+    ) -> None:
+        super().__init__(channel.send, launch, paths.workspace, paths.home, bundle.image.user)
+        self._bundle, self._channel = bundle, channel
+        self._paths, self._max_bytes = paths, max_bytes
+        self._idle: tuple[ChannelState, State] | None = None  # the last save without a process
+
+    async def save(self, contents: Contents) -> State:
+        """Take a checkpoint, unless nothing has run since the last one."""
+        folder = Path(tempfile.mkdtemp(dir=self._bundle.folder))
+        try:
+            async with self._channel.frozen() as channel:
+                if self._idle and self._idle[0] == channel:
+                    state = self._idle[1]
+                    if all(digest in contents for digest in state.contents):
+                        return state
+                await run_program(
+                    *self._bundle.runsc, "checkpoint", "--leave-running", "--compression=none",
+                    f"--image-path={folder}", container_name(self._bundle.folder),
+                )  # fmt: skip
+            state = await to_daemon(self._store, folder, channel, contents)
+        except SandboxError:
+            await call_tool(self._send, dict, operation="ping")  # raises if the sandbox has died
+            raise
+        finally:
+            await to_daemon(partial(shutil.rmtree, folder, ignore_errors=True))
+        self._idle = None if channel.processes else (channel, state)
+        return state
+
+    async def save_files(self, contents: Contents) -> State:
+        """Take a checkpoint whose processes are killed when it is restored."""
+        state = await self.save(contents)
+        return evolve(state, value={**state.value, "end_processes": True})
+
+    async def put(self, state: State, contents: Contents) -> None:
+        """Do nothing, because a restored program repeats no work."""
+
+    async def _sender(self, command_id: str = "", /) -> Send:
+        return partial(self._channel.send, command_id=command_id)
+
+    def _store(self, folder: Path, channel: ChannelState, contents: Contents) -> State:
+        (folder / CHANNEL_FILE).write_bytes(msgspec.msgpack.encode(channel))
+        size_bytes = sum(file.stat().st_size for file in folder.iterdir())
+        if size_bytes > self._max_bytes:
+            raise SandboxError(
+                f"the memory and the changed files have {size_bytes} bytes, "
+                f"and max_bytes is {self._max_bytes}"
+            )
+        files = {file.name: list(map(contents.add, _chunks(file))) for file in folder.iterdir()}
+        index = contents.add(msgspec.json.encode(files))
+        value = msgspec.to_builtins(_CheckpointValue(index, self._bundle.requires, self._paths))
+        return State(value, frozenset({index}).union(*files.values()), external=False)
+
+
+class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
+    """Runs each program on gVisor, and saves its processes and their memory with its files.
+
+    Shells, tmux sessions and servers continue after a restore. It needs root, runsc of July 2024 or
+    later, and Podman for the images. The sandbox reaches only the gateway and `ports`.
+
+    Args:
+        image: The image's name, or a function that returns it for a task.
+        runsc: The name or path of gVisor's `runsc`.
+        engine: The name or path of `podman`.
+        workspace: As for `ContainerSandbox`.
+        cpus: As for `ContainerSandbox`.
+        memory_bytes: The most memory to use, including gVisor's own.
+        max_processes: The most processes of each user other than root.
+        read_only: Host paths that appear at the same place. They must not change until a restore.
+        ports: Ports on the host's loopback that the sandbox may reach, besides the gateway.
+        scratch: Where the sandbox's files are kept while it runs.
+        max_bytes: The most bytes of memory and changed files to save.
+
+    Raises:
+        SandboxError: This host cannot run the sandbox.
+        ValueError: An argument is invalid.
+    """
+
+    saves_processes = True
+
+    def __init__(
+        self,
+        image: PerTask[str],
+        *,
+        runsc: Path | str = "runsc",
+        engine: Path | str = "podman",
+        workspace: PerTask[str | None] = None,
+        cpus: PerTask[float | None] = None,
+        memory_bytes: PerTask[int | None] = None,
+        max_processes: PerTask[int | None] = engines.MAX_PROCESSES,
+        read_only: Folder | Iterable[Folder] = (),
+        ports: Iterable[int] = (),
+        scratch: Folder | None = None,
+        max_bytes: int = MAX_BYTES,
+    ) -> None:
+        super().__init__(Scratch(scratch, "gvisor"), max_bytes)
+        self._settings = engines.settings_by_task(
+            image=image, workspace=workspace, cpus=cpus, memory_bytes=memory_bytes,
+            max_processes=max_processes,
+        )  # fmt: skip
+        self._read_only, self._ports = local.read_only_paths(read_only), list(map(int, ports))
+        local.check_hidden(self._scratch.path, self._read_only)
+        self._runsc, self._version = engines.find_program("runsc", runsc), ""
+        self._engine, self._runtimes = engines.ContainerEngine(engine), Scratch(scratch, "runtime")
+        if os.geteuid() != 0 or not self._engine.is_podman:
+            raise SandboxError("GvisorSandbox needs root and Podman. Use ContainerSandbox instead")
+
+    async def _open(
+        self, launch: Launch, folder: Path, stack: contextlib.AsyncExitStack
+    ) -> _Bundle:
+        """Mount the image through a container that never runs, and write runsc's configuration."""
+        settings = self._settings(launch.task)
+        local.relayed_ports(launch, ())  # checks the gateway's address
+        self._version = self._version or await _version(self._runsc)
+        image = await self._engine.image(settings.image)
+        flags = "--network=none", "--image-volume=ignore", "--entrypoint=none"
+        await self._engine("create", *self._engine.identity(folder), *flags, image.digest)
+        root = await self._engine("mount", container_name(folder))
+        python = await to_daemon(runtime.build, self._runtimes)
+        mounts = {INSTALL_DIR: python, **{str(path): path for path in self._read_only}}
+        config = _oci_config(root, image, settings, mounts)
+        await to_daemon((folder / "config.json").write_text, json.dumps(config))
+        (folder / "files").mkdir()
+        runsc = [*self._command(folder), f"--overlay2=root:dir={folder / 'files'}"]
+        runsc += [] if config["linux"]["resources"] else ["--ignore-cgroups"]
+        requires = {
+            "image": image.digest,
+            "version of runsc": self._version,
+            "build of Python or quiesce": python.name,
+            "read_only": str(sorted(map(str, self._read_only))),
+        }
+        return _Bundle(folder, runsc, image, settings, requires, stack)
+
+    async def _begin(
+        self, opened: _Bundle, launch: Launch, state: State | None, contents: Contents
+    ) -> _RunningGvisor:
+        checkpoint, value, saved, action = opened.folder / "saved", None, ChannelState(), ["run"]
+        if state is not None:
+            value, saved = await to_daemon(_unpack, state, contents, opened.requires, checkpoint)
+            action = ["restore", f"--image-path={checkpoint}"]
+        with (errors := opened.folder / "errors").open("wb") as stderr:
+            process = await asyncio.create_subprocess_exec(
+                *opened.runsc, *action, f"--bundle={opened.folder}", container_name(opened.folder),
+                stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=stderr,
+                start_new_session=True,
+            )  # fmt: skip
+        assert process.stdout is not None
+        assert process.stdin is not None
+        channel = Channel(process.stdout, process.stdin, launch.door, self._ports)
+        opened.stack.push_async_callback(_wait_for_exit, process)
+        opened.stack.push_async_callback(channel.aclose)
+        try:
+            async with asyncio.timeout(engines.COMMAND_TIMEOUT_S):
+                await channel.start(saved, end_processes=bool(value and value.end_processes))
+        except (SandboxDied, TimeoutError):
+            why = (await to_daemon(errors.read_text, "utf-8", "replace")).strip()[:800]
+            raise SandboxError(f"`runsc {action[0]}` failed: {why or 'no response'}") from None
+        if value is None:
+            paths = await engines.prepare(channel.send, opened.image, opened.settings, {})
+            hosts = GENERATED_FILES["/etc/hosts"].encode()
+            await call_tool(channel.send, dict, hosts, operation="write_file", path="/etc/hosts")
+        else:
+            paths = value.paths
+            await to_daemon(shutil.rmtree, checkpoint)
+        return _RunningGvisor(opened, channel, launch, paths, self._max_bytes)
+
+    def _command(self, folder: Path) -> list[str]:
+        return [self._runsc, f"--root={folder / 'state'}", "--network=none", "--platform=systrap"]
+
+    async def _close(self, folder: Path) -> None:
+        await run_program(*self._command(folder), "delete", "--force", container_name(folder))
+        await self._engine.remove(container_name(folder))
+
+    async def _remove_orphans(self) -> None:
+        await self._engine.remove_orphans(self._scratch.path)
+
+
+async def _version(runsc: str) -> str:
+    """Return runsc's version, or raise SandboxError if it is known to be too old."""
+    version = (await run_program(runsc, "--version")).partition("\n")[0]
+    if (date := re.search(r"20\d{6}", version)) and date[0] < OLDEST_RELEASE:
+        raise SandboxError(f"{runsc} is {version}. Install release {OLDEST_RELEASE} or later")
+    return version
+
+
+async def _wait_for_exit(process: asyncio.subprocess.Process) -> None:
+    """Give runsc time to clean up after its sandbox, and then kill it."""
+    assert process.stdout is not None
+    try:
+        async with asyncio.timeout(EXIT_TIMEOUT_S):
+            while await process.stdout.read(MAX_CHUNK_BYTES):
+                pass
+            await process.wait()
+    except TimeoutError:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+
+
+def _oci_config(
+    root: str,
+    image: engines.ContainerImage,
+    settings: engines.ContainerSettings,
+    mounts: Mapping[str, Path],
+) -> dict[str, Any]:
+    env = {"PATH": PATH, "HOSTNAME": engines.HOSTNAME, **image.env}
+    capabilities = [f"CAP_{name}" for name in CAPABILITIES]
+    limits = {"RLIMIT_NOFILE": 65536, "RLIMIT_NPROC": int(settings.max_processes or 0)}
+    resources = {}
+    if settings.cpus:
+        resources["cpu"] = {"period": CPU_PERIOD_US, "quota": int(settings.cpus * CPU_PERIOD_US)}
+    if settings.memory_bytes:
+        resources["memory"] = {"limit": int(settings.memory_bytes)}
+    namespaces = [{"type": kind} for kind in ("pid", "network", "ipc", "uts", "mount")]
+    return {
+        "ociVersion": "1.0.0",
+        "hostname": engines.HOSTNAME,
+        "root": {"path": root, "readonly": False},
+        "process": {
+            "user": {"uid": 0, "gid": 0},
+            "args": [*runtime.TOOL, "stdio"],
+            "cwd": "/",
+            "env": [f"{name}={value}" for name, value in env.items()],
+            "capabilities": dict.fromkeys(("bounding", "effective", "permitted"), capabilities),
+            "rlimits": [{"type": kind, "soft": n, "hard": n} for kind, n in limits.items() if n],
+        },
+        "mounts": [
+            {"destination": "/proc", "type": "proc", "source": "proc"},
+            {"destination": "/dev/shm", "type": "tmpfs", "source": "shm", "options": ["mode=1777"]},
+            *(
+                {"destination": at, "type": "bind", "source": str(path), "options": ["rbind", "ro"]}
+                for at, path in mounts.items()
+            ),
+        ],
+        "linux": {"namespaces": namespaces, "resources": resources},
+    }
+
+
+def _chunks(path: Path) -> Iterator[bytes]:
+    """Split a file at pages chosen by their content, so that moved memory gives equal chunks."""
+    chunk = bytearray()
+    with path.open("rb", buffering=MAX_CHUNK_BYTES) as file:
+        while page := file.read(PAGE_BYTES):
+            chunk += page
+            is_boundary = len(chunk) > 4 * PAGE_BYTES and zlib.crc32(page) % MEAN_CHUNK_PAGES == 0
+            if is_boundary or len(chunk) >= MAX_CHUNK_BYTES:
+                yield bytes(chunk)
+                chunk.clear()
+    if chunk:
+        yield bytes(chunk)
+
+
+def _unpack(
+    state: State, contents: Contents, requires: Mapping[str, str], folder: Path
+) -> tuple[_CheckpointValue, ChannelState]:
+    """Write a saved checkpoint into a new folder. Raise SandboxError if it does not fit (P24)."""
+    try:
+        value = msgspec.convert(state.value, _CheckpointValue)
+        for what, now in requires.items():
+            if value.requires[what] != now:
+                raise SandboxError(
+                    f"the sandbox was saved with another {what}: {value.requires[what]}, not {now}"
+                )
+        folder.mkdir()
+        for name, digests in msgspec.json.decode(contents.get(value.index), type=_Index).items():
+            with (folder / name).open("wb") as file:
+                file.writelines(map(contents.get, digests))
+        channel = (folder / CHANNEL_FILE).read_bytes()
+        return value, msgspec.msgpack.decode(channel, type=ChannelState)
+    except (ValueError, KeyError) as error:
+        raise SandboxError(f"this sandbox cannot read the saved state: {error}") from None

@@ -1,0 +1,200 @@
+"""The first process of a gVisor sandbox, which talks to the host over stdin and stdout only.
+
+gVisor cannot checkpoint a connection to the host, and does not restore what `runsc exec` started.
+It does reconnect the standard streams. So this process starts every command, and holds the inner
+end of every connection. The host's side is in channel.py.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import select
+import signal
+import socket
+import struct
+
+TYPE_CHECKING = False  # importing typing would slow down every start
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+HEADER = struct.Struct("!BQQ")  # a frame's kind, number and length
+(
+    CALL,  # a request to the tool, or the response with the same number
+    LISTEN,  # accept connections on the port `number`; the response is an error message, if any
+    OPEN,  # a connection was accepted on the port in the payload
+    DATA,  # bytes of a connection; an empty payload ends them
+    FREEZE,  # respond with the process table, then do nothing until the next frame
+    THAW,  # continue after FREEZE
+    KILL,  # end all other processes
+) = range(7)
+MAX_CONNECTIONS = 256
+PIECE_BYTES = 1 << 18
+
+
+class _Peer:
+    """A connection to a client, or to the process that handles a request."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        connection.setblocking(False)
+        self.socket, self.buffer = connection, bytearray()
+        self.is_reading, self.is_closing = True, False
+
+    def read(self) -> bytes:
+        """Return the available bytes, or none at the end."""
+        with contextlib.suppress(OSError):
+            return self.socket.recv(PIECE_BYTES)
+        return b""
+
+
+class Multiplexer:
+    """Carries requests and TCP connections in frames.
+
+    Args:
+        handle: Responds to a request on a socket and exits. It is called in a forked process.
+        child_exits: A pipe that becomes readable when a child exits.
+    """
+
+    def __init__(self, handle: Callable[[bytes, socket.socket], None], child_exits: int) -> None:
+        self._handle, self._child_exits = handle, child_exits
+        # Services in containers often log to /proc/1/fd/1, which must not be the channel.
+        self._input, self._output = os.dup(0), os.dup(1)
+        null = os.open(os.devnull, os.O_RDWR)
+        for fd in (0, 1, 2):
+            os.dup2(null, fd)
+        self._listeners: dict[int, socket.socket] = {}
+        self._calls: dict[int, _Peer] = {}
+        self._clients: dict[int, _Peer] = {}
+        self._accepted = 0
+
+    def serve(self) -> None:
+        """Run until the host closes stdin."""
+        while True:
+            peers = [*self._calls.values(), *self._clients.values()]
+            sources = [peer.socket for peer in peers if peer.is_reading]
+            if len(self._clients) < MAX_CONNECTIONS:
+                sources += self._listeners.values()
+            sinks = [p.socket for p in self._clients.values() if p.buffer or p.is_closing]
+            fds = [self._input, self._child_exits, *(source.fileno() for source in sources)]
+            readable, writable, _ = select.select(fds, sinks, [])
+            if self._child_exits in readable:
+                os.read(self._child_exits, PIECE_BYTES)
+                _reap(os.WNOHANG)
+            self._serve_calls(readable)
+            self._serve_clients(readable, writable)
+            if self._input in readable:
+                while self._receive() == FREEZE:
+                    self._send(FREEZE, 0, json.dumps(_process_table()).encode())
+
+    def _serve_calls(self, readable: list[int]) -> None:
+        """Send each response in one frame, so that a checkpoint has all of it or none."""
+        for number, call in list(self._calls.items()):
+            if call.socket.fileno() not in readable:
+                continue
+            if piece := call.read():
+                call.buffer += piece
+            else:
+                self._calls.pop(number).socket.close()
+                self._send(CALL, number, bytes(call.buffer))
+
+    def _serve_clients(self, readable: list[int], writable: list[socket.socket]) -> None:
+        for number, client in list(self._clients.items()):
+            if client.socket.fileno() in readable:
+                piece = client.read()
+                client.is_reading = bool(piece)
+                self._send(DATA, number, piece)
+            if client.socket in writable:
+                try:
+                    del client.buffer[: client.socket.send(client.buffer[:PIECE_BYTES])]
+                except BlockingIOError:
+                    continue
+                except OSError:
+                    client.buffer.clear()
+                if client.is_closing and not client.buffer:
+                    self._clients.pop(number).socket.close()
+        for port, listener in self._listeners.items():
+            if listener.fileno() in readable:
+                with contextlib.suppress(OSError):
+                    self._accepted += 1
+                    self._clients[self._accepted] = _Peer(listener.accept()[0])
+                    self._send(OPEN, self._accepted, b"%d" % port)
+
+    def _receive(self) -> int:
+        """Wait for a frame, act on it, and return its kind."""
+        kind, number, length = HEADER.unpack(self._read(HEADER.size))
+        payload = self._read(length)
+        if kind == CALL:
+            self._start_call(number, payload)
+        elif kind == DATA and number in self._clients:
+            self._clients[number].buffer += payload
+            self._clients[number].is_closing = not payload
+        elif kind == LISTEN:
+            self._send(LISTEN, number, self._listen(number).encode())
+        elif kind == KILL:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(-1, signal.SIGKILL)
+            _reap(0)
+            for connection in self._sockets():
+                connection.close()
+            self._listeners, self._calls, self._clients = {}, {}, {}
+        return int(kind)
+
+    def _listen(self, port: int) -> str:
+        try:
+            if port not in self._listeners:
+                self._listeners[port] = socket.create_server(("127.0.0.1", port))
+                self._listeners[port].setblocking(False)
+        except OSError as error:
+            return str(error)
+        return ""
+
+    def _start_call(self, number: int, request: bytes) -> None:
+        ours, theirs = socket.socketpair()
+        self._calls[number] = _Peer(ours)
+        with theirs, contextlib.suppress(OSError):  # a failed fork gives an empty response
+            if os.fork() == 0:
+                os.close(self._input)
+                os.close(self._output)
+                for connection in self._sockets():
+                    connection.close()
+                self._handle(request, theirs)
+
+    def _sockets(self) -> list[socket.socket]:
+        peers = [*self._calls.values(), *self._clients.values()]
+        return [*self._listeners.values(), *(peer.socket for peer in peers)]
+
+    def _read(self, length: int) -> bytes:
+        data = bytearray()
+        while len(data) < length:
+            if not (piece := os.read(self._input, min(length - len(data), PIECE_BYTES))):
+                os._exit(0)
+            data += piece
+        return bytes(data)
+
+    def _send(self, kind: int, number: int, payload: bytes) -> None:
+        rest = memoryview(HEADER.pack(kind, number, len(payload)) + payload)
+        while rest:
+            rest = rest[os.write(self._output, rest[:PIECE_BYTES]) :]
+
+
+def _reap(options: int) -> None:
+    with contextlib.suppress(ChildProcessError):
+        while os.waitpid(-1, options)[0]:
+            pass
+
+
+def _process_table() -> list[tuple[int, int, str]]:
+    """Return the id, parent and name of each other process, except our children that were killed.
+
+    A child that has exited by itself is listed until it is reaped.
+    """
+    table = []
+    for pid in sorted(map(int, filter(str.isdigit, os.listdir("/proc"))))[1:]:
+        with contextlib.suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
+            name, _, rest = file.read().partition(b"(")[2].rpartition(b") ")
+            parent = int(rest.split()[1])
+            end = parent == 1 and os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            if not end or end.si_code == os.CLD_EXITED or end.si_status != signal.SIGKILL:
+                table.append((pid, parent, name.decode(errors="replace")))
+    return table

@@ -1,0 +1,30 @@
+"""The sandboxes that need no engine pass the shipped suite, and a faulty one does not."""
+
+import pytest
+
+from quiesce.testing import SandboxConformance
+from tests.sandboxes import Lab, needs_bubblewrap, needs_containers
+
+
+@needs_bubblewrap
+class TestOverlaySandbox(SandboxConformance):
+    def make(self):
+        return Lab("layered", self.folder).sandbox
+
+
+@needs_containers
+class TestExecSandbox(SandboxConformance):
+    def make(self):
+        return Lab("exec", self.folder).sandbox
+
+
+@needs_bubblewrap
+def test_the_suite_fails_a_sandbox_that_silently_loses_processes(tmp_path):
+    class Lossy(SandboxConformance):
+        def make(self):
+            sandbox = Lab("layered", tmp_path).sandbox
+            sandbox.save = sandbox.save_files
+            return sandbox
+
+    with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
+        Lossy().test_a_process_comes_back_or_the_save_is_refused()
