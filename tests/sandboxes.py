@@ -20,6 +20,7 @@ from attrs import frozen
 from quiesce.participants.sandbox import bubblewrap
 from quiesce.sandbox import (
     Contents,
+    ExecRequest,
     ExecSandbox,
     Launch,
     OverlaySandbox,
@@ -177,3 +178,61 @@ def processes_with(word: str) -> Iterator[int]:
         with contextlib.suppress(OSError):
             if word.encode() in path.read_bytes():
                 yield int(path.parent.name)
+
+
+@frozen
+class ToolBox:
+    """A sandbox without a program."""
+
+    sandbox: Any
+    name: str
+    contents: Contents
+
+    async def sh(self, script: str, **options: Any) -> str:
+        done = await self.sandbox.exec(self.name, ExecRequest(["sh", "-ec", script], **options))
+        assert done.code == 0, done
+        return done.stdout.decode()
+
+    async def save(self) -> tuple[State, Contents]:
+        return await self.sandbox.save(self.name, self.contents), self.contents
+
+
+@contextlib.asynccontextmanager
+async def as_tool(
+    sandbox: Any, saved: tuple[State, Contents] | None = None, **launch: Any
+) -> AsyncIterator[ToolBox]:
+    name, (state, contents) = os.urandom(6).hex(), saved or (None, Contents())
+    try:
+        await sandbox.start(Launch(name=name, **{"task": {}, **launch}), state, contents)
+        yield ToolBox(sandbox, name, contents)
+    finally:
+        await sandbox.stop(name)
+
+
+MAPPER = """
+import mmap, os, time
+mapped = mmap.mmap(os.open("many/3", os.O_RDWR), 0)
+while not os.path.exists("/tmp/go"): time.sleep(0.02)
+mapped[:] = b"mapped\\n"
+open("/tmp/done", "w").close()
+time.sleep(9999)
+"""
+
+
+async def check_saves_of_many_files(sandbox: Any, python: str, image_file: str) -> None:
+    """With this many files, scans rely on inotify."""
+    steps = {
+        "first": "mkdir many; cd many; seq 600 | xargs touch; echo first > 1; echo 123456 > 3",
+        "edited": "echo edited > many/1",
+        "of the image": f"echo of the image > {image_file}",
+        "linked": "ln many/2 link; echo linked > link; rm link",
+        "moved": "mkdir -p n/m; echo moved > n/m/f; mv n o",
+        "again": f"echo again > o/m/f; {python} -ISc {shlex.quote(MAPPER)} &",
+        "mapped": ": > /tmp/go; until [ -e /tmp/done ]; do sleep 0.02; done",
+    }
+    async with as_tool(sandbox) as box:
+        for text, script in steps.items():
+            await box.sh(f"{script}\nsleep 0.03")  # until the files no longer count as fresh
+            state = await sandbox.save_files(box.name, box.contents)
+            assert f"{text}\n".encode() in map(box.contents.get, state.contents), text
+            assert await sandbox.save_files(box.name, box.contents) == state

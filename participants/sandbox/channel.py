@@ -86,9 +86,8 @@ class Channel:
         if end_processes:
             self._write(frames.KILL)
             saved = ChannelState()
-        # Every process descends from one of these, and their parent has reaped none since the save.
-        for pid, parent, name in saved.processes:
-            if parent == 1 and pid not in alive:
+        for pid, _, name in saved.processes:
+            if pid not in alive:
                 raise SandboxError(f"the process {name!r} ({pid}) did not survive the restore")
         self._doors = sorted({*saved.doors, self._door} - {""})
         for command_id, number in saved.running.items():

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.participants.sandbox import engines, local, runtime
+from quiesce.participants.sandbox import engines, hints, local, runtime
 from quiesce.participants.sandbox.base import (
     INSTALL_DIR,
     SandboxConnection,
@@ -102,7 +102,12 @@ class ContainerSandbox(ToolSandbox):
         shells = ("sh", "bash") if launch.command else ()
         wrappers = {shell: shell_wrapper(shell, " ".join(runtime.PYTHON)) for shell in shells}
         paths = await engines.prepare(tool.send, image, settings, wrappers)
-        layout = Layout(_tracked(paths), paths.home, "", image_digest=image.digest)
+        upper = await self._engine.upper_layer(name)
+        layout = Layout(
+            _tracked(paths), paths.home, "", image_digest=image.digest,
+            reserve_watches=hints.WatchQuota(stack).reserve,
+            upper_folders=hints.UpperLayer(upper).folders if upper else None,
+        )  # fmt: skip
         return SandboxConnection(tool.send, layout, lambda: tool.relayed, user=image.user)
 
     def _flags(self, settings: engines.ContainerSettings) -> list[str]:

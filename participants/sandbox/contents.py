@@ -29,6 +29,7 @@ class Contents:
         self._folder, self._fd, self._size_bytes = folder, -1, 0
         self._at: dict[str, tuple[int, int]] = {}  # length and offset
         self._lock = threading.Lock()
+        self._checked = 0, 0  # the needed digests and the size when compaction was last considered
 
     def add(self, data: bytes) -> str:
         """Store bytes, unless they are already stored.
@@ -68,6 +69,10 @@ class Contents:
         Args:
             needed: The digests to keep.
         """
+        count, size_bytes = self._checked
+        if len(needed) >= count and self._size_bytes <= size_bytes + SLACK_BYTES:
+            return self  # adding up many lengths at every turn would be slow
+        self._checked = len(needed), self._size_bytes
         needed_bytes = sum(self._at[digest][0] for digest in needed)
         if self._size_bytes <= 2 * needed_bytes + SLACK_BYTES:
             return self

@@ -184,6 +184,11 @@ class ContainerEngine:
             env=dict(pair.partition("=")[::2] for pair in config.get("Env") or ()),
         )
 
+    async def upper_layer(self, container: str) -> str:
+        """Return the host folder of a container's writable layer, or "" if it has none."""
+        driver = json.loads(await self("inspect", container))[0].get("GraphDriver") or {}
+        return str((driver.get("Data") or {}).get("UpperDir", ""))
+
     def identity(self, folder: Path) -> list[str]:
         """Return the flags by which a sandbox's container is found again."""
         return [f"--name={container_name(folder)}", f"--label={LABEL}={folder.parent}"]

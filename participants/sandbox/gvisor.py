@@ -45,10 +45,10 @@ EXIT_TIMEOUT_S = 10.0
 OLDEST_RELEASE = "20240729"
 CHANNEL_FILE = "channel"
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-# These are Docker's defaults. They apply only to gVisor's own kernel.
+# These are Docker's defaults, and ptrace for freezer.py. They apply only to gVisor's own kernel.
 CAPABILITIES = (
     *("AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD"),
-    *("NET_BIND_SERVICE", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT"),
+    *("NET_BIND_SERVICE", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT", "SYS_PTRACE"),
 )
 _Index = dict[Annotated[str, Meta(pattern=r"^\w[\w.-]*$")], list[str]]  # chunks by file name
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.participants.sandbox import bubblewrap, local
+from quiesce.participants.sandbox import bubblewrap, hints, local
 from quiesce.participants.sandbox.base import (
     INSTALL_DIR,
     INTERPRETER,
@@ -258,7 +258,8 @@ class OverlaySandbox(ToolSandbox):
             bubblewrap.prepare, self._bwrap, folder, layers, self._read_only, self._copy
         )
         tool = await self._spawn(stack, command, ports, folder / "errors")
-        layout = Layout(tops, bubblewrap.HOME, "", cache=self._digests[image])
+        cache, quota = self._digests[image], hints.WatchQuota(stack)
+        layout = Layout(tops, bubblewrap.HOME, "", cache=cache, reserve_watches=quota.reserve)
         return SandboxConnection(tool.send, layout, lambda: tool.relayed)
 
     async def _spawn(

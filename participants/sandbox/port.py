@@ -14,6 +14,7 @@ from quiesce.participants.sandbox.contents import Contents
 
 T = TypeVar("T")
 Send = Callable[[bytes], Awaitable[bytes]]  # sends a request to the tool and returns its response
+SHORT_BYTES = 1 << 16  # parsing less takes less time than handing it to a thread
 
 
 class SandboxError(Exception):
@@ -263,6 +264,8 @@ async def call_tool(
         SandboxError: The operation failed, or the response is malformed.
     """
     response = await send(json.dumps({**request, "data_bytes": len(data)}).encode() + b"\n" + data)
+    if len(response) < SHORT_BYTES:
+        return parse_response(response, kind)
     return await to_daemon(parse_response, response, kind)
 
 

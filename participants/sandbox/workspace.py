@@ -9,7 +9,8 @@ from __future__ import annotations
 import errno
 import os
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, filterfalse, pairwise
 from typing import Any, Literal, TypeVar
 
@@ -75,6 +76,8 @@ class Layout:
         ignored: Paths that are neither saved nor watched.
         cache: The tool's digests of this image from an earlier start. Each start updates it.
         image_digest: Identifies the image, so that its files need not be compared.
+        reserve_watches: Requests inotify watches, and returns how many the tool may use.
+        upper_folders: Returns the folders in the upper layer of /, or None if that is unreadable.
     """
 
     tops: Sequence[TrackedFolder]
@@ -84,6 +87,8 @@ class Layout:
     ignored: Sequence[str] = ()
     cache: dict[str, str] = field(factory=dict)
     image_digest: str = ""
+    reserve_watches: Callable[[int], int] = lambda _: 0
+    upper_folders: Callable[[], list[str] | None] | None = None
 
 
 class _ScanEntry(Struct, gc=False):
@@ -102,6 +107,7 @@ class _ScanEntry(Struct, gc=False):
 class _Scan(Struct):
     pages: dict[str, tuple[str, dict[Name, _ScanEntry] | None]]
     watched: dict[Name, str] = {}
+    wanted_watches: Count = 0
 
 
 class _ReadResponse(Struct):
@@ -211,6 +217,8 @@ class Workspace:
         self._watched: dict[str, str] = {}
         self._watched_after_setup: dict[str, str] = {}
         self._halves: dict[str, tuple[_Page, _Page]] = {}  # by the digest of the unsplit page
+        self._max_watches = 0
+        self._recent = deque[State](maxlen=3)  # the last state and its two halves
 
     async def begin(self, state: State | None, contents: Contents, *, has_program: bool) -> None:
         """Record a new sandbox's initial files, before the program starts.
@@ -378,9 +386,15 @@ class Workspace:
         origin = contents.add(msgspec.json.encode(self._origin))
         removed = contents.add(msgspec.json.encode([] if task_only else sorted(self._removed)))
         digests = sorted(page.digest for page in pages)
-        value = _Value(VERSION, self._sizes, digests, origin, removed, task_only)
-        needed = frozenset({origin, removed}).union(*(page.contents for page in pages))
-        return State(msgspec.to_builtins(value), needed, external=False)
+        value = msgspec.to_builtins(
+            _Value(VERSION, self._sizes, digests, origin, removed, task_only)
+        )
+        state = next((state for state in list(self._recent) if state.value == value), None)
+        if state is None:
+            needed = frozenset({origin, removed}).union(*(page.contents for page in pages))
+            state = State(value, needed, external=False)
+        self._recent.append(state)
+        return state
 
     def _read_state(self, state: State, contents: Contents) -> _Saved:
         """Decode a saved listing of files.
@@ -449,20 +463,15 @@ class Workspace:
         Returns:
             The growth in bytes of each file that changed while it was read.
         """
-        known = {number: page.stamp for number, page in self._pages.items()}
         self._cleared.update(_cleared_in(written.items()))
-        scan, _ = await call_tool(
-            self._send,
-            _Scan,
-            operation="scan",
-            known=known,
-            cleared=sorted({*self._origin.cleared, *self._cleared}),
-            **self._where,
-        )
+        scan = await self._request_scan()
         changed = {number: seen for number, (_, seen) in scan.pages.items() if seen is not None}
         unchanged = {
             n: page for n, page in self._pages.items() if n in scan.pages and n not in changed
         }
+        if not changed and len(unchanged) == len(self._pages):
+            self._watched = scan.watched
+            return {}
         unread = await to_daemon(self._files_to_read, changed, unchanged.values(), written)
         chunks: dict[str, list[tuple[int, str]]] = {path: [] for path in unread}
         wanted = ((chunk, chunk[2]) for at, seen in unread.items() for chunk in _to_read(at, seen))
@@ -484,6 +493,17 @@ class Workspace:
         for page in changed.values():
             self._cleared.update(_cleared_in((path, seen.node) for path, seen in page.items()))
         return await to_daemon(_growth, unread, afterwards)
+
+    async def _request_scan(self) -> _Scan:
+        list_upper = self._layout.upper_folders
+        scan, _ = await call_tool(
+            self._send, _Scan, operation="scan", max_watches=self._max_watches,
+            known={number: page.stamp for number, page in self._pages.items()},
+            cleared=sorted({*self._origin.cleared, *self._cleared}),
+            upper_folders=list_upper and await to_daemon(list_upper), **self._where,
+        )  # fmt: skip
+        self._max_watches = self._layout.reserve_watches(scan.wanted_watches)
+        return scan
 
     def _note_removed(self, unchanged: Collection[str], new: Mapping[str, _Page]) -> None:
         """Update the set of paths outside the task's folders that existed and are now gone."""

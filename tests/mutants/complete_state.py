@@ -12,7 +12,7 @@ COMMANDS = "participants/gym/servers/program/commands.py"
 
 # fmt: off
 ROWS = (
-    Safeguard(f"{SANDBOX}/inside/tool.py", "_prctl(PR_SET_CHILD_SUBREAPER, 1) == 0", "True",
+    Safeguard(f"{SANDBOX}/inside/commands.py", "prctl(PR_SET_CHILD_SUBREAPER, 1) == 0", "True",
               "P21: a process that detaches itself is noticed",
               f"{OF_PROCESSES}::test_a_restore_goes_back_to_before_a_process_was_left_running[setsid-overlay]"),
     Safeguard(f"{SANDBOX}/processes.py", "or _has_done_io(before, now):", ":",

@@ -17,7 +17,7 @@ ROWS = (
     Safeguard(f"{SANDBOX}/inside/shell.py", "        replay_output(body)", "        status = 204",
               "P5: a recorded command does not run again",
               f"{UNIT}/test_shell.py::test_a_recorded_command_is_printed_and_not_run"),
-    Safeguard(f"{SANDBOX}/inside/files.py", "_is_fresh(status, now_ns) and now_ns", "0",
+    Safeguard(f"{SANDBOX}/inside/files.py", "is_fresh(status, now_ns) and now_ns", "0",
               "P8: a change within one tick of the clock is saved",
               f"{OF_FILES}::test_a_change_within_one_tick_of_the_clock_is_seen"),
     Safeguard(f"{SANDBOX}/inside/files.py", "status.st_nlink > 1 and not", "False and not",

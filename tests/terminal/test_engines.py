@@ -1,12 +1,49 @@
 """ContainerSandbox and GvisorSandbox on real Podman and gVisor."""
 
+import asyncio
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+
 import pytest
 
-from quiesce.sandbox import ContainerSandbox, GvisorSandbox
+from quiesce.sandbox import (
+    ContainerSandbox,
+    ExecRequest,
+    GvisorSandbox,
+    IncompleteState,
+    SandboxDied,
+    SandboxError,
+)
 from quiesce.testing import SandboxConformance
+from tests.sandboxes import as_tool, check_saves_of_many_files
 from tests.terminal.containers import IMAGE
 
-pytestmark = pytest.mark.terminal
+pytestmark = [pytest.mark.terminal, pytest.mark.sampled(12)]
+on_both = pytest.mark.parametrize("kind", [ContainerSandbox, GvisorSandbox])
+
+BLOCKED = """mkfifo fifo; cat fifo > from-fifo &
+perl -MIO::Socket -e '$s = IO::Socket::INET->new(Listen => 1, LocalAddr => "127.0.0.1:99");
+    open F, ">listening"; print {$s->accept} "accepted"' &
+tmux new -d bash; tmux send-keys 'sleep 9999 & kill -STOP $!; cat > typed; echo $? > code' Enter
+until [ -e listening -a -e typed ]; do sleep 0.05; done"""
+UNBLOCK = """echo opened > fifo; tmux send-keys line Enter C-d
+until [ -s from-fifo -a -s code ]; do sleep 0.05; done
+bash -c 'cat from-fifo typed code - < /dev/tcp/127.0.0.1/99'"""
+CRASH = """
+import asyncio, os, sys
+from quiesce import sandbox
+
+async def main(kind, image, scratch):
+    box = getattr(sandbox, kind)(image, scratch=scratch)
+    for name in ("kept", "wiped"):
+        await box.start(sandbox.Launch(name=name, task={}), None, sandbox.Contents())
+    os._exit(0)
+
+asyncio.run(main(*sys.argv[1:]))
+"""
 
 
 class TestContainerSandbox(SandboxConformance):
@@ -17,3 +54,147 @@ class TestContainerSandbox(SandboxConformance):
 class TestGvisorSandbox(SandboxConformance):
     def make(self):
         return GvisorSandbox(IMAGE, scratch=self.folder.parent)
+
+
+def output(*command):
+    return subprocess.check_output(command, text=True, timeout=300)
+
+
+def containers(scratch):
+    rows = output("podman", "ps", "--all", "--format={{.Names}} {{.Labels}}").splitlines()
+    return [row.split()[0] for row in rows if f"{scratch}/" in row]
+
+
+@pytest.fixture(scope="module")
+def bare_image(tmp_path_factory):
+    """Only a shell and `id`, with a user, a working directory and a variable."""
+    archive, programs = tmp_path_factory.mktemp("bare") / "image.tar", ["/bin/sh", "/bin/id"]
+    with tarfile.open(archive, "w", dereference=True) as tar:
+        for path in {*programs, *re.findall(r"(/\S+) \(", output("ldd", *programs))}:
+            tar.add(path)
+    changes = ("USER=1234:56", "WORKDIR=/testbed", "ENV=OF_IMAGE=yes", "ENTRYPOINT=/missing")
+    output("podman", "import", "-q", *(f"--change={c}" for c in changes), archive, "localhost/bare")
+    return "localhost/bare"
+
+
+@on_both
+async def test_each_task_has_its_image_which_needs_no_python(kind, tmp_path, bare_image):
+    sandbox = kind(lambda task: task["image"], scratch=tmp_path)
+    async with as_tool(sandbox, task={"image": bare_image}) as box:
+        assert await box.sh("echo $(id -u) $(id -g) $PWD $OF_IMAGE") == "1234 56 /testbed yes\n"
+        assert await box.sh("id -u", user="root") == "0\n"
+        await box.sh("echo echo saved > file")
+        saved = await box.save()
+    output("podman", "tag", bare_image, "localhost/renamed")
+    async with as_tool(sandbox, saved, task={"image": "localhost/renamed"}) as box:
+        assert await box.sh(": >> file; . ./file") == "saved\n"
+    with pytest.raises(SandboxError, match="another image"):
+        async with as_tool(sandbox, saved, task={"image": IMAGE}):
+            pass
+    assert containers(tmp_path) == []
+
+
+@on_both
+async def test_the_whole_root_comes_back(kind, tmp_path):
+    look = """cat /usr/share/dpkg/f /dev/shm/f; ls /usr/share/dpkg /opt/apt /etc /; hostname
+        grep database /etc/hosts; stat -c '%U %a' /home/ada /usr/bin/jq; id"""
+    async with as_tool(kind(IMAGE, scratch=tmp_path)) as box:
+        await box.sh("""rm -r /usr/share/dpkg; mkdir /usr/share/dpkg; mv /etc/apt /opt; rmdir /app
+            echo x | tee /usr/share/dpkg/f /dev/shm/f; echo 127.0.0.1 database >> /etc/hosts
+            useradd -m -G mail ada; chmod 4711 /usr/bin/jq""")
+        async with as_tool(box.sandbox, await box.save()) as again:
+            first, second = [await each.sh(look, user="ada", cwd="/") for each in (box, again)]
+    assert first == second
+    assert "(mail)" in second
+
+
+async def test_a_container_with_many_files_saves_every_change(tmp_path):
+    sandbox = ContainerSandbox(IMAGE, scratch=tmp_path)
+    await check_saves_of_many_files(sandbox, "python3", "/usr/lib/python3.11/json/tool.py")
+
+
+@on_both
+async def test_limits_hold_and_there_is_no_network(kind, tmp_path):
+    sandbox = kind(IMAGE, scratch=tmp_path, cpus=1, memory_bytes=256 << 20, max_processes=24)
+    async with as_tool(sandbox) as box:
+        assert not await box.sh("tail -n +2 /proc/net/route | grep -v ^lo || true")
+        many = ["sh", "-c", "trap 'kill 0' EXIT; for n in $(seq 40); do sleep 999 & done"]
+        assert b"fork" in (await sandbox.exec(box.name, ExecRequest(many, user="nobody"))).stderr
+        large = ExecRequest(["python3", "-c", "b'x' * (512 << 20)"])
+        if kind is ContainerSandbox:
+            assert (await sandbox.exec(box.name, large)).code == -9
+        else:
+            with pytest.raises(SandboxDied):
+                await sandbox.exec(box.name, large)
+
+
+@on_both
+async def test_a_sandbox_that_dies_says_so(kind, tmp_path):
+    async with as_tool(kind(IMAGE, scratch=tmp_path)) as box:
+        running = asyncio.create_task(box.sh("touch started; sleep 9999"))
+        await box.sh("until [ -e started ]; do sleep 0.05; done")
+        if kind is ContainerSandbox:
+            output("podman", "kill", *containers(tmp_path))
+        else:
+            root = next(tmp_path.glob("*/*/state"))
+            output("runsc", f"--root={root}", "kill", *containers(tmp_path), "KILL")
+        errors = await asyncio.gather(running, return_exceptions=True)
+        errors += await asyncio.gather(box.save(), box.sh("true"), return_exceptions=True)
+        assert list(map(type, errors)) == [SandboxDied] * 3
+    assert containers(tmp_path) == []
+
+
+@on_both
+async def test_a_dead_jobs_containers_are_removed_and_no_others(kind, tmp_path):
+    async with as_tool(kind(IMAGE, scratch=tmp_path)) as living:
+        own = containers(tmp_path)
+        output(sys.executable, "-c", CRASH, kind.__name__, IMAGE, tmp_path)
+        assert len(containers(tmp_path)) == 3
+        shutil.rmtree(next(tmp_path.glob("*/wiped")), ignore_errors=True)
+        async with as_tool(kind(IMAGE, scratch=tmp_path)):
+            pass
+        assert containers(tmp_path) == own
+        await living.sh("true")
+
+
+async def test_tmux_and_a_server_come_back_and_checkpoints_share_chunks(tmp_path):
+    async with as_tool(GvisorSandbox(IMAGE, scratch=tmp_path)) as box:
+        await box.sh("head -c 30M /dev/urandom > large")
+        idle, contents = await box.save()
+        assert (await box.save())[0] is idle
+        await box.sh("""tmux new -d bash
+            tmux send-keys 'cd /etc; V=remembered; redis-server --save "" > /dev/null &' Enter
+            until redis-cli incr n; do sleep 0.05; done""")
+        state, _ = await box.save()
+    assert sum(len(contents.get(digest)) for digest in state.contents & idle.contents) > 20 << 20
+    async with as_tool(box.sandbox, (state, contents)) as box:
+        seen = await box.sh("""tmux send-keys 'echo $V $PWD > /tmp/seen' Enter
+            until [ -s /tmp/seen ]; do sleep 0.05; done; cat /tmp/seen; redis-cli incr n""")
+    assert seen.split() == ["remembered", "/etc", "2"]
+
+
+async def test_blocked_processes_do_not_notice_a_checkpoint(tmp_path):
+    async with as_tool(GvisorSandbox(IMAGE, scratch=tmp_path)) as box:
+        await box.sh(BLOCKED)
+        await box.save()
+        async with as_tool(box.sandbox, await box.save()) as again:
+            for each in (box, again):
+                seen = await each.sh(UNBLOCK, timeout_s=120)
+                assert seen.split() == ["opened", "line", "0", "accepted"]
+
+
+async def test_an_open_connection_to_the_host_prevents_a_checkpoint(tmp_path):
+    writers = asyncio.Queue()
+    async with await asyncio.start_server(lambda _, w: writers.put(w), "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        async with as_tool(GvisorSandbox(IMAGE, scratch=tmp_path, ports=[port])) as box:
+            reading = asyncio.create_task(box.sh(f"bash -c 'wc -c < /dev/tcp/127.0.0.1/{port}'"))
+            writer = await writers.get()
+            try:
+                with pytest.raises(IncompleteState, match=str(port)):
+                    await box.save()
+                writer.write(bytes(5_000_000))
+            finally:
+                writer.close()
+            assert await reading == "5000000\n"
+            await box.save()

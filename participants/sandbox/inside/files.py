@@ -15,7 +15,6 @@ import marshal
 import os
 import re
 import stat
-import time
 import zlib
 from collections.abc import Iterator
 
@@ -28,6 +27,8 @@ if TYPE_CHECKING:
     Excluded = dict[bytes, set[bytes]]  # names to skip, by folder
     # The path, its current status, and what the image has there.
     Change = tuple[bytes, "os.stat_result | None", str]
+    # The path, whether the image has a folder there, and whether it is still that very folder.
+    Subfolder = tuple[bytes, bool, bool]
 
 CHUNK_BYTES = 1 << 20
 PAGES = 256
@@ -63,7 +64,7 @@ def stamp(status: os.stat_result) -> tuple[int, ...]:
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_mode
 
 
-def _signature(path: bytes, status: os.stat_result) -> object:
+def signature(path: bytes, status: os.stat_result) -> object:
     """Return a value to compare to detect a changed path. A folder's value ignores its contents."""
     if stat.S_ISDIR(status.st_mode):
         return status.st_mode, status.st_uid, status.st_gid, _xattrs(path)
@@ -122,7 +123,7 @@ class Baseline:
             marshalled entries, which a scan loads only if the hash differs. None if the folder
             cannot be read.
         links: The paths of each inode that has several hard links.
-        tops: The `_signature` of each top itself.
+        tops: The `signature` of each top itself.
     """
 
     _in_memory: Baseline
@@ -153,7 +154,7 @@ class Baseline:
     def add_top(self, top: Message) -> None:
         """Record the metadata of `top`, a folder at which scans start, but not of its contents."""
         path = _stat_path(top)
-        self.tops[path] = _signature(path, os.lstat(path))
+        self.tops[path] = signature(path, os.lstat(path))
 
     def add_folder(self, folder: bytes, entries: Entries | None) -> None:
         """Record a folder's entries and hard links. None marks the folder as unreadable."""
@@ -163,20 +164,61 @@ class Baseline:
         listed, subfolders = {}, []
         for name, status in entries.items():
             path, is_dir = folder + b"/" + name, stat.S_ISDIR(status.st_mode)
-            listed[name] = is_dir, _signature(path, status), status.st_ino
+            listed[name] = is_dir, signature(path, status), status.st_ino
             if is_dir:
                 subfolders.append(name)
             elif status.st_nlink > 1:
                 self.links.setdefault(status.st_ino, []).append(path)
-        self.folders[folder] = _hash(entries), subfolders, marshal.dumps(listed)
+        self.folders[folder] = hash_of(entries), subfolders, marshal.dumps(listed)
 
     def entries(self, folder: bytes) -> dict[bytes, tuple[bool, object, int]]:
-        """Return (is a folder, `_signature`, inode number) for each name in the folder."""
+        """Return (is a folder, `signature`, inode number) for each name in the folder."""
         known = self.folders.get(folder)
         return marshal.loads(known[2]) if known else {}
 
+    def top_changes(self, top: Message) -> list[Change]:
+        """Return the change of a tracked folder itself, if it has one."""
+        status = os.lstat(path := _stat_path(top))
+        return [] if signature(path, status) == self.tops.get(path) else [(path, status, "dir")]
 
-def _hash(entries: Entries) -> int:
+    def compare(
+        self,
+        folder: bytes,
+        in_image: bool,
+        entries: Entries,
+        excluded: Excluded,
+        cleared: set[bytes],
+    ) -> tuple[list[Change], list[Subfolder]]:
+        """Return which of a folder's entries differ from the image, and its subfolders.
+
+        A folder that was deleted and recreated on an overlay is reported as `replaced`. A restore
+        must recreate it too, because overlayfs can rename only the recreated one. Folders in
+        `cleared`, which the program is known to have deleted earlier, also count as `replaced`.
+        """
+        known = self.folders.get(folder) if in_image else None
+        if known and known[0] == hash_of(entries):
+            return [], [(folder + b"/" + name, True, True) for name in sorted(known[1])]
+        types = (self.mounts.get(at) for at in (folder, *_ancestors(folder), b"/"))
+        layered = b"overlay" in next(filter(None, types), b"")
+        image = self.entries(folder) if in_image else {}
+        changes: list[Change] = []
+        subfolders = []
+        for name in (entries.keys() | image.keys()) - excluded.get(folder, set()):
+            path, status, before = folder + b"/" + name, entries.get(name), image.get(name)
+            was = "" if before is None else "dir" if before[0] else "other"
+            if status is not None and stat.S_ISDIR(status.st_mode):
+                same_inode = before is not None and before[2] == status.st_ino
+                if was == "dir" and path in cleared:
+                    was = "replaced"
+                elif layered and was == "dir" and not same_inode:
+                    was = "dir" if _keeps_an_entry(path, self, excluded) else "replaced"
+                subfolders.append((path, was == "dir", was == "dir" and same_inode))
+            if not (status and before) or was == "replaced" or before[1] != signature(path, status):
+                changes.append((path, status, was))
+        return changes, sorted(subfolders)
+
+
+def hash_of(entries: Entries) -> int:
     """Hash the names and stat fields of a folder's entries, to detect changes quickly."""
     return hash((zlib.crc32(b"/".join(entries)), *map(stamp, entries.values())))
 
@@ -189,42 +231,27 @@ def _stat_path(top: Message) -> bytes:
 # -- what differs from the image ------------------------------------------------------------------
 
 
-def scan(request: Message, _: bytes) -> tuple[Message, bytes]:
-    """List the sandbox's files that differ from its image, in groups (pages) by folder.
-
-    If a page's digest is in the request's `known`, only the digest is returned. A hard-linked file
-    belongs to the first tracked folder that has one of its names. Changed mounts, and changes in
-    folders that are watched but not saved, are listed separately.
-    """
-    baseline = Baseline.load(request["baseline"])
-    excluded, now_ns = excluded_names(request), time.time_ns()
-    cleared = set(map(raw, request["cleared"]))
-    changes: list[Change] = []
-    watched = {text(at): "mount" for at, _ in mounts().items() ^ baseline.mounts.items()}
-    for top in request["tops"]:
-        found = sorted(_changes(top, baseline, excluded, cleared))
-        if top["watched"]:
-            watched.update((text(at), str(now and _signature(at, now))) for at, now, _ in found)
-        else:
-            changes += found
-    changes += _unchanged_hard_links(changes, baseline)
-    return {"pages": _pages(changes, request["known"], now_ns), "watched": watched}, b""
+def page_of(folder: bytes) -> int:
+    """Return the number of the page that lists the changes in this folder."""
+    return zlib.crc32(folder) % PAGES
 
 
-def _pages(changes: list[Change], known: dict[str, str], now_ns: int) -> Message:
+def pages(
+    changes: list[Change], known: dict[str, str], now_ns: int, first: dict[tuple[int, int], bytes]
+) -> Message:
     """Group changes by folder, and return (digest, changed files) by group number.
 
-    `known` has the digests that the host already has. The files of those groups are None.
+    `known` has the digests that the host already has. The files of those groups are None. `first`
+    has the first name found for each hard-linked file, and is updated.
     """
-    first: dict[tuple[int, int], bytes] = {}  # the first name found for each hard-linked file
     pages: dict[int, list[Any]] = {}
     for path, status, was in changes:
         same, stamped = path, None
         if status is not None:
             if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
                 same = first.setdefault((status.st_dev, status.st_ino), path)
-            stamped = (*stamp(status), _is_fresh(status, now_ns) and now_ns)
-        page = zlib.crc32(path.rpartition(b"/")[0]) % PAGES
+            stamped = (*stamp(status), is_fresh(status, now_ns) and now_ns)
+        page = page_of(path.rpartition(b"/")[0])
         pages.setdefault(page, []).append(((path, was, same, stamped), status))
     response = {}
     for page, found in pages.items():
@@ -239,7 +266,7 @@ def _pages(changes: list[Change], known: dict[str, str], now_ns: int) -> Message
     return response
 
 
-def _is_fresh(status: os.stat_result, now_ns: int) -> bool:
+def is_fresh(status: os.stat_result, now_ns: int) -> bool:
     """Return whether the file changed so recently that another write could keep the same stamp.
 
     That happens when both writes fall within one tick of the file system's clock.
@@ -248,7 +275,7 @@ def _is_fresh(status: os.stat_result, now_ns: int) -> bool:
     return abs(now_ns - status.st_ctime_ns) < tick_ns
 
 
-def _unchanged_hard_links(changes: list[Change], baseline: Baseline) -> list[Change]:
+def unchanged_hard_links(changes: list[Change], baseline: Baseline) -> list[Change]:
     """Return the unchanged paths that are hard links to changed ones.
 
     Moving a folder does not touch its files, so a moved file's other names can look unchanged.
@@ -258,10 +285,11 @@ def _unchanged_hard_links(changes: list[Change], baseline: Baseline) -> list[Cha
     names = {path for _, inode in linked for path in baseline.links.get(inode, ())} - listed
     found: list[Change] = []
     for path in sorted(names):
+        if any(at in listed and os.path.islink(at) for at in _ancestors(path)):
+            continue
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             status = os.lstat(path)
-            through_link = any(at in listed and os.path.islink(at) for at in _ancestors(path))
-            if (status.st_dev, status.st_ino) in linked and not through_link:
+            if (status.st_dev, status.st_ino) in linked:
                 found.append((path, status, "other"))
     return found
 
@@ -270,62 +298,6 @@ def _ancestors(path: bytes) -> Iterator[bytes]:
     """Yield the path's ancestors, innermost first, without the root."""
     while path := path.rpartition(b"/")[0]:
         yield path
-
-
-def _changes(
-    top: Message, baseline: Baseline, excluded: Excluded, cleared: set[bytes]
-) -> Iterator[Change]:
-    """Yield each path in one saved or watched folder that differs from the image."""
-    path = _stat_path(top)
-    status = os.lstat(path)
-    if _signature(path, status) != baseline.tops.get(path):
-        yield path, status, "dir"
-    if top["upper"]:
-        yield from _changes_in_upper(top, excluded)
-    elif stat.S_ISDIR(status.st_mode):
-        yield from _changes_since(baseline, root_of(top), excluded, cleared)
-
-
-def _changes_since(
-    baseline: Baseline, root: bytes, excluded: Excluded, cleared: set[bytes]
-) -> Iterator[Change]:
-    """Yield each path below `root` that changed since `baseline` listed the sandbox's files.
-
-    A folder that was deleted and recreated on an overlay is reported as `replaced`. A restore must
-    recreate it too, because overlayfs can rename only the recreated one. Folders in `cleared`,
-    which the program is known to have deleted earlier, also count as `replaced`.
-    """
-    types = (baseline.mounts.get(at) for at in (root, *_ancestors(root), b"/"))
-    layered = b"overlay" in next(filter(None, types), b"")
-    folders = [(root, True)]
-    while folders:
-        folder, in_image = folders.pop()
-        try:
-            entries = entries_of(folder, excluded)
-        except PermissionError:
-            if baseline.folders.get(folder, ()) is None:  # it was unreadable in the image too
-                continue
-            raise
-        known = baseline.folders.get(folder) if in_image else None
-        if known and known[0] == _hash(entries):
-            folders += [(folder + b"/" + name, True) for name in known[1]]
-            continue
-        image = baseline.entries(folder) if in_image else {}
-        for name in (entries.keys() | image.keys()) - excluded.get(folder, set()):
-            path, status, before = folder + b"/" + name, entries.get(name), image.get(name)
-            was = "" if before is None else "dir" if before[0] else "other"
-            if status is not None and stat.S_ISDIR(status.st_mode):
-                if was == "dir" and path in cleared:
-                    was = "replaced"
-                elif layered and before and before[0] and before[2] != status.st_ino:
-                    was = "dir" if _keeps_an_entry(path, baseline, excluded) else "replaced"
-                folders.append((path, was == "dir"))
-            if (
-                not (status and before)
-                or was == "replaced"
-                or before[1] != _signature(path, status)
-            ):
-                yield path, status, was
 
 
 def _keeps_an_entry(folder: bytes, baseline: Baseline, excluded: Excluded) -> bool:
@@ -340,35 +312,37 @@ def _keeps_an_entry(folder: bytes, baseline: Baseline, excluded: Excluded) -> bo
     )
 
 
-def _changes_in_upper(top: Message, excluded: Excluded) -> Iterator[Change]:
-    """Yield the paths in the tracked folder `top` that differ from the image.
+def compare_with_lower(
+    top: Message, folder: bytes, in_image: bool, entries: Entries, excluded: Excluded
+) -> tuple[list[Change], list[Subfolder]]:
+    """Return the changes in one folder of an overlay, and the subfolders that may have more.
 
-    They are found in the overlay's upper (writable) layer, which avoids a full scan.
+    `entries` are from the upper layer, because the merged view gives two hard links of one file
+    different inode numbers.
     """
-    root, upper, lower = root_of(top), raw(top["upper"]), raw(top["lower"])
-    above_mounts = {*excluded, *(above for folder in excluded for above in _ancestors(folder))}
-    folders = [(b"", True)]
-    while folders:
-        below, in_image = folders.pop()
-        entries = os.scandir(lower + below) if in_image else ()
-        image = {entry.name: entry.is_dir(follow_symlinks=False) for entry in entries}
-        names = set(os.listdir(root + below))
-        changed = names.intersection(os.listdir(upper + below)) | (image.keys() - names)
-        for name in changed - excluded.get(root + below, set()):
-            at = below + b"/" + name
-            was = "" if name not in image else "dir" if image[name] else "other"
-            if name not in names:
-                yield root + at, None, was
-                continue
-            # The merged view gives two hard links of one file different inode numbers.
-            status = os.lstat(upper + at)
-            if stat.S_ISDIR(status.st_mode):
-                if was == "dir" and "user.overlay.opaque" in os.listxattr(upper + at):
-                    was = "replaced"
-                folders.append((at, was == "dir"))
-            before = was == "dir" and _signature(lower + at, os.lstat(lower + at))
-            if before != _signature(root + at, status) and root + at not in above_mounts:
-                yield root + at, status, was
+    below = folder[len(root_of(top)) :] + b"/"
+    upper, lower = raw(top["upper"]) + below, raw(top["lower"]) + below
+    above_mounts = {*excluded, *(above for at in excluded for above in _ancestors(at))}
+    listed = os.scandir(lower) if in_image else ()
+    image = {entry.name: entry.is_dir(follow_symlinks=False) for entry in listed}
+    names = set(os.listdir(folder))
+    changed = names.intersection(entries) | (image.keys() - names)
+    changes: list[Change] = []
+    subfolders = []
+    for name in sorted(changed - excluded.get(folder, set())):
+        path = folder + b"/" + name
+        was = "" if name not in image else "dir" if image[name] else "other"
+        if name not in names:
+            changes.append((path, None, was))
+            continue
+        if stat.S_ISDIR((status := entries[name]).st_mode):
+            if was == "dir" and "user.overlay.opaque" in os.listxattr(upper + name):
+                was = "replaced"
+            subfolders.append((path, was == "dir", False))
+        before = was == "dir" and signature(lower + name, os.lstat(lower + name))
+        if before != signature(path, status) and path not in above_mounts:
+            changes.append((path, status, was))
+    return changes, subfolders
 
 
 def _describe_change(key: Any, status: os.stat_result | None) -> Message:

@@ -18,6 +18,10 @@ import struct
 TYPE_CHECKING = False  # importing typing would slow down every start
 if TYPE_CHECKING:
     from collections.abc import Callable
+if TYPE_CHECKING or __package__:
+    from quiesce.participants.sandbox.inside import freezer
+else:
+    import freezer
 
 HEADER = struct.Struct("!BQQ")  # a frame's kind, number and length
 (
@@ -25,7 +29,7 @@ HEADER = struct.Struct("!BQQ")  # a frame's kind, number and length
     LISTEN,  # accept connections on the port `number`; the response is an error message, if any
     OPEN,  # a connection was accepted on the port in the payload
     DATA,  # bytes of a connection; an empty payload ends them
-    FREEZE,  # respond with the process table, then do nothing until the next frame
+    FREEZE,  # stop all processes, respond with their table, and wait for the next frame
     THAW,  # continue after FREEZE
     KILL,  # end all other processes
 ) = range(7)
@@ -66,7 +70,7 @@ class Multiplexer:
         self._listeners: dict[int, socket.socket] = {}
         self._calls: dict[int, _Peer] = {}
         self._clients: dict[int, _Peer] = {}
-        self._accepted = 0
+        self._accepted, self._freezer = 0, freezer.Freezer()
 
     def serve(self) -> None:
         """Run until the host closes stdin."""
@@ -80,12 +84,13 @@ class Multiplexer:
             readable, writable, _ = select.select(fds, sinks, [])
             if self._child_exits in readable:
                 os.read(self._child_exits, PIECE_BYTES)
-                _reap(os.WNOHANG)
+                self._freezer.reap()
             self._serve_calls(readable)
             self._serve_clients(readable, writable)
             if self._input in readable:
                 while self._receive() == FREEZE:
-                    self._send(FREEZE, 0, json.dumps(_process_table()).encode())
+                    self._send(FREEZE, 0, json.dumps(self._freezer.freeze()).encode())
+            self._freezer.thaw()
 
     def _serve_calls(self, readable: list[int]) -> None:
         """Send each response in one frame, so that a checkpoint has all of it or none."""
@@ -134,7 +139,7 @@ class Multiplexer:
         elif kind == KILL:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(-1, signal.SIGKILL)
-            _reap(0)
+            self._freezer.reap(0)
             for connection in self._sockets():
                 connection.close()
             self._listeners, self._calls, self._clients = {}, {}, {}
@@ -176,25 +181,3 @@ class Multiplexer:
         rest = memoryview(HEADER.pack(kind, number, len(payload)) + payload)
         while rest:
             rest = rest[os.write(self._output, rest[:PIECE_BYTES]) :]
-
-
-def _reap(options: int) -> None:
-    with contextlib.suppress(ChildProcessError):
-        while os.waitpid(-1, options)[0]:
-            pass
-
-
-def _process_table() -> list[tuple[int, int, str]]:
-    """Return the id, parent and name of each other process, except our children that were killed.
-
-    A child that has exited by itself is listed until it is reaped.
-    """
-    table = []
-    for pid in sorted(map(int, filter(str.isdigit, os.listdir("/proc"))))[1:]:
-        with contextlib.suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
-            name, _, rest = file.read().partition(b"(")[2].rpartition(b") ")
-            parent = int(rest.split()[1])
-            end = parent == 1 and os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            if not end or end.si_code == os.CLD_EXITED or end.si_status != signal.SIGKILL:
-                table.append((pid, parent, name.decode(errors="replace")))
-    return table

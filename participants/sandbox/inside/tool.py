@@ -31,6 +31,7 @@ if TYPE_CHECKING:
         install,
         multiplexer,
         processes,
+        scanner,
     )
 
     Message = dict[str, Any]
@@ -42,6 +43,7 @@ else:
     import install
     import multiplexer
     import processes
+    import scanner
 
 PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL = 47, 4
 
@@ -72,7 +74,7 @@ def prepare(request: Message, _: bytes) -> tuple[Message, bytes]:
 
 # The first process runs these itself. That is faster, lets it remember the last scan, and keeps
 # saves from changing the process ids that later commands get.
-UNFORKED = (ping, image.begin, files.scan, files.read, processes.processes)
+UNFORKED = (ping, image.begin, scanner.ChangeScanner().scan, files.read, processes.processes)
 FORKED = (commands.run, commands.execute, commands.read_file, commands.write_file, files.write)
 OPERATIONS = {work.__name__: work for work in (*UNFORKED, *FORKED, prepare)}
 

@@ -155,7 +155,7 @@ def test_a_change_within_one_tick_of_the_clock_is_seen(tmp_path, ctime_ns):
     status.st_ctime_ns = ctime_ns
 
     def pages_after(waited_ns):
-        return files._pages([(bytes(tmp_path / "file"), status, "")], {}, ctime_ns + waited_ns)
+        return files.pages([(bytes(tmp_path / "file"), status, "")], {}, ctime_ns + waited_ns, {})
 
     within_ns = 3_000_000 if ctime_ns % 10 else 900_000_000
     assert pages_after(within_ns) != pages_after(10**10) == pages_after(10**11)
