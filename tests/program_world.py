@@ -182,7 +182,7 @@ class ProgramServerHarness:
         self.root, self.sandbox, self.model = root, sandbox, Model(turns)
         self.store, self.runs = store or FolderStore(root), []
         model = InProcess(ScriptedModel(self.model))
-        plane = MemoryDataPlane()
+        self.plane = plane = MemoryDataPlane()
         self.policy = policy = PolicyServer(
             "policy", "http://model", plane, root, TOKEN, inner=model
         )
@@ -198,7 +198,9 @@ class ProgramServerHarness:
         hosts = {f"{at}.gym": one for at, one in enumerate([policy, *self.servers.values()])}
         listed = [GymServer(one.kind, one.name, f"http://{host}") for host, one in hosts.items()]
         network = ByHost({host: server.app for host, server in hosts.items()})
-        self.actor = GymCoordinator(listed, TOKEN, transport=network)
+        self.actor = GymCoordinator(
+            listed, TOKEN, transport=network, run_token=options.get("run_token")
+        )
         parts = [Gym([self.actor]), *[DataPlanePart(plane)] * rows]
         self.engine = Engine(config or Config(drain="none"), self.store, parts)
 

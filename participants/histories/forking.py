@@ -27,6 +27,7 @@ from quiesce.participants.rollouts.journal import (
 )
 from quiesce.participants.rollouts.json_values import json_of, mapping
 from quiesce.participants.rollouts.model_apis.api import Action, ToolCall
+from quiesce.participants.rollouts.program_journal import fork_details
 from quiesce.participants.rollouts.recorder import RECORDERS
 from quiesce.participants.rollouts.records import decode_journal, encode_journal
 from quiesce.participants.rollouts.reply import Reply, call_number
@@ -72,6 +73,9 @@ class ForkPoint:
         name, turns, turn = parent.rollout_id, turns_of(parent.journal), shared_turns(parent, turn)
         next_call = turns[turn] if turn < len(turns) else _next_model_call(parent.journal, turns)
         journal = _up_to(parent.journal, next_call)
+        if journal.kind == "program" and next_call is None and turns:
+            # Its last save point is at that call, so each fork runs the turn's tools itself.
+            journal = truncated(journal, turns[-1].number, 0)
         services = {e.server: None for e in parent.journal.entries if e.revision is not None}
         return cls(
             parent=name,
@@ -91,7 +95,7 @@ class ForkPoint:
         They are sent to its agent server as `RunRequest.past`.
         """
         record, supplied = decode_journal(self.journal), self.replies[index]
-        if supplied is None:
+        if supplied is None and record.kind != "program":  # which resumes at its open call
             record = _before_next_seed(record, len(record.entries) - self.asked)
         entries = [_inherited(entry, rollout_id) for entry in record.entries]
         if supplied is not None:
@@ -136,13 +140,16 @@ def actions_for(n: int | None, actions: Sequence[Action | None] | None) -> list[
 def check_forkable(parent: History, kind: Kind) -> None:
     """Raise `Refused` unless rollouts of this kind can continue the parent's history."""
     recorder, journal = RECORDERS[parent.journal.kind], parent.journal
-    if "fork" in recorder.lacks:
-        why = recorder.explain("fork")
-    elif journal == NO_JOURNAL:
+    if journal == NO_JOURNAL:
         why = "Its calls were not saved. Set keep_rollouts to fork finished rollouts."
-    elif journal.kind != kind:
+    elif (journal.kind == "local") != (kind == "local"):
         how = "quiesce.local.play(..., parent=...)" if kind == "loop" else "a Job or a Runner"
         why = f"Fork {recorder.rollouts} with {how}."
+    elif journal.kind == "program" and not any(map(fork_details, journal.entries)):
+        why = (
+            "It has no retained save point. A program gets one at each model call with "
+            "forkable=True, or with a ProgramServer's keep_save_points."
+        )
     elif not journal.task:
         why = "Its task was not recorded, because of record_requests=False or an older release."
     else:
@@ -214,6 +221,8 @@ def _replies(
 
     *_, (entry, body) = requests_of(journal)
     request, path = mapping(json_of((body or "").encode())), entry.route.partition("?")[0]
+    if details := fork_details(entry):
+        request = details.reply_format
 
     def reply(action: Action) -> tuple[str, str]:
         """Return the content type and body of a model response that carries this action."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+import secrets
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from attrs import asdict, evolve, frozen
+from attrs import asdict, evolve, field, frozen, validators
 
 from quiesce.fsm.ports import strict
 from quiesce.participants.rollouts.journal import Entry, Journal, Record
@@ -18,6 +19,20 @@ from quiesce.participants.rollouts.model_apis.requests import (
 from quiesce.participants.rollouts.reply import call_number
 
 SHELL = "shell"  # the `server` of entries that are shell commands
+_REPLY_FORMAT = ("model", "stream", "stream_options")
+
+
+@frozen
+class ForkDetails:
+    """What a fork at a model call needs.
+
+    Attributes:
+        save_point: The name under which the call's save point is retained, if it gets one.
+        reply_format: The request's fields that decide the form of a supplied reply.
+    """
+
+    save_point: str = field(validator=validators.matches_re("[0-9a-f]+"))
+    reply_format: dict[str, Any]
 
 
 @frozen
@@ -31,6 +46,7 @@ class RequestDelta:
         head: The request's `head`, or None if it equals that of the earlier request.
         tools: The names of the request's tools.
         nested: Whether a shell command was running, and so may have made the call.
+        fork: None unless the server retains save points.
     """
 
     after: int
@@ -39,6 +55,16 @@ class RequestDelta:
     head: dict[str, Any] | None
     tools: list[str]
     nested: bool
+    fork: ForkDetails | None = None
+
+
+def _delta_of(entry: Entry) -> RequestDelta:
+    return strict.read(RequestDelta, json.loads(entry.asked), f"the request of {entry.call}")
+
+
+def fork_details(entry: Entry) -> ForkDetails | None:
+    """Return what a fork at this entry needs, or None if it is not a forkable program's call."""
+    return _delta_of(entry).fork if entry.asked else None
 
 
 class ProgramJournal(Journal):
@@ -63,8 +89,7 @@ class ProgramJournal(Journal):
         self._first: dict[str, int] = {}  # the entry that introduced each prefix digest
         for entry in entries:
             if entry.call is not None:
-                where = f"the request of {entry.call}"
-                self._index(entry.number, strict.read(RequestDelta, json.loads(entry.asked), where))
+                self._index(entry.number, _delta_of(entry))
 
     def _timed(self, entry: Entry) -> Entry:
         """Add the present time to the entry, as its beginning or as its end."""
@@ -80,7 +105,9 @@ class ProgramJournal(Journal):
         self._put(entry := self._timed(self.issue(SHELL, "RUN", "", digest, model=False)))
         return entry
 
-    def add_model_call(self, policy: str, request: Request, *, nested: bool) -> Entry:
+    def add_model_call(
+        self, policy: str, request: Request, *, nested: bool, forkable: bool = False
+    ) -> Entry:
         """Add an entry for a new model call to the server named `policy`.
 
         `nested` says that a shell command is running, and so may have sent the request.
@@ -93,7 +120,10 @@ class ProgramJournal(Journal):
         items = list(map(without_cache_marks, request.items[kept:]))
         delta = RequestDelta(after, kept, items, head, request.tools, nested)
         entry = self.issue(policy, "POST", request.path, request.key, model=True)
-        fields = asdict(delta, recurse=False)
+        fields = asdict(delta, recurse=False, filter=lambda key, _: key.name != "fork")
+        if forkable:
+            reply_format = {key: request.body[key] for key in _REPLY_FORMAT if key in request.body}
+            fields["fork"] = asdict(ForkDetails(secrets.token_hex(12), reply_format))
         entry = evolve(self._timed(entry), asked=json.dumps(fields, separators=(",", ":")))
         self._put(entry)
         self._index(entry.number, delta)

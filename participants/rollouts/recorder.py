@@ -40,16 +40,14 @@ class Recorder:
 
 _NAMES: Mapping[Feature, str] = {
     "go_back": 'if_diverged="go_back"',
-    "fork": "Forking",
     "fork_actions": "Giving a fork its next action",
 }
-_ONE_SAVE_POINT = "A snapshot has a program's complete files only at its last save points."
 RECORDERS: Mapping[Kind, Recorder] = {
     "loop": Recorder("agent loops", "in order", {}),
     "program": Recorder(
         "programs",
         "by conversation",
-        dict.fromkeys(("go_back", "fork", "fork_actions"), _ONE_SAVE_POINT),
+        {"go_back": "A snapshot has a program's complete files only at its last save points."},
     ),
     "local": Recorder(
         "local rollouts",

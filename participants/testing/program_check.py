@@ -23,7 +23,7 @@ from quiesce.participants.gym.servers.program.command_line import Command, argum
 from quiesce.participants.gym.servers.program.server import Finished, ProgramServer
 from quiesce.participants.rollouts.model_apis import APIS
 from quiesce.participants.rollouts.model_apis.requests import Request, normalized, texts_in
-from quiesce.participants.sandbox.port import Sandbox
+from quiesce.participants.sandbox.port import Sandbox, saves_processes
 from quiesce.participants.testing.differences import difference
 from quiesce.participants.testing.in_process import InProcess
 from quiesce.participants.testing.loop_check.model import Model, ScriptedModel, numbered
@@ -177,6 +177,9 @@ class _Server(ProgramServer):
 
     async def until_copied(self) -> None:
         """Wait until no running program's files are still being copied."""
+        for attempt in self._gateway.live_attempts():
+            if saves_processes(self._sandbox):  # memory is saved only on request
+                attempt.saver.request_save_point()
         for run in self._running():
             await run.until_copied()
 
@@ -305,7 +308,7 @@ def _passing_result(number: int, run: _CheckedRun) -> RestoreResult:
     counts = run.server.counts
     if counts["by_handoff"]:
         return RestoreResult(number, EXACT, BY_HANDOFF)
-    if counts["by_replay"]:
+    if counts["by_replay"] or counts["by_memory"]:
         return RestoreResult(number, EXACT)
     return RestoreResult(number, STARTED_OVER, "it had no save point yet; the log says why")
 

@@ -80,4 +80,5 @@ def program(image, *, bonus=0):
     (image / "total").write_text("0")
     (image / "agent.py").write_text(PROGRAM)
     command = [sys.executable, "-S", "agent.py", "{name}", str(bonus)]
-    return CommandAgent(command, image=image, options={"reward": total_of, "resume": "replay"})
+    options = {"reward": total_of, "resume": "replay", "keep_save_points": image.parent / "points"}
+    return CommandAgent(command, image=image, options=options)

@@ -10,10 +10,23 @@ BUDGET, MEMORY, FALLBACK, SLOW = (
     f"tests/unit/{PROGRAM}/test_{name}.py"
     for name in ("budget", "history_guard", "fallback", "slow_calls")
 )
+PROCESSES, FORKS = (f"tests/unit/{PROGRAM}/test_{name}.py" for name in ("memory", "forks"))
 DOOR = "tests/security/test_door.py"
 
 # fmt: off
 ROWS = (
+    Safeguard(f"{PROGRAM}/saver.py", "if self.is_due and (", "if (",
+              "P29: memory is saved only when a snapshot is due",
+              f"{PROCESSES}::test_memory_is_saved_only_for_a_snapshot_and_once_for_a_call"),
+    Safeguard(f"{PROGRAM}/attempt.py", "exit_code in TIMEOUT_CODES", "False",
+              "P29: downtime does not end a program early",
+              f"{PROCESSES}::test_a_timeout_that_counted_the_downtime_gives_no_reward"),
+    Safeguard(f"{PROGRAM}/runs.py", "self.sandbox_deaths += 1", "pass",
+              "P30: a command that kills its sandbox is not repeated without end",
+              f"{PROCESSES}::test_a_sandbox_that_keeps_dying_is_an_outage"),
+    Safeguard("participants/rollouts/program_journal.py", "secrets.token_hex(12)", "str(entry.number)",
+              "P31: a fork never gets the files of another history",
+              f"{FORKS}::test_forks_and_their_forks_have_the_files_of_their_own_history"),
     Safeguard(f"{PROGRAM}/saver.py", "await gate.until(lambda: not gate.drained)", "pass",
               "P1: no save point changes while a snapshot is written",
               f"{SAVING}::test_nothing_of_a_snapshot_moves_while_the_server_is_held"),

@@ -120,6 +120,8 @@ async def replay(history: History, server: ProgramServer, limit_s: float) -> Ver
     The server's ways to resume are tried in order. Returns the verdict of the first that works, or
     else that of the first one tried.
     """
+    if "memory" in server._resume_methods:
+        return skipped(history, "no replay", "A restore continues its process, with the old code.")
     open_calls, verdicts = _last_calls(history.journal), list[Verdict]()
     methods = [name for name in server._resume_methods if name != "handoff" or len(open_calls) == 1]
     if not open_calls or not methods:

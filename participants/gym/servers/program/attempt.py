@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import secrets
 from collections.abc import Mapping
 
@@ -27,6 +28,7 @@ from quiesce.participants.sandbox.port import Program, State
 
 PATIENCE_S = 120.0  # how long a replay waits for other conversations once one is at its open call
 NESTED_PATIENCE_S = 5.0  # the same, if shell commands may have made all remaining calls
+TIMEOUT_CODES = (124, 137, 143, -9)  # how `timeout` may end when its time is up
 
 
 class ProgramAttempt:
@@ -63,7 +65,11 @@ class ProgramAttempt:
             run.journal, run.restored, same_files=self._steps is not None
         )
         self._open_calls = () if self._point is None else self._point.open_calls
-        self.recorded = RecordedHistory(run.journal, run.saved.record().entries, self._open_calls)
+        entries = run.saved.record().entries
+        if method == "memory":  # the program is already at its open calls
+            entries = tuple(entries[number - 1] for number in self._open_calls)
+        self.recorded = RecordedHistory(run.journal, entries, self._open_calls)
+        self._has_started = asyncio.Event()
         self.commands = ShellCommands(run, self.saver, self.recorded, self.live)
         # The saved calls that the program hung up on, by `Request.end`.
         self._abandoned: dict[str, Entry] = {}
@@ -81,6 +87,7 @@ class ProgramAttempt:
 
     def started(self, program: Program) -> None:
         """Note that the program is running, and start its clock unless it is being resumed."""
+        self._has_started.set()
         self.saver.replayable &= program.records_commands
         self.run.stopwatch.set(STARTING, stopped=not self.live.is_set())
 
@@ -128,15 +135,20 @@ class ProgramAttempt:
             lost.record_reply(request, sequence)
         return outcome
 
-    def check_own_limits(self) -> None:
+    def check_own_limits(self, exit_code: int | None = None) -> None:
         """Raise ReplayMismatch if a resumed program outlasts a limit on its command line (P16).
 
-        A restore resets the program's own turn counter and timer, so it would stop too late.
+        A restore resets the program's own turn counter and timer, so it would stop too late. With
+        its memory, the timer includes the downtime, so it would stop too early.
         """
         own, advice = self._own_limits, "which the restore has reset. Set the server's"
         if self._method == "handoff" and self.budget.turns > own.turns:
             raise ReplayMismatch(
                 f"the program exceeds its own limit of {own.turns} turns, {advice} max_turns"
+            )
+        if self._method == "memory" and own.timeout_s < math.inf and exit_code in TIMEOUT_CODES:
+            raise ReplayMismatch(
+                "`timeout` has counted the downtime. Set the server's max_active_s"
             )
         if self._method is not None and self.run.stopwatch.active_s > own.timeout_s:
             raise ReplayMismatch(
@@ -182,7 +194,7 @@ class ProgramAttempt:
         None means that the request must go to the model. Once the program reaches a call that was
         in flight at the save, start the task that restores the sandbox's files.
         """
-        entry = (self.recorded.replay if self._method == "replay" else self.recorded.hand_off)(
+        entry = (self.recorded.hand_off if self._method == "handoff" else self.recorded.replay)(
             request
         )
         if entry is not None:
@@ -238,6 +250,7 @@ class ProgramAttempt:
         The program's built-in tools ran again in the replay, and may have changed files twice.
         """
         assert self._point is not None
+        await self._has_started.wait()  # with its memory, it calls before the sandbox is verified
         try:
             async with self._files_lock:
                 self._steps = None
@@ -275,7 +288,8 @@ class ProgramAttempt:
             seen = self._history_guard.corrected(request)
             body = body if seen is request else json.dumps(seen.body).encode()
             policy, nested = self._context.router.policy, bool(self.saver.commands)
-            entry = self.run.journal.add_model_call(policy, seen, nested=nested)
+            forkable = self._context.archive is not None
+            entry = self.run.journal.add_model_call(policy, seen, nested=nested, forkable=forkable)
             self._history_guard.sent(request, entry.number)
             outcome = await self._send_and_save(
                 entry, self.policy_request("POST", target, headers, body)

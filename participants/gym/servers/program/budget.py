@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import PurePosixPath
 from typing import Any, Literal
 
-from attrs import Attribute, field, frozen
+from attrs import Attribute, evolve, field, frozen
 
 from quiesce.participants.gym.servers.program.command_line import CommandLine
 from quiesce.participants.gym.servers.program.runs import (
@@ -33,6 +33,8 @@ _UNIT_S = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 def _positive(_: object, key: Attribute[Any], value: Any) -> None:
     """Raise ValueError unless a limit is None or a positive number of the right type."""
     kinds = (int, float) if key.name == "max_active_s" else (int,)
+    if callable(value) and key.name == "max_active_s":
+        return
     if value is not None and not (type(value) in kinds and value > 0):
         expected = "number of seconds" if float in kinds else "whole number"
         raise ValueError(f"{key.name} must be a positive {expected} or None, not {value!r:.80}")
@@ -44,7 +46,15 @@ class Limits:
 
     max_turns: int | None = field(default=None, validator=_positive)
     max_tokens: int | None = field(default=None, validator=_positive)
-    max_active_s: float | None = field(default=None, validator=_positive)
+    max_active_s: float | Callable[[Mapping[str, Any]], float | None] | None = field(
+        default=None, validator=_positive
+    )
+
+    def active_s(self, task: Mapping[str, Any]) -> float:
+        """Return this task's time limit, which may be infinite. Raises ValueError."""
+        if callable(self.max_active_s):
+            return evolve(self, max_active_s=self.max_active_s(task)).active_s(task)
+        return self.max_active_s or math.inf
 
 
 @frozen
@@ -93,7 +103,7 @@ class Budget:
     """
 
     def __init__(self, run: ProgramRun, limits: Limits) -> None:
-        self._run, self._limits = run, limits
+        self._run, self._limits, self._max_active_s = run, limits, limits.active_s(run.task)
         self.reached: Limit | None = None
         self.is_limited = limits != Limits()
         self._open_calls, self._call_ended = 0, asyncio.Event()
@@ -152,7 +162,7 @@ class Budget:
 
     @property
     def time_left_s(self) -> float:
-        return (self._limits.max_active_s or math.inf) - self._run.stopwatch.active_s
+        return self._max_active_s - self._run.stopwatch.active_s
 
     def is_overdue(self, *, runs_commands: bool) -> bool:
         """Return whether the program has used up its grace period after reaching a limit.

@@ -138,6 +138,10 @@ class SandboxGateway:
         self._router = router
         self._clients: dict[str, _Client] = {}
 
+    def live_attempts(self) -> list[ProgramAttempt]:
+        """Return the running programs that are not on their way back to a save point."""
+        return [client.attempt for client in self._clients.values() if client.attempt.live.is_set()]
+
     @contextlib.asynccontextmanager
     async def opened(self, attempt: ProgramAttempt) -> AsyncIterator[str]:
         """Accept this program's requests during the block, and yield the secret for its URL.

@@ -26,7 +26,7 @@ from quiesce.participants.rollouts.reply import Reply
 
 _SYSTEM = ("system", "developer")
 
-ResumeMethod = Literal["replay", "handoff"]
+ResumeMethod = Literal["replay", "handoff", "memory"]
 
 
 class MainConversation:

@@ -77,6 +77,7 @@ class ProgramRun(ServerRun):
         self.newest: State | None = None
         self.copying: asyncio.Task[None] | None = None
         self._warned = set[str]()
+        self.sandbox_deaths = saved.sandbox_deaths if isinstance(saved, SavedProgram) else 0
         self._set_saved(record, saved.point if isinstance(saved, SavedProgram) else None)
 
     def _timed_journal(self, record: Record) -> ProgramJournal:
@@ -125,7 +126,7 @@ class ProgramRun(ServerRun):
         point, record = evolve(fallback, contents=self.saved.point.contents), self.saved.record()
         entries = tuple(
             evolve(entry, outcome=None)
-            if entry.number in point.open_calls and not entry.committed
+            if entry.number in point.open_calls and not entry.committed and not entry.supplied
             else entry
             for entry in record.entries[: point.entries]
         )
@@ -136,11 +137,19 @@ class ProgramRun(ServerRun):
         self.journal.note_going_back(previous)
         self._set_saved(record, point)
 
+    async def suspend_for_new_sandbox(self, why: str) -> None:
+        """End this run, so that the trainer starts the next one from its save point (P30)."""
+        self.sandbox_deaths += 1
+        self.saved = evolve(self.saved, sandbox_deaths=self.sandbox_deaths)
+        log.warning("The sandbox of %s died, and is restored: %s", self.rollout_id, why)
+        await self.suspend(wire.SERVER_LOST, f"Its sandbox died: {why}")
+
     def _set_saved(self, record: Record, point: SavePoint | None) -> None:
         """Replace what snapshots contain of this run."""
         self.saved = SavedProgram(
-            self.rollout_id, self.run, self.lineage, self.task_digest, Journal(record), point
-        )
+            self.rollout_id, self.run, self.lineage, self.task_digest, Journal(record), point,
+            self.sandbox_deaths,
+        )  # fmt: skip
         self._mark_dirty()
 
     @property

@@ -132,9 +132,14 @@ class SavePoint:
 
 @define(eq=False)
 class SavedProgram(SavedRun):
-    """A saved run of a program. If `point` is None, the program starts from its image."""
+    """A saved run of a program. If `point` is None, the program starts from its image.
+
+    Attributes:
+        sandbox_deaths: How often its sandbox has died on this server. Snapshots do not store it.
+    """
 
     point: SavePoint | None = field(default=None)
+    sandbox_deaths: int = 0
 
 
 @frozen
@@ -281,6 +286,17 @@ def _to_stored(point: SavePoint) -> _StoredSavePoint:
         state=point.state.value, external=point.state.external, open_calls=point.open_calls,
         ways=point.ways, entries=point.entries, active_s=point.active_s, steps=steps,
     )  # fmt: skip
+
+
+def encode_point(point: SavePoint) -> bytes:
+    """Encode a save point, without its contents and fallbacks."""
+    return trusted_json_line(asdict(_to_stored(point)))
+
+
+def decode_point(record: bytes, digests: frozenset[str], contents: Contents) -> SavePoint:
+    """Reverse `encode_point`. Raises ValueError."""
+    stored = strict.read(_StoredSavePoint, json.loads(record), "a retained save point")
+    return _save_point(stored, digests, contents)
 
 
 def read_part(

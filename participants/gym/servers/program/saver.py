@@ -19,6 +19,7 @@ from quiesce.participants.gym.servers.hold.gate import ServerGate
 from quiesce.participants.gym.servers.program import saved
 from quiesce.participants.gym.servers.program.budget import Budget, Limits
 from quiesce.participants.gym.servers.program.command_line import CommandPatterns
+from quiesce.participants.gym.servers.program.forks import SavePointArchive
 from quiesce.participants.gym.servers.program.recorded_history import MainConversation, ResumeMethod
 from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.saved import SavePoint
@@ -26,9 +27,10 @@ from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.model_apis import replies
 from quiesce.participants.rollouts.model_apis.requests import Request
+from quiesce.participants.rollouts.program_journal import fork_details
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.sandbox.contents import Contents
-from quiesce.participants.sandbox.port import IncompleteState, Sandbox, State
+from quiesce.participants.sandbox.port import IncompleteState, Sandbox, State, saves_processes
 
 DELIBERATE_S = 60.0  # a program that hangs up later than this is assumed to have timed out
 
@@ -176,6 +178,7 @@ class ProgramContext:
     resume: tuple[ResumeMethod, ...]
     limits: Limits
     patterns: CommandPatterns
+    archive: SavePointArchive | None
 
 
 class Saver:
@@ -186,6 +189,7 @@ class Saver:
         commands: The running commands, by entry number. The program's helpers, which it started
             before its first model call, are not included.
         replayable: Whether all of the program's commands are in the journal.
+        is_due: Whether the next model call gets a save point.
     """
 
     def __init__(
@@ -198,6 +202,10 @@ class Saver:
         self.replayable = point is None or "replay" in point.ways
         self.lost_calls, self.budget = LostCalls(), Budget(run, context.limits)
         self._main_conversation, self._failure = MainConversation(run.journal), ""
+        self._saves_memory = saves_processes(context.sandbox)
+        # Memory is expensive to save, so that waits for a snapshot, unless forks need it (P29).
+        self._saves_every_call = not self._saves_memory or context.archive is not None
+        self.is_due = self._saves_every_call
 
     def _is_waiting_for_model(self) -> bool:
         """Return whether the whole program is waiting for the model, and so may be saved."""
@@ -208,8 +216,15 @@ class Saver:
 
     def begin(self) -> None:
         """Start taking a save point for a new call, so that the copy overlaps the generation."""
-        if self._run.copying is None or self._run.copying.done():
+        if self.is_due and (self._run.copying is None or self._run.copying.done()):
             self._run.copying = asyncio.create_task(self._save())
+
+    def request_save_point(self) -> None:
+        """Take a save point now if the program waits for the model, or else at its next call."""
+        point = self._run.saved.point
+        if point is None or set(point.open_calls) != self.calls:
+            self.is_due = True
+            self.begin()
 
     async def _save(self) -> None:
         """Copy the sandbox's files into a new save point, and log a failure instead of raising.
@@ -222,11 +237,12 @@ class Saver:
             version = run.journal.version
             try:
                 point = await self._take_save_point()
+                await self._retain(point, version)
                 # No save point may change while the server is held (H9).
                 await gate.until(lambda: not gate.drained)
                 if run.journal.version == version:  # no call or command has begun or ended (P2)
                     run.set_save_point(self._with_fallback(point))
-                    self._failure = ""
+                    self._failure, self.is_due = "", self._saves_every_call
                     counts["save_points"] += 1
                 needed = point.needed() | (run.saved.point or point).needed()
                 self.contents = await to_daemon(self.contents.compacted, needed)
@@ -247,6 +263,19 @@ class Saver:
         active_s, state = self._run.stopwatch.active_s, await self._save_sandbox()
         earlier = await self._turn_files(open_calls[-1])
         return SavePoint(state, self.contents, open_calls, (), entries, active_s, earlier)
+
+    async def _retain(self, point: SavePoint, version: int) -> None:
+        """Archive a save point for forks, if the journal ends with its only open call (P31)."""
+        archive, journal = self._context.archive, self._run.journal
+        if archive is None or journal.version != version or point.open_calls != (point.entries,):
+            return
+        details = fork_details(journal.entry(point.entries))
+        assert details is not None
+        point = evolve(self._with_fallback(point), fallback=None)
+        try:
+            await to_daemon(archive.write, details.save_point, point)
+        except OSError as error:
+            self._run.warn("archive", f"a save point could not be retained for forks: {error}")
 
     async def _save_sandbox(self) -> State:
         """Save the sandbox within a time limit, and register and return its state."""
@@ -287,6 +316,8 @@ class Saver:
         conversation. If a configured method cannot resume from `point`, the newest save point from
         which it can is attached as a fallback.
         """
+        if self._saves_memory:
+            return evolve(point, ways=("memory",))
         self._main_conversation.update()
         can_hand_off = point.open_calls == (self._main_conversation.tip,)
         possible: dict[ResumeMethod, bool] = {"replay": self.replayable, "handoff": can_hand_off}
@@ -298,7 +329,7 @@ class Saver:
         """Warn if the save point is many turns old. Call this after each turn."""
         turns, counts = self._run.unsaved_turns, self._context.counts
         counts["most_unsaved_turns"] = max(counts["most_unsaved_turns"], turns)
-        if turns >= UNSAVED_TURNS:
+        if turns >= UNSAVED_TURNS and self.is_due:
             running = [f"`{command}` still runs" for command in self.commands.values()]
             why = self._failure or next(iter(running), "its conversations never all wait at once")
             self._run.warn("behind", f"a restore would repeat its last {turns} turns: {why}")

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 import math
+import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -18,12 +19,14 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
+from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.ends import MODEL_SERVER, SANDBOX, Outage
 from quiesce.participants.gym.servers.hold.part import PartExport, Read
 from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.http.asgi import LOOPBACK, address_of, log_raised
+from quiesce.participants.gym.servers.http.limits import LISTS_BYTES
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.program import saved
 from quiesce.participants.gym.servers.program.attempt import ProgramAttempt
@@ -34,25 +37,38 @@ from quiesce.participants.gym.servers.program.command_line import (
     CommandPatterns,
     arguments_of,
 )
+from quiesce.participants.gym.servers.program.forks import SavePointArchive
 from quiesce.participants.gym.servers.program.gateway import SandboxGateway
 from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
 from quiesce.participants.gym.servers.program.runs import HELD, ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import ProgramContext
 from quiesce.participants.gym.servers.program.state_gc import StateCollector
 from quiesce.participants.gym.servers.runs import outages
+from quiesce.participants.gym.servers.runs.resume import plan_for
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, RetainedResult, SavedRun
 from quiesce.participants.gym.servers.runs.server import RunServer
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.rollouts.journal import ReplayMismatch
+from quiesce.participants.rollouts.journal import Journal, ReplayMismatch
 from quiesce.participants.rollouts.recorder import RECORDERS
 from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.sandbox.contents import Contents
-from quiesce.participants.sandbox.port import Exit, Launch, Program, Sandbox, SandboxError, State
+from quiesce.participants.sandbox.port import (
+    Exit,
+    Launch,
+    Program,
+    Sandbox,
+    SandboxDied,
+    SandboxError,
+    State,
+    saves_processes,
+)
+from quiesce.storage.disk.paths import resolve_user_path
 from quiesce.storage.folder.location import root_path
 
 SHOWN_CHARS = 500  # characters of a program's output that an error or a result shows
 STILL_RUNNING = Exit(124, "")  # for a program that runs on after a limit; `timeout`'s exit code
 CHECK_LIMITS_S = 0.5
+MAX_SANDBOX_DEATHS = 3  # the saved reply may be what kills the sandbox
 
 
 class _DivergedAfterResume(Exception):
@@ -79,6 +95,7 @@ class Finished:
     output: str
     _program: Program = field(repr=False)
     limit: Limit | None = None
+    _name: str = field(default="", repr=False)  # of its sandbox
 
     async def run(self, command: Command) -> Exit:
         """Run a command in the workspace, such as the tests.
@@ -115,10 +132,13 @@ class ProgramServer(RunServer[ProgramRun]):
         env: Environment variables. OPENAI_BASE_URL and ANTHROPIC_BASE_URL are already set.
         files: Text to write before the start, by path relative to the home folder.
         resume: The methods by which a restored program may continue, in order of preference. If
-            none works, it starts over.
+            none works, it starts over. A sandbox that saves processes always uses "memory".
         max_turns: The most model calls of a rollout.
         max_tokens: The most generated tokens of a rollout.
-        max_active_s: The most seconds of a rollout, not counting pauses.
+        max_active_s: The most seconds of a rollout, not counting pauses, or a function of the task
+            that returns them.
+        keep_save_points: A folder in which to retain every save point, so that rollouts can be
+            forked. Replicas must share it.
         random_names: Regular expressions for the parts of the program's shell commands that differ
             at each start.
         helper_commands: Regular expressions for the program's own commands that a replay must run
@@ -146,7 +166,8 @@ class ProgramServer(RunServer[ProgramRun]):
         resume: ResumeMethod | Sequence[ResumeMethod] = ("replay", "handoff"),
         max_turns: int | None = None,
         max_tokens: int | None = None,
-        max_active_s: float | None = None,
+        max_active_s: float | Callable[[Mapping[str, Any]], float | None] | None = None,
+        keep_save_points: Path | str | None = None,
         random_names: str | Sequence[str] = (),
         helper_commands: str | Sequence[str] = (),
         run_token: str | None = None,
@@ -156,9 +177,7 @@ class ProgramServer(RunServer[ProgramRun]):
         scratch: Path | str | None = None,
         inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
     ) -> None:
-        self._resume_methods = (resume,) if isinstance(resume, str) else tuple(resume)
-        for method in self._resume_methods:
-            check_choice("resume", method, ResumeMethod)
+        self._resume_methods = _resume_methods(resume, sandbox)
         _check_arguments(sandbox, reward, door_host)
         super().__init__(name, ServiceRouter(servers, inner, policy), root, token, run_token)
         self._command_line = CommandLine.of(command, env or {}, files or {})
@@ -172,15 +191,22 @@ class ProgramServer(RunServer[ProgramRun]):
         self._state_collector = StateCollector(
             sandbox, root_path(root), service, folder, self._states
         )
+        archive = None
+        if keep_save_points is not None:
+            archive = SavePointArchive(resolve_user_path(keep_save_points), self._new_contents)
         self._context = ProgramContext(
-            sandbox, self.gate, self._router, self.counts, self._state_collector.note,
+            sandbox, self.gate, self._router, self.counts, self._note_state,
             self._resume_methods, Limits(max_turns, max_tokens, max_active_s),
-            CommandPatterns.of(random_names, helper_commands),
+            CommandPatterns.of(random_names, helper_commands), archive,
         )  # fmt: skip
         self._gateway, self._gateway_address = SandboxGateway(self._router), (door_port, door_host)
         self._gateway_url, self._listening = "", contextlib.AsyncExitStack()
         self._busy = set[asyncio.Task[Any]]()  # tasks that own a sandbox
         self.app.routes[f"{wire.CHECKPOINT}/status"] = Route(wire.Control, self._status)
+        self.app.routes[f"{wire.CHECKPOINT}/precopy"] = Route(
+            wire.Precopy, self._precopy, LISTS_BYTES
+        )
+        self._due_for: Fence | None = None  # the last save for which save points were requested
         self._warned = set[str]()
         self._holding: asyncio.Task[None] | None = None
         self._warn_of_arguments()
@@ -229,13 +255,41 @@ class ProgramServer(RunServer[ProgramRun]):
 
     # -- one run -------------------------------------------------------------------------------
 
+    async def run(self, request: wire.RunRequest) -> wire.RunReply:
+        """Run one rollout to its end, and return its reply.
+
+        The run continues if the caller disconnects. A repeated request waits for the same run.
+
+        Raises:
+            Refused: The code is `stale_attempt`, `no_continuation`, `not_forkable`, or the reason
+                why the rollout has to start over.
+        """
+        if request.past is not None and request.expect in ("fresh", "recovery"):
+            # It is loaded first, because a snapshot must never find a fork without its files.
+            start = await to_daemon(self._load_fork, request)
+            request = evolve(request, past={**request.past, "start": start})
+        return await super().run(request)
+
+    def _load_fork(self, request: wire.RunRequest) -> SavedRun | str:
+        """Return the state in which a fork begins, or the reason why there is none."""
+        journal = plan_for(request, None).journal
+        if self._context.archive is None or journal is None:
+            return "Its server retains no save points. Set forkable=True or keep_save_points."
+        try:
+            point = self._context.archive.read(journal)
+        except (OSError, ValueError) as error:
+            return str(error)
+        return saved.SavedProgram(request.rollout_id, request.run, 0, "", Journal(journal), point)
+
     def _new_run(
         self, request: wire.RunRequest, plan: ResumePlan, saved: SavedRun | None
     ) -> ProgramRun:
         """Create a run that continues `saved`, or begins afresh if that is None."""
         recorder = RECORDERS["program"]
-        if plan.is_fork:
-            raise Refused(NOT_FORKABLE, f"{request.rollout_id}: {recorder.explain('fork')}")
+        if plan.is_fork and request.past is not None:
+            if isinstance(start := request.past["start"], str):
+                raise Refused(NOT_FORKABLE, f"Cannot start the fork {request.rollout_id}. {start}")
+            saved, plan = start, evolve(plan, sessions="trust")  # a program has no tool sessions
         if request.go_back:
             instead = "One that diverges tries the next method in resume, and then starts over."
             self._warn(f"{recorder.explain('go_back')} {instead}")
@@ -254,6 +308,10 @@ class ProgramServer(RunServer[ProgramRun]):
         except _NoTurn as error:
             return None, str(error)
         except SandboxError as error:
+            can_resume = run.saved.point is not None and run.sandbox_deaths < MAX_SANDBOX_DEATHS
+            if isinstance(error, SandboxDied) and can_resume:
+                self.counts["sandbox_deaths"] += 1
+                await run.suspend_for_new_sandbox(str(error))
             return None, str(Outage(SANDBOX, str(error)))
         except Exception as error:  # noqa: BLE001  sandbox and reward are user code
             if not isinstance(error, Outage):
@@ -289,6 +347,9 @@ class ProgramServer(RunServer[ProgramRun]):
                         log.warning("%s: %s in its %s", run.rollout_id, wire.REPLAY_MISMATCH, why)
         except _DivergedAfterResume as problem:
             why = str(problem)
+        if run.plan.is_fork:
+            run.cancel(NOT_FORKABLE, f"The fork cannot continue from its save point: {why}")
+            return None
         self.counts["started_over"] += 1
         log.warning("%s starts over: %s", run.rollout_id, why)
         run.cancel(wire.REPLAY_MISMATCH, why)
@@ -331,7 +392,9 @@ class ProgramServer(RunServer[ProgramRun]):
             limit = _ending_limit(attempt, ended)
             if limit is not None:
                 self.counts[f"ended_by_{limit}"] += 1
-            return await self._result(Finished(run.task, ended.code, ended.output, program, limit))
+            return await self._result(
+                Finished(run.task, ended.code, ended.output, program, limit, attempt.name)
+            )
         except ReplayMismatch as mismatch:
             if attempt.live.is_set():  # its journal has advanced, so no other way can be tried
                 raise _DivergedAfterResume(f"after its {method}, {mismatch}") from None
@@ -400,10 +463,31 @@ class ProgramServer(RunServer[ProgramRun]):
 
     # -- Part ----------------------------------------------------------------------------------
 
+    async def _precopy(self, message: wire.Precopy) -> wire.Report:
+        """Before a save, save the memory of the programs that wait for the model (P29)."""
+        attempts = iter(self._attempts_due(message.fence))
+
+        async def save_in_turn() -> None:
+            for attempt in attempts:
+                attempt.saver.request_save_point()
+                await attempt.run.until_copied()
+
+        if saves_processes(self._sandbox):
+            tasks = [asyncio.create_task(save_in_turn()) for _ in range(os.cpu_count() or 1)]
+            await asyncio.wait(list(map(self._track, tasks)), timeout=message.timeout_s / 2)
+        return await self.gate.precopy(message)
+
+    def _attempts_due(self, fence: Fence | None) -> list[ProgramAttempt]:
+        """Return the programs whose memory this save needs, the first time that it asks."""
+        is_new, self._due_for = fence != self._due_for, fence
+        return self._gateway.live_attempts() if is_new and saves_processes(self._sandbox) else []
+
     def begin(self) -> None:
         """At the start of a pause, stop counting active time and delete unused sandbox states."""
         if not self.gate.has_private_root:  # It would not see which states snapshots still name.
             self._state_collector.sweep_soon()
+        for attempt in self._attempts_due(self.gate.fence):  # not every save has a precopy
+            attempt.saver.is_due = True
         self._hold_stopwatches(held=True)
         if self._holding is None or self._holding.done():
             self._holding = asyncio.create_task(self._release_stopwatches())
@@ -453,7 +537,12 @@ class ProgramServer(RunServer[ProgramRun]):
         super().activate(incarnation)
         for state in self._states():
             with contextlib.suppress(OSError, SandboxError):  # the state's creator has a note too
-                self._state_collector.note(state, made_here=False)
+                self._note_state(state, made_here=False)
+
+    def _note_state(self, state: State, *, made_here: bool = True) -> None:
+        """Have an external state deleted once no snapshot needs it, unless forks may need it."""
+        if self._context.archive is None:
+            self._state_collector.note(state, made_here=made_here)
 
     def _running(self) -> list[ProgramRun]:
         """Return the runs that have not ended yet."""
@@ -512,15 +601,31 @@ def _check_end(attempt: ProgramAttempt, ended: Exit) -> None:
         raise ReplayMismatch(
             f"the program ended with code {ended.code} before it reached its save point"
         )
-    attempt.check_own_limits()
+    attempt.check_own_limits(ended.code)
     if outage := attempt.lost_calls.outage:  # a lost call was not repeated (P15)
         raise Outage(MODEL_SERVER, outage)
+    if attempt.run.journal.forks:  # its only reply may have been supplied
+        return
     if not attempt.run.journal.committed():
         attempt.warn_of_bypass("it ended without receiving a model reply through quiesce")
         raise _NoTurn(
             f"the program ended with code {ended.code} before its first turn. Does it use the URL "
             f"in OPENAI_BASE_URL or ANTHROPIC_BASE_URL? It printed: {ended.output[-SHOWN_CHARS:]!r}"
         )
+
+
+def _resume_methods(
+    resume: ResumeMethod | Sequence[ResumeMethod], sandbox: Sandbox
+) -> tuple[ResumeMethod, ...]:
+    """Return the methods by which programs resume in this sandbox, or raise ValueError."""
+    methods = (resume,) if isinstance(resume, str) else tuple(resume)
+    for method in methods:
+        check_choice("resume", method, ResumeMethod)
+    if methods and saves_processes(sandbox):
+        return ("memory",)
+    if "memory" in methods:
+        raise ValueError('resume="memory" needs a sandbox that saves processes: use GvisorSandbox')
+    return methods
 
 
 def _check_arguments(sandbox: Sandbox, reward: object, door_host: str) -> None:

@@ -115,7 +115,7 @@ class StateCollector:
         listed = self._folders()
         for folder in listed:
             all_read = all_read and (names.is_draft(folder.name) or (folder / "gym").is_dir())
-            for file in folder.glob(f"gym/agent/**/{EXTERNAL}.jsonl"):
+            for file in folder.glob(f"gym/*/**/{EXTERNAL}.jsonl"):
                 named |= {
                     digest(json.loads(line)["state"]) for line in file.read_bytes().splitlines()
                 }

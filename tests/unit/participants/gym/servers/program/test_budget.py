@@ -197,3 +197,15 @@ async def test_a_handoff_without_limits_gives_a_warning(root, caplog):
     async with ProgramServerHarness(root, sandbox, resume="handoff") as world:
         await world.run()
     assert "a handoff resets any limit" in caplog.text
+
+
+async def test_the_time_limit_may_depend_on_the_task(root, clock):
+    async def slow(*_):
+        clock[0] += 10
+
+    sandbox = DictSandbox(harness(slow))
+    options = limited(sandbox, max_active_s=lambda task: task["limit_s"])
+    async with ProgramServerHarness(root, sandbox, **options) as world:
+        assert (await world.run("short", {"limit_s": 15})).turns == 2
+        assert (await world.run("long", {"limit_s": 35})).turns == 4
+        assert "max_active_s" in (await world.run("bad", {"limit_s": "1h"})).error
