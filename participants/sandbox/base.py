@@ -113,7 +113,7 @@ class _Program(RunningSandbox):
             opened.send, launch, env=self._program_env, stateless=stateless,
             relayed=opened.relayed, has_ended=self.main.done,
         )  # fmt: skip
-        self._commands = 0
+        self._commands_begun = self._commands_ended = 0
         self._in_setup, self._setup_is_unknown, self._changes_are_setup = True, False, new
         # A saved state that is written only after the setup has run again.
         self.pending_state: tuple[State, Contents] | None = None
@@ -125,13 +125,20 @@ class _Program(RunningSandbox):
 
     async def _sender(self, command_id: str = "", /) -> Send:
         """Write any pending restored files before a command other than the program runs."""
-        if command_id != PROGRAM_ID:
-            # A restore does not repeat this command, so its changes must not count as setup.
-            self._changes_are_setup = False
-            self._commands += 1
-            if self.pending_state:
-                await self.put(*self.pending_state)
-        return self._send
+        if command_id == PROGRAM_ID:
+            return self._send
+        # A restore does not repeat this command, so its changes must not count as setup.
+        self._changes_are_setup = False
+        if self.pending_state:
+            await self.put(*self.pending_state)
+        return self._send_counted
+
+    async def _send_counted(self, request: bytes) -> bytes:
+        self._commands_begun += 1
+        try:
+            return await self._send(request)
+        finally:
+            self._commands_ended += 1
 
     async def save_files(self, contents: Contents) -> State:
         """Return the state of the files, whatever is running."""
@@ -141,15 +148,15 @@ class _Program(RunningSandbox):
 
     async def _save_if_idle(self, contents: Contents) -> State:
         """Save a sandbox that has no program, unless it holds more than files (P26)."""
-        commands = self._commands
+        ended = self._commands_ended
         found, ipc = await list_processes(self._send)
         if alive := [proc for proc in found if proc.key not in self._inits]:
             raise IncompleteState(f"a restore would lose the running process {alive[0].label}")
         if ipc:
             raise IncompleteState(f"a restore would lose the System V object {ipc[0]}")
         state = await self._workspace.save(contents)
-        if commands != self._commands:
-            raise IncompleteState("a command started while the files were being saved")
+        if ended != self._commands_begun:
+            raise IncompleteState("a command was running while the files were being saved")
         return state
 
     async def save(self, contents: Contents) -> State:

@@ -27,7 +27,13 @@ from quiesce.participants.sandbox.base import (
 )
 from quiesce.participants.sandbox.inside import install
 from quiesce.participants.sandbox.inside.files import TEMPORARY
-from quiesce.participants.sandbox.port import Launch, SandboxError, parse_response
+from quiesce.participants.sandbox.port import (
+    PING,
+    Launch,
+    SandboxDied,
+    SandboxError,
+    parse_response,
+)
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, TrackedFolder
 
@@ -134,7 +140,7 @@ class ExecSandbox(ToolSandbox):
         output = await self._exec(container, [self._python, "-IS", "-c", script], request)
         layout = self._layout(parse_response(output, _Installed)[0], install_dir)
         tool = [f"{install_dir}/{INTERPRETER}", "-IS", f"{install_dir}/tool.py"]
-        send = partial(self._exec, container, tool)
+        send = partial(self._send, container, tool)
         return SandboxConnection(send, layout, records_commands=self._records)
 
     def _layout(self, found: _Installed, install_dir: str) -> Layout:
@@ -168,6 +174,17 @@ class ExecSandbox(ToolSandbox):
             "stand_ins": {shell: shell_wrapper(shell) for shell in ("sh", "bash") if self._records},
         }
         return Path(install.__file__).read_text(encoding="utf-8"), json.dumps(request).encode()
+
+    async def _send(self, container: str, tool: Sequence[str], request: bytes) -> bytes:
+        """Send a request to the tool. Raise SandboxDied if the container runs nothing any more."""
+        try:
+            return await self._exec(container, tool, request)
+        except SandboxError as error:
+            try:
+                await self._exec(container, tool, PING)
+            except SandboxError:
+                raise SandboxDied(str(error)) from error
+            raise
 
     async def _exec(self, container: str, command: Sequence[str], stdin: bytes) -> bytes:
         """Run a command in the container and return its stdout, or raise SandboxError."""

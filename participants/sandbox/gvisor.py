@@ -28,6 +28,7 @@ from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.engines import PerTask, container_name, run_program
 from quiesce.participants.sandbox.local import Folder
 from quiesce.participants.sandbox.port import (
+    PING,
     Launch,
     SandboxDied,
     SandboxError,
@@ -109,7 +110,7 @@ class _RunningGvisor(RunningSandbox):
                 )  # fmt: skip
             state = await to_daemon(self._store, folder, channel, contents)
         except SandboxError:
-            await call_tool(self._send, dict, operation="ping")  # raises if the sandbox has died
+            await self._send(PING)  # raises if the sandbox has died
             raise
         finally:
             await to_daemon(partial(shutil.rmtree, folder, ignore_errors=True))

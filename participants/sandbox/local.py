@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.participants.sandbox.port import Launch, SandboxDied, SandboxError
+from quiesce.participants.sandbox.port import PING, Launch, SandboxDied, SandboxError
 
 # Per port and sandbox. Further connections wait, and use no descriptor on the host.
 MAX_CONNECTIONS = 256
@@ -85,7 +85,7 @@ class ToolSocket:
         """Send a request to the tool, and return its response."""
         if response := await self._exchange(request):
             return response
-        if await self._exchange(b'{"operation": "ping", "data_bytes": 0}'):
+        if await self._exchange(PING):
             raise SandboxError(NO_RESPONSE)
         raise SandboxDied("the sandbox has died")
 

@@ -82,8 +82,8 @@ class Process(Struct, frozen=True):
 
     @property
     def is_quiesce_script(self) -> bool:
-        """Whether it runs one of quiesce's own scripts."""
-        return TOOL in self.command[:40]
+        """Whether it runs one of quiesce's own scripts. An exiting process has only its name."""
+        return TOOL in self.command[:40] if self.command else self.name.startswith("quiesce")
 
     @property
     def calls_the_model(self) -> bool:
