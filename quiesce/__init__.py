@@ -68,6 +68,7 @@ __all__ = [
     "BlockingPause",
     "Cause",
     "CommandAgent",
+    "CommandResult",
     "Config",
     "Elsewhere",
     "Engine",
@@ -103,6 +104,8 @@ __all__ = [
     "SkipReason",
     "Skipped",
     "SnapshotRejected",
+    "Terminal",
+    "TerminalAgent",
     "TooManyFailures",
     "Tool",
     "Unavailable",
@@ -113,14 +116,17 @@ __all__ = [
 
 # Imported on first use, because they are slow to import or need an extra.
 _LAZY_MODULES = (
-    "controller", "gym", "local", "metrics", "object_store", "rollouts", "sandbox", "spans",
-    "testing", "transfer_queue",
+    "controller", "gym", "harbor", "local", "metrics", "object_store", "rollouts", "sandbox",
+    "spans", "testing", "transfer_queue",
 )  # fmt: skip
 _LAZY_NAMES = {  # a name, and the module that defines it
     "BlockingJob": "quiesce.jobs.blocking",
     "CommandAgent": "quiesce.jobs.agents",
+    "CommandResult": "quiesce.participants.terminal.client",
     "Job": "quiesce.jobs.job",
     "Rollout": "quiesce.jobs.results",
+    "Terminal": "quiesce.participants.terminal.client",
+    "TerminalAgent": "quiesce.jobs.agents",
     "Tool": "quiesce.jobs.tools",
 }
 
@@ -128,6 +134,7 @@ _LAZY_NAMES = {  # a name, and the module that defines it
 if TYPE_CHECKING:
     from quiesce import controller as controller
     from quiesce import gym as gym
+    from quiesce import harbor as harbor
     from quiesce import local as local
     from quiesce import metrics as metrics
     from quiesce import object_store as object_store
@@ -136,11 +143,12 @@ if TYPE_CHECKING:
     from quiesce import spans as spans
     from quiesce import testing as testing
     from quiesce import transfer_queue as transfer_queue
-    from quiesce.jobs.agents import CommandAgent
+    from quiesce.jobs.agents import CommandAgent, TerminalAgent
     from quiesce.jobs.blocking import BlockingJob
     from quiesce.jobs.job import Job
     from quiesce.jobs.results import Rollout
     from quiesce.jobs.tools import Tool
+    from quiesce.participants.terminal.client import CommandResult, Terminal
 else:
 
     def __getattr__(name: str) -> object:

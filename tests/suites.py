@@ -31,6 +31,7 @@ INTEGRATION = (
     "tests/jobs/test_kills.py",
     "tests/jobs/test_run.py",
     "tests/jobs/test_scripts.py",
+    "tests/jobs/test_terminal_agent.py",
     "tests/model/test_controller_machine.py",
     "tests/model/test_engine_machine.py",
     "tests/model/test_going_back_machine.py",

@@ -9,6 +9,7 @@ from pathlib import Path
 from quiesce.batch.settings import BatchSettings
 from quiesce.jobs.local_launcher import local_servers
 from quiesce.jobs.results import Group
+from quiesce.jobs.sandboxes import SAVE_POINTS
 from quiesce.jobs.side_rollouts import SideRollouts, saved_history
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.histories.archive import FOLDER
@@ -38,7 +39,14 @@ async def fork(
     parent, plane = await saved_history(folder, rollout_id), MemoryDataPlane()
     ForkPoint.of(parent, turn, actions)  # raises before any server starts
     with tempfile.TemporaryDirectory(prefix="quiesce-fork-") as root:
+        _share_sandbox_states(folder, Path(root))
         async with local_servers(settings.specs(1), Path(root), plane) as servers:
             await servers.start()
             runner = Runner(servers.gym, plane, keep_rollouts=folder / FOLDER)
             return await SideRollouts(runner, len(actions)).fork(parent, turn, None, actions)
+
+
+def _share_sandbox_states(folder: Path, root: Path) -> None:
+    """Let servers with another root use the sandbox states that the run has retained."""
+    if (folder / SAVE_POINTS).is_dir():
+        (root / SAVE_POINTS).symlink_to(folder.absolute() / SAVE_POINTS)

@@ -10,13 +10,15 @@ import msgspec
 from attrs import asdict, evolve, field, frozen
 
 from quiesce.fsm.ports.secrets import redacted_url
-from quiesce.jobs.agents import Agent, CommandAgent
+from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.servers import NO_KEY, ServerSpec, server_specs
 from quiesce.jobs.tools import Tool
+from quiesce.participants.terminal.images import SandboxKind
 
 FILE, FORMAT = "run.json", 1
 DEFAULT_KEY = "OPENAI_API_KEY"
+SANDBOX = "sandbox"  # what --forkable calls the sandbox of an agent
 
 
 @frozen(kw_only=True)
@@ -30,6 +32,9 @@ class BatchSettings:
     forkable: tuple[str, ...] = ()
     command: str | None = None
     image: str | None = None
+    sandbox: SandboxKind | None = None
+    reexecute: bool = False
+    clean_copy: tuple[str, ...] = ()
     check: str | None = None
     check_timeout_s: float = 600.0
     read_only: tuple[str, ...] = ()
@@ -114,28 +119,46 @@ class BatchSettings:
             env=dict.fromkeys(self.env, "***"),
         )
 
+    @property
+    def has_sandbox(self) -> bool:
+        return bool(self.image or self.sandbox)
+
     def _agent(self) -> Agent:
         """Return the agent that the options name. Raises ValueError if they conflict."""
         if (self.agent is None) == (self.command is None):
             raise ValueError("Give either --agent MODULE:FUNCTION, or --command with --image.")
-        if self.agent is not None:
-            if self.image or self.check or self.read_only or self.env or self.max_turns:
-                flags = "--image, --check, --read-only, --env and --max-turns"
-                raise ValueError(f"{flags} go with --command, and not with --agent.")
-            return self.agent
-        if self.image is None:
+        if (self.reexecute and not self.agent) or (
+            (self.reexecute or self.clean_copy) and not self.has_sandbox
+        ):
             raise ValueError(
-                "--command needs --image, a folder with the workspace's initial files."
+                "--reexecute and --clean-copy need --image or a folder of Harbor tasks, and "
+                "--reexecute needs --agent too."
+            )
+        if self.agent is not None:
+            if self.check or self.read_only or self.env or self.max_turns:
+                flags = "--check, --read-only, --env and --max-turns"
+                raise ValueError(f"{flags} go with --command, and not with --agent.")
+            if not self.has_sandbox:
+                return self.agent
+            return TerminalAgent(
+                self.agent, image=self.image, sandbox=self.sandbox, reexecute=self.reexecute,
+                forkable=SANDBOX in self.forkable, clean_copy=self.clean_copy,
+            )  # fmt: skip
+        if not self.has_sandbox:
+            raise ValueError(
+                "--command needs --image, a folder of initial files or a container image."
             )
         return CommandAgent(
             self.command or "", image=self.image, check=self.check, read_only=self.read_only,
-            check_timeout_s=self.check_timeout_s,
+            check_timeout_s=self.check_timeout_s, sandbox=self.sandbox, clean_copy=self.clean_copy,
+            forkable=SANDBOX in self.forkable,
             options={"env": self.env, "max_turns": self.max_turns, "max_active_s": self.timeout_s},
         )  # fmt: skip
 
     def _tools(self) -> dict[str, Tool]:
         """Build a `Tool` for each --tool option. Raises ValueError for an unknown tool name."""
-        if unknown := {*self.tool_modes, *self.forkable} - self.tools.keys():
+        forkable = {*self.forkable} - ({SANDBOX} if self.has_sandbox else set())
+        if unknown := {*self.tool_modes, *forkable} - self.tools.keys():
             raise ValueError(f"There is no tool {min(unknown)}. Add it with --tool.")
         tools = {}
         for name, target in self.tools.items():

@@ -64,38 +64,56 @@ def _add_agent_arguments(parser: argparse.ArgumentParser) -> None:
         help="how a tool is saved: replay (the default for an app), stateless or restart_only",
     )  # fmt: skip
     add(
+        "--env",
+        action="append",
+        type=_parse_name_value,
+        metavar="NAME=VALUE",
+        help="a variable for a --command",
+    )
+    add(
         "--forkable", action="append", metavar="NAME",
-        help="this tool finds its sessions by the header x-quiesce-rollout alone",
+        help="this tool finds its sessions by the header x-quiesce-rollout alone; "
+        "'sandbox' retains the states of the agent's sandbox",
+    )  # fmt: skip
+
+
+def _add_sandbox_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--image", help="the folder that its workspace starts as, or a container image as NAME:TAG")
+    add(
+        "--sandbox", choices=("container", "gvisor"),
+        help="what runs a container image; gvisor restores processes too (default: container)",
+    )  # fmt: skip
+    add(
+        "--reexecute", action="store_true",
+        help="restore processes by running an --agent's commands again and comparing their output",
+    )  # fmt: skip
+    add(
+        "--clean-copy", action="append", metavar="FOLDER",
+        help="check or verify in a new sandbox that has only this folder of the agent's",
     )  # fmt: skip
 
 
 def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("tasks", help="a JSONL, JSON, CSV, TSV or Parquet file")
+    add("tasks", help="a JSONL, JSON, CSV, TSV or Parquet file, or a folder of Harbor tasks")
     add("--out", required=True, metavar="FOLDER", help="where results and snapshots go")
     _add_agent_arguments(parser)
     add("--command", dest="command_line", metavar="LINE", help="a program as the agent")
-    add("--image", metavar="FOLDER", help="the folder that its workspace starts as")
+    _add_sandbox_arguments(parser)
     add("--check", metavar="LINE", help="a shell command whose success is its reward")
     add(
         "--check-timeout", dest="check_timeout_s", type=duration_s, metavar="TIME",
         help="a check that takes longer has failed (default: 10min)",
     )  # fmt: skip
     add("--read-only", action="append", metavar="PATH", help="a further path that it sees")
-    add(
-        "--env",
-        action="append",
-        type=_parse_name_value,
-        metavar="NAME=VALUE",
-        help="a variable for it",
-    )
     add("--max-turns", type=at_least(1), metavar="N", help="end it after so many model calls")
     add(
         "--samples", "-n", type=at_least(1), metavar="N", help="rollouts for each task (default: 1)"
     )
     add(
         "--concurrency", type=at_least(1), metavar="N",
-        help="rollouts at once (default: 32, or 4 with --command)",
+        help="rollouts at once (default: 32, or 4 with a sandbox)",
     )  # fmt: skip
     add(
         "--timeout", dest="timeout_s", type=duration_s, metavar="TIME",
@@ -134,12 +152,18 @@ def _run(args: argparse.Namespace) -> int:
 
         settings = _settings(args, BatchSettings())
         tasks = task_files.from_arguments(Path(args.tasks).expanduser(), args)
+        if tasks.path.is_dir():
+            if settings.image:
+                raise Failed("Harbor tasks have their own images. Leave out --image.", USAGE)
+            settings = evolve(settings, sandbox=settings.sandbox or "container")
+        elif settings.sandbox and not settings.image:
+            raise Failed("--sandbox needs --image, or a folder of Harbor tasks.", USAGE)
         retry_failed, seen = args.retry_failed, None
         # Tasks that were appended while it ran are picked up by another pass.
         while seen != (seen := _stamp(tasks.path)):
             run = BatchRun(
                 tasks, args.out, settings, workers=args.workers, pass_reward=args.pass_reward,
-                concurrency=args.concurrency or (32 if settings.agent else 4),
+                concurrency=args.concurrency or (4 if settings.has_sandbox else 32),
                 retry_failed=retry_failed, cluster=cluster_of(args.ray),
             )  # fmt: skip
             try:
@@ -199,10 +223,7 @@ def _fork(args: argparse.Namespace) -> int:
             raise Failed(f"Each --say is one fork, so -n must be at least {len(replies)}.", USAGE)
         earlier = BatchSettings.read(folder)
         if earlier is not None and earlier.command is not None:
-            raise Failed(
-                "Rollouts run with --command cannot be forked. Forks need a run with --agent.",
-                USAGE,
-            )
+            _check_command_forks(earlier, dict(args.env or ()))
         if earlier is None and not (args.agent and args.models):
             raise Failed(
                 f"{args.run} was not written by `quiesce run`, so it has no saved settings. "
@@ -225,6 +246,17 @@ def _fork(args: argparse.Namespace) -> int:
     reading = shlex.join(["quiesce", "rollout", args.run, forks[0].id])
     print_result(args, facts, [*lines, f"Read one with: {reading}"])
     return OK
+
+
+def _check_command_forks(earlier: BatchSettings, env: dict[str, str]) -> None:
+    """Raise `Failed` unless the programs of a run can be started again from its save points."""
+    if not earlier.forkable:
+        raise Failed(
+            "Rollouts run with --command cannot be forked, unless the run had --forkable sandbox.",
+            USAGE,
+        )
+    if missing := ", ".join(sorted(earlier.env.keys() - env.keys())):
+        raise Failed(f"A run does not store the values of --env. Pass {missing} again.", USAGE)
 
 
 @contextlib.contextmanager

@@ -1,15 +1,18 @@
-"""The kinds of agent that a job can run: functions, and command lines in a sandbox."""
+"""The kinds of agent that a job can run: functions, functions with a terminal, and programs."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 import os
-import re
 import shlex
 import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from operator import methodcaller
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,18 +21,30 @@ from attrs import field, frozen
 
 from quiesce.fsm.ports.importing import import_object
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.parsing import check_choice
+from quiesce.jobs.sandboxes import SAVE_POINTS, Folder, is_folder, sandbox_for
 from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.gym.servers.program.command_line import Command, arguments_of, filled
 from quiesce.participants.rollouts.json_values import to_builtins
 from quiesce.participants.sandbox import bubblewrap
-from quiesce.participants.sandbox.overlay import OverlaySandbox
+from quiesce.participants.sandbox.port import CommandSandbox, ExecRequest, Exit
+from quiesce.participants.terminal.client import BlockingTerminal, Terminal, TerminalConnection
+from quiesce.participants.terminal.commands import (
+    CopyFailed,
+    Exec,
+    clean_copy_folders,
+    grading,
+    script,
+)
+from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD, verify
+from quiesce.participants.terminal.images import SandboxKind
+from quiesce.participants.terminal.session import TerminalCall
 
 if TYPE_CHECKING:
     from quiesce.participants.gym.servers.program.server import Finished
 
 log = logger("quiesce.job")
 
-Folder = str | os.PathLike[str]
 NOT_STARTED = (126, 127)  # a shell's exit statuses for "cannot execute" and "not found"
 OUTPUT_CHARS = 4000  # a result keeps this many characters from the end of each output
 
@@ -38,15 +53,21 @@ OUTPUT_CHARS = 4000  # a result keeps this many characters from the end of each 
 class CommandAgent:
     """An agent that is a program, such as a coding agent. Each rollout gets its own sandbox.
 
-    The program finds the model in `OPENAI_BASE_URL` or `ANTHROPIC_BASE_URL`. It sees the host's
-    `/usr` and its own installation read-only, and has no other network.
+    The program finds the model in `OPENAI_BASE_URL` or `ANTHROPIC_BASE_URL`. If its image is a
+    folder, it sees the host's `/usr` and its own installation read-only, and has no other network.
 
     Attributes:
         command: The command line. `{name}` stands for that field of the task. No shell runs it.
-        image: The folder that the workspace starts as. It may contain `{name}` too.
+        image: The folder that the workspace starts as, or a container image with its tag. It may
+            contain `{name}` too.
+        sandbox: "container" or "gvisor", for a container image. Without an `image`, the tasks are
+            Harbor's, and bring their own images, time limits and verifiers.
         check: A shell command that runs in the workspace afterwards, and may contain `{name}`. The
             reward is 1 if it exits with 0, and 0 otherwise.
         check_timeout_s: A check that takes longer than this has failed.
+        clean_copy: Folders. If there are any, the check or the verifier runs in a new sandbox of
+            the image that has only these folders of the agent's.
+        forkable: Whether to retain every save point, for `Job.fork`.
         read_only: Further paths of the host that the program sees.
         options: Arguments of `ProgramServer`, such as `env`, `max_turns`, a `reward` function in
             place of `check`, or a `sandbox` in place of `image`.
@@ -54,37 +75,58 @@ class CommandAgent:
 
     command: Command
     image: Folder | None = field(default=None, kw_only=True)
+    sandbox: SandboxKind | None = field(default=None, kw_only=True)
     check: str | None = field(default=None, kw_only=True)
     check_timeout_s: float = field(default=600.0, kw_only=True)
+    clean_copy: Sequence[str] = field(default=(), kw_only=True)
+    forkable: bool = field(default=False, kw_only=True)
     read_only: Sequence[Folder] = field(default=(), kw_only=True)
     options: Mapping[str, Any] = field(factory=dict, kw_only=True)
 
     def __attrs_post_init__(self) -> None:
         arguments_of(self.command)
-        if (self.image is None) == ("sandbox" not in self.options):
+        if self.sandbox is not None:
+            check_choice("sandbox", self.sandbox, SandboxKind)
+        has_verifier = _plays_harbor_tasks(self) and "reward" not in self.options
+        if clean_copy_folders(self.clean_copy) and self.check is None and not has_verifier:
+            raise ValueError("clean_copy needs a check, or the verifiers of Harbor tasks.")
+        if (self.image is None and self.sandbox is None) == ("sandbox" not in self.options):
             raise ValueError("A command needs either an image folder or options['sandbox'].")
         if self.check is not None and "reward" in self.options:
             raise ValueError("Give a command either a check or options['reward'], not both.")
 
 
-def program_options(agent: CommandAgent) -> dict[str, Any]:
-    """Return the arguments of the `ProgramServer` that runs this agent."""
+def program_options(agent: CommandAgent, root: Path = Path()) -> dict[str, Any]:
+    """Return the arguments of the `ProgramServer` that runs this agent in a job's folder."""
     options: dict[str, Any] = {"command": agent.command, **agent.options}
-    if agent.check is not None:
-        options["reward"] = _Check(agent.check, agent.check_timeout_s)
-    if agent.image is not None:
-        image = os.fspath(agent.image)
+    if agent.forkable:
+        options.setdefault("keep_save_points", root / SAVE_POINTS)
+    extra = [agent.read_only] if isinstance(agent.read_only, str) else agent.read_only
+    folders = []
+    if is_folder(agent.image, agent.sandbox):
         folders = _installations(arguments_of(agent.command)[0])
         path = ":".join([*(f"{folder}/bin" for folder in folders), bubblewrap.ENV["PATH"]])
         options["env"] = {"PATH": path, **options.get("env", {})}
-        extra: Sequence[Folder] = (
-            [agent.read_only] if isinstance(agent.read_only, str) else agent.read_only
-        )
-        options["sandbox"] = OverlaySandbox(
-            (lambda task: filled(image, task)) if re.search(r"\{\w+\}", image) else image,
-            read_only=[*folders, *map(Path, extra)],
-        )
+    if "sandbox" not in options:
+        options["sandbox"] = sandbox_for(agent.image, agent.sandbox, [*folders, *map(Path, extra)])
+    place = partial(_grading, options["sandbox"], clean_copy_folders(agent.clean_copy))
+    if agent.check is not None:
+        clean = place if agent.clean_copy else None
+        options["reward"] = _Check(agent.check, agent.check_timeout_s, clean)
+    if _plays_harbor_tasks(agent):
+        options.setdefault("reward", lambda finished: verify(place(finished), finished.task))
+        options["max_active_s"] = options.get("max_active_s") or methodcaller("get", "timeout_s")
     return options
+
+
+def _plays_harbor_tasks(agent: CommandAgent) -> bool:
+    return agent.image is None and agent.sandbox is not None
+
+
+def _grading(
+    sandbox: CommandSandbox, clean_copy: Sequence[str], finished: Finished
+) -> AbstractAsyncContextManager[Exec]:
+    return grading(sandbox, finished._name, finished.task, clean_copy)
 
 
 def _installations(program: str) -> list[Path]:
@@ -105,11 +147,22 @@ class _Check:
 
     command: str
     timeout_s: float
+    clean_copy: Callable[[Finished], AbstractAsyncContextManager[Exec]] | None
+
+    async def _run(self, finished: Finished, line: str) -> Exit:
+        if self.clean_copy is None:
+            return await finished.run(["timeout", "-k", "5", str(self.timeout_s), "sh", "-c", line])
+        try:
+            async with self.clean_copy(finished) as run:
+                ended = await run(ExecRequest(script(line), timeout_s=self.timeout_s))
+        except CopyFailed as error:
+            return Exit(NOT_STARTED[0], str(error))
+        return Exit(ended.code, (ended.stdout + ended.stderr).decode(errors="replace"))
 
     async def __call__(self, finished: Finished) -> dict[str, Any]:
         """Run the check command in the agent's sandbox, and return the reward and both outputs."""
         line = filled(self.command, finished.task, quote=shlex.quote)
-        check = await finished.run(["timeout", "-k", "5", str(self.timeout_s), "sh", "-c", line])
+        check = await self._run(finished, line)
         if check.code in NOT_STARTED:
             # The agent may have deleted the tests, so this is not an outage.
             log.warning(
@@ -125,25 +178,107 @@ class _Check:
         }
 
 
-Agent = Callable[..., Any] | str | CommandAgent
+@frozen
+class TerminalAgent:
+    """An agent that is a function with a sandbox as its tool. Each rollout gets its own sandbox.
+
+    A task from `quiesce.harbor.tasks` brings its image, its time limit, and a verifier that gives
+    the reward. For any other task, the function returns the reward.
+
+    Attributes:
+        function: A function of a task and a `Terminal`, async or blocking, or its 'module:name'.
+        image: A container image with its tag, or a folder. `{name}` stands for a field of the task.
+        sandbox: "container", which restores files, "gvisor", which restores processes too, or any
+            `quiesce.sandbox.CommandSandbox`. The default for a container image is "container".
+        reexecute: Whether a restore runs the commands after the last save point again, and keeps
+            their turns if they end as before. Otherwise the rollout goes back to that point.
+        forkable: Whether to retain the sandbox's state after every command, for `Job.fork`.
+        clean_copy: Folders. If there are any, the verifier runs in a new sandbox of the image that
+            has only these folders of the agent's.
+    """
+
+    function: Callable[..., Any] | str
+    image: Folder | None = field(default=None, kw_only=True)
+    sandbox: SandboxKind | CommandSandbox | None = field(default=None, kw_only=True)
+    reexecute: bool = field(default=False, kw_only=True)
+    forkable: bool = field(default=False, kw_only=True)
+    clean_copy: Sequence[str] = field(default=(), kw_only=True)
+
+    def __attrs_post_init__(self) -> None:
+        clean_copy_folders(self.clean_copy)
+        if not isinstance(self.function, str):
+            _terminal_function(self.function)
+        if isinstance(self.sandbox, CommandSandbox):
+            if self.image is not None:
+                raise ValueError("A sandbox object has its own image, so leave out `image`.")
+        elif self.sandbox is not None:
+            check_choice("sandbox", self.sandbox, SandboxKind)
 
 
-def loop_of(agent: Callable[..., Any] | str, timeout_s: float | None = None) -> Loop:
+def _terminal_function(named: Callable[..., Any] | str) -> Callable[..., Any]:
+    """Return a terminal agent's function. Raises ValueError if it has the wrong signature."""
+    function: Callable[..., Any] = import_object(named) if isinstance(named, str) else named
+    try:
+        inspect.signature(function).bind("task", "terminal")
+    except TypeError:
+        raise ValueError(
+            f"An agent with a sandbox is a function of (task, terminal), but {named!r:.80} is not."
+        ) from None
+    return function
+
+
+def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
+    """Return the loop that runs a terminal agent, and then its task's verifier if there is one."""
+    function, clean_copy = _terminal_function(agent.function), clean_copy_folders(agent.clean_copy)
+
+    async def play(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
+        harbor = dict(task) if FOLDER_FIELD in task else {}
+        if clean_copy and not harbor:
+            raise ValueError("This task has no verifier. Pass clean_copy to terminal.exec instead.")
+        connection, result = TerminalConnection(http, dict(task)), None
+        terminal = Terminal(connection, harbor.get("user"))
+        tool = terminal if inspect.iscoroutinefunction(function) else BlockingTerminal(terminal)
+        async with connection.time_limit(timeout_s or harbor.get("timeout_s")) as limit:
+            result = _with_reward(to_builtins(await _call(function, task, tool)))
+        terminal._is_closed = True
+        if not isinstance(result, Mapping):
+            result = {} if result is None else {"answer": result}
+        if harbor:
+            verified = await connection.send(TerminalCall(None, clean_copy))
+            result = {name: value for name, value in result.items() if name != "reward"}
+            result |= json.loads(verified.stdout)
+        elif limit.expired():
+            raise TimeoutError(f"The rollout took more than {timeout_s:g} s.")
+        ending = {"limit": "max_active_s"} if limit.expired() else {}
+        return {**result, **ending, "sandbox_restores": connection.restores}
+
+    return loop_of(play)
+
+
+Agent = Callable[..., Any] | str | CommandAgent | TerminalAgent
+
+
+async def _call(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call an agent's function, in a thread if it is not async."""
+    if inspect.iscoroutinefunction(function):
+        return await function(*arguments)
+    result = await asyncio.to_thread(function, *arguments)
+    # A lambda or a callable object may wrap an async function.
+    return await result if inspect.isawaitable(result) else result
+
+
+def loop_of(
+    agent: Callable[..., Any] | str | TerminalAgent, timeout_s: float | None = None
+) -> Loop:
     """Wrap the user's agent function as the async `loop(task, http)` that `AgentServer` runs.
 
     `agent` may be a `module:name` to import. Raises ValueError if it cannot be imported, or has the
     wrong signature.
     """
+    if isinstance(agent, TerminalAgent):
+        return _terminal_loop(agent, timeout_s)
     function = import_object(agent) if isinstance(agent, str) else agent
-    takes_client = _takes_client(function)
-
-    async def call(*arguments: Any) -> Any:
-        """Call the agent function, in a thread if it is not async."""
-        if inspect.iscoroutinefunction(function):
-            return await function(*arguments)
-        result = await asyncio.to_thread(function, *arguments)
-        # A lambda or a callable object may wrap an async function.
-        return await result if inspect.isawaitable(result) else result
+    takes_client, call = _takes_client(function), partial(_call, function)
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
         """Run the agent on one task within the timeout, and normalize its result."""

@@ -16,11 +16,12 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import httpx
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import bearer, redacted_url
-from quiesce.jobs.agents import Agent, CommandAgent, loop_of, program_options
+from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of, program_options
+from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
 from quiesce.jobs.serializing import Serializer, loads
 from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
 from quiesce.participants.gym.client.actor import GymCoordinator
@@ -36,6 +37,8 @@ from quiesce.participants.gym.servers.policy.sink import HttpSink
 from quiesce.participants.gym.servers.program.server import ProgramServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.rollouts.reply import reply_headers
+from quiesce.participants.terminal.client import SERVICE as TERMINAL
+from quiesce.participants.terminal.server import TerminalServer
 
 log = logger("quiesce.job")
 
@@ -252,7 +255,7 @@ def server_specs(
             raise ValueError(
                 "An agent that is a command cannot call `tools`. Put its tools into its image."
             )
-    elif not isinstance(agent, str):
+    elif not isinstance(agent, str | TerminalAgent):
         loop_of(agent)
 
     serializer = Serializer()
@@ -270,6 +273,11 @@ def server_specs(
         for number in range(tool.replicas):
             specs.append(ServerSpec("resource", f"{name}/{number}", builder))
             urls[f"{name}/{number}"] = tool.url or f"http://{name}"
+    if isinstance(agent, TerminalAgent):
+        builder = dumps(_Terminals(evolve(agent, function="")), "the sandbox")
+        for number in range(workers):
+            specs.append(ServerSpec("resource", f"{TERMINAL}/{number}", builder))
+            urls[f"{TERMINAL}/{number}"] = f"http://{TERMINAL}"
     builder = dumps(_Agent(agent, urls, agent_options, timeout_s), "the agent")
     return specs + [ServerSpec("agent", f"agent/{number}", builder) for number in range(workers)]
 
@@ -352,6 +360,22 @@ class _Resource:
 
 
 @frozen
+class _Terminals:
+    """Builds the app of the server that runs a terminal agent's sandboxes."""
+
+    agent: TerminalAgent
+
+    def __call__(self, name: str, context: ServerContext) -> ControlPlane:
+        agent, sandbox = self.agent, self.agent.sandbox
+        if sandbox is None or isinstance(sandbox, str):
+            sandbox = sandbox_for(agent.image, sandbox)
+        archive = context.root / SAVE_POINTS if agent.forkable else None
+        return TerminalServer(
+            name, sandbox, context.root, context.token, reexecute=agent.reexecute, archive=archive
+        ).app
+
+
+@frozen
 class _Agent:
     """Builds the app of an agent server or a program server.
 
@@ -374,7 +398,7 @@ class _Agent:
             "run_token": context.token, "inner": transports, **self.options,
         }  # fmt: skip
         agent_server = (
-            ProgramServer(name, **common, **program_options(self.agent))
+            ProgramServer(name, **common, **program_options(self.agent, context.root))
             if isinstance(self.agent, CommandAgent)
             else AgentServer(name, loop_of(self.agent, self.timeout_s), **common)
         )

@@ -54,7 +54,7 @@ class TaskFile:
     threads. An error is raised when its line is reached: iterate once to validate a whole file.
 
     Attributes:
-        path: The file. Text formats may be compressed with gzip.
+        path: The file. Text formats may be compressed with gzip. A folder has Harbor tasks.
         format: "jsonl", "json", "csv", "tsv" or "parquet". By default it is detected.
         delimiter: The character between the cells of a table. By default the header decides.
         encoding: The encoding of a file without a byte order mark. The default is UTF-8.
@@ -141,6 +141,8 @@ class TaskFile:
 
     def _open(self, stack: ExitStack) -> Iterator[Task]:
         """Open the file on `stack`, detect its format, and return an iterator over its tasks."""
+        if self.path.is_dir():
+            return self._read_harbor_tasks()
         file = stack.enter_context(open_binary(self.path))
         if self.format == "parquet" or PARQUET_MAGIC.match(peek(file)):
             if isinstance(file, gzip.GzipFile):
@@ -163,6 +165,14 @@ class TaskFile:
             )
             tasks = read_csv(text, options, self.column_types)
         return reject_mixed_encodings(tasks, text.encoding)
+
+    def _read_harbor_tasks(self) -> Iterator[Task]:
+        from quiesce.participants.terminal.harbor_tasks import tasks  # slow to import
+
+        try:
+            return (Task(f"task {task['name']}", task) for task in tasks(self.path))
+        except ValueError as error:
+            raise TaskFileError(str(error)) from None
 
     def _read_parquet(self) -> Iterator[Task]:
         if self.format not in (None, "parquet"):

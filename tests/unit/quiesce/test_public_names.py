@@ -20,7 +20,8 @@ PUBLIC = {
         "Unavailable Unresolved Unresponsive "
         "ActivePause BlockingPause NotPaused Pause PauseFailed Paused "
         "Estimate Preemption Signal ray_drain "
-        "BlockingJob CommandAgent Job JobError Preempted Rollout Tool"
+        "BlockingJob CommandAgent Job JobError Preempted Rollout Tool "
+        "CommandResult Terminal TerminalAgent"
     ),
     "quiesce.controller": (
         "Barrier CAPTURE CaptureSink Controller DataPlane DataPlanePart Found ListLoader Loaded "
@@ -32,17 +33,19 @@ PUBLIC = {
         "ResourceServer RunReply RunRequest SessionCodec StepFailed checkpointed receiving serve "
         "start_actor step PauseRoutes Outage NemoGymActor checkpointed_nemo_server"
     ),
+    "quiesce.harbor": "tasks terminus_2",
     "quiesce.local": "LocalJob LocalRollouts Provenance checkpointed play recorded",
     "quiesce.object_store": "BucketStore",
     "quiesce.rollouts": "History Runner ToolCall conversation read",
     "quiesce.sandbox": (
-        "Contents ExecSandbox Exit IncompleteState Launch NemoGymProvider OverlaySandbox Program "
-        "Provider Sandbox SandboxError State"
+        "CommandSandbox ContainerSandbox Contents ExecRequest ExecResult ExecSandbox Exit "
+        "GvisorSandbox IncompleteState Launch NemoGymProvider OverlaySandbox Program Provider "
+        "Sandbox SandboxDied SandboxError State"
     ),
     "quiesce.testing": (
         "BarrierConformance CaptureSinkConformance Conformance DataPlaneConformance IN_PROCESS "
-        "LoopReport ProgramReport RlStateConformance ServerConformance ToolCall Verdict "
-        "check_local_loop check_loop check_program check_sessions replay"
+        "LoopReport ProgramReport RlStateConformance SandboxConformance ServerConformance "
+        "ToolCall Verdict check_local_loop check_loop check_program check_sessions replay"
     ),
     "quiesce.transfer_queue": (
         "TransferQueue TransferQueuePlane TransferQueueRows TransferQueueSink connect start stop"

@@ -20,7 +20,7 @@ import httpx
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.servers.agent.rebuilding import (
     CannotAlign,
@@ -36,6 +36,7 @@ from quiesce.participants.gym.servers.runs.calls import (
     UNSENDABLE,
     CallSender,
     Outcome,
+    detail_of,
     replace_headers,
 )
 from quiesce.participants.gym.servers.runs.rollout_states import RESOURCE, RETRY, STATELESS, STEP
@@ -44,7 +45,7 @@ from quiesce.participants.replay.event_loop import yielding_chunks
 from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.sse import is_stream, subscribes
-from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply
+from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, parse_unsigned
 
 log = logger("quiesce.gym.agent")
 
@@ -364,8 +365,21 @@ class OutgoingCalls(CallSender):
         finally:
             self._stateless.discard(entry.number)
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
+        await self._go_back_if_told(entry, outcome)
         self.settle(entry, outcome)
         return outcome
+
+    async def _go_back_if_told(self, entry: Entry, outcome: Outcome) -> None:
+        """If a server has lost the effects of its last calls, continue from the first of them."""
+        headers = dict(outcome.headers) if isinstance(outcome, Reply) else {}
+        if (last := parse_unsigned(headers.get(recovery.LAST_CALL, ""))) is None:
+            return
+        journal = self._run.journal
+        later = map(journal.entry, range(last + 1, entry.number))
+        first = next((call for call in later if call.server == entry.server), entry).number
+        if journal.is_inherited(first):
+            raise self._run.cancel(branching.NOT_FORKABLE, detail_of(outcome))
+        raise await self._run.suspend(wire.SERVER_LOST, detail_of(outcome), before=first)
 
     def _move(self, entry: Entry, place: str) -> None:
         """Record what a call is waiting for, so that a save knows whether to wait for it.

@@ -1,0 +1,1 @@
+"""A sandbox as the tool of an agent loop: its client, its server, and Harbor's task format."""

@@ -1,0 +1,115 @@
+"""Shell commands that work in any sandbox: copying files, and a clean copy for the reward."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import secrets
+import tarfile
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from quiesce.participants.sandbox.base import as_list, inside_path
+from quiesce.participants.sandbox.contents import Contents
+from quiesce.participants.sandbox.port import CommandSandbox, ExecRequest, ExecResult, Launch
+
+Exec = Callable[[ExecRequest], Awaitable[ExecResult]]
+
+# Each of these scripts takes a path as its argument.
+READ_FILE = 'cat -- "$1"'
+WRITE_FILE = 'mkdir -p -- "$(dirname -- "$1")" && cat > "$1"'
+PACK_FOLDER = 'tar -cf - -C "$1" .; [ $? -le 1 ]'  # 1 means that a file changed meanwhile
+UNPACK_FOLDER = 'mkdir -p -- "$1" && tar -xf - -C "$1"'
+
+ROOT, NOT_STARTED = "0", 126
+PIECE_MIB, MAX_COPY_MIB = 32, 16_384
+_ARCHIVE = "/tmp/.quiesce-copy.tar"
+
+
+class CopyFailed(OSError):
+    """A file or folder could not be copied, although its sandbox works."""
+
+
+def script(text: str, *arguments: str) -> list[str]:
+    """Return the command that runs a POSIX shell script with these arguments."""
+    return ["sh", "-c", text, "sh", *arguments]
+
+
+def bash(text: str) -> list[str]:
+    """Return the command that runs a command line in bash, or in sh if the image has no bash."""
+    return script('command -v bash >/dev/null && exec bash -c "$1"; exec sh -c "$1"', text)
+
+
+async def copy(
+    run: Exec, how: str, path: str, data: bytes = b"", *, user: str | None = None
+) -> bytes:
+    """Run one of this module's scripts on a path, and return its output. Raises CopyFailed."""
+    result = await run(ExecRequest(script(how, path), stdin=data, user=user))
+    if user == ROOT and result.code == NOT_STARTED:  # an overlay sandbox has only one user
+        return await copy(run, how, path, data)
+    if result.truncated:
+        raise CopyFailed(f"Cannot copy {path} out of the sandbox, because it is over 64 MiB.")
+    if result.code:
+        raise CopyFailed(f"Cannot copy {path}: {result.stderr.decode(errors='replace').strip()}")
+    return result.stdout
+
+
+def packed(folder: Path) -> bytes:
+    """Return a tar archive of a host folder's contents, owned by root."""
+
+    def owned_by_root(member: tarfile.TarInfo) -> tarfile.TarInfo:
+        member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
+        return member
+
+    with tarfile.open(fileobj=(buffer := io.BytesIO()), mode="w") as archive:
+        for path in sorted(folder.iterdir()):
+            archive.add(path, path.name, filter=owned_by_root)
+    return buffer.getvalue()
+
+
+def clean_copy_folders(folders: str | Sequence[str]) -> tuple[str, ...]:
+    """Validate a `clean_copy` argument. Raises ValueError."""
+    if not isinstance(folders, Sequence):
+        raise ValueError(f"clean_copy is a list of folders, such as ['/app'], not {folders!r}.")
+    return tuple(inside_path("clean_copy", folder) for folder in as_list(folders))
+
+
+@contextlib.asynccontextmanager
+async def grading(
+    sandbox: CommandSandbox, name: str, task: Mapping[str, Any], clean_copy: Sequence[str]
+) -> AsyncIterator[Exec]:
+    """Yield a function that runs a reward's commands for the sandbox `name`.
+
+    They run in that sandbox, unless `clean_copy` lists folders. Then they run in a new sandbox of
+    the task's image, which gets only those folders.
+    """
+    original = partial(sandbox.exec, name)
+    if not clean_copy:
+        yield original
+        return
+    launch = Launch(name=f"reward-{secrets.token_hex(6)}", task=task)
+    try:
+        await sandbox.start(launch, None, Contents())
+        run = partial(sandbox.exec, launch.name)
+        for folder in clean_copy:
+            await _replace_folder(original, run, folder)
+        yield run
+    finally:
+        await sandbox.stop(launch.name)
+
+
+async def _replace_folder(source: Exec, target: Exec, folder: str) -> None:
+    """Copy a folder from one sandbox to another, in pieces. Raises CopyFailed."""
+    await copy(source, f'mkdir -p "$1"; ({PACK_FOLDER}) > {_ARCHIVE}', folder, user=ROOT)
+    await copy(target, 'rm -rf -- "$1"/* "$1"/.[!.]* "$1"/..?*', folder, user=ROOT)
+    for start_mib in range(0, MAX_COPY_MIB, PIECE_MIB):
+        read = f'dd if="$1" bs=1048576 skip={start_mib} count={PIECE_MIB}'
+        if not (piece := await copy(source, read, _ARCHIVE, user=ROOT)):
+            break
+        await copy(target, 'cat >> "$1"', _ARCHIVE, piece, user=ROOT)
+    else:
+        raise CopyFailed(f"Cannot copy {folder}, because it has more than {MAX_COPY_MIB} MiB.")
+    await copy(source, 'rm -f "$1"', _ARCHIVE, user=ROOT)
+    await copy(target, f"{UNPACK_FOLDER} < {_ARCHIVE} && rm -f {_ARCHIVE}", folder, user=ROOT)

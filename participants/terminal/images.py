@@ -1,0 +1,103 @@
+"""Sandboxes that take their image, limits and variables from each Harbor task."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import tempfile
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from operator import itemgetter
+from pathlib import Path
+from typing import Any, Literal
+
+from attrs import evolve
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.sandbox.container import ContainerSandbox
+from quiesce.participants.sandbox.contents import Contents
+from quiesce.participants.sandbox.engines import ContainerEngine, run_program
+from quiesce.participants.sandbox.gvisor import GvisorSandbox
+from quiesce.participants.sandbox.port import CommandSandbox, Launch, Program, State
+from quiesce.participants.terminal.harbor_tasks import (
+    FOLDER_FIELD,
+    EnvironmentConfig,
+    config_of,
+    digest_of,
+    log,
+    resolved,
+)
+
+SandboxKind = Literal["container", "gvisor"]
+SANDBOXES: Mapping[SandboxKind, Any] = {"container": ContainerSandbox, "gvisor": GvisorSandbox}
+# Returns a task's `environment` folder and its settings.
+Describe = Callable[[Mapping[str, Any]], tuple[Path, EnvironmentConfig]]
+
+
+def _from_folder(task: Mapping[str, Any]) -> tuple[Path, EnvironmentConfig]:
+    config = config_of(task).environment
+    return Path(task[FOLDER_FIELD], "environment"), config
+
+
+def task_sandbox(
+    kind: SandboxKind, describe: Describe = _from_folder, **options: Any
+) -> CommandSandbox:
+    """Return a sandbox that builds each task's image when it is first needed."""
+    builds, images = defaultdict[str, asyncio.Lock](asyncio.Lock), dict[str, str]()
+
+    class TaskSandbox(SANDBOXES[kind]):  # type: ignore[misc, valid-type]
+        async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
+            folder, config = describe(launch.task)
+            if launch.command and launch.task.get("user"):
+                raise ValueError(f"{folder.parent} sets agent.user, which needs a TerminalAgent.")
+            async with builds[key := f"{folder} {config.docker_image}"]:
+                if key not in images:
+                    _warn_of_network(kind, folder, config)
+                    images[key] = await _image(folder, config)
+            settings = {
+                "image": images[key], "workspace": config.workdir, "cpus": config.cpus,
+                "memory_bytes": config.memory_bytes, "network": config.network == "public",
+            }  # fmt: skip
+            launch = evolve(launch, task=settings, env={**resolved(config.env), **launch.env})
+            program: Program = await super().start(launch, state, contents)
+            return program
+
+    names = ["image", "workspace", "cpus", "memory_bytes", *["network"] * (kind == "container")]
+    return TaskSandbox(**{name: itemgetter(name) for name in names}, **options)
+
+
+def _warn_of_network(kind: SandboxKind, folder: Path, config: EnvironmentConfig) -> None:
+    if kind == "gvisor" and config.network == "public":
+        log.warning(
+            "%s allows network access, but gVisor sandboxes have none. If its agent or its tests "
+            'download anything, use a container. Otherwise set network_mode = "no-network".',
+            folder.parent,
+        )
+
+
+async def _image(folder: Path, config: EnvironmentConfig) -> str:
+    """Return a task's image, building it if necessary. Raises SandboxError."""
+    if (recipe := await to_daemon(_dockerfile, folder, config)) is None:
+        return config.docker_image or ""
+    version = hashlib.sha256(recipe + (await to_daemon(digest_of, folder, "**/*")).encode())
+    tag, engine = f"localhost/quiesce-task:{version.hexdigest()[:32]}", ContainerEngine(None)
+    if not await engine("images", "-q", tag):
+        with tempfile.NamedTemporaryFile(buffering=0) as file:
+            file.write(recipe)
+            build = ("build", "-q", "-t", tag, "-f", file.name, folder)
+            await run_program(engine.path, *build, timeout_s=config.build_timeout_sec)
+    return tag
+
+
+def _dockerfile(folder: Path, config: EnvironmentConfig) -> bytes | None:
+    """Return the Dockerfile to build, or None if the task's prebuilt image is complete.
+
+    As in Harbor, a prebuilt image goes before a Dockerfile. A folder without a Dockerfile is copied
+    to the working directory.
+    """
+    own = folder / "Dockerfile"
+    if not config.docker_image:
+        return own.read_bytes()
+    if own.exists() or not any(folder.glob("*")):
+        return None
+    return f"FROM {config.docker_image}\nCOPY . {config.workdir or '.'}\n".encode()

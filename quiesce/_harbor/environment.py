@@ -1,0 +1,85 @@
+"""Harbor's environment interface, on top of one function that runs a command."""
+
+from __future__ import annotations
+
+import io
+import tarfile
+from abc import abstractmethod
+from pathlib import Path
+
+from harbor.environments import base
+
+from quiesce.participants.sandbox.port import ExecRequest, ExecResult
+from quiesce.participants.terminal import commands
+
+_MAKE_LOG_FOLDERS = 'mkdir -p "$1" && cd "$1" && mkdir -pm 777 agent verifier artifacts'
+
+
+class CommandEnvironment(base.BaseEnvironment):  # type: ignore[misc]
+    """An environment whose files travel through the input and output of commands."""
+
+    @abstractmethod
+    async def _run(self, request: ExecRequest) -> ExecResult:
+        """Run a command in the sandbox."""
+
+    @staticmethod
+    def type() -> str:
+        return "quiesce"
+
+    def _validate_definition(self) -> None:
+        """Accept any task."""
+
+    async def start(self, force_build: bool) -> None:  # noqa: ARG002
+        await self._copy(_MAKE_LOG_FOLDERS, "/logs")
+
+    async def stop(self, delete: bool) -> None:
+        """Leave the sandbox to its owner."""
+
+    async def exec(
+        self,
+        command: str,
+        cwd: str | None = None,
+        env: dict[str, str] | None = None,
+        timeout_sec: int | None = None,
+        user: str | int | None = None,
+    ) -> base.ExecResult:
+        user = self._resolve_user(user)
+        request = ExecRequest(
+            commands.bash(command), cwd=cwd, env=self._merge_env(env) or {},
+            user=None if user is None else str(user), timeout_s=timeout_sec or None,
+        )  # fmt: skip
+        ended = await self._run(request)
+        if ended.timed_out:
+            raise RuntimeError(f"Command timed out after {timeout_sec} seconds")
+        return base.ExecResult(
+            stdout=ended.stdout.decode(errors="replace"),
+            stderr=ended.stderr.decode(errors="replace"),
+            return_code=ended.code if ended.code >= 0 else 128 - ended.code,
+        )
+
+    async def _copy(self, how: str, path: str, data: bytes = b"") -> bytes:
+        return await commands.copy(self._run, how, str(path), data, user=commands.ROOT)
+
+    async def upload_file(self, source_path: Path | str, target_path: str) -> None:
+        data, mode = _read(Path(source_path))
+        await self._copy(f'{commands.WRITE_FILE} && chmod {mode:o} "$1"', target_path, data)
+
+    async def upload_dir(self, source_dir: Path | str, target_dir: str) -> None:
+        await self._copy(commands.UNPACK_FOLDER, target_dir, commands.packed(Path(source_dir)))
+
+    async def download_file(self, source_path: str, target_path: Path | str) -> None:
+        _write(Path(target_path), await self._copy(commands.READ_FILE, source_path))
+
+    async def download_dir(self, source_dir: str, target_dir: Path | str) -> None:
+        data = await self._copy(commands.PACK_FOLDER, source_dir)
+        with tarfile.open(fileobj=io.BytesIO(data)) as archive:
+            archive.extractall(target_dir, filter=base.transfer_tar_filter)
+
+
+def _read(path: Path) -> tuple[bytes, int]:
+    return path.read_bytes(), path.stat().st_mode & 0o777
+
+
+def _write(path: Path, data: bytes) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(data)

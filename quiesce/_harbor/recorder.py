@@ -1,0 +1,192 @@
+"""Records one attempt at a Harbor trial, and replays what earlier attempts have recorded.
+
+Commands up to the sandbox's save point get their logged results, and later ones really run. A model
+call gets its recorded reply if its request is the same. So a trial keeps its turns up to the save
+point, and beyond it for as long as the commands print what they did before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import hashlib
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any, NoReturn, TypeVar
+
+from attrs import evolve
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.local.playing import recorded
+from quiesce.participants.sandbox.archive import StateArchive
+from quiesce.participants.sandbox.port import (
+    CommandSandbox,
+    ExecRequest,
+    ExecResult,
+    SandboxError,
+    saves_processes,
+)
+from quiesce.participants.terminal.saved import CommandLog, SavedTerminal
+from quiesce.participants.terminal.session import (
+    CommandsLost,
+    TerminalCall,
+    TerminalSession,
+    log,
+)
+
+T = TypeVar("T")
+_NEWEST = "newest"
+# Harbor's own random names, none of which is used on both sides of a model call.
+_RANDOM_NAMES = re.compile(r"(?<=paste-)[0-9a-f]{32}|(?<=_EOF_)[0-9a-f]{8}")
+
+
+class RetryTrial(BaseException):
+    """Ends an attempt without a result. It is no `Exception`, because Harbor would grade those."""
+
+
+class TrialRecorder:
+    """The sandbox and the model calls of one attempt. Create it inside `play`.
+
+    Attributes:
+        origin: The model server's origin, for an agent that calls it from inside the sandbox.
+        door: The URL of the gateway that stands in for that origin.
+        failure: Why the attempt must be repeated, or "".
+    """
+
+    def __init__(self, name: str, folder: Path) -> None:
+        self._name, self._archive = name, StateArchive(folder)
+        self._context, self._now_s = contextvars.copy_context(), asyncio.get_running_loop().time
+        self._session: TerminalSession | None = None
+        self._position, self._running, self._saving = 0, asyncio.Lock(), asyncio.Lock()
+        self._limit: tuple[asyncio.Timeout, float] | None = None
+        self._began_s = self._now_s()
+        self.is_live = asyncio.Event()  # set once a command really runs
+        self.origin = self.door = self.failure = self._inner_door = ""
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the next command's result is in the log."""
+        return self._session is not None and self._position < len(self._session.log.commands)
+
+    async def start(self, sandbox: CommandSandbox, task: dict[str, Any]) -> None:
+        """Start the sandbox from its save point, if it has one. Raises SandboxError."""
+        saved = await to_daemon(SavedTerminal.read, self._archive, _NEWEST)
+        if saved is None or saved.log.point is None:
+            saved = SavedTerminal(CommandLog({"door": self.door}))
+        # Restored processes keep the URL that they were started with.
+        self._inner_door = saved.log.task["door"] if saves_processes(sandbox) else self.door
+        self._session = session = TerminalSession(sandbox, self._name, saved, door=self.door)
+        session.warns = saves_processes(sandbox)  # a container is expected to refuse saves
+        task = {**task, "door": self._inner_door}
+        session.log = evolve(saved.log.truncated(saved.log.saved_commands), task=task)
+        try:
+            await session.start()
+        except CommandsLost as error:
+            await self._discard(str(error))
+
+    async def stop(self) -> None:
+        """Remove the sandbox."""
+        if self._session is not None:
+            await self._session.stop()
+
+    async def run(self, request: ExecRequest) -> ExecResult:
+        """Return a command's logged result, or run it. Raises RetryTrial."""
+        async with self._running:
+            if self.failure:
+                raise RetryTrial
+            if (session := self._session) is None:
+                raise SandboxError("The trial's sandbox has not started.")
+            key = self._digest(repr((request.command, request.cwd, request.user)))
+            if not self.is_replaying:
+                self.is_live.set()
+            elif session.log.commands[self._position].key != key:
+                await self._discard(f"its command {self._position + 1} differs from the saved one")
+            try:
+                _, result = await session.run(self._position, key, self._redirected(request))
+            except CommandsLost as error:
+                await self._discard(str(error))
+            except SandboxError as error:
+                self._fail(f"its sandbox failed ({error})")
+            self._position += 1
+            return result
+
+    def _redirected(self, request: ExecRequest) -> TerminalCall:
+        """Point the command at the gateway wherever it names the model server."""
+        if not self.origin:
+            return TerminalCall(request)
+        origin, door = self.origin, self._inner_door
+        command = [word.replace(origin, door) for word in request.command]
+        env = {name: value.replace(origin, door) for name, value in request.env.items()}
+        return TerminalCall(evolve(request, command=command, env=env))
+
+    def _digest(self, text: str) -> str:
+        stable = _RANDOM_NAMES.sub("", text.replace(self._name, ""))
+        return hashlib.sha256(stable.encode(errors="surrogatepass")).hexdigest()
+
+    async def _discard(self, why: str) -> NoReturn:
+        """Delete the save point, so that the next attempt runs all commands again."""
+        await to_daemon(SavedTerminal().write, self._archive, _NEWEST)
+        self._fail(why)
+
+    def _fail(self, why: str) -> NoReturn:
+        self.failure = why
+        raise RetryTrial
+
+    @contextlib.asynccontextmanager
+    async def time_limit(self, limit_s: float | None) -> AsyncIterator[None]:
+        """Raise TimeoutError once the agent has worked for this long, in all attempts together."""
+        self._began_s = self._now_s()
+        try:
+            async with asyncio.timeout(limit_s) as limit:
+                self._limit = None if limit_s is None else (limit, limit_s)
+                yield
+        finally:
+            self._limit = None
+
+    async def _sync_clock(self, moment: str) -> float:
+        """Record the agent's elapsed time at this moment, or set it to the recorded one."""
+        elapsed_s = await self._recorded(
+            moment, lambda: asyncio.sleep(0, self._now_s() - self._began_s)
+        )
+        self._began_s = self._now_s() - elapsed_s
+        if self._limit and not self._limit[0].expired():
+            self._limit[0].reschedule(self._began_s + self._limit[1])
+        return elapsed_s
+
+    def _recorded(self, request: str, call: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        # With a context of its own, a call's key does not depend on the calls before it. A
+        # restored program does not repeat those.
+        return asyncio.create_task(recorded(request, call), context=self._context.copy())
+
+    async def call_model(self, request: str, call: Callable[[], Awaitable[T]]) -> T:
+        """Return a request's recorded reply, or make the call and save the sandbox meanwhile."""
+        key = self._digest(request)
+        began_s, saving = await self._sync_clock(f"before {key}"), asyncio.create_task(self._save())
+
+        async def timed() -> tuple[T, float]:
+            return await call(), self._now_s() - self._began_s - began_s
+
+        try:
+            reply, took_s = await self._recorded(key, timed)
+        finally:
+            await asyncio.shield(saving)
+        if self._session and not self.is_replaying:
+            # Background processes had this much time while the model generated.
+            await self._session.let_processes_run(self._began_s + began_s + took_s - self._now_s())
+        await self._sync_clock(f"after {key}")
+        return reply
+
+    async def _save(self) -> None:
+        async with self._saving:
+            if (session := self._session) is None or self.is_replaying or self.failure:
+                return
+            before = session.log.point
+            await session.save()
+            if (saved := session.saved).log.point is not before:
+                try:
+                    await to_daemon(saved.write, self._archive, _NEWEST)
+                    await to_daemon(self._archive.prune, saved.log.needed())
+                except OSError as error:
+                    log.warning("Could not save the sandbox of %s: %s", self._name, error)

@@ -1,0 +1,36 @@
+"""Chooses a sandbox from an agent's `image` and `sandbox` arguments."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from quiesce.participants.gym.servers.program.command_line import filled
+from quiesce.participants.sandbox.overlay import OverlaySandbox
+from quiesce.participants.sandbox.port import CommandSandbox
+from quiesce.participants.terminal.images import SANDBOXES, SandboxKind, task_sandbox
+
+Folder = str | os.PathLike[str]
+SAVE_POINTS = "save_points"  # in a job's folder: the sandbox states that are retained for forks
+
+
+def is_folder(image: Folder | None, kind: SandboxKind | None) -> bool:
+    """Return whether `image` names a folder. Only a tag or a digest makes it a container image."""
+    if image is None or kind is not None:
+        return False
+    has_tag = isinstance(image, str) and re.fullmatch(r"[^./~].*:[^/]+", image)
+    return not has_tag or any(Path().glob(re.sub(r"(\{\w+\})+", "*", str(image))))
+
+
+def sandbox_for(
+    image: Folder | None, kind: SandboxKind | None, read_only: Sequence[Path] = ()
+) -> CommandSandbox:
+    """Return the sandbox for an image, or for the images of Harbor tasks if it is None."""
+    if image is None:
+        return task_sandbox(kind or "container", read_only=read_only)
+    make = OverlaySandbox if is_folder(image, kind) else SANDBOXES[kind or "container"]
+    name = os.fspath(image)
+    return make(partial(filled, name) if re.search(r"\{\w+\}", name) else name, read_only=read_only)

@@ -1,0 +1,108 @@
+"""Reading Harbor's task folders and reward files."""
+
+import contextlib
+
+import pytest
+
+from quiesce import CommandAgent, TerminalAgent, harbor
+from quiesce.jobs.sandboxes import is_folder
+from quiesce.participants.terminal.harbor_tasks import config_of, verify
+from quiesce.sandbox import ExecResult
+
+FILES = {
+    "task.toml": b'[agent]\ntimeout_sec = 9\n[environment]\nmemory = "2G"\nallow_internet = false',
+    "instruction.md": b"<!-- a canary -->\n\nDo it.\n",
+    "environment/Dockerfile": b"FROM scratch\nENTRYPOINT []\n",
+    "tests/test.sh": b"#!/bin/sh\n",
+}
+
+
+def write(folder, changes=()):
+    for name, data in (FILES | dict(changes)).items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        if data is not None:
+            (folder / name).write_bytes(data)
+
+
+def test_nested_tasks_are_read_in_order_even_if_saved_on_windows(tmp_path):
+    texts = ("task.toml", "instruction.md")
+    write(tmp_path / "b", {n: b"\xef\xbb\xbf" + FILES[n].replace(b"\n", b"\r\n") for n in texts})
+    write(tmp_path / "a/1")
+    write(tmp_path / ".git")
+    (tmp_path / "a/up").symlink_to(tmp_path)
+    tasks = harbor.tasks(tmp_path)
+    assert [task["name"] for task in tasks] == ["a/1", "b"]
+    assert {(task["instruction"], task["timeout_s"]) for task in tasks} == {("Do it.\n", 9)}
+    environment = config_of(tasks[1]).environment
+    assert (environment.memory_bytes, environment.network) == (2 << 30, "no-network")
+
+
+def test_a_task_with_changed_tests_is_another_task(tmp_path):
+    write(tmp_path)
+    before = harbor.tasks(tmp_path)
+    write(tmp_path, {"tests/test.sh": b"true"})
+    assert harbor.tasks(tmp_path) != before
+
+
+@pytest.mark.parametrize(
+    ("name", "data", "problem"),
+    [
+        *[(name, None, name) for name in FILES],
+        ("task.toml", b"[agent", "invalid"),
+        ("task.toml", b"agent.timeout_sec = -1", "timeout_sec"),
+        ("task.toml", b"environment.gpus = 1", "GPU"),
+        ("task.toml", b"agent.network_mode = 'no-network'", "network mode"),
+        ("task.toml", b"verifier.env.A = '${QUIESCE_UNSET}'", "QUIESCE_UNSET"),
+        ("instruction.md", "é".encode("utf-16"), "UTF-8"),
+        ("instruction.md", b"\n", "empty"),
+        ("tests/test.sh", b"#!/bin/sh\r\n", "line endings"),
+        ("environment/docker-compose.yaml", b"", "Compose"),
+        ("environment/Dockerfile", b"FROM a\nENTRYPOINT /start", "ENTRYPOINT"),
+    ],
+)
+def test_a_task_that_would_get_a_wrong_reward_is_refused(tmp_path, name, data, problem):
+    write(tmp_path, {name: data})
+    with pytest.raises(ValueError, match=problem):
+        harbor.tasks(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("text", "reward"),
+    [
+        (b".5\n", 0.5),
+        (b'{"score": 2}', 2),
+        (b'{"reward": 1, "style": 3}', 1),
+        (b'{"a": 1, "b": 3}', None),
+        *[(text, 0) for text in (b"", b"nan", b"{}", b'{"reward": null}', b"\xff")],
+    ],
+)
+async def test_only_a_finite_number_is_a_reward(tmp_path, text, reward):
+    async def run(request):
+        return ExecResult(0, text)
+
+    write(tmp_path)
+    result = await verify(contextlib.nullcontext(run), harbor.tasks(tmp_path)[0])
+    assert (result.get("reward"), "verifier_error" in result) == (reward, reward == 0)
+
+
+def test_an_image_is_a_folder_unless_it_has_a_tag(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "repo:1").mkdir()
+    assert all(is_folder(name, None) for name in ("typo", "{a}", "repo:1", "repo:{a}", "./a:1"))
+    assert not any(is_folder(name, None) for name in ("python:3", "a/{b}:1", "a@sha256:0"))
+    assert not is_folder("{a}", "container")
+
+
+@pytest.mark.parametrize(
+    ("make", "problem"),
+    [
+        (lambda: TerminalAgent(lambda task: 0), "task, terminal"),
+        (lambda: TerminalAgent("a:b", sandbox="docker"), "gvisor"),
+        (lambda: TerminalAgent("a:b", clean_copy=True), "list of folders"),
+        (lambda: TerminalAgent("a:b", clean_copy="app"), "absolute"),
+        (lambda: CommandAgent("a", image="b", clean_copy="/app"), "needs a check"),
+    ],
+)
+def test_bad_arguments_of_an_agent_are_refused_at_once(make, problem):
+    with pytest.raises(ValueError, match=problem):
+        make()
