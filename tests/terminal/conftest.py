@@ -19,3 +19,14 @@ def image() -> Iterator[str]:
         pytest.skip("needs a network namespace without routes: make test-terminal")
     with private_engines():
         yield IMAGE
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print the table of test_drill.py."""
+    reports = (r for end in ("passed", "failed") for r in terminalreporter.stats.get(end, ()))
+    rows = sorted(
+        row for report in reports for key, row in report.user_properties if key == "drill"
+    )
+    head = ("Sandbox", "Agent", "Tasks", "Continued", "Went back", "Started over", "Wrong")
+    for row in [head, ["---"] * len(head), *rows] if rows else ():
+        terminalreporter.write_line(f"| {' | '.join(map(str, row))} |")

@@ -1,0 +1,70 @@
+"""Times `job.fork` of a program on an overlay, until every fork has sent its first model call.
+
+With `--copy`, each sandbox copies the image instead, as it does by default.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import tempfile
+import time
+from pathlib import Path
+from statistics import median
+
+from benchmarks.programs import make_image
+from quiesce import CommandAgent, Job
+from quiesce.participants.gym.servers.http.listening import serving
+from quiesce.participants.testing.loop_check.model import ScriptedModel
+from quiesce.sandbox import OverlaySandbox
+
+FORKS, FILES, TURN, ROUNDS = 8, 5000, 5, 5
+PROGRAM = f"""
+import json, os, socket
+
+_, _, address, path = os.environ["OPENAI_BASE_URL"].split("/", 3)
+head = "POST /%s/chat/completions HTTP/1.0\\r\\nhost: %s\\r\\ncontent-length: %d\\r\\n\\r\\n"
+messages = [dict(role="user", content="Edit the files.")]
+for turn in range({TURN + 1}):
+    body = json.dumps(dict(messages=messages))
+    with socket.create_connection(address.split(":")) as gateway:
+        gateway.sendall((head % (path, address, len(body)) + body).encode())
+        reply = json.loads(gateway.makefile().read().partition("\\n\\n")[2])
+    code = os.system("head -c 100000 /dev/urandom > edit%d" % turn)
+    messages += [reply["choices"][0]["message"], dict(role="user", content=str(code))]
+"""
+
+
+async def measure(folder: Path) -> list[float]:
+    arrivals_s, times_s, barrier = list[float](), list[float](), asyncio.Barrier(1)
+
+    async def answer(*_: object) -> str:
+        await barrier.wait()
+        arrivals_s.append(time.monotonic())
+        return "Go on."
+
+    image = make_image(folder / "image", FILES, holes=True)
+    command = [sys.executable, "-S", "-c", PROGRAM]
+    sandbox = OverlaySandbox(image, read_only=[sys.prefix], copy_image="--copy" in sys.argv)
+    agent = CommandAgent(command, forkable=True, options={"sandbox": sandbox, "resume": "replay"})
+    async with (
+        serving(ScriptedModel(answer), 0) as url,
+        Job(folder / "job", agent=agent, model=url) as job,
+    ):
+        [[parent]] = await job.play(1, [{}])
+        barrier = asyncio.Barrier(FORKS)
+        for _ in range(ROUNDS):
+            began_s = time.monotonic()
+            await job.fork(parent, TURN, n=FORKS)
+            times_s.append(arrivals_s[-1] - began_s)
+    return times_s
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as name:
+        found_s = asyncio.run(measure(Path(name)))
+    print(
+        f"{FORKS} forks at turn {TURN}: median {median(found_s):.2f} s, best {min(found_s):.2f} s, "
+        f"at a load of {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores"
+    )
