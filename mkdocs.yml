@@ -82,6 +82,7 @@ nav:
           - guide/agents.md
           - guide/environments.md
           - guide/programs.md
+          - guide/terminal-tasks.md
       - Keep your trainer's loop:
           - guide/local-rollouts.md
           - guide/trainers.md
@@ -112,6 +113,8 @@ nav:
           - reference/program-servers.md
           - reference/harnesses.md
           - reference/sandboxes.md
+          - reference/containers.md
+          - reference/write-a-sandbox.md
           - reference/local-sessions.md
           - reference/model-servers.md
       - The parts:

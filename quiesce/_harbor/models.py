@@ -21,6 +21,7 @@ from quiesce._harbor.recorder import TrialRecorder
 from quiesce.participants.gym.servers.http import asgi, limits
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.program.gateway import _HARMLESS, _PLAIN_PATH
+from quiesce.participants.gym.servers.runs.outages import describe_failure
 from quiesce.participants.rollouts.model_apis import UNKNOWN, api_of
 from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, reply_headers
 from quiesce.participants.terminal.session import log
@@ -112,7 +113,11 @@ class _ModelGateway:
         body = await asgi.read_body(request, limits.CALL_BYTES)
         headers = {key: value for key, value in request.headers.items() if key not in _HOP_HEADERS}
 
+        was_sent = False
+
         async def forward() -> Reply:
+            nonlocal was_sent
+            was_sent = True
             try:
                 reply = await self._client.request(
                     request.method, self._recorder.origin + path, params=request.url.query,
@@ -126,4 +131,8 @@ class _ModelGateway:
             return asgi.to_response(await forward())
         await self._recorder.is_live.wait()  # a restored agent calls before Harbor is back at it
         text = f"{path} {body.decode(errors='surrogateescape')}"
-        return asgi.to_response(await self._recorder.call_model(text, forward))
+        while True:
+            reply = await self._recorder.call_model(text, forward)
+            # A restored agent has already spent retries on the failures of earlier attempts.
+            if was_sent or not describe_failure(reply, model=True):
+                return asgi.to_response(reply)

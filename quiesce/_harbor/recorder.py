@@ -145,15 +145,14 @@ class TrialRecorder:
         finally:
             self._limit = None
 
-    async def _sync_clock(self, moment: str) -> float:
-        """Record the agent's elapsed time at this moment, or set it to the recorded one."""
-        elapsed_s = await self._recorded(
-            moment, lambda: asyncio.sleep(0, self._now_s() - self._began_s)
-        )
+    def _elapsed_s(self) -> float:
+        return self._now_s() - self._began_s
+
+    def _set_elapsed(self, elapsed_s: float) -> None:
+        """Set the agent's clock to a recorded time, so that saves and replays do not count."""
         self._began_s = self._now_s() - elapsed_s
         if self._limit and not self._limit[0].expired():
             self._limit[0].reschedule(self._began_s + self._limit[1])
-        return elapsed_s
 
     def _recorded(self, request: str, call: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         # With a context of its own, a call's key does not depend on the calls before it. A
@@ -163,19 +162,21 @@ class TrialRecorder:
     async def call_model(self, request: str, call: Callable[[], Awaitable[T]]) -> T:
         """Return a request's recorded reply, or make the call and save the sandbox meanwhile."""
         key = self._digest(request)
-        began_s, saving = await self._sync_clock(f"before {key}"), asyncio.create_task(self._save())
+        began_s = await self._recorded(f"time {key}", lambda: asyncio.sleep(0, self._elapsed_s()))
+        self._set_elapsed(began_s)
+        saving = asyncio.create_task(self._save())
 
         async def timed() -> tuple[T, float]:
-            return await call(), self._now_s() - self._began_s - began_s
+            return await call(), self._elapsed_s()
 
         try:
-            reply, took_s = await self._recorded(key, timed)
+            reply, ended_s = await self._recorded(key, timed)
         finally:
             await asyncio.shield(saving)
         if self._session and not self.is_replaying:
             # Background processes had this much time while the model generated.
-            await self._session.let_processes_run(self._began_s + began_s + took_s - self._now_s())
-        await self._sync_clock(f"after {key}")
+            await self._session.let_processes_run(ended_s - self._elapsed_s())
+        self._set_elapsed(ended_s)
         return reply
 
     async def _save(self) -> None:

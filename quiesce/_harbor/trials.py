@@ -14,6 +14,7 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar
+from urllib.parse import urlsplit
 
 import msgspec
 from harbor.agents.terminus_2 import Terminus2
@@ -90,7 +91,11 @@ class ContainerEnvironment(CommandEnvironment):
 
     @property
     def capabilities(self) -> EnvironmentCapabilities:
-        return EnvironmentCapabilities(disable_internet=True)
+        # Harbor turns "no-network" into an allowlist with the model's host.
+        return EnvironmentCapabilities(
+            disable_internet=True, network_allowlist=True, network_allowlist_hostnames=True,
+            network_allowlist_ipv4_addresses=True,
+        )  # fmt: skip
 
     @classmethod
     def resource_capabilities(cls) -> EnvironmentResourceCapabilities:
@@ -109,8 +114,7 @@ class ContainerEnvironment(CommandEnvironment):
         }  # fmt: skip
         try:
             check_environment(folder, config.docker_image)
-            if self.refusal or self._host_mounts:
-                raise SandboxError(self.refusal or "Mounts cannot be saved. Leave them out.")
+            self._check_settings()
             if self.recorder:
                 await self.recorder.start(self._engine, task)
             else:
@@ -120,6 +124,16 @@ class ContainerEnvironment(CommandEnvironment):
             self.recorder = None
             raise SandboxBuildFailedError(str(error)) from error  # Harbor gives this no reward
         await super().start(force_build)
+
+    def _check_settings(self) -> None:
+        if self.refusal or self._host_mounts:
+            raise SandboxError(self.refusal or "Mounts cannot be saved. Leave them out.")
+        model_host = urlsplit(self.recorder.origin).hostname if self.recorder else None
+        if others := set(self.network_policy.allowed_hosts) - {model_host}:
+            raise SandboxError(
+                f"The task may reach {min(others)}, but quiesce can allow only the host of the "
+                'agent\'s base URL. Set network_mode = "public", and use a container.'
+            )
 
     async def stop(self, delete: bool) -> None:  # noqa: ARG002
         await (self.recorder.stop() if self.recorder else self._engine.stop(self._name))
