@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import importlib.util
+import marshal
 import os
 import re
 import shutil
@@ -140,8 +142,24 @@ def system_mounts() -> Iterator[Mount]:
         yield from ((path, "--ro-bind-try", path) for path in Path("/etc").glob(pattern))
 
 
+@functools.cache
+def _bytecode() -> dict[str, bytes]:
+    """Compile our scripts once, instead of in every sandbox. Return the .pyc files by name."""
+    header = importlib.util.MAGIC_NUMBER + (1).to_bytes(12, "little")  # unchecked, as in PEP 552
+    codes = {
+        path.stem: compile(path.read_bytes(), name, "exec", dont_inherit=True)
+        for name, path in SCRIPTS.items()
+    }
+    tag = sys.implementation.cache_tag
+    return {f"{name}.{tag}.pyc": header + marshal.dumps(code) for name, code in codes.items()}
+
+
 def _generated_files(folder: Path) -> Iterator[Mount]:
-    """Write the sandbox's /etc files and shell wrappers into `folder`, and yield their mounts."""
+    """Write bytecode, /etc files and shell wrappers into `folder`, and yield their mounts."""
+    (folder / "bytecode").mkdir()
+    for name, data in _bytecode().items():
+        (folder / "bytecode" / name).write_bytes(data)
+    yield f"{INSTALL_DIR}/__pycache__", "--ro-bind", folder / "bytecode"
     texts = dict(GENERATED_FILES)
     for shell in ("sh", "bash"):  # where sh is bash, the second replaces the first
         if (real := Path("/bin", shell).resolve()).is_file():

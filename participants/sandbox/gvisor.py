@@ -194,6 +194,8 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         self._engine, self._runtimes = engines.ContainerEngine(engine), Scratch(scratch, "runtime")
         if os.geteuid() != 0 or not self._engine.is_podman:
             raise SandboxError("GvisorSandbox needs root and Podman. Use ContainerSandbox instead")
+        # Booting many kernels at once would starve the server, which then misses health checks.
+        self._boots = asyncio.Semaphore(2 * len(os.sched_getaffinity(0)))
 
     async def _open(
         self, launch: Launch, folder: Path, stack: contextlib.AsyncExitStack
@@ -222,6 +224,12 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         return _Bundle(folder, runsc, image, settings, requires, stack)
 
     async def _begin(
+        self, opened: _Bundle, launch: Launch, state: State | None, contents: Contents
+    ) -> _RunningGvisor:
+        async with self._boots:
+            return await self._boot(opened, launch, state, contents)
+
+    async def _boot(
         self, opened: _Bundle, launch: Launch, state: State | None, contents: Contents
     ) -> _RunningGvisor:
         checkpoint, value, saved, action = opened.folder / "saved", None, ChannelState(), ["run"]
@@ -292,7 +300,8 @@ def _oci_config(
     settings: engines.ContainerSettings,
     mounts: Mapping[str, Path],
 ) -> dict[str, Any]:
-    env = {"PATH": PATH, "HOSTNAME": engines.HOSTNAME, **image.env}
+    # With libevent's poll backend, an idle tmux server spins on gVisor.
+    env = {"PATH": PATH, "EVENT_NOPOLL": "1", "HOSTNAME": engines.HOSTNAME, **image.env}
     capabilities = [f"CAP_{name}" for name in CAPABILITIES]
     limits = {"RLIMIT_NOFILE": 65536, "RLIMIT_NPROC": int(settings.max_processes or 0)}
     resources = {}

@@ -21,7 +21,7 @@ from quiesce.testing import SandboxConformance
 from tests.sandboxes import as_tool, check_saves_of_many_files
 from tests.terminal.containers import IMAGE
 
-pytestmark = [pytest.mark.terminal, pytest.mark.sampled(12)]
+pytestmark = [pytest.mark.terminal, pytest.mark.sampled(10)]
 on_both = pytest.mark.parametrize("kind", [ContainerSandbox, GvisorSandbox])
 
 BLOCKED = """mkfifo fifo; cat fifo > from-fifo &

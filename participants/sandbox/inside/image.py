@@ -7,6 +7,7 @@ image (P24).
 from __future__ import annotations
 
 import hashlib
+import marshal
 import os
 import re
 import stat
@@ -57,7 +58,8 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
         if is_exact and not is_identified:
             listed = _listed(files.raw(top["lower"]) or root, root, excluded)
             # A container's inode numbers and times may repeat in another image.
-            key = _digest(files.stamp(status) for _, _, status in listed) if top["lower"] else ""
+            stamps = marshal.dumps([files.stamp(status) for _, _, status in listed], 2)
+            key = hashlib.sha256(stamps).hexdigest() if top["lower"] else ""
             known = request["cache"].get(key) if key else None
             digests[top["path"]] = cache[key] = known or _contents_digest(listed)
             if top is tops[0]:

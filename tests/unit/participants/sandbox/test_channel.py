@@ -1,0 +1,60 @@
+"""The checks of container sandboxes that need no engine."""
+
+import asyncio
+import contextlib
+import socket
+
+import pytest
+
+from quiesce.participants.sandbox.channel import Channel, ChannelState
+from quiesce.participants.sandbox.inside import multiplexer as frames
+from quiesce.sandbox import ContainerSandbox, GvisorSandbox, SandboxDied, SandboxError
+
+
+@contextlib.asynccontextmanager
+async def channel_that_receives(data):
+    ours, theirs = socket.socketpair()
+    with theirs:
+        channel = Channel(*await asyncio.open_connection(sock=ours), "", ())
+        theirs.sendall(data)
+        async with contextlib.aclosing(channel):
+            yield channel
+
+
+def frame(kind, payload):
+    return frames.HEADER.pack(kind, 0, len(payload)) + payload
+
+
+async def test_a_restore_that_lacks_a_process_fails():
+    saved = ChannelState(processes=[(2, 1, "tmux"), (3, 2, "redis")])
+    async with channel_that_receives(frame(frames.FREEZE, b'[[2, 1, "tmux"]]')) as channel:
+        with pytest.raises(SandboxError, match="redis"):
+            await channel.start(saved, end_processes=False)
+
+
+async def test_a_command_that_ended_during_the_save_does_not_run_again():
+    async with channel_that_receives(frame(frames.FREEZE, b"[]")) as channel:
+        await channel.start(ChannelState(responses={"build": b"done"}), end_processes=False)
+        assert await channel.send(b"make", "build") == b"done"
+
+
+@pytest.mark.parametrize("data", [b"\xff" * 99, frame(frames.OPEN, b"x")], ids=["length", "port"])
+async def test_a_sandbox_that_breaks_the_protocol_counts_as_dead(data):
+    async with channel_that_receives(data) as channel:
+        with pytest.raises(SandboxDied):
+            await channel.send(b"request")
+
+
+@pytest.mark.parametrize("kind", [ContainerSandbox, GvisorSandbox])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("image", "--rm"), ("image", ""), ("workspace", "app"), ("cpus", 0), ("memory_bytes", "2g")],
+)
+def test_a_bad_argument_is_refused_by_name(kind, name, value):
+    with pytest.raises(ValueError, match=name):
+        kind(**{"image": "debian", name: value})
+
+
+def test_a_missing_engine_is_named(tmp_path):
+    with pytest.raises(SandboxError, match="podman"):
+        ContainerSandbox("debian", engine=tmp_path / "podman")
