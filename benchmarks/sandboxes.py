@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import sys
 import tempfile
 from pathlib import Path
 from statistics import median
@@ -59,11 +60,10 @@ async def main(folder: Path, image: str | None) -> None:
     if image:
         sandboxes["`ContainerSandbox`"] = ContainerSandbox(image, scratch=folder)
         sandboxes["`GvisorSandbox`"] = GvisorSandbox(image, scratch=folder)
-    rows = [
-        (name, folders * 100, *await measure(sandbox, folders))
-        for name, sandbox in sandboxes.items()
-        for folders in (3, 50 if isinstance(sandbox, GvisorSandbox) else 500)
-    ]
+    rows = []
+    for name, folders in [*((name, 3) for name in sandboxes), ("`OverlaySandbox`", 200)]:
+        rows.append((name, folders * 100, *await measure(sandboxes[name], folders)))
+        print("Measured", rows[-1], file=sys.stderr)
     show(("Sandbox", "Files made inside", *TURNS), rows)
     print(f"Machine: {machine()}.")
 

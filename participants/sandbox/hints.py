@@ -84,7 +84,7 @@ class UpperLayer:
                 pending += below
         except OSError:
             return None
-        self._listed = listed
+        self._listed = dict(listed)
         return list(map(files.text, listed))
 
     def _subfolders(self, folder: bytes, identity: tuple[int, int]) -> list[tuple[bytes, int]]:

@@ -51,5 +51,14 @@ ROWS = (
     Safeguard(f"{SANDBOX}/base.py", "await asyncio.shield(opening)", "await opening",
               "P12: a sandbox created by a cancelled start is removed",
               f"{OF_CLEANUP}::test_a_container_that_arrives_after_the_cancellation_is_removed"),
+    Safeguard(f"{SANDBOX}/base.py", "if proc.key not in self._inits]", "if False]",
+              "P26: files alone are not saved while a process is alive",
+              f"{UNIT}/test_conformance.py::TestOverlaySandbox::test_a_process_comes_back_or_the_save_is_refused"),
+    Safeguard(f"{SANDBOX}/channel.py", "if pid not in alive:", "if False:",
+              "P27: a restore that lacks a process fails",
+              f"{UNIT}/test_channel.py::test_a_restore_that_lacks_a_process_fails"),
+    Safeguard(f"{SANDBOX}/inside/events.py", "and path in created", "and False",
+              "P28: a write through a deleted hard link is saved",
+              f"{UNIT}/test_changes.py::test_a_write_through_a_link_that_is_gone_is_seen"),
 )
 # fmt: on

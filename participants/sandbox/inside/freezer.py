@@ -48,8 +48,8 @@ class Freezer:
 
     def freeze(self) -> list[tuple[int, int, str]]:
         """Stop the threads, and return the id, parent and name of each live process."""
-        tried, pending = set(self._stopped), set()
-        deadline_s = time.monotonic() + PATIENCE_S
+        pending: set[int] = set()
+        tried, deadline_s = set(self._stopped), time.monotonic() + PATIENCE_S
         while True:
             threads = _threads()
             new = {tid for tid, (state, _) in threads.items() if state not in b"Tt"} - tried
