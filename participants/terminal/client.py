@@ -141,8 +141,13 @@ class TerminalConnection:
         """Run a call. If the caller is cancelled, it still runs to its end. Raises Outage."""
         await self._lock.acquire()
         sending = asyncio.ensure_future(self._send(call, binary=binary))
-        sending.add_done_callback(lambda _: self._lock.release())
+        sending.add_done_callback(self._on_sent)
         return await asyncio.shield(sending)
+
+    def _on_sent(self, sending: asyncio.Future[CommandResult]) -> None:
+        self._lock.release()
+        if not sending.cancelled():
+            sending.exception()  # Its caller may be gone, and asyncio would log it.
 
     async def _send(self, call: TerminalCall, *, binary: bool) -> CommandResult:
         task = None if self._position else self._task

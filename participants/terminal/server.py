@@ -55,6 +55,7 @@ from quiesce.participants.terminal.session import CommandsLost, TerminalSession,
 
 T = TypeVar("T")
 TERMINALS = "terminals"
+FORK_ADVICE = "Forks need forkable=True, and with live processes also gVisor or reexecute=True"
 TEXT_BYTES = 1 << 20
 
 
@@ -204,7 +205,8 @@ class TerminalServer(Part[SavedTerminal]):
                 log.warning(
                     "%s goes back to command %d: %s.", name, len(retained.commands) + 1, lost
                 )
-                return _go_back(name, _last_request_id(retained)[1], str(lost))
+                why = f"{lost}. {FORK_ADVICE}" if branching.FORK in headers else str(lost)
+                return _go_back(name, _last_request_id(retained)[1], why)
             except ValueError as error:
                 return Response(str(error), 422)
             except Exception as error:  # noqa: BLE001  the sandbox may be user code
@@ -424,9 +426,8 @@ def _last_request_id(commands: CommandLog) -> tuple[int, int]:
 
 def _go_back(name: str, last_call: int, why: str) -> Response:
     """Return the response that makes a loop repeat its commands after this journal entry."""
-    advice = "Forks need forkable=True, and with live processes also gVisor or reexecute=True."
     response = asgi.error_response(
-        Refused(wire.SERVER_LOST, f"Cannot restore the sandbox of {name}: {why}. {advice}")
+        Refused(wire.SERVER_LOST, f"Cannot restore the sandbox of {name}: {why}.")
     )
     response.headers[recovery.LAST_CALL] = str(last_call)
     return response

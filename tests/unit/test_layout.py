@@ -25,7 +25,10 @@ PLACES = {
         "quiesce/jobs/cluster",
         "quiesce/_engine/preemption",
     ),
-    "starlette": (SERVERS, "participants/testing", "quiesce/demo", "quiesce/jobs"),
+    "starlette": (
+        *(SERVERS, "participants/terminal/server", "participants/testing"),
+        *("quiesce/_harbor", "quiesce/demo", "quiesce/jobs"),
+    ),
     "tensordict": ("participants/transfer_queue",),
     "torch": ("participants/transfer_queue",),
     "transfer_queue": ("participants/transfer_queue",),

@@ -79,8 +79,6 @@ codecs.register_error("quiesce.mark_undecodable", _mark_undecodable)
 def open_binary(path: Path) -> Iterator[BinaryIO]:
     """Open a regular file, and decompress it if its content is gzip."""
     mode = path.stat().st_mode
-    if stat.S_ISDIR(mode):
-        raise ReadError("This is a folder. Give the path of one task file.")
     if not stat.S_ISREG(mode):
         raise ReadError(
             "This is a pipe or a device, but tasks are read more than once. "
