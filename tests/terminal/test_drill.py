@@ -137,14 +137,11 @@ def kill_and_finish(drill, model):
         restored = saved
 
 
-CASES = [
-    (Drill, "loop", "gvisor"),
-    (Drill, "program", "gvisor"),
-    (Drill, "reexecuting-loop", "container"),
-    (Drill, "program", "container"),
-]
+CASES = [(Drill, "loop", "gvisor"), (Drill, "program", "container")]
 if IS_FULL:  # otherwise test_harbor.py covers Harbor
     CASES += [
+        (Drill, "program", "gvisor"),
+        (Drill, "reexecuting-loop", "container"),
         (Drill, "loop", "container"),
         (HarborDrill, "terminus-2", "gvisor"),
         (HarborDrill, "terminus-2", "container"),

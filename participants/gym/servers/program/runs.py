@@ -63,6 +63,7 @@ class ProgramRun(ServerRun):
     """
 
     journal: ProgramJournal
+    saved: SavedProgram
 
     def __init__(
         self,
