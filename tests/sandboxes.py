@@ -227,7 +227,7 @@ async def check_saves_of_many_files(sandbox: Any, python: str, image_file: str) 
         "of the image": f"echo of the image > {image_file}",
         "linked": "ln many/2 link; echo linked > link; rm link",
         "moved": "mkdir -p n/m; echo moved > n/m/f; mv n o",
-        "again": f"echo again > o/m/f; {python} -ISc {shlex.quote(MAPPER)} &",
+        "again": f"echo again > o/m/f; {python} -ISBc {shlex.quote(MAPPER)} &",
         "mapped": ": > /tmp/go; until [ -e /tmp/done ]; do sleep 0.02; done",
     }
     async with as_tool(sandbox) as box:

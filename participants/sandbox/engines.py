@@ -13,7 +13,7 @@ import subprocess
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from attrs import field, frozen
 from msgspec import Struct
@@ -23,7 +23,7 @@ from quiesce.participants.sandbox.base import INSTALL_DIR
 from quiesce.participants.sandbox.port import SandboxError, Send, call_tool
 
 T = TypeVar("T")
-PerTask = T | Callable[[Mapping[str, Any]], T]
+PerTask: TypeAlias = Callable[[Mapping[str, Any]], T] | T
 
 LABEL = "quiesce.scratch"
 HOSTNAME = "sandbox"

@@ -53,7 +53,7 @@ ROWS = (
               f"{OF_CLEANUP}::test_a_container_that_arrives_after_the_cancellation_is_removed"),
     Safeguard(f"{SANDBOX}/base.py", "if proc.key not in self._inits]", "if False]",
               "P26: files alone are not saved while a process is alive",
-              f"{UNIT}/test_conformance.py::TestOverlaySandbox::test_a_process_comes_back_or_the_save_is_refused"),
+              f"{UNIT}/test_conformance.py::test_files_are_saved_only_while_no_process_is_alive"),
     Safeguard(f"{SANDBOX}/channel.py", "if pid not in alive:", "if False:",
               "P27: a restore that lacks a process fails",
               f"{UNIT}/test_channel.py::test_a_restore_that_lacks_a_process_fails"),

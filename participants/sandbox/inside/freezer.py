@@ -35,7 +35,7 @@ RESTARTED = {
 EPOLL_WAITS = (232, 281)  # restarted only without a timeout, which would begin again
 
 
-class Freezer:
+class ThreadFreezer:
     """Stops and continues all other threads, and reaps children. It must run in PID 1."""
 
     def __init__(self) -> None:

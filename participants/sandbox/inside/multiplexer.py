@@ -70,7 +70,7 @@ class Multiplexer:
         self._listeners: dict[int, socket.socket] = {}
         self._calls: dict[int, _Peer] = {}
         self._clients: dict[int, _Peer] = {}
-        self._accepted, self._freezer = 0, freezer.Freezer()
+        self._accepted, self._freezer = 0, freezer.ThreadFreezer()
 
     def serve(self) -> None:
         """Run until the host closes stdin."""

@@ -2,8 +2,9 @@
 
 import pytest
 
+from quiesce.sandbox import IncompleteState
 from quiesce.testing import SandboxConformance
-from tests.sandboxes import Lab, needs_bubblewrap, needs_containers
+from tests.sandboxes import Lab, as_tool, needs_bubblewrap, needs_containers
 
 
 @needs_bubblewrap
@@ -28,3 +29,13 @@ def test_the_suite_fails_a_sandbox_that_silently_loses_processes(tmp_path):
 
     with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
         Lossy().test_a_process_comes_back_or_the_save_is_refused()
+
+
+@needs_bubblewrap
+async def test_files_are_saved_only_while_no_process_is_alive(lab):
+    async with as_tool(lab.sandbox) as box:
+        pid = int(await box.sh("sleep 9999 & echo $!"))
+        with pytest.raises(IncompleteState):
+            await box.save()
+        await box.sh(f"kill {pid}; while kill -0 {pid}; do sleep 0.02; done")
+        await box.save()
