@@ -197,8 +197,8 @@ async def _run_attempts(trial: Any, folder: Path) -> Any:
         try:
             async with job.running():
                 return await play(job, "trial", 0, functools.partial(_attempt, trial, folder))
-        except RetryTrial as failed:
-            why = str(failed)
+        except* RetryTrial as failed:
+            why = str(failed.exceptions[0])
         log.warning("%s continues in a new sandbox, because %s.", config.trial_name, why)
         await to_daemon(shutil.rmtree, trial.paths.trial_dir)
         trial = await Trial.create(config, trial_id=trial.id)
