@@ -82,8 +82,8 @@ class Process(Struct, frozen=True):
 
     @property
     def is_quiesce_script(self) -> bool:
-        """Whether it runs one of quiesce's own scripts."""
-        return TOOL in self.command[:40]
+        """Whether it runs one of quiesce's own scripts. An exiting process has only its name."""
+        return TOOL in self.command[:40] if self.command else self.name.startswith("quiesce")
 
     @property
     def calls_the_model(self) -> bool:
@@ -162,6 +162,18 @@ IDLE = ProcessSummary()
 def runner_name(launch: Launch) -> str:
     """Return the name of the process that starts the program, within the 15-character limit."""
     return f"quiesce{zlib.crc32(launch.name.encode()):08x}"
+
+
+async def list_processes(send: Send) -> tuple[list[Process], list[str]]:
+    """Return a sandbox's processes, except ours and their parents, and its System V objects."""
+    table, _ = await call_tool(send, _Table, operation="processes")
+    others = {proc.pid: proc for proc in table.processes}
+    for proc in table.processes:
+        if proc.is_quiesce_script and "/.quiesce/tool.py" in proc.command:
+            pid = proc.pid
+            while pid in others:
+                pid = others.pop(pid).parent
+    return [proc for proc in others.values() if not proc.is_quiesce_script], table.ipc
 
 
 class _ClassifiedProcesses:

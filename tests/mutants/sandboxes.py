@@ -17,7 +17,7 @@ ROWS = (
     Safeguard(f"{SANDBOX}/inside/shell.py", "        replay_output(body)", "        status = 204",
               "P5: a recorded command does not run again",
               f"{UNIT}/test_shell.py::test_a_recorded_command_is_printed_and_not_run"),
-    Safeguard(f"{SANDBOX}/inside/files.py", "_is_fresh(status, now_ns) and now_ns", "0",
+    Safeguard(f"{SANDBOX}/inside/files.py", "is_fresh(status, now_ns) and now_ns", "0",
               "P8: a change within one tick of the clock is saved",
               f"{OF_FILES}::test_a_change_within_one_tick_of_the_clock_is_seen"),
     Safeguard(f"{SANDBOX}/inside/files.py", "status.st_nlink > 1 and not", "False and not",
@@ -51,5 +51,14 @@ ROWS = (
     Safeguard(f"{SANDBOX}/base.py", "await asyncio.shield(opening)", "await opening",
               "P12: a sandbox created by a cancelled start is removed",
               f"{OF_CLEANUP}::test_a_container_that_arrives_after_the_cancellation_is_removed"),
+    Safeguard(f"{SANDBOX}/base.py", "if proc.key not in self._inits]", "if False]",
+              "P26: files alone are not saved while a process is alive",
+              f"{UNIT}/test_conformance.py::test_files_are_saved_only_while_no_process_is_alive"),
+    Safeguard(f"{SANDBOX}/channel.py", "if pid not in alive:", "if False:",
+              "P27: a restore that lacks a process fails",
+              f"{UNIT}/test_channel.py::test_a_restore_that_lacks_a_process_fails"),
+    Safeguard(f"{SANDBOX}/inside/events.py", "and path in created", "and False",
+              "P28: a write through a deleted hard link is saved",
+              f"{UNIT}/test_changes.py::test_a_write_through_a_link_that_is_gone_is_seen"),
 )
 # fmt: on

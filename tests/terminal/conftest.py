@@ -1,0 +1,32 @@
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.terminal.containers import IMAGE, private_engines
+
+# Only `make test-terminal` installs Harbor.
+collect_ignore_glob = [] if importlib.util.find_spec("harbor") else ["test_*.py"]
+
+
+@pytest.fixture(scope="session", autouse=True)
+def image() -> Iterator[str]:
+    """The name of a Debian image. This process and its children find podman and runsc on PATH."""
+    if Path("/proc/net/route").read_text().splitlines()[1:]:
+        pytest.skip("needs a network namespace without routes: make test-terminal")
+    with private_engines():
+        yield IMAGE
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print the table of test_drill.py."""
+    reports = (r for end in ("passed", "failed") for r in terminalreporter.stats.get(end, ()))
+    rows = sorted(
+        row for report in reports for key, row in report.user_properties if key == "drill"
+    )
+    head = ("Sandbox", "Agent", "Tasks", "Continued", "Went back", "Started over", "Wrong")
+    for row in [head, ["---"] * len(head), *rows] if rows else ():
+        terminalreporter.write_line(f"| {' | '.join(map(str, row))} |")
