@@ -39,6 +39,9 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
         "--all", action="store_true", help="show every turn, and long texts in full"
     )
     parser.add_argument("--html", metavar="FILE", help="write the conversation as an HTML page")
+    parser.add_argument(
+        "--format", choices=["atif"], help="print the whole rollout in Harbor's trajectory format"
+    )
 
 
 def _run(args: argparse.Namespace) -> int:
@@ -47,14 +50,22 @@ def _run(args: argparse.Namespace) -> int:
     # not need.
     from quiesce.cli.transcript import Screen, missing_calls_note, page, sections, summary
     from quiesce.fsm.ports.logs import counted
+    from quiesce.participants.histories.atif import trajectory
     from quiesce.participants.histories.conversation import conversation
 
+    if args.format and (args.turns or args.html):
+        raise Failed("--format atif prints the whole rollout. Remove --turns and --html.", USAGE)
     file = None if args.html is None else path_of(args.html)
     found = find_run(args, args.id)
     readable = conversation(found.history)
     if note := missing_calls_note(found):
         readable["notes"] = [note]
     name, count = readable["rollout_id"], len(readable["turns"])
+    if args.format:
+        if not count:
+            raise Failed(" ".join([f"{name} has no turn to export.", *readable["notes"]]))
+        print_json(trajectory(readable, found.history.agent or "agent", found.reward))
+        return OK
     wanted = args.turns or [range(NO_END)]
     turns = [number for number in range(1, count + 1) if any(number in some for some in wanted)]
     if args.turns and not turns:

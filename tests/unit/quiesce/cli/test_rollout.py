@@ -238,3 +238,12 @@ def test_the_page_fits_a_phone_and_runs_no_script(show: Show, tmp_path: Path) ->
     command = [browser, *BROWSER, *root, *options, "--dump-dom", frame.as_uri()]
     ran = subprocess.run(command, capture_output=True, text=True, check=True)
     assert "<title>p7_g2,0,sticky</title>" in ran.stdout
+
+
+def test_atif_has_the_whole_rollout_or_is_refused(show: Show) -> None:
+    document = json.loads(show(reading(20), "--format", "atif"))
+    assert [step["source"] for step in document["steps"]] == ["user", *["agent"] * 20]
+    assert document["final_metrics"]["total_completion_tokens"] == 100
+    assert document["extra"]["reward"] == 0.5
+    assert "--turns" in show(reading(2), "--format", "atif", "--turns", "1", code=2)
+    assert "no turn" in show(reading(0), "--format", "atif", code=1)

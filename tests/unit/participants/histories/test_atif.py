@@ -1,0 +1,53 @@
+"""Conversations as ATIF. tests/environments has Harbor validate these documents too."""
+
+from quiesce.participants.histories.atif import trajectory
+from quiesce.participants.histories.conversation import conversation
+from tests.unit.participants.histories.told import history_of, model_call, says
+
+
+def calling(*arguments):
+    calls = [
+        {"id": f"c{number}", "function": {"name": "run", "arguments": text}}
+        for number, text in enumerate(arguments)
+    ]
+    return says("assistant", None, reasoning_content="Hm.", tool_calls=calls)
+
+
+def interleaved():
+    """A sub-agent reuses the id of a tool call that is still open. Then the history is replaced."""
+    start, first = [says("system", "Be brief."), says("user", "Go.")], calling('{"n": 1}', "{oops")
+    results = [says("tool", "bad", tool_call_id="c1"), says("tool", "one", tool_call_id="c0")]
+    summary = [says("assistant", "So far."), says("tool", "orphan", tool_call_id="gone")]
+    return history_of(
+        [
+            model_call(start, {"choices": [{"message": first}]}),
+            model_call([says("user", "Sub-task.")], {"choices": [{"message": calling("{}")}]}),
+            model_call([*start, first, *results], "Done."),
+            model_call(summary, "Really."),
+        ]
+    )
+
+
+def steps():
+    return trajectory(conversation(interleaved()), "agent", None)["steps"]
+
+
+def test_results_go_to_the_step_of_their_own_conversation():
+    _, _, first, _, sub_agent, *_ = steps()
+    assert first["observation"]["results"] == [
+        {"source_call_id": "c1", "content": "bad"},
+        {"source_call_id": "c0", "content": "one"},
+    ]
+    assert "observation" not in sub_agent
+
+
+def test_arguments_that_are_no_json_object_are_kept_as_text():
+    good, bad = steps()[2]["tool_calls"]
+    assert good["arguments"] == {"n": 1}
+    assert (bad["arguments"], bad["extra"]) == ({}, {"raw_arguments": "{oops"})
+
+
+def test_what_the_model_did_not_generate_is_marked():
+    *_, copied, orphan, reply = steps()
+    assert (copied["is_copied_context"], "is_copied_context" in reply) == (True, False)
+    assert (orphan["source"], orphan["extra"]) == ("user", {"role": "tool"})
