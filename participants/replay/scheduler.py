@@ -518,7 +518,14 @@ class Scheduler(RunState):
         if number is None:
             number = -1
             self.mark_unreplayable(f"receives a callback from outside its run: {callback!r}")
-        self.enqueue(WAKE_UP, number, lambda: run_now(handle), handle.cancelled)
+
+        def deliver() -> None:
+            if self.over:  # another task is ending the run, and a task cannot run inside another
+                self.loop.real_call_soon(run_now, handle)
+            else:
+                run_now(handle)
+
+        self.enqueue(WAKE_UP, number, deliver, handle.cancelled)
 
 
 def _is_cancelled(callback: Any) -> bool:
