@@ -17,10 +17,15 @@ CURRENT: ContextVar[Any] = ContextVar("quiesce_current_run", default=None)
 GUARD: ContextVar[Any] = ContextVar("quiesce_guard_of_loops", default=None)
 # In a resource server, the RequestLog of the session whose request is being handled.
 SESSION: ContextVar[Any] = ContextVar("quiesce_current_session", default=None)
+# Whether work that is submitted to a thread pool stays in that session. WebSocket handlers set it.
+SESSION_IN_POOLS: ContextVar[bool] = ContextVar("quiesce_session_in_pools", default=False)
 # In a resource server, the thread pool futures that the current call has submitted.
 IN_POOLS: ContextVar[set[Future[Any]] | None] = ContextVar("quiesce_in_pools", default=None)
 # The thread job on whose behalf an event loop task is running.
 JOB: ContextVar[Any] = ContextVar("quiesce_current_job", default=None)
+# The thread job that started this code. Unlike THIS_THREAD, it follows a coroutine that the job
+# hands to another thread's event loop.
+STARTING_JOB: ContextVar[Any] = ContextVar("quiesce_starting_job", default=None)
 
 
 def current_run() -> Any:

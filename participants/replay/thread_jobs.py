@@ -19,7 +19,7 @@ from typing import Any, Protocol
 from attrs import define, field
 
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
-from quiesce.participants.replay.context import JOB, THIS_THREAD
+from quiesce.participants.replay.context import JOB, STARTING_JOB, THIS_THREAD
 from quiesce.participants.rollouts.journal import JOB_EVENT, Journal
 
 JOB_PREFIX, CHILD_SEPARATOR = "job ", " > "  # a job's name is like "job parent 1 > child 2"
@@ -129,7 +129,7 @@ class ThreadJobs:
         """
         job = self._new(_function_name(work))
         outer = self._loop.new_future(job.number)
-        in_run_context = functools.partial(copy_context().run, _run_as_job, job, work)
+        in_run_context = functools.partial(copy_context().run, run_as_job, job, work)
         inner = Context().run(submit, in_run_context)
         inner.add_done_callback(
             lambda _: self._enqueue_result(job, inner, outer), context=Context()
@@ -147,7 +147,7 @@ class ThreadJobs:
         def adopted(*args: Any, **kwargs: Any) -> Any:
             """Run the work as this job, then mark it done and notify the run's scheduler."""
             try:
-                return _run_as_job(job, work, *args, **kwargs)
+                return run_as_job(job, work, *args, **kwargs)
             finally:
                 job.done = True
                 with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -216,19 +216,29 @@ def _job_number(name: str) -> int:
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:6])
 
 
-def _run_as_job(job: ThreadJob, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def run_as_job(job: ThreadJob, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Call `work` with `job` set as this thread's current job."""
     before, THIS_THREAD.job = THIS_THREAD.job, job
+    token = STARTING_JOB.set(job)
     try:
+        if (context := _context_of(work)) is not None:
+            context.run(STARTING_JOB.set, job)
         return work(*args, **kwargs)
     finally:
+        STARTING_JOB.reset(token)
         THIS_THREAD.job = before
+
+
+def _context_of(work: Any) -> Context | None:
+    """Return the context that `work` enters, if it is a partial of `Context.run`."""
+    owner = getattr(work.func, "__self__", None) if isinstance(work, functools.partial) else None
+    return owner if isinstance(owner, Context) else None
 
 
 def _function_name(work: Any) -> str:
     """Return the function's name, unwrapping partials and the `Context.run` of `to_thread`."""
     while isinstance(work, functools.partial):
-        in_context = isinstance(getattr(work.func, "__self__", None), Context)
+        in_context = _context_of(work) is not None
         work = work.args[0] if in_context and work.args else work.func
     return f"{getattr(work, '__module__', '')}.{getattr(work, '__qualname__', type(work).__name__)}"
 

@@ -17,7 +17,11 @@ from aiohttp.connector import Connection
 
 from quiesce.participants.replay.context import GUARD, calling_run
 from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES, let_others_run
-from quiesce.participants.replay.patches.replacing import replace, report_unknown_address
+from quiesce.participants.replay.patches.replacing import (
+    replace,
+    report_unknown_address,
+    report_websocket,
+)
 from quiesce.participants.rollouts.reply import reply_headers
 
 T = TypeVar("T")
@@ -35,7 +39,10 @@ def _connect(real: Any) -> Any:
         """Return a fake connection holding the run's response, or else a real connection."""
         scheduler, guard, url = calling_run(), GUARD.get(), httpx.URL(str(req.url))
         try:
-            if scheduler is not None and scheduler.transport.knows(url):
+            is_websocket = req.headers.get("upgrade", "").lower() == "websocket"
+            if scheduler is not None and is_websocket and not scheduler.cancelled:
+                report_websocket(scheduler, url.host, url.port)
+            elif scheduler is not None and scheduler.transport.knows(url):
                 if scheduler.cancelled:  # NeMo Gym retries forever after any other error
                     await asyncio.sleep(0)
                     raise asyncio.CancelledError

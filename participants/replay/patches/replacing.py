@@ -69,3 +69,11 @@ def report_unknown_address(run: RunState, scheme: str, host: str, port: int | No
     run.mark_unreplayable(
         f"calls {address}, which is not a server of this job", USE_A_KNOWN_ADDRESS
     )
+
+
+def report_websocket(run: RunState, host: str, port: int | None) -> None:
+    """Mark the run as unsaveable because it opens a WebSocket that is not recorded (W71)."""
+    run.mark_unreplayable(
+        f"opens a WebSocket to {host_and_port(host, port)} that cannot be recorded",
+        'Connect with the asyncio client of `websockets`, to a tool whose mode is "replay".',
+    )

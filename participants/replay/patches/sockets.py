@@ -16,7 +16,8 @@ from quiesce.participants.replay.patches.replacing import host_and_port, replace
 # not AF_UNIX, which the event loop uses to wake itself
 _NETWORKS = (socket.AF_INET, socket.AF_INET6)
 _ADVICE = (
-    "Only calls that httpx or aiohttp make to the job's model or tools are recorded. Use one of "
+    "Only calls that httpx or aiohttp make to the job's model or tools are recorded, and "
+    "WebSockets that the asyncio client of `websockets` opens to its tools. Use one of "
     "these clients, or make the call a `quiesce.gym.step`."
 )
 

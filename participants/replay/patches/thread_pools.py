@@ -8,11 +8,19 @@ continues when the call is cancelled.
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import partial
 from typing import Any
 
 import anyio.to_thread
 
-from quiesce.participants.replay.context import CURRENT, GUARD, IN_POOLS, calling_run
+from quiesce.participants.replay.context import (
+    CURRENT,
+    GUARD,
+    IN_POOLS,
+    SESSION_IN_POOLS,
+    calling_run,
+)
 from quiesce.participants.replay.patches.replacing import replace
 
 
@@ -25,6 +33,8 @@ def _submit(real: Any) -> Any:
     """Wrap `ThreadPoolExecutor.submit` so that the work is attributed to its caller."""
 
     def submit(self: ThreadPoolExecutor, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if SESSION_IN_POOLS.get():
+            fn = partial(copy_context().run, fn)
         work = real(self, _as_job_of_run(fn), *args, **kwargs)
         if (in_pools := IN_POOLS.get()) is not None:
             in_pools.add(work)

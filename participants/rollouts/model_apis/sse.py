@@ -135,4 +135,6 @@ class _Request(Protocol):
 
 def subscribes(request: _Request) -> bool:
     """Return whether the request opens a stream of events that ends only with the connection."""
+    if request.method == "POST":  # MCP, from protocol 2026-07-28 on
+        return request.headers.get("mcp-method") == "subscriptions/listen"
     return request.method == "GET" and "text/event-stream" in request.headers.get("accept", "")

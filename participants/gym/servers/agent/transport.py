@@ -26,6 +26,7 @@ from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.digests import BodyDigests
+from quiesce.participants.replay.patches.replacing import report_websocket
 from quiesce.participants.replay.steps import context_outside_runs
 from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpts
@@ -169,6 +170,25 @@ class JournalTransport(httpx.AsyncBaseTransport):
         """Return whether the URL belongs to a configured service."""
         return self._addresses.find(url) is not None
 
+    def is_tool(self, url: httpx.URL) -> bool:
+        """Return whether the URL belongs to a configured tool."""
+        found = self._addresses.find(url)
+        return found is not None and found[0] not in (self._router.policy, self._router.itself)
+
+    def model_url(self, route: str) -> httpx.URL:
+        """Return the URL of a route at this rollout's policy server."""
+        return self._router.url_for(self._router.policy, self._run.rollout_id, route.encode())
+
+    async def call_model_unrecorded(self, request: httpx.Request) -> httpx.Response:
+        """Send a request to a `model_url`, without making it a turn or capturing its tokens."""
+        control_messages.check(request)
+        server = self._router.server_for(self._router.policy, self._run.rollout_id)
+        return await self._router.transports[server].handle_async_request(request)
+
+    def start_over(self, detail: str) -> None:
+        """End the run, because something outside it cannot be brought to the saved state."""
+        self._run.cancel(self._run.divergence_code, detail)
+
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Answer an agent loop's request from the journal, or send it and record the outcome."""
         loop = self._run.scheduler.loop
@@ -183,6 +203,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         """Answer a request from the journal, or send it and record its outcome."""
         body = await request.aread()
         control_messages.check(request)
+        if "sec-websocket-key" in request.headers:
+            report_websocket(self._run.scheduler, request.url.host, request.url.port)
         server, route = self._find(request)
         if server == self._router.itself:
             return await self._router.transports[server].handle_async_request(request)

@@ -21,6 +21,7 @@ from starlette.requests import ClientDisconnect
 from starlette.requests import Request as Incoming
 from starlette.responses import Response
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
@@ -42,6 +43,8 @@ from quiesce.participants.rollouts.json_values import json_of
 from quiesce.participants.rollouts.model_apis import PATHS, UNKNOWN, api_of, messages, sse
 from quiesce.participants.rollouts.model_apis.requests import Request
 from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, parse_unsigned, reply_headers
+
+log = logger("quiesce.gym.program")
 
 INTERVAL_S = 10.0
 LATEST_START_S = 200.0  # Node and Bun wait 300 s for a response, whatever the client's timeout is
@@ -156,6 +159,8 @@ class SandboxGateway:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        if b"sec-websocket-key" in dict(scope.get("headers", ())):
+            log.warning("A program's WebSocket cannot be recorded. Have the program use HTTP.")
         if scope["type"] != "http":
             await send({"type": "websocket.close"})
             return

@@ -51,7 +51,8 @@ from quiesce.participants.gym.servers.resource.calls import (
     headers_in,
     scope_with_unique_rollout,
 )
-from quiesce.participants.gym.servers.resource.mcp import is_handshake, rejecting_server_requests
+from quiesce.participants.gym.servers.resource.mcp import is_handshake
+from quiesce.participants.gym.servers.resource.protocol_state import ProtocolState
 from quiesce.participants.gym.servers.resource.request_log import RequestLog, RequestLogDiverged
 from quiesce.participants.gym.servers.resource.sessions import (
     CodecAdapter,
@@ -129,10 +130,15 @@ class ResourceServer(Part[ResourceSession]):
                 "shared state. Use a codec."
             )
         self._forkable = forkable
-        self.name, self.isolation, self._states = name, isolation, CodecAdapter(codec, isolation)
+        self.name, self.isolation, self._protocols = (
+            name,
+            isolation,
+            ProtocolState(codec, self.mode),
+        )
+        self._states = CodecAdapter(self._protocols, isolation)
         self._sessions = TrackedDict[ResourceSession]()
         shared = self.isolation == "shared"
-        self._part = saved.SessionsPart(self._sessions, codec, self.mode, shared=shared)
+        self._part = saved.SessionsPart(self._sessions, self._protocols, self.mode, shared=shared)
         self._left_out: dict[str, object] = {}  # the call that each left-out rollout is stuck in
         self._staged = {}
         self._calls, self._reply_cache = CallTracker(), ReplyCache()
@@ -157,10 +163,9 @@ class ResourceServer(Part[ResourceSession]):
         }
         self.app = ControlPlane(self._serve, self.gate, self.capabilities, token, extra)
 
-    @property
-    def _app(self) -> App:
-        """The wrapped app, as the calls of rollouts reach it."""
-        return rejecting_server_requests(self.inner)
+    def _app(self, rollout_id: str) -> App:
+        """Return the wrapped app, as this rollout's calls reach it."""
+        return self._protocols.wrap(self.inner, rollout_id)
 
     def capabilities(self) -> wire.Capabilities:
         """Describe this server to the trainer: its kind, name and how its sessions are saved."""
@@ -298,7 +303,7 @@ class ResourceServer(Part[ResourceSession]):
         if request.scope["path"] in self._reads:
             # A restarted server must not respond from an empty session.
             session.check_state(identity.revision, identity.chain)
-            reply, _ = await call_buffered(self._app, scope, body)
+            reply, _ = await call_buffered(self._app(rollout_id), scope, body)
             reply = at_revision(with_chain(reply, session.chain), session.revision)
             self._reply_cache.put(rollout_id, identity.request_id, str(identity.on(session)), reply)
             return to_response(reply)
@@ -353,7 +358,7 @@ class ResourceServer(Part[ResourceSession]):
     async def _replay_requests(self, rollout_id: str, session: ResourceSession, scope: Any) -> None:
         """Replay a restored session's logged requests. If that fails, drop the session."""
         try:
-            await session.log.replay(self._app, scope)
+            await session.log.replay(self._app(rollout_id), scope)
         except RequestLogDiverged as problem:
             self._sessions.drop(rollout_id)
             self._states.drop(rollout_id)
@@ -388,7 +393,7 @@ class ResourceServer(Part[ResourceSession]):
             session.forget_responses(expected)
         recorded = self.mode == "replay" or is_handshake(body)
         handle = session.log.call_and_log if recorded else call_buffered
-        reply, succeeded = await handle(self._app, scope, body)
+        reply, succeeded = await handle(self._app(rollout_id), scope, body)
         session.uncertain = session.uncertain or not succeeded
         identity, reply = identity.on(session), chained(session.chain, digest, reply)
         session.revision += 1

@@ -158,6 +158,9 @@ def _reported(entry: Entry, outcome: Outcome) -> str | None:
     if not isinstance(outcome, Reply):
         is_ours = outcome.kind == Outage.__name__ and ends.end_of(outcome.message) in ends.OUTAGES
         return outcome.message if is_ours else None
+    if entry.call is None and _lost_mcp_question(outcome):
+        detail = "rejected the state of its own MCP question, as after a restart or a long pause"
+        return str(Outage(ends.TOOL_SERVER, f"{_describe_call(entry)} {detail}"))
     reported = next((value for name, value in outcome.headers if name == ends.HEADER), None)
     if reported is None:
         return None
@@ -166,6 +169,11 @@ def _reported(entry: Entry, outcome: Outcome) -> str | None:
     return str(
         Outage(cause, f"{_describe_call(entry)} answered with {ends.HEADER}: {reported[:80]}")
     )
+
+
+def _lost_mcp_question(reply: Reply) -> bool:
+    """Return whether this is the MCP SDK's error for a `requestState` that it cannot use (W72)."""
+    return b'"data":{"reason":"invalid_request_state"}' in reply.body[:400]
 
 
 def _describe_call(entry: Entry) -> str:

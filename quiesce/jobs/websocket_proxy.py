@@ -1,0 +1,63 @@
+"""Forwards a rollout's WebSocket to a tool server that is already running."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any
+
+import httpx
+from websockets.asyncio.client import ClientConnection, connect
+from websockets.exceptions import ConnectionClosed, InvalidHandshake
+
+from quiesce.participants.rollouts import websocket_calls as calls
+
+# A remote server does not show when it has handled a message, except by replying to it.
+REPLY_TIMEOUT_S = 60.0
+_SERVER_LOST = (None, calls.GOING_AWAY, calls.ABNORMAL, calls.RESTART)
+
+
+async def forward(
+    url: httpx.URL, headers: list[tuple[str, str]], scope: Any, receive: Any, send: Any
+) -> None:
+    """Relay an ASGI WebSocket to `url`. Close it with BAD_GATEWAY if that server is lost."""
+    await receive()
+    code, reason = calls.BAD_GATEWAY, f"The WebSocket to {url.netloc.decode()} failed."
+    try:
+        server = await connect(
+            str(url).replace("http", "ws", 1), additional_headers=headers, proxy=None,
+            subprotocols=scope["subprotocols"] or None, max_size=None, ping_timeout=None,
+        )  # fmt: skip
+    except (OSError, InvalidHandshake) as error:
+        reason += f" {error}"
+    else:
+        await send({"type": "websocket.accept", "subprotocol": server.subprotocol})
+        await _relay(server, receive, send)
+        if server.close_code not in _SERVER_LOST:
+            code, reason = server.close_code or code, server.close_reason or ""
+    await send({"type": "websocket.close", "code": code, "reason": reason})
+
+
+async def _relay(server: ClientConnection, receive: Any, send: Any) -> None:
+    """Pass messages both ways until either side closes."""
+    replied = asyncio.Event()
+
+    async def to_server() -> None:
+        while (event := await receive())["type"] == "websocket.receive":
+            replied.clear()
+            with contextlib.suppress(ConnectionClosed):
+                await server.send(event["text"] if "text" in event else event["bytes"])
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(replied.wait(), REPLY_TIMEOUT_S)
+        await server.close()
+
+    sending = asyncio.create_task(to_server())
+    try:
+        with contextlib.suppress(ConnectionClosed):
+            async for message in server:
+                kind = "text" if isinstance(message, str) else "bytes"
+                await send({"type": "websocket.send", kind: message})
+                replied.set()
+    finally:
+        sending.cancel()
+        await server.close()

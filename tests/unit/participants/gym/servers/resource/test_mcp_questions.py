@@ -1,0 +1,24 @@
+"""The state of an MCP tool's question (W72). tests/environments has the real SDK."""
+
+import pytest
+from starlette.applications import Starlette
+from starlette.responses import JSONResponse
+from starlette.routing import Mount
+
+from quiesce.gym import ResourceServer
+from quiesce.testing import check_loop
+
+
+def test_a_question_that_its_server_has_forgotten_gives_no_reward():
+    error = {"code": -32602, "data": {"reason": "invalid_request_state"}}
+    app = Starlette(routes=[Mount("/", JSONResponse({"id": 1, "error": error}))])
+
+    def server(root, token):
+        return ResourceServer("mail", app, mode="stateless", root=root, token=token)
+
+    async def loop(task, http):
+        reply = await http.post("http://mail/mcp", json={})
+        await http.post("http://policy/v1/completions", json={"prompt": reply.text})
+
+    with pytest.raises(AssertionError, match="a tool server failed"):
+        check_loop(loop, model=["Sorry."], servers=[server])
