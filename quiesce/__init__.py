@@ -108,6 +108,7 @@ __all__ = [
     "Unavailable",
     "Unresolved",
     "Unresponsive",
+    "VerifiersAgent",
     "ray_drain",
 ]
 
@@ -122,6 +123,7 @@ _LAZY_NAMES = {  # a name, and the module that defines it
     "Job": "quiesce.jobs.job",
     "Rollout": "quiesce.jobs.results",
     "Tool": "quiesce.jobs.tools",
+    "VerifiersAgent": "quiesce.jobs.verifiers_agent",
 }
 
 # Type checkers see the imports and not `__getattr__`, so they still report a misspelled name.
@@ -141,6 +143,7 @@ if TYPE_CHECKING:
     from quiesce.jobs.job import Job
     from quiesce.jobs.results import Rollout
     from quiesce.jobs.tools import Tool
+    from quiesce.jobs.verifiers_agent import VerifiersAgent
 else:
 
     def __getattr__(name: str) -> object:

@@ -20,7 +20,7 @@ PUBLIC = {
         "Unavailable Unresolved Unresponsive "
         "ActivePause BlockingPause NotPaused Pause PauseFailed Paused "
         "Estimate Preemption Signal ray_drain "
-        "BlockingJob CommandAgent Job JobError Preempted Rollout Tool"
+        "BlockingJob CommandAgent Job JobError Preempted Rollout Tool VerifiersAgent"
     ),
     "quiesce.controller": (
         "Barrier CAPTURE CaptureSink Controller DataPlane DataPlanePart Found ListLoader Loaded "

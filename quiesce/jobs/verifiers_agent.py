@@ -1,0 +1,238 @@
+"""Plays an environment of `verifiers.v1` as a job's agent."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import functools
+import json
+import secrets
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from attrs import define, field
+from starlette.requests import Request
+from starlette.responses import Response
+
+from quiesce.fsm.ports.logs import logger
+from quiesce.participants.gym.protocol import ends
+from quiesce.participants.gym.servers.agent.external import EpisodeRequest, ExternalEpisode
+from quiesce.participants.gym.servers.http.asgi import to_response
+from quiesce.participants.gym.servers.http.listening import serving
+
+log = logger("quiesce.job")
+
+# The job adds the model's key, so no header with a credential reaches the journal.
+_FORWARDED_HEADERS = ("content-type", "anthropic-version", "anthropic-beta", "openai-beta")
+_INFRASTRUCTURE_ERRORS = ("SandboxError", "InterceptionError", "TunnelError")
+MAX_PAUSED_SHARE = 0.05  # of an episode's time; beyond it, a timeout is not the agent's fault
+
+
+class VerifiersAgent:
+    """An agent that plays an unmodified `verifiers.v1` environment, one episode for each rollout.
+
+    After a crash, an episode runs again from its start and gets the saved model replies. If it then
+    sends a different request, its rollout starts over.
+
+    Args:
+        env: The environment's configuration, as in the `[env]` table of `vf-eval`, or just the id
+            of its taskset.
+        model: The model's name in requests. By default, the first that the model server lists.
+        sampling: Sampling parameters, such as `temperature` and `max_tokens`.
+
+    Raises:
+        ValueError: verifiers is not installed, or cannot load this environment.
+    """
+
+    def __init__(
+        self,
+        env: str | Mapping[str, Any],
+        *,
+        model: str | None = None,
+        sampling: Mapping[str, Any] | None = None,
+    ) -> None:
+        try:
+            from verifiers.v1.types import SamplingConfig
+            from verifiers.v1.utils.loaders import load_environment, resolve_env_config
+        except ImportError as error:
+            raise ValueError(
+                f"VerifiersAgent needs verifiers 0.4 ({error}). Run: pip install 'verifiers>=0.4'"
+            ) from error
+        self._config = {"taskset": {"id": env}} if isinstance(env, str) else dict(env)
+        self._model, self._sampling = model, SamplingConfig(**(sampling or {}))
+        try:
+            self._env = load_environment(resolve_env_config(copy.deepcopy(self._config)))
+        except ImportError as error:
+            raise ValueError(f"Cannot load the verifiers environment: {error}") from error
+        self._relay: _ModelRelay | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        sampling = self._sampling.model_dump(exclude_unset=True)
+        return functools.partial(type(self), model=self._model, sampling=sampling), (self._config,)
+
+    def tasks(self) -> Iterator[dict[str, Any]]:
+        """Yield the taskset's tasks as JSON values, for `Job.play` or a task file.
+
+        Some tasksets are endless.
+
+        Raises:
+            ValueError: A field of the tasks cannot be serialized.
+        """
+        for task in self._env.taskset:
+            fields = type(task.data).model_fields
+            if excluded := [name for name in fields if fields[name].exclude]:
+                raise ValueError(f"Tasks would lose {excluded[0]}. Remove its exclude=True.")
+            yield task.data.model_dump(mode="json")
+
+    async def __call__(self, task: Mapping[str, Any]) -> Any:
+        """Play one episode of a task from `tasks`, and return its reward and its traces' scores."""
+        return await ExternalEpisode(functools.partial(self._play, task)).result()
+
+    async def _play(self, task: Mapping[str, Any], episode: ExternalEpisode) -> dict[str, Any]:
+        from verifiers.v1.clients import ModelContext
+        from verifiers.v1.configs.client import EvalClientConfig
+
+        if self._relay is None or self._relay.task.done():
+            self._relay = _ModelRelay(self._env)
+        relay, model = self._relay, self._model or await _first_model(episode)
+        url, player, began_s = await relay.url(), _Player(episode), episode.clocks_s()
+        with relay.route_to(player) as route:
+            client = EvalClientConfig(base_url=f"{url}/{route}/v1", api_key_var="QUIESCE_NO_KEY")
+            played = await self._env.run_episode(
+                self._build_task(task), ModelContext(model, client, self._sampling),
+                on_trace=player.traces.append,
+            )  # fmt: skip
+        real_s, own_s = (now - then for now, then in zip(episode.clocks_s(), began_s, strict=True))
+        was_paused = real_s - own_s > MAX_PAUSED_SHARE * real_s
+        if was_paused and any(part.is_timeout for part in (played, *played.traces)):
+            raise ends.Outage(ends.SANDBOX, "a timeout of verifiers counted the job's pauses")
+        if not self._env.complete(played):
+            raise _error_of(played)
+        if player.trained - {trace.id for trace in played.traces}:
+            raise ends.Outage(ends.SANDBOX, "verifiers discarded an attempt that had taken turns")
+        return _result_of(played, player.trained)
+
+    def _build_task(self, task: Mapping[str, Any]) -> Any:
+        """Rebuild a task from its data, as verifiers' own environment server does."""
+        kind, data = type(self._env.taskset).task_type(), dict(task)
+        if "generation" not in kind.data_type().model_fields:
+            data.pop("generation", None)  # the job adds it
+        return kind(kind.data_type().model_validate(data), self._env.config.taskset.task)
+
+
+async def _first_model(episode: ExternalEpisode) -> str:
+    request = EpisodeRequest(0, "GET", "/v1/models", {}, b"", is_turn=False)
+    reply = await episode.call_model(request)
+    try:
+        return str(json.loads(reply.body)["data"][0]["id"])
+    except (ValueError, LookupError, TypeError):
+        raise ValueError(
+            f"The model server lists no model (HTTP {reply.status}). Pass VerifiersAgent a `model`."
+        ) from None
+
+
+def _error_of(played: Any) -> Exception:
+    """Return the error that a failed episode's rollout ends with."""
+    errors = [error for part in (*played.traces, played) if (error := part.last_error)]
+    text = "; ".join(f"{error.type}: {error.message}" for error in errors)
+    if any(error.type in _INFRASTRUCTURE_ERRORS for error in errors):
+        return ends.Outage(ends.SANDBOX, text)
+    return RuntimeError(text or "The environment did not accept the episode as complete.")
+
+
+def _result_of(played: Any, trained: set[str]) -> dict[str, Any]:
+    """Return an episode's scores. `trained` has the ids of the traces that took turns."""
+    traces = [
+        {"agent": trace.agent.name, "reward": trace.reward}
+        # This turns a metric that is NaN into None.
+        | json.loads(trace.model_dump_json(include={"rewards", "metrics", "stop_condition"}))
+        for trace in played.traces
+    ]
+    scored = [trace for trace in played.traces if trace.id in trained] or played.traces
+    if len(scored) == 1:
+        return {"reward": scored[0].reward, "traces": traces}
+    _warn_of_several_traces()
+    return {"traces": traces}
+
+
+@functools.cache
+def _warn_of_several_traces() -> None:
+    log.warning(
+        "An episode has several trainable traces, so its rollout has no single reward. Read each "
+        "trace's reward from the result's `traces`."
+    )
+
+
+@define
+class _Player:
+    """Passes one episode's requests to its rollout, and notes which traces have taken turns."""
+
+    episode: ExternalEpisode
+    traces: list[Any] = field(factory=list)
+    trained: set[str] = field(factory=set)
+
+    async def respond(self, request: Request, route: str) -> Response:
+        ids, trace_id = [trace.id for trace in self.traces], request.headers.get("x-session-id", "")
+        caller = ids.index(trace_id) + 1 if trace_id in ids else 0  # 0 lists models, counts tokens
+        is_turn = bool(caller and self.traces[caller - 1].agent.trainable)
+        headers = {name: text for name in _FORWARDED_HEADERS if (text := request.headers.get(name))}
+        if is_turn:
+            self.trained.add(trace_id)
+            headers["x-session-id"] = trace_id  # routers keep a trace on one replica by it
+        call = EpisodeRequest(caller, request.method, route, headers, await request.body(), is_turn)
+        calling = asyncio.create_task(self.episode.call_model(call))
+        disconnect = asyncio.ensure_future(request.receive())
+        try:
+            await asyncio.wait((calling, disconnect), return_when=asyncio.FIRST_COMPLETED)
+            return to_response(calling.result()) if calling.done() else Response(status_code=499)
+        finally:
+            calling.cancel()
+            disconnect.cancel()
+
+
+class _ModelRelay:
+    """Holds an environment's shared servers, and the model endpoint that its episodes call."""
+
+    def __init__(self, env: Any) -> None:
+        self._players: dict[str, _Player] = {}
+        self._free_routes: list[str] = []
+        self._url: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self.task = asyncio.create_task(self._serve(env))
+
+    async def url(self) -> str:
+        """Wait until the servers have started, and return the endpoint's URL."""
+        return await asyncio.shield(self._url)
+
+    @contextlib.contextmanager
+    def route_to(self, player: _Player) -> Iterator[str]:
+        """Yield a secret path that leads to this episode.
+
+        verifiers keeps a client for each URL, so the paths of finished episodes are used again.
+        """
+        route = self._free_routes.pop() if self._free_routes else secrets.token_hex(16)
+        self._players[route] = player
+        try:
+            yield route
+        finally:
+            del self._players[route]
+        self._free_routes.append(route)
+
+    async def _serve(self, env: Any) -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                url = await stack.enter_async_context(serving(self._respond, 0))
+                await stack.enter_async_context(env.serving())
+            except Exception as error:  # noqa: BLE001  the waiting episodes report it
+                self._url.set_exception(error)
+            else:
+                self._url.set_result(url)
+                await asyncio.Event().wait()
+
+    async def _respond(self, scope: Any, receive: Any, send: Any) -> None:
+        route, _, path = scope["path"].removeprefix("/").partition("/")
+        if (player := self._players.get(route)) is None:
+            response = Response("The episode is over.", 410)
+        else:
+            response = await player.respond(Request(scope, receive), f"/{path}")
+        await response(scope, receive, send)

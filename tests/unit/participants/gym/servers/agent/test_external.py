@@ -1,0 +1,79 @@
+"""An episode outside its run continues from the saved model replies (W73)."""
+
+import asyncio
+import itertools
+import json
+
+import httpx
+import pytest
+
+from quiesce.gym import Outage
+from quiesce.participants.gym.servers.agent.external import EpisodeRequest, ExternalEpisode
+from quiesce.testing import check_loop
+
+
+async def complete(episode, prompt, *, caller=1, is_turn=True):
+    body, headers = json.dumps({"prompt": prompt}).encode(), {"content-type": "application/json"}
+    request = EpisodeRequest(caller, "POST", "/v1/completions", headers, body, is_turn)
+    return json.loads((await episode.call_model(request)).body)["choices"][0]["text"]
+
+
+def check(work, model=("a", "b", "c"), **options):
+    async def loop(task, http):
+        return await ExternalEpisode(work).result()
+
+    return str(check_loop(loop, model=model, **options))
+
+
+def test_an_episode_continues_at_every_turn():
+    async def work(episode):
+        text = "A prompt that is long enough to be stored as a delta. " * 3
+        for _ in range(3):
+            text += await asyncio.to_thread(str.upper, await complete(episode, text))
+        assert text.endswith("ABC")
+
+    assert "3 exact" in check(work)
+
+
+def test_an_untrained_call_is_no_turn_and_keeps_its_reply():
+    counter = itertools.count()
+
+    async def work(episode):
+        question = await complete(episode, "Ask.", caller=2, is_turn=False)
+        return [await complete(episode, question) for _ in range(3)]
+
+    report = check(work, lambda _, turn: "a" if turn else str(next(counter)), depends_on_time=True)
+    assert "3 cuts: 3 exact" in report
+
+
+@pytest.mark.parametrize("change", ["request", "end"])
+def test_an_episode_that_runs_differently_starts_over(change):
+    executions = itertools.count(1)
+
+    async def work(episode):
+        if next(executions) != 3:  # after the undisturbed and the saved one comes the restored one
+            for _ in range(3):
+                await complete(episode, "Go.")
+        elif change == "request":
+            for prompt in ("Stop.", "Go.", "Go."):
+                await complete(episode, prompt)
+
+    assert "started over: replay_mismatch" in check(work, may_start_over=True)
+
+
+@pytest.mark.parametrize(
+    ("error", "message"),
+    [(Outage("sandbox"), "the sandbox failed"), (SystemExit(3), "failed with SystemExit")],
+)
+def test_an_error_of_the_episode_ends_its_rollout(error, message):
+    async def work(episode):
+        raise error
+
+    with pytest.raises(AssertionError, match=message):
+        check(work)
+
+
+def test_a_failed_untrained_call_is_an_outage():
+    reply = httpx.Response(503)
+    with pytest.raises(AssertionError, match="the model server failed"):
+        check(lambda episode: complete(episode, "Ask.", is_turn=False), lambda *_: reply)
