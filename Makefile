@@ -78,10 +78,11 @@ test-lowest test-newest: test-%: ## Run both with the lowest or the newest versi
 	$(MAKE) --no-print-directory --jobs 1 test test-integration VERSIONS=$*
 
 test-all: export SAMPLE = all
-test-all: ## Run every case of every suite except test-vllm, which takes hours
+test-all: ## Run every case of every suite except test-vllm and test-latest, which takes hours
 	$(MAKE) --no-print-directory test test-integration test-faults test-http-faults test-agents \
+		test-environments test-verifiers \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
-		test-model-servers test-weight-updates test-hosts test-cluster test-launchers soak
+		test-model-servers test-routers test-weight-updates test-hosts test-cluster test-launchers soak
 	$(MAKE) --no-print-directory test-programs HARNESSES=all
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7
 
@@ -132,9 +133,15 @@ test-stores: .venv-stores/ready ## Test a job on emulators of S3, GCS and Azure;
 	.venv-stores/bin/pytest tests/stores --counts $(ARGS)
 
 test-agents: .venv-agents/ready ## Test agents and environments of other frameworks
-	.venv-agents/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --loop-table \
+	$(ON_LOOPBACK) .venv-agents/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --loop-table \
 		tests/unit/participants/replay/test_shapes_of_loops.py tests/unit/participants/gym/servers/policy/test_capture.py \
-		$(wildcard tests/agents tests/environments) $(ARGS)
+		tests/agents $(ARGS)
+
+test-environments: .venv-environments/ready ## Test the example environments, MCP 2 and ATIF; needs Python 3.12
+	$(ON_LOOPBACK) .venv-environments/bin/pytest tests/environments $(ARGS)
+
+test-verifiers: .venv-verifiers/ready ## Kill and restore environments of verifiers.v1
+	$(ON_LOOPBACK) .venv-verifiers/bin/pytest tests/verifiers_v1 $(ARGS)
 
 # HARNESSES=all adds Codex, Claude Code and OpenCode.
 HARNESSES ?=
@@ -170,14 +177,14 @@ test-trl: .venv-trl/ready ## Kill and restore trl's GRPO trainer; SHORT=1 omits 
 
 # Prints the table of docs/guide/trainers.md. SHORT=1 omits one kill, and the runs without quiesce.
 TRAINERS ?= tinker tinker_async skyrl verl
-test-trainers: .venv-trainers/ready ## Kill and restore tinker-cookbook, SkyRL and verl, without GPUs
+TRAINER_ENV = .venv-$(if $(filter skyrl,$1),skyrl,trainers)
+test-trainers: $(foreach t,$(TRAINERS),$(call TRAINER_ENV,$t)/ready) ## Kill and restore tinker-cookbook, SkyRL and verl, without GPUs
 	@echo "| Trainer | Killed while | Turns redone | Tokens redone | Seconds to first new turn |"
 	@echo "| --- | --- | --- | --- | --- |"
-	@for trainer in $(TRAINERS); do \
+	@$(foreach t,$(TRAINERS), \
 		OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 RAY_USAGE_STATS_ENABLED=0 $(ON_LOOPBACK) \
-			.venv-trainers/bin/python -m tests.trainers.drill $$trainer \
-			$(if $(SHORT),--short) $(ARGS) || exit; \
-	done
+			$(call TRAINER_ENV,$t)/bin/python -m tests.trainers.drill $t \
+			$(if $(SHORT),--short) $(ARGS) || exit;)
 
 test-vllm: .venv/test $(GYM_VENV)/ready .venv-vllm/ready ## Kill and restore a job on a real vLLM (3 GB)
 	QUIESCE_MODEL_SERVERS=vllm QUIESCE_GYM_PYTHON=$(CURDIR)/$(GYM_BIN)/python \
@@ -193,6 +200,13 @@ NEEDS_sglang := .venv-vllm/sglang
 test-model-servers: export SAMPLE ?= all
 test-model-servers: .venv-model-servers/ready $(foreach s,$(SERVERS),$(NEEDS_$s)) ## Test real model servers
 	QUIESCE_MODEL_SERVERS="$(SERVERS)" .venv-model-servers/bin/pytest tests/model_servers $(ARGS)
+
+test-routers: .venv-model-servers/ready .venv-vllm/sglang ## Test both stock routers; SERVERS=sglang omits vLLM
+	QUIESCE_MODEL_SERVERS="$(SERVERS)" $(ON_LOOPBACK) .venv-model-servers/bin/pytest tests/routers $(ARGS)
+
+test-latest: export ON_LOOPBACK := $(ON_LOOPBACK)
+test-latest: .venv/test ## Try the newest release of each integration; ARGS="trl verl" picks some
+	@$(BIN)/python -m tests.latest $(ARGS)
 
 bench: .venv-bench/ready ## Measure the reference job; ARGS=--record puts the figures into the manual
 	$(ON_LOOPBACK) .venv-bench/bin/python -m benchmarks $(ARGS)

@@ -81,6 +81,8 @@ nav:
           - guide/cluster.md
           - guide/agents.md
           - guide/environments.md
+          - guide/openenv.md
+          - guide/verifiers.md
           - guide/programs.md
       - Keep your trainer's loop:
           - guide/local-rollouts.md

@@ -59,7 +59,7 @@ PYTHONS = $(or $(strip $(foreach v,3.11 3.12 3.13,$(shell \
 
 # Environments with torch. pip is slow to install it, so they begin as hard links to one base.
 
-WITH_TORCH := bench trainers trl vllm
+WITH_TORCH := bench skyrl trainers trl vllm
 $(WITH_TORCH:%=.venv-%/ready): CREATE = rm -rf $(@D) && cp -al .venv-torch $(@D)
 $(WITH_TORCH:%=.venv-%/ready): .venv-torch/torch.txt
 
@@ -75,13 +75,25 @@ $(WITH_TORCH:%=.venv-%/done): %/done: %/ready
 # What single environments need besides.
 
 $(GYM_VENV)/ready: VENV_PYTHON = $(GYM_PYTHON)
+.venv-environments/ready: VENV_PYTHON = $(lastword $(PYTHONS))
+
+# SkyRL declares Python 3.12, but its trainer also runs on 3.11, so it can share the torch base.
+.venv-skyrl/ready: requirements/skyrl.txt pyproject.toml .venv/bin/uv
+	$(CREATE)
+	grep -v ^skyrl== $< | $(INSTALL) -r -
+	grep ^skyrl== $< | $(INSTALL) --python-version 3.12 -r -
+	touch $@
+
+# Suites that run without a network find SmolLM2 in Hugging Face's cache.
+AFTER_model-servers = $(@D)/bin/python -m quiesce.demo.llm_weights
+AFTER_trl = $(@D)/bin/python examples/trl/model.py $(@D)/model --small
 
 # vLLM's xgrammar requires triton, which the CPU build of torch does not bring.
 define AFTER_vllm
 $(INSTALL) 'triton==3.9.0; sys_platform == "linux" and platform_machine == "x86_64"'
 $(@D)/bin/python examples/trl/model.py $(@D)/model --small
 endef
-.venv-vllm/ready: examples/trl/model.py
+.venv-trl/ready .venv-vllm/ready: examples/trl/model.py
 
 .venv-vllm/sglang: requirements/sglang.txt .venv-vllm/ready
 	$(INSTALL) -r $<

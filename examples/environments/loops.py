@@ -2,8 +2,8 @@
 
 import json
 
-from mcp import ClientSession
-from mcp.client.streamable_http import streamable_http_client
+from mcp import Client
+from mcp.types import ElicitResult
 
 
 async def ask(http, messages):
@@ -37,15 +37,16 @@ async def query(task, http):
 
 
 async def write(task, http):
-    """Tools of MCP, with the official client."""
-    async with (
-        streamable_http_client("http://mail/mcp", http_client=http) as (reads, writes, _),
-        ClientSession(reads, writes) as mail,
-    ):
-        await mail.initialize()
+    """Call MCP tools with the official client. The model also answers their questions."""
+
+    async def answer(context, question):
+        messages.append({"role": "user", "content": question.message})
+        return ElicitResult(action="accept", content={"yes": await ask(http, messages) == "yes"})
+
+    async with Client("http://mail/mcp", elicitation_callback=answer) as mail:
         tools = [tool.name for tool in (await mail.list_tools()).tools]
         messages = [{"role": "user", "content": f"{task['wish']} Your tools: {tools}"}]
         while (said := await ask(http, messages)) != "done":
             result = await mail.call_tool("send", json.loads(said))
             messages.append({"role": "user", "content": result.content[0].text})
-        return (await mail.call_tool("recipients")).structuredContent["result"]
+        return (await mail.call_tool("recipients")).structured_content["result"]

@@ -1,5 +1,6 @@
-"""A server of MCP over streamable HTTP. What its tools do reaches the world, so it is not done
-again: a codec saves what they remember. The protocol's own session comes back by itself.
+"""An MCP server whose tool asks for a confirmation, and then has an effect outside the server.
+
+A restore must not repeat that effect, so a codec saves the sessions.
 
     QUIESCE_TOKEN=... python mail.py SNAPSHOTS PORT
 """
@@ -7,8 +8,11 @@ again: a codec saves what they remember. The protocol's own session comes back b
 import os
 import sys
 from pathlib import Path
+from typing import Annotated
 
-from mcp.server.fastmcp import Context, FastMCP
+from mcp.server.mcpserver import Context, Elicit, MCPServer, Resolve
+from mcp.server.transport_security import TransportSecuritySettings
+from pydantic import BaseModel
 
 from quiesce.gym import ResourceServer, serve
 
@@ -17,11 +21,21 @@ sent = {}
 
 
 def rollout_of(context):
-    return context.request_context.request.headers["x-quiesce-rollout"]
+    return context.headers["x-quiesce-rollout"]
 
 
-def send(to: str, text: str, context: Context) -> str:
+class Answer(BaseModel):
+    yes: bool
+
+
+def confirm(to: str) -> Elicit[Answer]:
+    return Elicit(f"Really write to {to}?", Answer)
+
+
+def send(to: str, text: str, answer: Annotated[Answer, Resolve(confirm)], context: Context) -> str:
     """Send a mail."""
+    if not answer.yes:
+        return "nothing was sent"
     with OUTBOX.open("a") as outbox:
         outbox.write(f"{rollout_of(context)} to {to}: {text}\n")
     mails = sent.setdefault(rollout_of(context), [])
@@ -45,12 +59,17 @@ class Codec:
         sent.pop(rollout_id, None)
 
 
-def mail(root, token):
-    """root: the folder of snapshots. token: of the control routes."""
-    server = FastMCP("mail")
+def make_app():
+    server = MCPServer("mail")
     for tool in (send, recipients):
         server.add_tool(tool)
-    return ResourceServer("mail", server.streamable_http_app(), Codec(), root=root, token=token)
+    hosts = TransportSecuritySettings(allowed_hosts=["mail", "127.0.0.1:*"])
+    return server.streamable_http_app(transport_security=hosts)
+
+
+def mail(root, token):
+    """root: the folder of snapshots. token: of the control routes."""
+    return ResourceServer("mail", make_app(), Codec(), root=root, token=token)
 
 
 if __name__ == "__main__":

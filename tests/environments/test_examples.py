@@ -49,7 +49,7 @@ CASES = [
         "mail",
         "write",
         {"wish": "Invite Ada and Bo."},
-        [*(json.dumps({"to": to, "text": "Come!"}) for to in ("Ada", "Bo")), "done"],
+        ['{"to": "Ada", "text": "Come!"}', "yes", '{"to": "Bo", "text": "Come!"}', "yes", "done"],
     ),
 ]
 
@@ -163,15 +163,17 @@ async def queries(http: httpx.AsyncClient) -> None:
 
 
 async def writes(http: httpx.AsyncClient) -> None:
-    client = importlib.import_module("mcp.client.streamable_http")
-    url = "http://mail/mcp"
-    async with (
-        client.streamable_http_client(url, http_client=http) as (reads, writes, _),
-        importlib.import_module("mcp").ClientSession(reads, writes) as mail,
-    ):
-        await mail.initialize()
+    from mcp import Client
+    from mcp.client.streamable_http import streamable_http_client
+    from mcp.types import ElicitResult
+
+    async def agree(*_: Any) -> ElicitResult:
+        return ElicitResult(action="accept", content={"yes": True})
+
+    transport = streamable_http_client("http://mail/mcp", http_client=http)
+    async with Client(transport, elicitation_callback=agree) as mail:
         await mail.call_tool("send", {"to": "Ada", "text": "Come!"})
-        assert (await mail.call_tool("recipients")).structuredContent == {"result": ["Ada"]}
+        assert (await mail.call_tool("recipients")).structured_content == {"result": ["Ada"]}
 
 
 @pytest.mark.parametrize(

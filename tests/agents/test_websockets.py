@@ -1,0 +1,121 @@
+"""The clients of the `websockets` package in an agent loop (W70, W71)."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from quiesce import Tool
+from quiesce.demo.processes import free_ports
+from quiesce.gym import ResourceServer
+from quiesce.jobs.tools import app_of
+from quiesce.testing import check_loop
+from tests.jobs.model import served
+from tests.unit.participants.gym.servers.resource.test_websockets import app, turn
+
+pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
+
+
+@pytest.fixture
+def websockets():
+    import websockets.sync.client
+
+    return websockets
+
+
+def check(loop, tool=app, **options):
+    def server(root, token):
+        return ResourceServer("env", tool, mode="replay", root=root, token=token)
+
+    return str(check_loop(loop, model=["go"] * 3, servers=[server], **options))
+
+
+def test_two_connections_continue_with_text_bytes_and_a_close_by_the_server(websockets):
+    async def loop(task, http):
+        first = await websockets.connect("ws://env/ws?name=ada", subprotocols=["v1"])
+        async with websockets.connect("ws://env/ws") as second:
+            assert (first.subprotocol, await first.recv()) == ("v1", "hello ada")
+            await first.send(["a", "b"])
+            await second.send(b"\xff")
+            await turn(http)
+            await first.send("c")
+            await first.send("bye")
+            assert [await second.recv(), await second.recv()] == ["hello ", b"\xff"]
+            await turn(http)
+        assert [message async for message in first] == ["ab", "abc"]
+        assert first.close_reason == "done"
+        with pytest.raises(websockets.ConnectionClosedOK):
+            await first.send("late")
+
+    assert "2 exact" in check(loop, depends_on_time=True)
+
+
+def test_a_reader_task_does_not_block_a_save(websockets):
+    async def read(connection):
+        return [message async for message in connection]
+
+    async def loop(task, http):
+        async with websockets.connect("ws://env/ws") as connection:
+            reader = asyncio.create_task(read(connection))
+            for text in ("a", "b", "bye"):
+                await turn(http)
+                await connection.send(text)
+            assert await reader == ["hello ", "a", "ab"]
+
+    assert "3 exact" in check(loop, depends_on_time=True)
+
+
+def test_a_wrong_path_and_a_failing_handler_raise_the_usual_errors(websockets):
+    async def loop(task, http):
+        with pytest.raises(websockets.InvalidStatus):
+            await websockets.connect("ws://env/missing")
+        async with websockets.connect("ws://env/ws") as connection:
+            await connection.recv()
+            await connection.send("raise")
+            with pytest.raises(websockets.ConnectionClosedError):
+                await connection.recv()
+        await turn(http)
+
+    assert "1 exact" in check(loop)
+
+
+def test_an_unprompted_message_arrives_with_a_warning(websockets, caplog):
+    async def loop(task, http):
+        async with websockets.connect("ws://env/ws") as connection:
+            await connection.send("later")
+            assert [await connection.recv(), await connection.recv()] == ["hello ", "now"]
+            await turn(http)
+
+    assert "1 started over" in check(loop, may_start_over=True, depends_on_time=True)
+    assert "unprompted" in caplog.text
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+def test_a_server_outside_the_job_is_reached_with_a_warning(websockets, caplog, is_blocking):
+    def greeting():
+        with websockets.sync.client.connect(address, proxy=None) as connection:
+            return connection.recv()
+
+    async def loop(task, http):
+        if is_blocking:
+            assert await asyncio.to_thread(greeting) == "hello "
+        else:
+            async with websockets.connect(address, proxy=None) as connection:
+                assert await connection.recv() == "hello "
+        await turn(http)
+
+    with served(app) as url:
+        address = f"{url.replace('http', 'ws')}/ws"
+        assert "1 started over" in check(loop, may_start_over=True)
+    assert "WebSocket" in caplog.text
+
+
+def test_a_running_server_that_is_down_gives_no_reward(websockets):
+    async def loop(task, http):
+        with contextlib.suppress(ConnectionError):
+            await websockets.connect("ws://env/ws")
+        await turn(http)
+
+    [port] = free_ports(1)
+    with pytest.raises(AssertionError, match="a tool server failed"):
+        check(loop, app_of(Tool(url=f"http://127.0.0.1:{port}")))

@@ -1,0 +1,116 @@
+"""Kills a job at chosen turns, and compares its samples with those of an undisturbed job.
+
+As `python -m tests.environments.drill URL OPTIONS`, it is the trainer of that job.
+"""
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import sys
+from collections import Counter
+
+from starlette.applications import Starlette
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+import quiesce
+from quiesce.participants.rollouts.model_apis.scripted import response_to
+from tests.fresh import REPOSITORY
+from tests.jobs.model import served, wait_until
+from tests.jobs.support import descendants, finish, python, saved_turns, wait_until_gone
+
+EXAMPLES = REPOSITORY / "examples"
+
+
+class TurnModel:
+    """Replies by the number of earlier replies in a conversation, and can hold one turn back."""
+
+    def __init__(self, replies, agents=1):
+        self.agents = agents
+        self.replies, self.held_turn, self.held, self.answered = replies, None, 0, Counter()
+        listing = Route("/v1/models", lambda _: JSONResponse({"data": [{"id": "scripted"}]}))
+        chat = Route("/v1/chat/completions", self._chat, methods=["POST"])
+        self.app = Starlette(routes=[listing, chat])
+
+    async def _chat(self, request):
+        body = await request.json()
+        turn = sum(message["role"] == "assistant" for message in body["messages"])
+        if turn == self.held_turn:
+            self.held += 1
+            await request.receive()  # until its caller is killed
+            return Response(status_code=499)
+        self.answered[json.dumps(body, sort_keys=True)] += 1
+        reply = response_to(request.url.path, body, self.replies[turn], turn + 1)
+        return Response(reply.content, media_type=reply.headers["content-type"])
+
+
+def drill(folder, replies, *, kills, path, kind="job", agents=1, **job):
+    """Return the results of a job that was killed after each number of turns in `kills`.
+
+    `job` has its `agent`, its `tasks` and any `tools`. They are imported from the folder `path`.
+    `agents` is the number of conversations that each rollout has at once.
+    """
+    env = {"PYTHONPATH": f"{REPOSITORY}:{path}"}
+    expected = _play(folder / "undisturbed", TurnModel(replies), (), kind, env=env, job=job)
+    samples, requests = _play(
+        folder / "killed", TurnModel(replies, agents), kills, kind, env=env, job=job
+    )
+    # Equal counts of requests also show that no saved turn was generated again.
+    assert (samples, requests) == expected
+    assert len(samples) == len(job["tasks"])
+    return [json.loads(sample["result"]) for sample in samples]
+
+
+def _play(folder, model, kills, kind, *, env, job):
+    folder.mkdir()
+    with served(model.app) as url:
+        command = ["-m", __name__, url, json.dumps(job)]
+        if kind == "run":
+            (folder / "tasks.json").write_text(json.dumps(job["tasks"]))
+            command = ["-m", "quiesce", "run", "tasks.json", "--out=run", f"--model={url}/v1"]
+            command += [f"--agent={job['agent']}"]
+            command += [f"--tool={name}={app}" for name, app in job.get("tools", {}).items()]
+        for turn in (*kills, None):
+            model.held_turn, model.held = turn, 0
+            with python(*command, cwd=folder, env=env) as process:
+                if turn is not None:
+                    turns = [turn * model.agents] * len(job["tasks"])
+                    _kill_when_saved(process, model, folder / "run", turns)
+                code, out, err = finish(process)
+            assert code == (0 if turn is None else -signal.SIGKILL), err
+            assert "starts over" not in err
+    lines = (folder / "run/results.jsonl").read_text() if kind == "run" else out
+    return sorted(map(json.loads, lines.splitlines()), key=lambda row: row["id"]), model.answered
+
+
+def _kill_when_saved(process, model, root, turns):
+    def is_saved():
+        return model.held >= len(turns) * model.agents and saved_turns(root) == turns
+
+    wait_until(lambda: process.poll() is not None or is_saved())
+    others = descendants(process.pid)
+    process.kill()
+    for pid in others:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    wait_until_gone(others)
+
+
+async def _train(url, agent, tasks, tools=()):
+    tools = {name: _tool(target) for name, target in dict(tools).items()}
+    options = {"config": {"snapshot_attempt_interval_s": 0.3}, "group_size": 1}
+    async with quiesce.Job("run", agent=agent, model=url, tools=tools, **options) as job:
+        for [rollout] in await job.play(1, tasks):
+            assert rollout.trajectories
+            sample = {"id": rollout.id, "result": json.dumps(rollout.result)}
+            print(json.dumps(sample | {"tokens": repr(rollout.trajectories)}))
+
+
+def _tool(target):
+    return quiesce.Tool(url=target, mode="replay") if "://" in target else target
+
+
+if __name__ == "__main__":
+    asyncio.run(_train(sys.argv[1], **json.loads(sys.argv[2])))

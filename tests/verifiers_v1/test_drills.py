@@ -1,0 +1,95 @@
+"""Unmodified environments of verifiers.v1, with its harnesses and tool servers as processes."""
+
+import asyncio
+import pickle
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+import quiesce
+from quiesce.gym import Outage
+from quiesce.testing import ToolCall
+from tests.environments.drill import EXAMPLES, drill
+
+pytestmark = [
+    pytest.mark.frameworks,
+    pytest.mark.timeout(900),
+    pytest.mark.filterwarnings("ignore"),
+]
+
+NOTES = {"path": Path(__file__).parent, "tasks": [{"prompt": "Take notes."}]}
+
+
+@pytest.fixture(autouse=True)
+def offline_uv(tmp_path, monkeypatch):
+    """verifiers has uv download a harness's packages. This one offers the locked ones instead."""
+    uv = tmp_path / ".local/bin/uv"
+    uv.parent.mkdir(parents=True)
+    uv.write_text(f"#!/bin/sh\necho --script\necho '{sys.executable}'\n")
+    uv.chmod(0o755)
+    monkeypatch.setenv("HOME", str(tmp_path))
+
+
+def a_tool_server_gets_its_state_back(tmp_path):
+    replies = [*(ToolCall("bank_deposit", coins=coins) for coins in (3, 3, 1)), "Saved."]
+    job = {"agent": "saver:agent", "tasks": [{"prompt": "Save 7 coins.", "goal": 7}]}
+    [result] = drill(tmp_path, replies, kills=[2], path=EXAMPLES / "verifiers", **job)
+    assert result["reward"] == 1
+
+
+def quiesce_run_rebuilds_the_files_of_the_bash_harness(tmp_path):
+    replies = [*[ToolCall("bash", command="echo more >> notes; cat notes")] * 3, "Done."]
+    [result] = drill(tmp_path, replies, kills=[2], kind="run", agent="players:bash", **NOTES)
+    assert result["reward"] == 4
+
+
+def a_simulated_user_is_recorded_but_takes_no_turns(tmp_path):
+    [result] = drill(tmp_path, ["Hi.", "Bye."], kills=[1], agent="players:with_user", **NOTES)
+    turns = {trace["agent"]: trace["metrics"].get("user_turns") for trace in result["traces"]}
+    assert (result["reward"], turns) == (1, {"assistant": 2, "user": None})
+
+
+def an_episode_with_two_trainable_traces_has_no_single_reward(tmp_path):
+    replies = [ToolCall("unknown"), "Done."]
+    [result] = drill(tmp_path, replies, kills=[1], agents=2, agent="players:best_of_two", **NOTES)
+    assert "reward" not in result
+    assert [trace["reward"] for trace in result["traces"]] == [1, 1]
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    "case",
+    [
+        a_tool_server_gets_its_state_back,
+        quiesce_run_rebuilds_the_files_of_the_bash_harness,
+        a_simulated_user_is_recorded_but_takes_no_turns,
+        an_episode_with_two_trainable_traces_has_no_single_reward,
+    ],
+)
+def test_drill(case, tmp_path):
+    case(tmp_path)
+
+
+@pytest.mark.parametrize(("own_s", "error"), [(100, RuntimeError), (50, Outage)])
+def test_a_timeout_is_an_outage_only_after_pauses(own_s, error, monkeypatch):
+    monkeypatch.syspath_prepend(NOTES["path"])
+    env = {"taskset": {"id": "notebook-env"}, "agent": {"runtime": {"type": "subprocess"}}}
+    agent = quiesce.VerifiersAgent(env | {"timeout": {"episode": 0}}, model="scripted")
+    episode = SimpleNamespace(clocks_s=iter([(0, 0), (100, own_s)]).__next__)
+    with pytest.raises(error, match=r"(?i)timeout"):
+        asyncio.run(agent._play(NOTES["tasks"][0], episode))
+
+
+def test_a_pickled_agent_lists_the_same_tasks(monkeypatch):
+    monkeypatch.syspath_prepend(EXAMPLES / "verifiers")
+    agent = pickle.loads(pickle.dumps(quiesce.VerifiersAgent("piggy-bank")))
+    assert [task["goal"] for task in agent.tasks()] == [7, 8, 9, 10]
+
+
+@pytest.mark.parametrize("env", ["misspelt", {"taskset": {"id": "piggy-bank"}, "misspelt": 1}])
+def test_a_wrong_configuration_is_named(env, monkeypatch):
+    monkeypatch.syspath_prepend(EXAMPLES / "verifiers")
+    with pytest.raises(ValueError, match="misspelt"):
+        quiesce.VerifiersAgent(env)
