@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor
@@ -34,6 +34,7 @@ class LostCallTracker:
         self._checkpoint: int | None = None  # the step of the last saved()
         self._begun_since_checkpoint = set[str]()  # group names
         self._warned = set[str]()
+        self._is_recording_unchecked = True
 
     # -- snapshots -----------------------------------------------------------------------------
 
@@ -98,6 +99,17 @@ class LostCallTracker:
                 *(step, self._checkpoint),
             )
 
+    def check_recording(self, step: int, groups: Collection[str]) -> None:
+        """Warn once if a step has used these groups before the job has recorded any call."""
+        if groups and self._is_recording_unchecked:
+            self._is_recording_unchecked = False
+            log.warning(
+                "Step %d has used rollouts, such as those of group %r, but no model call was "
+                "recorded, so a crash would lose them. Check that this release of your trainer "
+                "calls play() and recorded(), and that consumed() comes after them.",
+                *(step, min(groups)),
+            )
+
     # -- a rollout -----------------------------------------------------------------------------
 
     def begun(self, name: str) -> None:
@@ -111,6 +123,10 @@ class LostCallTracker:
                 "checkpoint of step %d should contain them.",
                 *(name, self._checkpoint),
             )
+
+    def recorded(self) -> None:
+        """Note that a rollout has made or replayed a recorded call."""
+        self._is_recording_unchecked = False
 
     def started_over(self, history: LocalHistory, cause: str) -> None:
         """Report the history's calls as lost, because its rollout restarts from its prompt."""

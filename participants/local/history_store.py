@@ -199,7 +199,8 @@ class HistoryStore:
         """Report that a step has trained on or discarded these groups.
 
         Call it once the model serves that step's weights. A group keeps the first step that named
-        it, so you may pass a running total.
+        it, so you may pass a running total. If the job has not recorded any call by then, this logs
+        a warning.
 
         Args:
             step: The number of the step, counted from 1.
@@ -214,6 +215,7 @@ class HistoryStore:
         self._consumed = dict.fromkeys(names, step) | self._consumed
         self._catch_up.reached(step)
         if step > self._saved_step:
+            self.lost_calls.check_recording(step, names)
             self._mark_rollback(self._policy.of_checkpoint(self._saved_step))
         self._policy.note_step(step)
         self._note_schedule()
@@ -428,6 +430,7 @@ class HistoryStore:
             Whether the call may be made now. If not, wait with `until_open` and try again.
         """
         await self.add(name, changes)
+        self.lost_calls.recorded()
         if not self._open.is_set():
             return False
         self._count(name, call, 1)
@@ -484,6 +487,8 @@ class HistoryStore:
         of the calls that got a reply. This method is for `play`, not for the trainer.
         """
         await self.add(name, changes)
+        if returned:
+            self.lost_calls.recorded()
         await self._catch_up.until_due(name)
         if name in self._histories and name in self._playing:
             self._finished[name] = returned

@@ -5,16 +5,20 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from itertools import chain
 from typing import Any
 
 from attrs import evolve, field, frozen
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.ledger import MASKED
 from quiesce.participants.controller.trajectory import Trajectory, trajectories
 from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.wire import RunReply
+
+log = logger("quiesce.job")
 
 
 @frozen
@@ -87,6 +91,14 @@ def groups_of(rows: Sequence[Row], tasks: Mapping[int, Mapping[str, Any]]) -> li
     for row in rows:
         if MASKED not in row:
             groups.setdefault(row["group"], []).append(Rollout.of(row, tasks[row["prompt"]]))
+    if groups and not any(
+        rollout.packed_row.get("turns", 1) for rollout in chain(*groups.values())
+    ):
+        log.warning(
+            "The rollouts of a step have finished, but no model call was recorded, so there are "
+            "no tokens to train on. Check that the agent calls the URL given as Job(model=...), "
+            "with httpx, httpx2 or aiohttp."
+        )
     return list(groups.values())
 
 

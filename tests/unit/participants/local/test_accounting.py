@@ -139,3 +139,26 @@ async def test_the_block_of_a_job_may_close_the_engine_itself(tmp_path):
         saved = await job.engine.save()
         await job.engine.close()
     assert [path.name for path in tmp_path.glob("snapshot_*")] == [saved.snapshot]
+
+
+@pytest.mark.parametrize(("calls", "warnings"), [(None, 1), (0, 1), (1, 0)])
+async def test_a_job_that_records_nothing_warns_once_in_its_first_step(calls, warnings, caplog):
+    rollouts = LocalRollouts()
+    for step in (1, 2):
+        if calls is not None:
+            await talk(rollouts, f"g{step}", calls)
+        rollouts.consumed(step, [f"g{step}"])
+        assert warned(caplog) == warnings
+
+
+@pytest.mark.parametrize("replays", [True, False])
+async def test_restored_calls_count_as_recorded_only_once_replayed(replays, tmp_path, caplog):
+    first, second = (LocalJob(tmp_path, lambda: [1]) for _ in range(2))
+    async with first.running():
+        await talk(first, "g")
+    async with second.running():
+        second.consumed(1, ["in the checkpoint"])
+        if replays:
+            await talk(second, "g")
+        second.consumed(2, ["g"])
+    assert warned(caplog) == (not replays)
