@@ -201,8 +201,9 @@ test-model-servers: export SAMPLE ?= all
 test-model-servers: .venv-model-servers/ready $(foreach s,$(SERVERS),$(NEEDS_$s)) ## Test real model servers
 	QUIESCE_MODEL_SERVERS="$(SERVERS)" .venv-model-servers/bin/pytest tests/model_servers $(ARGS)
 
-test-routers: .venv-model-servers/ready .venv-vllm/sglang ## Test both stock routers; SERVERS=sglang omits vLLM
-	QUIESCE_MODEL_SERVERS="$(SERVERS)" $(ON_LOOPBACK) .venv-model-servers/bin/pytest tests/routers $(ARGS)
+WORKERS ?= vllm sglang
+test-routers: .venv-model-servers/ready .venv-vllm/sglang ## Test both stock routers; WORKERS=sglang omits vLLM
+	QUIESCE_MODEL_SERVERS="$(WORKERS)" $(ON_LOOPBACK) .venv-model-servers/bin/pytest tests/routers $(ARGS)
 
 test-latest: export ON_LOOPBACK := $(ON_LOOPBACK)
 test-latest: .venv/test ## Try the newest release of each integration; ARGS="trl verl" picks some

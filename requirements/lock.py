@@ -10,8 +10,9 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import IO
 
 REPOSITORY = Path(__file__).parents[1]
 PYPROJECT = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())
@@ -45,10 +46,13 @@ def requirements(group: str) -> Iterator[str]:
         yield from lines(REPOSITORY / file)
 
 
-def lock(group: str, arguments: list[str]) -> None:
+def resolve(
+    group: str, entries: Iterable[str], arguments: list[str], errors: IO[str] | None = None
+) -> str:
+    """Return pins for these requirements, with the group's settings and preferring its lock."""
     path, options = REPOSITORY / "requirements" / f"{group}.txt", settings(group)
     # A resolver must take quiesce from this checkout, and never from an index.
-    wanted = [re.sub(r"^quiesce(?=\[|$)", "-e .", entry) for entry in requirements(group)]
+    wanted = [re.sub(r"^quiesce(?=\[|$)", "-e .", entry) for entry in entries]
     with tempfile.TemporaryDirectory() as folder:
         source, excluded, pins = (Path(folder, name) for name in ("in", "excluded", "pins.txt"))
         source.write_text("\n".join(wanted))
@@ -61,10 +65,17 @@ def lock(group: str, arguments: list[str]) -> None:
             *(["--no-deps"] if options["no-deps"] else []),
             *arguments,
         ]
-        if subprocess.run(command, cwd=REPOSITORY, check=False).returncode:
-            sys.exit(f"Could not lock the group {group}. Its lock is unchanged.")
-        text = f"# `make lock` writes this file from the group {group} of pyproject.toml.\n"
-        text += pins.read_text()
+        subprocess.run(command, cwd=REPOSITORY, stderr=errors, check=True)
+        return pins.read_text()
+
+
+def lock(group: str, arguments: list[str]) -> None:
+    path = REPOSITORY / "requirements" / f"{group}.txt"
+    text = f"# `make lock` writes this file from the group {group} of pyproject.toml.\n"
+    try:
+        text += resolve(group, requirements(group), arguments)
+    except subprocess.CalledProcessError:
+        sys.exit(f"Could not lock the group {group}. Its lock is unchanged.")
     # make rebuilds an environment whenever its lock is written.
     if not path.exists() or path.read_text() != text:
         path.write_text(text)

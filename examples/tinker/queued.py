@@ -1,29 +1,34 @@
 """What `async_config` needs besides: the trainer forgets its queue of groups when it resumes."""
 
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from rollouts import Group, Rollouts
+from tinker_cookbook.exceptions import AllTrajectoriesFailedError
 from tinker_cookbook.rl import train
 
 from quiesce import Config
 
 
 class QueuedGroup(Group):
-    def __init__(self, builder: Any, name: str, job: "QueuedRollouts") -> None:
-        super().__init__(builder, name)
-        self.job = job
+    job: "QueuedRollouts"
 
-    def logging_tags(self) -> Any:
+    async def run(self, policy: Any) -> Any:
+        try:
+            return await super().run(policy)
+        except Exception as error:
+            is_always_skipped = isinstance(error, AllTrajectoriesFailedError)
+            if is_always_skipped or self.job.config.effective_catch_group_errors():
+                self.job.drop(self.name)
+            raise
+
+    async def cleanup(self) -> None:
+        await self.loop.cleanup()  # the group is not consumed yet: it waits in the queue
+
+    def logging_tags(self) -> list[str]:
         self.job.take(self.name)  # the trainer first asks for them when it trains on the group
-        return self.builder.logging_tags()
-
-    async def compute_group_rewards(self, *played: Any) -> Any:
-        with self.job.dropped_on_failure(self.name):
-            return await self.builder.compute_group_rewards(*played)
+        return super().logging_tags()
 
 
 class QueuedRollouts(Rollouts):
@@ -33,7 +38,7 @@ class QueuedRollouts(Rollouts):
         if config.remove_constant_reward_groups:
             raise ValueError("no hook tells which groups remove_constant_reward_groups removes")
         super().__init__(config, settings)
-        self.size = (config.stream_minibatch_config or config.async_config).groups_per_batch
+        self.size = config.async_groups_per_step()
         self.notes = Path(config.log_path) / "queue"
         self.owed: dict[str, None] = {}  # in the order in which they were handed out
         self.taken: list[str] = []
@@ -71,21 +76,11 @@ class QueuedRollouts(Rollouts):
             self.step += 1
             note = {"drawn": self.drawn, "owed": list(self.owed)}
             (self.notes / f"{self.step}.json").write_text(json.dumps(note))
-            # Before the weights change: a group keeps the weights that it began with.
+            # No hook comes between the change of weights and the step's checkpoint.
             self.consumed(self.step, self.taken)
             self.taken = []
 
-    async def execute(self, group: Any, policy: Any) -> Any:
-        with self.dropped_on_failure(getattr(group, "name", "")):
-            return await super().execute(group, policy)
-
-    @contextmanager
-    def dropped_on_failure(self, name: str) -> Iterator[None]:
-        try:
-            yield
-        except BaseException:  # a grader's timeout arrives as a cancellation
-            if self.catches_group_errors and name in self.owed:
-                del self.owed[name]
-                (self.notes / f"{name}.dropped").touch()
-                self.forget([name])
-            raise
+    def drop(self, name: str) -> None:
+        del self.owed[name]
+        (self.notes / f"{name}.dropped").touch()
+        self.forget([name])

@@ -15,7 +15,7 @@ from tinker_cookbook.rl import train
 
 
 def config_of(folder: str, model: str, *, asynchronous: bool) -> train.Config:
-    ahead = train.AsyncConfig(max_steps_off_policy=1, groups_per_batch=2)
+    ahead = train.AsyncConfig(sampling_steps_ahead=1, groups_per_batch=2)
     return train.Config(
         dataset_builder=Game(model_name=model),
         model_name=model,

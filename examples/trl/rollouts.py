@@ -30,5 +30,9 @@ class Rollouts(TrainerCallback):
             "score": [rollout.reward for rollout in rollouts],
         }
 
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self.job.step < state.global_step:
+            raise RuntimeError("trl has not called rollout_func, so no rollout was recorded.")
+
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self.job.checkpoint()  # trl has just written it

@@ -83,7 +83,7 @@ class Env(Protocol):
         """Return how to start the model server, which is the small LLM or the scripted one."""
         options, port = spec.options, ["--port", str(spec.ports["upstream"])]
         if options.policy == "llm":
-            return Start("quiesce.demo.llm", port)
+            return Start("quiesce.demo.llm", [*port, f"--llm={options.llm}"])
         script = ["--seed", str(options.seed), "--delay-s", str(options.delay_s)]
         return Start("quiesce.demo.scripted", [*port, *script])
 

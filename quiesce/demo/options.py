@@ -17,6 +17,7 @@ MODEL_SERVERS = ("openai_model", "vllm_model")
 REWIND_AFTER_KILL, REWIND_BY = 2, 2  # --rewind goes back two snapshots after the second kill
 LOSSES, ALL = ("agent", "resource", "policy"), "all"
 LOST_AFTER_S = 5.0  # With --lose, a replica that is silent this long is declared lost.
+DEFAULT_LLM = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MAX_TURNS = 20  # per FrozenLake rollout
 
 
@@ -90,6 +91,7 @@ class Options:
     gym_python: str | None = None
     model_server: Literal["openai_model", "vllm_model"] = "vllm_model"
     policy: Literal["llm", "scripted"] = field(default=_default("llm", programs="scripted"))
+    llm: str = DEFAULT_LLM
     data_plane: Literal["transfer_queue", "memory"] = "transfer_queue"
     rollouts: int = field(default=_default(16, llm=12, programs=8), validator=_check_group_multiple)
     turns: int | None = field(default=_default(None, llm=9))
@@ -123,6 +125,8 @@ class Options:
             self._check_lose()
         if self.policy == "llm" and self.env not in (*ENVS[:2], f"{NEMO_GYM}:blackjack"):
             raise ValueError(f"--env {self.env} is for --policy scripted: the LLM is too small")
+        if self.llm != DEFAULT_LLM and self.policy != "llm":
+            raise ValueError("--llm is for --policy llm")
         if self.turns is not None and self.env != "frozenlake":
             raise ValueError("--turns is for --env frozenlake")
         if self.turns is not None and not 2 <= self.turns <= MAX_TURNS:

@@ -7,6 +7,7 @@ Every batch of the killed run must equal that of a run that nobody killed.
 """
 
 import argparse
+import asyncio
 import importlib
 import json
 import multiprocessing
@@ -14,9 +15,11 @@ import os
 import re
 import signal
 import socket
-from contextlib import suppress
+import sys
+from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 from tests.trainers.probe import Probe
 from tests.trainers.stand_in import GROUPS, SIBLINGS, STEPS, write_tokenizer
@@ -38,7 +41,7 @@ def run(live, folder, kills, *, quiesce):
     """What each life told. Lives are forks, because importing a trainer takes longer than one."""
     write_tokenizer(folder / "model")
     lives = []
-    for number, kill in enumerate([*kills, None]):
+    for number, kill in enumerate(kills):
         log = folder / f"life_{number}.jsonl"
         fork = multiprocessing.get_context("fork")
         process = fork.Process(target=be, args=(live, folder, log, quiesce, kill))
@@ -94,13 +97,22 @@ def check(whole, lives):
     assert of("move", whole), "no move was observed"
 
 
+def check_bypass_is_reported(live, folder):
+    """Imitate a release of the trainer whose rollouts never reach `play`."""
+    with patch("rollouts.play", lambda job, group, member, loop, **_: loop()):
+        run(live, folder, [("checkpointing", 3)], quiesce=True)
+    output = (folder / "log.txt").read_text(errors="replace")
+    assert re.search("Step 1 .* no model call was recorded", output), output[-5000:]
+
+
 def imported(name):
     """Without its warnings about missing GPUs, which would land in the table."""
     errors = os.dup(2)
     with Path(os.devnull).open("wb") as nowhere:
         os.dup2(nowhere.fileno(), 2)
     try:
-        return importlib.import_module(f"tests.trainers.in_{name}")
+        with redirect_stdout(sys.stderr):
+            return importlib.import_module(f"tests.trainers.in_{name}")
     finally:
         os.dup2(errors, 2)
 
@@ -109,14 +121,19 @@ def drill(name, folder, *, short):
     module = imported(name)
     kills = [kill for kill in KILLS if not (short and kill[0] == "checkpointing")]
     # Nobody kills it, and it runs without quiesce: recording changes nothing either.
-    (whole,) = run(module.live, folder / "whole", [], quiesce=False)
-    runs = {"quiesce": run(module.live, folder / "quiesce", kills, quiesce=True)}
+    (whole,) = run(module.live, folder / "whole", [None], quiesce=False)
+    runs = {"quiesce": run(module.live, folder / "quiesce", [*kills, None], quiesce=True)}
     check(whole, runs["quiesce"])
     said = (folder / "quiesce" / "log.txt").read_text(errors="replace")
-    warnings = re.findall(".*(?:starts over|Stopped waiting|are not saved|are not used).*", said)
+    warnings = re.findall(
+        ".*(?:starts over|Stopped waiting|are not saved|are not used|was recorded).*", said
+    )
     assert not warnings, warnings
     if not short:
-        runs["alone"] = run(module.live, folder / "alone", kills, quiesce=False)
+        runs["alone"] = run(module.live, folder / "alone", [*kills, None], quiesce=False)
+        check_bypass_is_reported(module.live, folder / "bypassed")
+    if hasattr(module, "check_glue"):
+        asyncio.run(module.check_glue(folder / "glue"))
     for number, (doing, step) in enumerate(kills):
         costs = [redone(*lives[: number + 2]) for lives in runs.values()]
         cells = (" / ".join(map(str, figures)) for figures in zip(*costs, strict=True))

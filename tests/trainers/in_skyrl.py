@@ -120,10 +120,13 @@ class Workers:
     def get_lcm_dp_size(self):
         return 1
 
+    def get_timing_metrics(self):
+        return {}
+
     def nothing(self, *_):
         pass
 
-    empty_cache = optim_step = get_node_ids = nothing
+    empty_cache = optim_step = get_node_ids = finalize_pending_saves = nothing
 
 
 class OnCpu(BasePPOExp):

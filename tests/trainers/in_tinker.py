@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import tinker
+from tinker_cookbook import checkpoint_utils
 from tinker_cookbook.rl import train as cookbook
 from tinker_cookbook.tokenizer_utils import register_tokenizer
 from transformers import AutoTokenizer
@@ -58,12 +59,17 @@ class Service:
         await self.model.sync()
         return SimpleNamespace(path=name)
 
-    def create_sampling_client(self, *_, **__):
-        """Called when a checkpoint is whole."""
+    async def save_checkpoint(self, *, save=checkpoint_utils.save_checkpoint_async, **options):
+        paths = await save(**options)
+        if options["name"] == "final":
+            return paths
         if self.probe.quiesce:
             self.timer = asyncio.create_task(self.model.snapshot_now())
         else:
             self.probe.reached("saving", self.model.trained["version"])
+        return paths
+
+    def create_sampling_client(self, *_, **__):
         return SimpleNamespace(result=lambda: self)
 
     async def save_weights_and_get_sampling_client(self, **_):
@@ -94,6 +100,7 @@ def live(probe, *, asynchronous=False):
     snapshot = rollouts.engine.save if probe.quiesce else None
     service = Service(Model(probe, snapshot, ahead=asynchronous), tokenizer)
     tinker.ServiceClient = lambda **_: nullcontext(service)
+    checkpoint_utils.save_checkpoint_async = service.save_checkpoint
     result = game.types.StepResult
     game.types = SimpleNamespace(StepResult=lambda *parts: (probe.move(), result(*parts))[1])
     probe.watch_saves()

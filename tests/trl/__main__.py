@@ -15,7 +15,6 @@ import json
 import os
 import shutil
 import statistics
-import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -131,8 +130,7 @@ def follow_the_page(folder: Path) -> None:
 
 
 def main(folder: Path, *, short: bool) -> None:
-    model = folder / "model"
-    subprocess.run([sys.executable, EXAMPLE / "model.py", model, "--small"], check=True)
+    model = Path(sys.prefix, "model")  # the Makefile has run model.py
     whole, saved, alone = (
         ExampleRun(folder / name, model) for name in ("whole", "killed", "alone")
     )
