@@ -34,7 +34,9 @@ MOVED = "provider_specific_fields"  # where LiteLLM puts the fields of a choice 
 HINT = (
     "vLLM returns ids from 0.10.2 on. SGLang returns all logprobs of a stream only with "
     "--tool-call-parser. llama.cpp returns none for streams with tools. NeMo Gym's model server "
-    "needs return_token_id_information: true. See docs/reference/model-servers.md"
+    "needs return_token_id_information: true. sglang-router drops the request for ids from chats, "
+    "so use vllm-router, which also serves SGLang, or /generate. "
+    "See docs/reference/model-servers.md"
 )
 
 
