@@ -115,8 +115,11 @@ def _add_tensors(writer: gguf.GGUFWriter, folder: Path, config: dict[str, Any]) 
             # llama.cpp rotates adjacent pairs of a head's values, and transformers its two halves.
             halves = values.reshape(-1, 2, head_size // 2, tensor.shape[1])
             values = halves.swapaxes(1, 2).reshape(tensor.shape)
-        kind = QUANTIZATION if values.ndim == 2 else gguf.GGMLQuantizationType.F32
-        writer.add_tensor(f"{names[layer]}.weight", gguf.quantize(values, kind), raw_dtype=kind)
+        key = f"{names[layer]}.weight"
+        if values.ndim == 1:
+            writer.add_tensor(key, values)
+        else:
+            writer.add_tensor(key, gguf.quantize(values, QUANTIZATION), raw_dtype=QUANTIZATION)
 
 
 if __name__ == "__main__":

@@ -30,7 +30,8 @@ def newest_release(integration: Integration, log: IO[str]) -> str:
         command = ["npm", "view", integration.package, "version"]
     else:
         command = [str(Path(sys.executable).with_name("uv")), "pip", "compile", "-", "--no-deps"]
-        command += ["--refresh", "--no-header", "--no-annotate", "--python-version", NEWEST_PYTHON]
+        command += ["--refresh", "--no-header", "--no-annotate"]
+        command += ["--python-version", NEWEST_PYTHON, "--no-python-downloads"]
     output = subprocess.check_output(command, input=integration.package, stderr=log, text=True)
     return output.strip().rpartition("==")[2]
 

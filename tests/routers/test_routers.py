@@ -14,7 +14,7 @@ from tests.gym_world import TOKEN, Rows
 from tests.jobs.model import wait_until
 from tests.jobs.model_drill import drill
 from tests.model_servers.calls import CALL_TOKENS, CALLS
-from tests.model_servers.expected import MARKED, NO_ROW, expected
+from tests.model_servers.expected import NO_ROW, expected
 from tests.model_servers.servers import Servers, _router, chosen
 
 if not chosen():
@@ -33,7 +33,7 @@ LOSSES = {
     "chat*": "logprobs",
     "messages*": NO_ROW,  # 404
     "responses*: tools": NO_ROW,  # it rejects their tool_choice
-    "responses: plain": MARKED,
+    "responses: plain": NO_ROW,  # an error, also without the policy server
 }
 
 
