@@ -1,7 +1,7 @@
 """The HTTP calls that carry a rollout's WebSocket, so that it is recorded like any tool (W70).
 
-Opening the connection, sending a message and closing it are each one POST of an `Operation` to the
-WebSocket's path plus SUFFIX. The response is an `Exchange`.
+Opening the connection, sending a message and closing it are each one POST of a `SocketOperation` to
+the WebSocket's path plus SUFFIX. The response is a `SocketExchange`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Closure(msgspec.Struct):
     reason: str = ""
 
 
-class Operation(msgspec.Struct, omit_defaults=True):
+class SocketOperation(msgspec.Struct, omit_defaults=True):
     """What the client does. "poll" only collects messages that the app has sent unprompted."""
 
     action: Literal["open", "send", "poll", "close"]
@@ -42,7 +42,7 @@ class Operation(msgspec.Struct, omit_defaults=True):
     closure: Closure | None = None
 
 
-class Exchange(msgspec.Struct, omit_defaults=True):
+class SocketExchange(msgspec.Struct, omit_defaults=True):
     """What the app did until it waited for the next message.
 
     Attributes:

@@ -28,7 +28,12 @@ from quiesce.participants.replay.patches.replacing import host_and_port, replace
 from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.replay.thread_jobs import run_as_job
 from quiesce.participants.rollouts import websocket_calls as calls
-from quiesce.participants.rollouts.websocket_calls import Closure, Exchange, Frame, Operation
+from quiesce.participants.rollouts.websocket_calls import (
+    Closure,
+    Frame,
+    SocketExchange,
+    SocketOperation,
+)
 
 log = logger("quiesce.gym.agent")
 
@@ -93,7 +98,7 @@ class RecordedWebSocket:
         self._url = url.copy_with(raw_path=path + calls.SUFFIX.encode() + mark + query)
         self._headers = [*headers.raw_items(), ("content-type", "application/json")]
         self._run, self._transport = run, run.transport
-        self._last, self._frames = Exchange(), deque[Frame]()
+        self._last, self._frames = SocketExchange(), deque[Frame]()
         self._in_flight: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
 
@@ -116,7 +121,7 @@ class RecordedWebSocket:
     async def handshake(self, subprotocols: list[str]) -> bool:
         """Open the connection. Return False if its server does not record WebSockets."""
         try:
-            response = await self._call(Operation("open", subprotocols=subprotocols))
+            response = await self._call(SocketOperation("open", subprotocols=subprotocols))
         except httpx.TransportError as error:
             raise ConnectionError(str(error)) from error
         if response.headers.get("content-type") != calls.CONTENT_TYPE:
@@ -140,7 +145,7 @@ class RecordedWebSocket:
         data = b"".join(part.encode() if isinstance(part, str) else part for part in fragments)
         is_text = isinstance(fragments[0], str) if text is None else text
         frame = Frame(text=data.decode()) if is_text else Frame(binary=data)
-        sending = self._start(Operation("send", frame=frame))
+        sending = self._start(SocketOperation("send", frame=frame))
         if not self._run.loop.is_this_thread():
             # A timeout around `recv` would run on real time here, and so expire during a pause.
             await asyncio.shield(sending)
@@ -170,7 +175,9 @@ class RecordedWebSocket:
 
     async def close(self, code: int = calls.NORMAL, reason: str = "") -> None:
         if self.state is State.OPEN:
-            await asyncio.shield(self._start(Operation("close", closure=Closure(code, reason))))
+            await asyncio.shield(
+                self._start(SocketOperation("close", closure=Closure(code, reason)))
+            )
 
     async def wait_closed(self) -> None:
         pause_s = self._first_pause_s
@@ -205,11 +212,11 @@ class RecordedWebSocket:
             async with asyncio.timeout(None if self._in_flight else pause_s):
                 await self._changed.wait()
         except TimeoutError:
-            self._start(Operation("poll"))
+            self._start(SocketOperation("poll"))
             return min(2 * pause_s, FIRST_POLL_S if self._last.unprompted else LONGEST_POLL_S)
         return pause_s
 
-    def _start(self, operation: Operation) -> asyncio.Task[None]:
+    def _start(self, operation: SocketOperation) -> asyncio.Task[None]:
         """Start an operation. The transport sends a run's calls to one server in order."""
         if calling_run() is not self._run:
             raise RuntimeError(
@@ -230,7 +237,7 @@ class RecordedWebSocket:
         self._in_flight.add(task)
         return task
 
-    async def _call(self, operation: Operation) -> httpx.Response:
+    async def _call(self, operation: SocketOperation) -> httpx.Response:
         content = msgspec.json.encode(operation)
         request = httpx.Request("POST", self._url, headers=self._headers, content=content)
         call = self._transport.handle_async_request(request)
@@ -245,7 +252,7 @@ class RecordedWebSocket:
         return response
 
     def _accept(self, response: httpx.Response) -> None:
-        self._last = msgspec.json.decode(response.content, type=Exchange)
+        self._last = msgspec.json.decode(response.content, type=SocketExchange)
         self._frames += self._last.frames
         if self._last.unprompted:
             self._run.mark_unreplayable(

@@ -179,11 +179,11 @@ class JournalTransport(httpx.AsyncBaseTransport):
         """Return the URL of a route at this rollout's policy server."""
         return self._router.url_for(self._router.policy, self._run.rollout_id, route.encode())
 
-    async def call_model_unrecorded(self, request: httpx.Request) -> httpx.Response:
+    async def call_model_unrecorded(self, call: httpx.Request) -> httpx.Response:
         """Send a request to a `model_url`, without making it a turn or capturing its tokens."""
-        control_messages.check(request)
+        control_messages.check(call)
         server = self._router.server_for(self._router.policy, self._run.rollout_id)
-        return await self._router.transports[server].handle_async_request(request)
+        return await self._router.transports[server].handle_async_request(call)
 
     def start_over(self, detail: str) -> None:
         """End the run, because something outside it cannot be brought to the saved state."""

@@ -14,7 +14,12 @@ from quiesce.participants.gym.protocol import ends
 from quiesce.participants.gym.servers.http.asgi import App, log_raised
 from quiesce.participants.replay.context import SESSION_IN_POOLS
 from quiesce.participants.rollouts import websocket_calls as calls
-from quiesce.participants.rollouts.websocket_calls import Closure, Exchange, Frame, Operation
+from quiesce.participants.rollouts.websocket_calls import (
+    Closure,
+    Frame,
+    SocketExchange,
+    SocketOperation,
+)
 
 log = logger("quiesce.gym.resource")
 
@@ -28,7 +33,7 @@ class _AppConnection:
 
     def __init__(self, app: App, scope: dict[str, Any], number: int) -> None:
         self._incoming = asyncio.Queue[dict[str, Any]]()
-        self._state = Exchange(number, rejected=True)
+        self._state = SocketExchange(number, rejected=True)
         self._idle = asyncio.Event()  # clear while the app handles an operation
         self._timer: asyncio.TimerHandle | None = None
         self._incoming.put_nowait({"type": "websocket.connect"})
@@ -45,7 +50,7 @@ class _AppConnection:
             self.deliver({"type": "websocket.disconnect", **msgspec.structs.asdict(closure)})
             asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_S, self.task.cancel)
 
-    async def exchange(self) -> Exchange:
+    async def exchange(self) -> SocketExchange:
         """Wait until the app reads again or ends, and return what it has sent."""
         await self._idle.wait()
         if self._timer is not None:
@@ -104,10 +109,10 @@ class WebSocketBridge:
             connection.task.add_done_callback(self._closing.discard)
 
     async def respond(self, app: App, rollout_id: str, request: Request) -> Response:
-        """Apply the request's `Operation` to the app, and respond with the `Exchange`."""
+        """Apply the request's operation to the app, and respond with what the app sent."""
         connections = self._connections.setdefault(rollout_id, [])
         try:
-            operation = msgspec.json.decode(await request.body(), type=Operation)
+            operation = msgspec.json.decode(await request.body(), type=SocketOperation)
             connection = None if operation.action == "open" else connections[operation.connection]
         except (ValueError, IndexError):
             return Response("This is not an operation on an open WebSocket.", 400)
@@ -127,7 +132,7 @@ class WebSocketBridge:
         return Response(msgspec.json.encode(exchange), media_type=calls.CONTENT_TYPE)
 
 
-def _handshake(request: Request, operation: Operation) -> dict[str, Any]:
+def _handshake(request: Request, operation: SocketOperation) -> dict[str, Any]:
     """Return the ASGI scope of the WebSocket that this request opens."""
     scope = {name: value for name, value in request.scope.items() if name != "method"}
     return scope | {
