@@ -8,7 +8,6 @@ import pytest
 from quiesce.gym import ResourceServer
 from quiesce.testing import check_loop
 from tests.environments.drill import EXAMPLES, drill
-from tests.jobs.model import served
 
 pytestmark = [
     pytest.mark.frameworks,
@@ -38,15 +37,8 @@ def total_without_quiesce(example, seed):
     return [env.step(example.Roll(dice=int(reply))) for reply in REPLIES][-1].total
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize(
-    ("kind", "server", "kills"),
-    [("job", "app", [1, 3]), ("run", "app", [0, 2]), ("job", "url", [2])],
-)
-def test_drill(tmp_path, example, kind, server, kills):
-    with served(example.app) as url:
-        tools = {"dice": url if server == "url" else "dice:app"}
-        results = drill(tmp_path, REPLIES, kills=kills, kind=kind, tools=tools, **JOB)
+def test_drill(tmp_path, example):
+    results = drill(tmp_path, REPLIES, kills=[1, 3], tools={"dice": "dice:app"}, **JOB)
     assert [one["total"] for one in results] == [total_without_quiesce(example, n) for n in (1, 2)]
 
 

@@ -119,3 +119,23 @@ def test_a_running_server_that_is_down_gives_no_reward(websockets):
     [port] = free_ports(1)
     with pytest.raises(AssertionError, match="a tool server failed"):
         check(loop, app_of(Tool(url=f"http://127.0.0.1:{port}")))
+
+
+def test_a_session_on_a_running_server_is_rebuilt(websockets):
+    async def add_up(scope, receive, send):
+        await receive()
+        await send({"type": "websocket.accept"})
+        texts = ""
+        while text := (await receive()).get("text"):
+            texts += text
+            await send({"type": "websocket.send", "text": texts})
+
+    async def loop(task, http):
+        async with websockets.connect("ws://env/ws") as connection:
+            for expected in ("a", "aa", "aaa"):
+                await connection.send("a")
+                assert await connection.recv() == expected
+                await turn(http)
+
+    with served(add_up) as url:
+        assert "3 exact" in check(loop, app_of(Tool(url=url)))

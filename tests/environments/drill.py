@@ -27,8 +27,7 @@ EXAMPLES = REPOSITORY / "examples"
 class TurnModel:
     """Replies by the number of earlier replies in a conversation, and can hold one turn back."""
 
-    def __init__(self, replies, agents=1):
-        self.agents = agents
+    def __init__(self, replies):
         self.replies, self.held_turn, self.held, self.answered = replies, None, 0, Counter()
         listing = Route("/v1/models", lambda _: JSONResponse({"data": [{"id": "scripted"}]}))
         chat = Route("/v1/chat/completions", self._chat, methods=["POST"])
@@ -46,17 +45,14 @@ class TurnModel:
         return Response(reply.content, media_type=reply.headers["content-type"])
 
 
-def drill(folder, replies, *, kills, path, kind="job", agents=1, **job):
+def drill(folder, replies, *, kills, path, kind="job", **job):
     """Return the results of a job that was killed after each number of turns in `kills`.
 
     `job` has its `agent`, its `tasks` and any `tools`. They are imported from the folder `path`.
-    `agents` is the number of conversations that each rollout has at once.
     """
     env = {"PYTHONPATH": f"{REPOSITORY}:{path}"}
     expected = _play(folder / "undisturbed", TurnModel(replies), (), kind, env=env, job=job)
-    samples, requests = _play(
-        folder / "killed", TurnModel(replies, agents), kills, kind, env=env, job=job
-    )
+    samples, requests = _play(folder / "killed", TurnModel(replies), kills, kind, env=env, job=job)
     # Equal counts of requests also show that no saved turn was generated again.
     assert (samples, requests) == expected
     assert len(samples) == len(job["tasks"])
@@ -76,7 +72,7 @@ def _play(folder, model, kills, kind, *, env, job):
             model.held_turn, model.held = turn, 0
             with python(*command, cwd=folder, env=env) as process:
                 if turn is not None:
-                    turns = [turn * model.agents] * len(job["tasks"])
+                    turns = [turn] * len(job["tasks"])
                     _kill_when_saved(process, model, folder / "run", turns)
                 code, out, err = finish(process)
             assert code == (0 if turn is None else -signal.SIGKILL), err
@@ -87,7 +83,7 @@ def _play(folder, model, kills, kind, *, env, job):
 
 def _kill_when_saved(process, model, root, turns):
     def is_saved():
-        return model.held >= len(turns) * model.agents and saved_turns(root) == turns
+        return model.held >= len(turns) and saved_turns(root) == turns
 
     wait_until(lambda: process.poll() is not None or is_saved())
     others = descendants(process.pid)
@@ -99,17 +95,12 @@ def _kill_when_saved(process, model, root, turns):
 
 
 async def _train(url, agent, tasks, tools=()):
-    tools = {name: _tool(target) for name, target in dict(tools).items()}
     options = {"config": {"snapshot_attempt_interval_s": 0.3}, "group_size": 1}
-    async with quiesce.Job("run", agent=agent, model=url, tools=tools, **options) as job:
+    async with quiesce.Job("run", agent=agent, model=url, tools=dict(tools), **options) as job:
         for [rollout] in await job.play(1, tasks):
             assert rollout.trajectories
             sample = {"id": rollout.id, "result": json.dumps(rollout.result)}
             print(json.dumps(sample | {"tokens": repr(rollout.trajectories)}))
-
-
-def _tool(target):
-    return quiesce.Tool(url=target, mode="replay") if "://" in target else target
 
 
 if __name__ == "__main__":

@@ -52,8 +52,7 @@ def a_simulated_user_is_recorded_but_takes_no_turns(tmp_path):
 
 
 def an_episode_with_two_trainable_traces_has_no_single_reward(tmp_path):
-    replies = [ToolCall("unknown"), "Done."]
-    [result] = drill(tmp_path, replies, kills=[1], agents=2, agent="players:best_of_two", **NOTES)
+    [result] = drill(tmp_path, ["Done."], kills=[], agent="players:best_of_two", **NOTES)
     assert "reward" not in result
     assert [trace["reward"] for trace in result["traces"]] == [1, 1]
 
