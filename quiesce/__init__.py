@@ -111,6 +111,7 @@ __all__ = [
     "Unavailable",
     "Unresolved",
     "Unresponsive",
+    "VerifiersAgent",
     "ray_drain",
 ]
 
@@ -128,6 +129,7 @@ _LAZY_NAMES = {  # a name, and the module that defines it
     "Terminal": "quiesce.participants.terminal.client",
     "TerminalAgent": "quiesce.jobs.agents",
     "Tool": "quiesce.jobs.tools",
+    "VerifiersAgent": "quiesce.jobs.verifiers_agent",
 }
 
 # Type checkers see the imports and not `__getattr__`, so they still report a misspelled name.
@@ -149,6 +151,7 @@ if TYPE_CHECKING:
     from quiesce.jobs.results import Rollout
     from quiesce.jobs.tools import Tool
     from quiesce.participants.terminal.client import CommandResult, Terminal
+    from quiesce.jobs.verifiers_agent import VerifiersAgent
 else:
 
     def __getattr__(name: str) -> object:

@@ -21,7 +21,7 @@ PUBLIC = {
         "ActivePause BlockingPause NotPaused Pause PauseFailed Paused "
         "Estimate Preemption Signal ray_drain "
         "BlockingJob CommandAgent Job JobError Preempted Rollout Tool "
-        "CommandResult Terminal TerminalAgent"
+        "CommandResult Terminal TerminalAgent VerifiersAgent"
     ),
     "quiesce.controller": (
         "Barrier CAPTURE CaptureSink Controller DataPlane DataPlanePart Found ListLoader Loaded "
