@@ -150,8 +150,8 @@ if TYPE_CHECKING:
     from quiesce.jobs.job import Job
     from quiesce.jobs.results import Rollout
     from quiesce.jobs.tools import Tool
-    from quiesce.participants.terminal.client import CommandResult, Terminal
     from quiesce.jobs.verifiers_agent import VerifiersAgent
+    from quiesce.participants.terminal.client import CommandResult, Terminal
 else:
 
     def __getattr__(name: str) -> object:

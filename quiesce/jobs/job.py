@@ -377,7 +377,9 @@ class Job:
         if entry is not None and entry.state == "dispatched":
             with contextlib.suppress(Refused):  # it has just finished
                 parent = await running.runner.history(name)
-        parent = parent or await saved_history(await self._runtime.readable_root(), name)
+        parent = parent or await self._runtime.read(
+            running.engine, lambda root: saved_history(root, name)
+        )
         n = self._group_size if n is None and actions is None else n
         return await running.side_rollouts.fork(parent, turn, n, actions)
 

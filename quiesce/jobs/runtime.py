@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from quiesce._engine.engine import Engine
 from quiesce._engine.preemption import Notice, Signal, ray_drain
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.importing import missing_extra
-from quiesce.fsm.ports.outcome import Anchor
+from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import Store
 from quiesce.jobs.cluster.parts import ClusterDataPlanePart, ClusterGym
@@ -32,6 +32,8 @@ from quiesce.participants.gym.participant import Gym
 
 if TYPE_CHECKING:
     from quiesce.jobs.cluster.launcher import RayServers
+
+T = TypeVar("T")
 
 DEFAULTS = {
     "snapshot_attempt_interval_s": "auto",
@@ -107,11 +109,16 @@ class Runtime:
     async def start_servers(self) -> None:
         await self._servers.start()
 
-    async def readable_root(self) -> Path:
-        """Return the root, once its newest snapshot has the files that nodes sent to a bucket."""
-        if self._on_ray is not None and self._on_ray.transfer is not None:
+    async def read(self, engine: Engine, reader: Callable[[Path], Awaitable[T]]) -> T:
+        """Return `reader(root)`, after downloading files that nodes sent to a bucket, if needed."""
+        try:
+            return await reader(self.root)
+        except SnapshotRejected:
+            if self._on_ray is None or self._on_ray.transfer is None:
+                raise
+        async with engine.exclusive("download"):  # The next snapshot would lack them again.
             await self._on_ray.transfer.complete_newest()
-        return self.root
+            return await reader(self.root)
 
     async def resize(self, engine: Engine, workers: int) -> None:
         """Change the number of agent servers. Raises ValueError unless they are on a cluster."""

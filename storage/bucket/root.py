@@ -15,6 +15,7 @@ import contextlib
 import errno
 import os
 import re
+import threading
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -62,6 +63,7 @@ class BucketRoot(Root):
         # A unique token, so that two controllers cannot both create the same incarnation.
         self._writer_token = os.urandom(16).hex().encode()
         self._uploaded: set[str] = set()
+        self._downloading = threading.Lock()
         self._closed = False
 
     @property
@@ -347,17 +349,21 @@ class BucketRoot(Root):
 
     def download_missing(self, snapshot: str, files: Sequence[FileEntry] | None) -> None:
         """Download those of these files, by default all, that a snapshot's local copy lacks."""
-        manifest, copy = self.manifest(snapshot), self.path / snapshot
-        wanted = manifest.files if files is None else files
-        if not (missing := [entry for entry in wanted if not durable.exists(copy / entry.path)]):
-            return
-        folder = self._draft(manifest.fence).name
-        try:
-            run_parallel([partial(self._fetch, folder, manifest, entry) for entry in missing])
-            for entry in missing:
-                tree.move_within(self.path, f"{folder}/{entry.path}", f"{snapshot}/{entry.path}")
-        finally:
-            super().delete_folder(folder)
+        with self._downloading:
+            manifest, copy = self.manifest(snapshot), self.path / snapshot
+            wanted = manifest.files if files is None else files
+            if missing := [entry for entry in wanted if not durable.exists(copy / entry.path)]:
+                folder = self._draft(manifest.fence)
+                try:
+                    run_parallel([partial(self._add, folder.name, manifest, it) for it in missing])
+                finally:
+                    tree.remove_tree(folder)
+
+    def _add(self, folder: str, manifest: Manifest, entry: FileEntry) -> None:
+        """Download a file into `folder`, and move it to its snapshot, unless that was pruned."""
+        self._fetch(folder, manifest, entry)
+        source, target = f"{folder}/{entry.path}", f"{manifest.id}/{entry.path}"
+        tree.move_within(self.path, source, target, existing_levels=1)
 
     def new_objects(self, draft: FolderDraft) -> dict[str, FileEntry]:
         """Return the draft's files that the bucket lacks, by the names of their objects."""

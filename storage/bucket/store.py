@@ -16,6 +16,7 @@ from typing import Any
 from attrs import frozen
 from obstore.store import ObjectStore
 
+from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Draft, Fence, FileEntry, SavedSnapshot
 from quiesce.storage.bucket.direct import BucketAddress, RemoteFiles
@@ -152,7 +153,7 @@ class BucketStore(FolderStore):
         self, snapshot: str | None = None, files: Sequence[FileEntry] | None = None
     ) -> None:
         if snapshot := snapshot or self._parent:
-            await self._run(self._root.download_missing, snapshot, files)
+            await to_daemon(self._root.download_missing, snapshot, files)  # Saves need not wait.
 
     def _take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
         """Continue another process's restore, downloading its snapshot if it is not here."""

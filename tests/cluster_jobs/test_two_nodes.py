@@ -148,6 +148,8 @@ def test_a_program_gets_its_large_file_back(store, cluster, model, start, tmp_pa
     model.holds = lambda _, turn: turn >= 2
     (trainer := start(options)).call(f"play({TASKS[:1]})")
     wait_until(lambda: trainer.call("save()") == [2])
+    connections = "job._runtime._on_ray._connections.values()"
+    wait_until(lambda: store == "disk" or trainer.call(f"all(it.uploads for it in {connections})"))
     assert trainer.finish() == 0
     files = max(trainer.root.glob("snapshot_*")).rglob("contents*")
     assert any(file.stat().st_size > 40_000_000 for file in files) == (store == "disk")

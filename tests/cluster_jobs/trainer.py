@@ -4,7 +4,6 @@ Only the head has this script and the modules `agents` and `workload`.
 """
 
 import asyncio
-import contextlib
 import inspect
 import json
 import signal
@@ -39,6 +38,10 @@ def samples(groups):
     ]
 
 
+async def unfinished_turns(root):
+    return [it.turns for it in quiesce.rollouts.read(root) if not it.finished]
+
+
 class Commands:
     def __init__(self, job, output):
         self.job, self._output = job, output
@@ -67,9 +70,7 @@ class Commands:
         while True:
             outcome = await self.job.save()
             if isinstance(outcome, quiesce.Saved) and not outcome.left_out:
-                root = await self.job._runtime.readable_root()
-                with contextlib.suppress(quiesce.SnapshotRejected):  # A newer one is incomplete.
-                    return [it.turns for it in quiesce.rollouts.read(root) if not it.finished]
+                return await self.job._runtime.read(self.job.engine, unfinished_turns)
             await asyncio.sleep(0.5)
 
     async def update_weights(self):

@@ -11,10 +11,13 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from typing import Any
 
-from attrs import evolve, frozen
+from attrs import evolve, field, frozen
+
+from quiesce.fsm.running.timing import now_s
 
 BRANCHES = 32  # Two levels reach 1,056 nodes.
 WAIT_SHARE = 0.8  # A relay gives up before its caller does, so that partial results get back.
+BYPASS_S = 60.0  # how long a relay is left out after a wave has timed out without its responses
 
 Responses = dict[str, tuple[int, bytes]]  # the HTTP status and body, by server
 
@@ -44,17 +47,23 @@ class FanOut:
 
     _relay_of: Callable[[str], str | None]
     _forward: Forward
+    _bypass_until_s: dict[str, float] = field(factory=dict, init=False)
 
     async def post(
         self, route: str, headers: Mapping[str, str], bodies: Mapping[str, bytes], wait_s: float
     ) -> Responses:
         """Send each server its body, and return the responses that arrive within `wait_s`."""
-        by_relay = defaultdict[str, dict[str, bytes]](dict)
+        by_relay, began_s = defaultdict[str, dict[str, bytes]](dict), now_s()
         for server, body in bodies.items():
-            if (relay := self._relay_of(server)) is not None:
+            relay = self._relay_of(server)
+            if relay is not None and self._bypass_until_s.get(relay, began_s) <= began_s:
                 by_relay[relay][server] = body
         wave = Wave(route, dict(headers), list(by_relay.items()), wait_s)
-        return await _collect(_to_branches(wave, self._forward), wait_s)
+        responses = await _collect(_to_branches(wave, self._forward), wait_s)
+        if now_s() - began_s > wait_s / 2:  # A stuck relay would delay each further wave too.
+            stuck = (relay for relay, own in wave.bodies if responses.keys().isdisjoint(own))
+            self._bypass_until_s.update(dict.fromkeys(stuck, now_s() + BYPASS_S))
+        return responses
 
 
 async def deliver(wave: Wave, post: Post, forward: Forward) -> Responses:

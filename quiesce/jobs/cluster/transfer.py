@@ -16,7 +16,7 @@ from attrs import define, field
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
+from quiesce.fsm.ports.outcome import Refused, SnapshotRejected, Unavailable
 from quiesce.fsm.ports.store import FileEntry, Store
 from quiesce.fsm.running.timing import now_s
 from quiesce.jobs.cluster.relay import Relay
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 MAX_TRANSFERS = 32  # Each holds one batch of bytes in the trainer's memory.
 LARGE_BYTES = 1 << 20  # Files of this size go from their node straight to the bucket (C7).
-PROBE_TIMEOUT_S, PROBE_EVERY_S = 10.0, 600.0
+PROBE_EVERY_S = 600.0
 
 
 @define(eq=False)
@@ -50,6 +50,7 @@ class RelayConnection:
     lock: asyncio.Lock = field(factory=asyncio.Lock)
     uploads: bool = False
     next_probe_s: float = -math.inf
+    probe: asyncio.Task[None] | None = None
 
 
 class RelayTransfer:
@@ -89,49 +90,54 @@ class RelayTransfer:
         self, source: RelayConnection, draft: str, written: list[FileEntry]
     ) -> list[FileEntry]:
         """Download what has changed on one relay. Return the files that are then in the draft."""
-        large = [file for file in written if file.size_bytes >= LARGE_BYTES]
-        if large and await self._reaches_bucket(source):
+        if self._bucket is not None and not source.uploads and now_s() >= source.next_probe_s:
+            source.next_probe_s = now_s() + PROBE_EVERY_S
+            source.probe = asyncio.create_task(self._probe(source, self._bucket))
+        if source.uploads:
+            large = (file for file in written if file.size_bytes >= LARGE_BYTES)
             self._left_on |= dict.fromkeys(large, source)
         cache, files = source.cache, [file for file in written if file not in self._left_on]
         async with self._transferring(source):
             await to_daemon(cache.retain, files)
             ranges = await to_daemon(cache.missing, files)
             await to_daemon(cache.store, ranges, await source.relay.offer(draft, written, ranges))
-            while ranges := await to_daemon(cache.missing, files):
-                await to_daemon(cache.store, ranges, await source.relay.read(draft, ranges))
-            await to_daemon(cache.link_into, draft, files)
+            await _download(source, draft, files)
         return files
 
-    async def _reaches_bucket(self, source: RelayConnection) -> bool:
-        """Return whether the relay can upload to the job's bucket itself."""
-        if self._bucket is not None and not source.uploads and now_s() >= source.next_probe_s:
-            source.next_probe_s = now_s() + PROBE_EVERY_S
-            try:
-                async with asyncio.timeout(PROBE_TIMEOUT_S):
-                    await source.relay.open_bucket(await self._bucket.address_for_nodes())
-                source.uploads = True
-            except Exception as error:  # noqa: BLE001  It may lack credentials, a route or obstore.
-                then = "Its large files pass through the trainer. Give it the bucket's credentials."
-                self._log.record("A node cannot use the bucket", error, then)
-        return source.uploads
+    async def _probe(self, source: RelayConnection, bucket: BucketStore) -> None:
+        """Find out whether the relay can use the bucket. No save waits for this."""
+        try:
+            await source.relay.open_bucket(await bucket.address_for_nodes())
+            source.uploads = True
+        except Exception as error:  # noqa: BLE001  It may lack credentials, a route or obstore.
+            self._stop_uploads(source, error)
+
+    def _stop_uploads(self, source: RelayConnection, error: Exception) -> None:
+        source.uploads, source.next_probe_s = False, now_s() + PROBE_EVERY_S
+        if not isinstance(error, Unavailable):  # The launcher reports a relay that is gone.
+            then = "Its large files pass through the trainer. Check its credentials."
+            self._log.record("A node cannot use the bucket", error, then)
 
     async def upload(self, draft: str, files: Mapping[str, FileEntry], done: set[str]) -> None:
-        """Have the relays upload the files that `fetch` has left with them. Raises OSError."""
+        """Have the relays upload what `fetch` left with them, or else fetch it. Raises OSError."""
 
         async def upload_from(source: RelayConnection) -> None:
             try:
                 await source.relay.upload(draft, by_relay[source])
-            except (OSError, Refused) as error:
-                source.uploads, source.next_probe_s = False, now_s() + PROBE_EVERY_S
-                why = f"{source.relay} could not upload ({error}). The trainer will do it instead"
-                raise OSError(errno.EREMOTEIO, why) from error
-            done.update(by_relay[source])
+                done.update(by_relay[source])
+            except OSError as error:
+                self._stop_uploads(source, error)
+                async with self._transferring(source):
+                    await _download(source, draft, list(by_relay[source].values()))
 
         by_relay = defaultdict[RelayConnection, dict[str, FileEntry]](dict)
         for name, file in files.items():
             if draft == self._draft and file in self._left_on:
                 by_relay[self._left_on[file]][name] = file
-        await gather_or_cancel({source.id: upload_from(source) for source in by_relay})
+        try:
+            await gather_or_cancel({source.id: upload_from(source) for source in by_relay})
+        except Refused as refusal:
+            raise OSError(errno.EREMOTEIO, refusal.detail) from refusal
 
     async def complete_newest(self) -> None:
         """Download the files of the newest snapshot that only the bucket has."""
@@ -162,3 +168,10 @@ class RelayTransfer:
                     f"Could not copy snapshot files between the trainer and {connection.relay} "
                     f"({error}). Check both disks.",
                 ) from error
+
+
+async def _download(source: RelayConnection, draft: str, files: Sequence[FileEntry]) -> None:
+    """Download what the trainer still lacks of these files, and link them into the draft."""
+    while ranges := await to_daemon(source.cache.missing, files):
+        await to_daemon(source.cache.store, ranges, await source.relay.read(draft, ranges))
+    await to_daemon(source.cache.link_into, draft, files)

@@ -65,6 +65,20 @@ async def test_servers_behind_a_failed_relay_are_called_directly(fault, monkeypa
     assert {*direct} - {"capabilities"} == expected
 
 
+async def test_a_stuck_relay_delays_only_one_wave(monkeypatch):
+    monkeypatch.setattr(fan_out, "BYPASS_S", LONG_S)
+    called = []
+
+    def forward(relay, _wave):
+        called.append(relay)
+        return asyncio.sleep(LONG_S)
+
+    tree = fan_out.FanOut(str, forward)
+    for _ in range(2):
+        assert await tree.post("/", {}, {"a": b""}, 0.01) == {}
+    assert called == ["a"]
+
+
 async def test_a_write_that_failed_behind_a_relay_is_not_repeated(monkeypatch):
     monkeypatch.setattr(actor, "RELAY_WAIT_S", LONG_S)
     gym, error = five_servers(), {"error": {"code": wire.IO_ERROR}}
