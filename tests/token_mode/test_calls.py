@@ -12,11 +12,12 @@ from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import correction
 from quiesce.participants.gym.servers.policy.ledger import read_and_check
+from quiesce.participants.gym.servers.policy.model_servers import ModelServer
 from quiesce.participants.gym.servers.policy.tokens.generation import DETECT_EVERY_S
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.gym_world import TOKEN, Rows, code, commit, control, fence, prepare, send
-from tests.token_mode.model import LENGTH, Models
+from tests.token_mode.model import LENGTH, Models, ModelsCall
 
 CHAT = "/v1/chat/completions"
 CALLER = {wire.ROLLOUT: "p1_g0", wire.RUN: "1.0", wire.LINEAGE: "0", wire.CALL: "call-1"}
@@ -28,10 +29,10 @@ def anyio_backend():
 
 
 class TokenPolicy:
-    def __init__(self, root, **options):
+    def __init__(self, root, upstream="http://a", **options):
         self.models, self.sink = Models(), Rows()
         self.server = PolicyServer(
-            "policy", "http://a", self.sink, root, TOKEN,
+            "policy", upstream, self.sink, root, TOKEN,
             token_mode="auto", inner=self.models, **options,
         )  # fmt: skip
         self.http = control(self.server)
@@ -131,3 +132,31 @@ async def test_a_model_server_that_gains_token_routes_is_noticed(tmp_path):
 def test_a_job_refuses_an_unknown_mode_before_it_starts(tmp_path, mode):
     with pytest.raises(ValueError, match="token_mode"):
         Job(tmp_path, agent="a:b", model="http://127.0.0.1", policy_options={"token_mode": mode})
+
+
+async def test_a_reply_that_cannot_be_parsed_is_a_failed_generation(tmp_path, monkeypatch):
+    policy = TokenPolicy(tmp_path)
+
+    async def write_reply(_self, send, _generated):
+        policy.models.statuses = [500]
+        await send("/derender")
+
+    monkeypatch.setattr(ModelsCall, "write_reply", write_reply)
+    assert code(await policy.call())[1] == wire.GENERATION_FAILED
+
+
+async def test_the_server_that_rollouts_have_moved_to_is_checked_too(tmp_path, monkeypatch):
+    policy = TokenPolicy(tmp_path, ["http://a", "http://b"], reset_cache=False)
+    policy.models.down, served, updates = {"a"}, [{"id": "old"}], policy.server._updates
+    assert [(await policy.call()).is_success for _ in range(2)] == [False, True]
+
+    async def look_up(server, _path):
+        return {"data": served} if "//b" in server.name else {}
+
+    monkeypatch.setattr(ModelServer, "_look_up", look_up)
+    monkeypatch.setattr(ModelServer, "is_paused", lambda it: asyncio.sleep(0, "//b" in it.name))
+    await updates.before_update()
+    served.append({"id": "new"})
+    await updates.after_update(prepare(fence(1)))
+    assert updates.is_superseded("old")
+    assert await updates.is_replacement_paused()

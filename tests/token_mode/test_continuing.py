@@ -12,6 +12,7 @@ from attrs import evolve
 
 from quiesce.controller import trajectories
 from quiesce.gym import PolicyServer
+from quiesce.participants.gym.servers.runs import calls
 from tests.gym_world import TOKEN
 from tests.harness.job import ask
 from tests.recovery.job import RecoveryJob, simulated
@@ -257,3 +258,13 @@ async def test_an_append_only_rollout_stays_one_sequence_across_a_restore(root):
     await job.crash()
     assert await job.audit() == 0
     assert [len(trajectories(row)) for row in job.rows] == [1] * ROLLOUTS
+
+
+@simulated
+async def test_aborting_updates_use_up_none_of_a_calls_tries(root, monkeypatch):
+    monkeypatch.setattr(calls, "RETRY_PAUSES_S", (0.1, 0.1, None))
+    job = await TokenJob(root).play(1)
+    for version in range(1, 6):
+        await job.update("abort", version)
+        await job.until_sampled(1 + 2 * version)
+    assert await job.audit() == 0

@@ -532,7 +532,7 @@ class PolicyServer(Part[CallLedger]):
         if (
             model_reply.format.hides_aborts
             and model_reply.succeeded
-            and await self._freezer.is_paused()
+            and (await self._freezer.is_paused() or await self._updates.is_replacement_paused())
         ):
             raise Refused(wire.GENERATION_ABORTED, "a paused model server ended the generation")
         return model_reply

@@ -64,6 +64,7 @@ class Updates:
                 )
         self._gate, self._servers, self._reset_cache = gate, servers, reset_cache
         self._fields = dict(versioned_fields)
+        self._in_use = [*servers[:1]]  # and then those that rollouts have moved to
         self.version = self._initial_version = version
         self._models_before = frozenset[str]()
         self._superseded = frozenset[str]()  # models from before the last update that added one
@@ -88,6 +89,11 @@ class Updates:
     def add_servers(self, servers: Sequence[ModelServer]) -> None:
         """Reset the caches of these model servers too, after later updates."""
         self._servers = [*self._servers, *servers]
+        self._in_use += servers
+
+    async def is_replacement_paused(self) -> bool:
+        """Return whether a model server that rollouts have moved to is known to be paused."""
+        return any(await asyncio.gather(*(server.is_paused() for server in self._in_use[1:])))
 
     def current(self) -> int:
         """Return the version of the weights that the model servers generate with now.
@@ -152,14 +158,15 @@ class Updates:
             await gather_all({str(n): s.reset_cache() for n, s in enumerate(self._servers)})
 
     async def _model_names(self) -> frozenset[str]:
-        """Return the model ids that the first model server lists, to detect newly added ones.
+        """Return the model ids that the model servers list, to detect newly added ones.
 
         Return an empty set if the `versioned_fields` option overrides each request's model, because
         no call can then use an outdated model.
         """
         if "model" in self._fields:
             return frozenset()
-        return frozenset(str(model.get("id")) for model in await self._servers[0].models())
+        listed = await asyncio.gather(*(server.models() for server in self._in_use))
+        return frozenset(str(model.get("id")) for models in listed for model in models)
 
 
 @define

@@ -63,8 +63,8 @@ class CallSender:
         self, entry: Entry, request: httpx.Request
     ) -> tuple[Outcome, str | None]:
         """Send a model call with retries, and return its outcome and its token row's key."""
-        reached, failures = set[str](), 0
-        for pause_s in RETRY_PAUSES_S:
+        reached, failures, pauses_s = set[str](), 0, iter(RETRY_PAUSES_S)
+        while True:
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
             server = self._router.server_for(entry.server, self._run.rollout_id)
             if reached - {server}:  # the earlier server may still write this call's row (L10)
@@ -81,7 +81,9 @@ class CallSender:
             reached |= set() if never_sent or code in _NOT_GENERATED else {server}
             lost = isinstance(outcome, Failure) and not outcome.kind.endswith(_FINAL)
             lost = lost or (never_sent and self._is_server_known(entry))
-            if pause_s is None or not (repeats or lost):
+            if code == wire.PARKED and self._gate.closed:
+                pauses_s = iter(RETRY_PAUSES_S)  # A long reply may span any number of updates.
+            if (pause_s := next(pauses_s)) is None or not (repeats or lost):
                 break
             if code != wire.PARKED:
                 self._delayed.add(entry.number)

@@ -99,13 +99,17 @@ class CallAttempt:
         return progress is not None and bool(progress.ids)
 
     async def open(self, path: str, body: bytes | None) -> httpx.Response:
-        """Return an unread response of the model server. Raises Refused(upstream_unreachable)."""
+        """Return an unread response of the model server. Raises Refused."""
         response = await self.upstream.open_route(self.request, path, body)
         is_unavailable = response.is_server_error or response.status_code == 429
         if is_unavailable and self.has_prefix:  # Forwarding the call would lose those tokens.
             await response.aclose()
             status = response.status_code
-            raise Refused(wire.UNREACHABLE, f"{self.upstream.name} answered {path} with {status}")
+            # A parser that fails on a finished reply says nothing about its server's health.
+            progress = self.tokens.progress.get(self.number)
+            is_unparsable = status == 500 and progress is not None and progress.finish_reason
+            code = wire.GENERATION_FAILED if is_unparsable else wire.UNREACHABLE
+            raise Refused(code, f"{self.upstream.name} answered {path} with {status}")
         return response
 
     async def send(self, path: str, body: bytes | None = None) -> httpx.Response:
