@@ -155,11 +155,13 @@ def _read(name: str) -> str:
 class ImageCopier:
     """A thread-safe copier of images. Where reflinks are supported, the copies share their data."""
 
+    _lock = threading.Lock()  # It is not in the instance, because a job pickles its sandbox.
+
     def __init__(self, bwrap: str) -> None:
         # An image may have files that their owner cannot read without this capability.
         capable = [bwrap, "--unshare-user", "--cap-add", "CAP_DAC_OVERRIDE", "--bind", "/", "/"]
         self._prefix = [] if os.geteuid() == 0 else capable
-        self._lock, self._promised_bytes = threading.Lock(), 0
+        self._promised_bytes = 0
 
     def copy(self, image: Path, target: Path) -> None:
         """Copy the image into `target`. Raise SandboxError if space is short or the copy fails."""

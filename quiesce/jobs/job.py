@@ -66,8 +66,8 @@ class Job:
     Args:
         folder: Where the job is saved. A store, such as a `BucketStore`, works too.
         agent: A function of a task, async or blocking, that returns a reward or a result with
-            `reward` in it. It runs in worker processes. A 'module:name', a `TerminalAgent` or a
-            `CommandAgent` works too.
+            `reward` in it. It runs in worker processes. A 'module:name', a `TerminalAgent`, a
+            `CommandAgent` or a `VerifiersAgent` works too.
         model: The base URL of the model server, as the agent calls it, or a list of several.
         tools: For each name or URL that the agent calls, an ASGI app, its 'module:name', the URL of
             a running server, or a `Tool`.

@@ -399,6 +399,11 @@ class _Agent:
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named agent server, or program server for a command."""
+        if context.has_private_root and getattr(self.agent, "forkable", False):
+            raise ValueError(
+                "A forkable sandbox needs a folder that all nodes have. Turn forkable off, or pass "
+                "cluster=RayCluster(shared_folder=True)."
+            )
         transports = {server: context.network.transport_to(server) for server in self.urls}
         for server, url in self.urls.items():
             if service_of(server) == "policy" and (path := httpx.URL(url).raw_path.rstrip(b"/")):
