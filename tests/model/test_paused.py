@@ -261,7 +261,7 @@ async def test_a_version_is_a_whole_number(version) -> None:
         ({"why": ""}, "one line of at most 100"),
         ({"why": 7}, "one line of at most 100"),
         ({"why": "a\nb"}, "one line of at most 100"),
-        ({"why": "w", "generations": "abort"}, "'finish' or 'freeze'"),
+        ({"why": "w", "generations": "drop"}, "'freeze'"),
         ({"why": "w", "timeout_s": 0}, "^timeout_s must be between"),
         ({"why": "w", "timeout_s": "soon"}, "^timeout_s must be seconds"),
     ],

@@ -364,6 +364,7 @@ NO_SECRETS = {
     "packed_rows.WitnessRow.key", "packed_rows._Copy.key", "packed_rows._Copy.parent_key",
     "packed_rows._Put.base_key",  # of rows in TransferQueue
     "api.ModelApi.reply_key",  # of a field in a reply
+    "saved.LoggedCommand.key",  # of a command in its log
     "scheduler.PendingEvent.key",  # of an event
     "json_reader._Reader.key", "task_file.TaskFile.tasks_key",  # of the list of tasks
 }  # fmt: skip

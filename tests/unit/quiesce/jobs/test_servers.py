@@ -5,12 +5,14 @@ import pytest
 from quiesce import CommandAgent
 from quiesce.jobs.servers import ServerContext, server_specs
 from quiesce.sandbox import OverlaySandbox
+from tests.sandboxes import needs_bubblewrap
 
 
 def agent_spec(agent):
-    return server_specs(agent=agent, model="http://127.0.0.1:9", tools=None)[-1]
+    return server_specs(agent=agent, model="http://127.0.0.1:9", tools={})[-1]
 
 
+@needs_bubblewrap
 def test_a_sandbox_of_the_users_own_can_be_sent(tmp_path):
     agent = CommandAgent("true", options={"sandbox": OverlaySandbox(tmp_path)})
     assert b"OverlaySandbox" in agent_spec(agent).builder
