@@ -81,10 +81,12 @@ async def _call_cost_s() -> float:
     import ray
 
     relays = [ray.get_actor(name) for name in ray.util.list_named_actors()] * (BRANCHES // RELAYS)
-    wave, began_s = Wave("", {}, [("", {})], 1.0), time.process_time()
-    for _ in range(REPEATS):
+    wave, costs_s = Wave("", {}, [("", {})], 1.0), []
+    for _ in range(10 * REPEATS):
+        began_s = time.process_time()
         await asyncio.gather(*(relay.deliver.remote(wave) for relay in relays))
-    return (time.process_time() - began_s) / REPEATS / len(relays)
+        costs_s.append((time.process_time() - began_s) / len(relays))
+    return statistics.median(costs_s)  # A mean would include the job's health checks.
 
 
 def _phases(saves: Sequence[quiesce.Saved]) -> list[float]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 import os
 import pickle
 import time
@@ -36,7 +37,7 @@ from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.packed import GENERATED, PROMPT
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
-from quiesce.participants.gym.client.fan_out import FanOut, Responses, Wave
+from quiesce.participants.gym.client.fan_out import BRANCHES, FanOut, Responses, Wave
 from quiesce.participants.gym.protocol import placement, recovery, wire
 
 LATENCY_S, FSYNC_S = 0.001, 0.01
@@ -54,6 +55,17 @@ class Costs:
     call_s: float
     relay_s: float
     server_s: float
+
+    def branch_s(self, nodes: int, requests: int) -> float:
+        """Return how long a relay takes to answer for `nodes` nodes, with `requests` on each.
+
+        Receiving a call costs as much as making one. A relay calls its branches first, and serves
+        its own node while it waits for them.
+        """
+        calls_s = 2 * LATENCY_S + (1 + min(nodes - 1, BRANCHES)) * self.call_s
+        if nodes == 1:
+            return calls_s + requests * self.relay_s + self.server_s
+        return calls_s + self.branch_s(math.ceil((nodes - 1) / BRANCHES), requests)
 
 
 def _home(rollout_id: str, replicas: Sequence[str]) -> str:
@@ -89,16 +101,14 @@ class Nodes(Participant):
         self.playing_s = time.perf_counter() - began_s
 
     async def forward(self, _relay: str, wave: Wave) -> Responses:
-        """Respond when a relay would, whose other nodes are its direct children."""
+        """Respond when the first relay of the wave would."""
         costs, operation = self._costs, wave.route.rpartition("/")[2]
         busy_until_s = time.thread_time() + costs.call_s
         while time.thread_time() < busy_until_s:
             pass
         pickle.dumps(wave)
-        (_, own), *others = wave.bodies
-        node_s = 2 * LATENCY_S + costs.call_s + len(own) * costs.relay_s + costs.server_s
-        children_s = len(others) * costs.call_s + node_s if others else 0.0
-        await asyncio.sleep(node_s + children_s + FSYNCS.get(operation, 0) * FSYNC_S)
+        delay_s = costs.branch_s(len(wave.bodies), len(wave.bodies[0][1]))
+        await asyncio.sleep(delay_s + FSYNCS.get(operation, 0) * FSYNC_S)
         return {
             server: (200, self._respond(server, operation, body))
             for _, bodies in wave.bodies

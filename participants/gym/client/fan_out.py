@@ -15,8 +15,8 @@ from attrs import evolve, field, frozen
 
 from quiesce.fsm.running.timing import now_s
 
-BRANCHES = 32  # Two levels reach 1,056 nodes.
-WAIT_SHARE = 0.8  # A relay gives up before its caller does, so that partial results get back.
+BRANCHES = 10  # Three levels reach 1,110 nodes. A caller makes its Ray calls one after another.
+WAIT_SHARE = 0.9  # A relay gives up before its caller does, so that partial results get back.
 BYPASS_S = 60.0  # how long a relay is left out after a wave has timed out without its responses
 
 Responses = dict[str, tuple[int, bytes]]  # the HTTP status and body, by server

@@ -18,7 +18,7 @@ LONG_S = 600.0
 POLICIES = [f"policy/{number}" for number in range(5)]
 
 
-async def test_the_trainer_reaches_a_thousand_nodes_with_32_calls():
+async def test_the_trainer_reaches_a_thousand_nodes_with_ten_calls():
     called = []
 
     async def post(server, _wave, body):
@@ -36,7 +36,7 @@ async def test_the_trainer_reaches_a_thousand_nodes_with_32_calls():
     tree = fan_out.FanOut(lambda server: server[2:], from_trainer)
     responses = await tree.post("/", {}, bodies, LONG_S)
     assert responses == {name: (200, name.encode() + body) for name, body in bodies.items()}
-    assert len(called) == 32
+    assert len(called) == 10
 
 
 @pytest.mark.parametrize("fault", ["none", "dead", "stuck"])
