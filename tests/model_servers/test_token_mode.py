@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 
@@ -159,8 +160,8 @@ async def test_a_reply_continues_from_every_token(tokens, call):
     rendered = await tokens.render(call)
     ids, uncut = await tokens.finish(rendered)
     assert rendered.can_continue
-    for cut in range(1, len(ids)):
-        continued, written = await tokens.finish(rendered, ids[:cut])
+    rests = [tokens.finish(await tokens.render(call), ids[:cut]) for cut in range(1, len(ids))]
+    for cut, (continued, written) in enumerate(await asyncio.gather(*rests), 1):
         assert (continued, content(written)) == (ids, content(uncut)), cut
 
 
