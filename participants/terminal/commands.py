@@ -13,7 +13,13 @@ from typing import Any
 
 from quiesce.participants.sandbox.base import as_list, inside_path
 from quiesce.participants.sandbox.contents import Contents
-from quiesce.participants.sandbox.port import CommandSandbox, ExecRequest, ExecResult, Launch
+from quiesce.participants.sandbox.port import (
+    CommandSandbox,
+    ExecRequest,
+    ExecResult,
+    Launch,
+    SandboxError,
+)
 
 Exec = Callable[[ExecRequest], Awaitable[ExecResult]]
 
@@ -26,6 +32,8 @@ UNPACK_FOLDER = 'mkdir -p -- "$1" && tar -xf - -C "$1"'
 ROOT, NOT_STARTED = "0", 126
 PIECE_MIB, MAX_COPY_MIB = 32, 16_384
 _ARCHIVE = "/tmp/.quiesce-copy.tar"
+_DISK_ERRORS = ("No space left on device", "quota exceeded", "Input/output error")
+_MISSING_TOOLS = "for t in cat chmod dd mkdir rm tar; do command -v $t >/dev/null || echo $t; done"
 
 
 class CopyFailed(OSError):
@@ -84,31 +92,55 @@ async def grading(
 
     They run in that sandbox, unless `clean_copy` lists folders. Then they run in a new sandbox of
     the task's image, which gets only those folders.
+
+    Raises:
+        CopyFailed: A copy failed, and the agent may have caused that.
+        SandboxError: The host or the image is at fault, so there must be no reward.
     """
     original = partial(sandbox.exec, name)
-    if not clean_copy:
-        yield original
-        return
+    try:
+        async with _fresh(sandbox, task) if clean_copy else contextlib.nullcontext(original) as run:
+            for folder in clean_copy:
+                await _replace_folder(original, run, folder)
+            yield run
+    except CopyFailed as error:
+        if any(text in str(error) for text in _DISK_ERRORS):
+            raise SandboxError(f"{error}. Check the host's disk.") from None
+        if "not found" in str(error):  # only a new sandbox shows whether the agent removed a tool
+            async with _fresh(sandbox, task) as run:
+                missing = (await run(ExecRequest(script(_MISSING_TOOLS)))).stdout.decode().split()
+            if missing:
+                raise SandboxError(f"{error}. Install {', '.join(missing)} in the image.") from None
+        raise
+
+
+@contextlib.asynccontextmanager
+async def _fresh(sandbox: CommandSandbox, task: Mapping[str, Any]) -> AsyncIterator[Exec]:
+    """Yield a function that runs commands in a temporary sandbox of the task's image."""
     launch = Launch(name=f"reward-{secrets.token_hex(6)}", task=task)
     try:
         await sandbox.start(launch, None, Contents())
-        run = partial(sandbox.exec, launch.name)
-        for folder in clean_copy:
-            await _replace_folder(original, run, folder)
-        yield run
+        yield partial(sandbox.exec, launch.name)
     finally:
         await sandbox.stop(launch.name)
 
 
 async def _replace_folder(source: Exec, target: Exec, folder: str) -> None:
-    """Copy a folder from one sandbox to another, in pieces. Raises CopyFailed."""
+    """Copy a folder from one sandbox to another, in pieces. Raises CopyFailed or SandboxError."""
+
+    async def prepare(how: str, path: str, data: bytes = b"") -> None:
+        try:
+            await copy(target, how, path, data, user=ROOT)
+        except CopyFailed as error:  # unlike unpacking, this does not depend on the agent's files
+            raise SandboxError(f"The clean copy could not be prepared. {error}") from None
+
     await copy(source, f'mkdir -p "$1"; ({PACK_FOLDER}) > {_ARCHIVE}', folder, user=ROOT)
-    await copy(target, 'rm -rf -- "$1"/* "$1"/.[!.]* "$1"/..?*', folder, user=ROOT)
+    await prepare('rm -rf -- "$1"/* "$1"/.[!.]* "$1"/..?*', folder)
     for start_mib in range(0, MAX_COPY_MIB, PIECE_MIB):
         read = f'dd if="$1" bs=1048576 skip={start_mib} count={PIECE_MIB}'
         if not (piece := await copy(source, read, _ARCHIVE, user=ROOT)):
             break
-        await copy(target, 'cat >> "$1"', _ARCHIVE, piece, user=ROOT)
+        await prepare('cat >> "$1"', _ARCHIVE, piece)
     else:
         raise CopyFailed(f"Cannot copy {folder}, because it has more than {MAX_COPY_MIB} MiB.")
     await copy(source, 'rm -f "$1"', _ARCHIVE, user=ROOT)

@@ -1,13 +1,15 @@
 """Reading Harbor's task folders and reward files."""
 
 import contextlib
+from unittest import mock
 
 import pytest
 
 from quiesce import CommandAgent, TerminalAgent, harbor
 from quiesce.jobs.sandboxes import is_folder
+from quiesce.participants.terminal.commands import grading
 from quiesce.participants.terminal.harbor_tasks import config_of, verify
-from quiesce.sandbox import ExecResult
+from quiesce.sandbox import ExecResult, SandboxError
 
 FILES = {
     "task.toml": b'[agent]\ntimeout_sec = 9\n[environment]\nmemory = "2G"\nallow_internet = false',
@@ -106,3 +108,28 @@ def test_an_image_is_a_folder_unless_it_has_a_tag(tmp_path, monkeypatch):
 def test_bad_arguments_of_an_agent_are_refused_at_once(make, problem):
     with pytest.raises(ValueError, match=problem):
         make()
+
+
+@pytest.mark.parametrize(
+    ("clean_copy", "step", "stderr", "missing", "is_outage"),
+    [
+        (["/app"], "cat >>", b"Read-only file system", b"", True),
+        (["/app"], "tar -x", b"No space left on device", b"", True),
+        (["/app"], "tar -x", b"This does not look like a tar archive", b"", False),
+        ([], "tar -x", b"tar: not found", b"tar", True),
+        ([], "tar -x", b"tar: not found", b"", False),
+    ],
+)
+async def test_a_failed_copy_scores_0_only_if_the_agent_may_have_caused_it(
+    tmp_path, *, clean_copy, step, stderr, missing, is_outage
+):
+    async def run(name, request):
+        if step in (text := request.command[2]):
+            return ExecResult(1, stderr=stderr)
+        return ExecResult(0, b"piece" if "skip=0" in text else missing)
+
+    write(tmp_path)
+    sandbox, [task] = mock.AsyncMock(exec=run), harbor.tasks(tmp_path)
+    with pytest.raises(SandboxError) if is_outage else contextlib.nullcontext():
+        assert (await verify(grading(sandbox, "agent", task, clean_copy), task))["reward"] == 0
+    assert sandbox.start.call_count == sandbox.stop.call_count == 1
