@@ -14,7 +14,12 @@ from msgspec import Struct
 
 from quiesce.participants.sandbox import local
 from quiesce.participants.sandbox.inside import multiplexer as frames
-from quiesce.participants.sandbox.port import IncompleteState, SandboxDied, SandboxError
+from quiesce.participants.sandbox.port import (
+    IncompleteState,
+    SandboxDied,
+    SandboxError,
+    StateRejected,
+)
 from quiesce.participants.sandbox.processes import GRACE_S
 from quiesce.participants.sandbox.running import PROGRAM_ID
 
@@ -88,7 +93,7 @@ class Channel:
             saved = ChannelState()
         for pid, _, name in saved.processes:
             if pid not in alive:
-                raise SandboxError(f"the process {name!r} ({pid}) did not survive the restore")
+                raise StateRejected(f"the process {name!r} ({pid}) did not survive the restore")
         self._doors = sorted({*saved.doors, self._door} - {""})
         for command_id, number in saved.running.items():
             self._by_id[command_id] = number, self._expect(frames.CALL, number)

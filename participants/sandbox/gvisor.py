@@ -34,6 +34,7 @@ from quiesce.participants.sandbox.port import (
     SandboxError,
     Send,
     State,
+    StateRejected,
     call_tool,
 )
 from quiesce.participants.sandbox.running import RunningSandbox
@@ -250,9 +251,10 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         try:
             async with asyncio.timeout(engines.COMMAND_TIMEOUT_S):
                 await channel.start(saved, end_processes=bool(value and value.end_processes))
-        except (SandboxDied, TimeoutError):
+        except (SandboxDied, TimeoutError) as error:
             why = (await to_daemon(errors.read_text, "utf-8", "replace")).strip()[:800]
-            raise SandboxError(f"`runsc {action[0]}` failed: {why or 'no response'}") from None
+            kind = StateRejected if value and isinstance(error, SandboxDied) else SandboxError
+            raise kind(f"`runsc {action[0]}` failed: {why or 'no response'}") from None
         if value is None:
             paths = await engines.prepare(channel.send, opened.image, opened.settings, {})
             hosts = GENERATED_FILES["/etc/hosts"].encode()
@@ -351,12 +353,12 @@ def _chunks(path: Path) -> Iterator[bytes]:
 def _unpack(
     state: State, contents: Contents, requires: Mapping[str, str], folder: Path
 ) -> tuple[_CheckpointValue, ChannelState]:
-    """Write a saved checkpoint into a new folder. Raise SandboxError if it does not fit (P24)."""
+    """Write a saved checkpoint into a new folder. Raise StateRejected if it does not fit (P24)."""
     try:
         value = msgspec.convert(state.value, _CheckpointValue)
         for what, now in requires.items():
             if value.requires[what] != now:
-                raise SandboxError(
+                raise StateRejected(
                     f"the sandbox was saved with another {what}: {value.requires[what]}, not {now}"
                 )
         folder.mkdir()
@@ -366,4 +368,4 @@ def _unpack(
         channel = (folder / CHANNEL_FILE).read_bytes()
         return value, msgspec.msgpack.decode(channel, type=ChannelState)
     except (ValueError, KeyError) as error:
-        raise SandboxError(f"this sandbox cannot read the saved state: {error}") from None
+        raise StateRejected(f"this sandbox cannot read the saved state: {error}") from None

@@ -26,6 +26,10 @@ class SandboxDied(SandboxError):
     """The sandbox is gone, with all its processes. Stop it, and start another from a state."""
 
 
+class StateRejected(SandboxError):
+    """A saved state is unreadable or does not fit the sandbox, so another start would fail too."""
+
+
 class IncompleteState(SandboxError):
     """`Sandbox.save` raises this while the sandbox has state that a restore would lose.
 

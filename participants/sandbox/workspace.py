@@ -21,7 +21,14 @@ from msgspec import Struct, structs
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.inside.files import CHUNK_BYTES
-from quiesce.participants.sandbox.port import IncompleteState, SandboxError, Send, State, call_tool
+from quiesce.participants.sandbox.port import (
+    IncompleteState,
+    SandboxError,
+    Send,
+    State,
+    StateRejected,
+    call_tool,
+)
 from quiesce.participants.sandbox.processes import IDLE, ProcessSummary
 from quiesce.participants.sandbox.restore_plan import (
     Count,
@@ -414,15 +421,15 @@ class Workspace:
             origin = read(value.origin, _SetupRecord) if value.version > 1 else None
             removed = read(value.removed, list[str]) if value.version > 1 else []
         except (ValueError, KeyError) as error:
-            raise SandboxError(f"this sandbox cannot read the saved files: {error}") from None
+            raise StateRejected(f"this sandbox cannot read the saved files: {error}") from None
         differing = origin.image.items() ^ self._origin.image.items() if origin else set()
         if differing or value.image != self._sizes:
             if self._layout.image_digest:
-                raise SandboxError(
+                raise StateRejected(
                     f"the sandbox was saved with another image: {value.image}, not {self._sizes}"
                 )
             where = min(differing)[0] if differing else _latin(self._layout.tops[0].path)
-            raise SandboxError(
+            raise StateRejected(
                 f"the image has other files than when the rollout was saved, "
                 f"in {display_path(where)}"
             )

@@ -22,6 +22,8 @@ from quiesce.participants.sandbox.port import (
     IncompleteState,
     Launch,
     SandboxError,
+    State,
+    StateRejected,
     saves_processes,
 )
 from quiesce.participants.terminal.commands import NOT_STARTED, CopyFailed, grading
@@ -37,6 +39,7 @@ log = logger("quiesce.sandbox")
 
 T = TypeVar("T")
 MAX_IDLE_S = 60.0  # the longest wait between two commands that a restore repeats
+RETRY_PAUSES_S = (1.0, 5.0, 15.0)  # between attempts to start from a save point
 SETTLE_PAUSES_S = (0.0, 0.1, 0.4, 1.5, 3.0)  # for re-executed processes to start and end
 
 
@@ -179,13 +182,9 @@ class TerminalSession:
         point, unsaved = self.log.point, self.log.commands[self.log.saved_commands :]
         if not all(self._reexecute and command.call for command in unsaved):
             await self._go_back(self.log.saved_commands, "later commands have no save point")
-        self._name = f"terminal-{secrets.token_hex(8)}"
-        launch = Launch(name=self._name, task=self.log.task, door=self._door)
         try:
-            await self._sandbox.start(launch, point.state if point else None, self.saved.contents)
-        except SandboxError as error:
-            if point is None:
-                raise
+            await self._launch(point.state if point else None)
+        except StateRejected as error:
             await self._go_back(0, f"its save point could not be restored ({error})")
         self._idle_since_s = monotonic() - (point.idle_s if point else 0.0)
         if unsaved:
@@ -193,6 +192,22 @@ class TerminalSession:
             self._restored_by = "reexecution"
         elif point:
             self._restored_by = "memory" if saves_processes(self._sandbox) else "files"
+
+    async def _launch(self, state: State | None) -> None:
+        """Start a sandbox. With saved work at stake, a failure of the engine is retried."""
+        for pause_s in (*(RETRY_PAUSES_S if state else ()), None):
+            self._name = f"terminal-{secrets.token_hex(8)}"
+            launch = Launch(name=self._name, task=self.log.task, door=self._door)
+            try:
+                await self._sandbox.start(launch, state, self.saved.contents)
+            except SandboxError as error:
+                await self.stop()
+                if pause_s is None or isinstance(error, StateRejected):
+                    raise
+                log.warning("%s: the sandbox did not start (%s). Retrying.", self._label, error)
+                await asyncio.sleep(pause_s)
+            else:
+                return
 
     async def _run_again(self) -> None:
         """Run the commands after the save point, and compare their results and processes.

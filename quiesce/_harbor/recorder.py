@@ -85,6 +85,10 @@ class TrialRecorder:
             await session.start()
         except CommandsLost as error:
             await self._discard(str(error))
+        except SandboxError as error:
+            if session.log.point is None:
+                raise
+            self._fail(f"its sandbox did not start ({error})")
 
     async def stop(self) -> None:
         """Remove the sandbox."""

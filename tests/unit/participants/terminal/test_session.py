@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from quiesce.participants.sandbox.port import StateRejected
 from quiesce.participants.terminal import session as module
 from quiesce.participants.terminal.saved import SavedTerminal
 from quiesce.participants.terminal.session import CommandsLost, TerminalCall, TerminalSession
@@ -60,8 +61,19 @@ async def test_commands_that_cannot_be_verified_are_dropped(sandbox, fault):
     elif fault == "processes":
         sandbox.processes.return_value = []
     elif fault == "save point":
-        sandbox.start.side_effect = SandboxError("another image")
+        sandbox.start.side_effect = StateRejected("another image")
     with pytest.raises(CommandsLost):
         await session.run(2, "2", CALL)
     assert len(session.log.commands) == (0 if fault == "save point" else 1)
     assert sandbox.stop.call_count == sandbox.start.call_count
+
+
+async def test_a_failure_of_the_engine_is_retried_and_keeps_the_save_point(sandbox):
+    session = await stopped_after_two_commands(sandbox)
+    sandbox.start.side_effect = SandboxError("the pull failed")
+    with pytest.raises(SandboxError):
+        await session.run(2, "2", CALL)
+    assert sandbox.stop.call_count == sandbox.start.call_count
+    sandbox.start.side_effect = [SandboxError("the pull failed"), None]
+    await session.run(2, "2", CALL)
+    assert (len(session.log.commands), sandbox.start.call_args.args[1]) == (3, State("files"))
