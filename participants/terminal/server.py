@@ -196,7 +196,7 @@ class TerminalServer(Part[SavedTerminal]):
         async with terminal.lock:
             try:
                 request = msgspec.json.decode(body, type=TerminalRequest)
-                await self._find_state(terminal, request)
+                await self._find_state(terminal, request, key)
                 command, result = await _run(terminal, request, key, headers)
             except CommandsLost as lost:
                 if self._may_be_recalled(terminal) and branching.FORK not in headers:
@@ -223,23 +223,30 @@ class TerminalServer(Part[SavedTerminal]):
         is_first, terminal.was_recovered = not terminal.was_recovered, True
         return is_first and not terminal.session.log.task
 
-    async def _find_state(self, terminal: _OpenTerminal, request: TerminalRequest) -> None:
+    async def _find_state(
+        self, terminal: _OpenTerminal, request: TerminalRequest, key: str
+    ) -> None:
         """Give the session a log that has the request's previous command, or raise CommandsLost."""
         session = terminal.session
         if not session.log.commands:
             session.saved = self._recalled.by_rollout.pop(terminal.caller.rollout_id, session.saved)
         if request.task is not None:
             session.log = evolve(session.log, task=request.task)
-        if not request.position or request.after in (done.id for done in session.log.commands):
+        is_known = request.after in (done.id for done in session.log.commands)
+        if not request.position or (
+            is_known and not session.lacks_save_point(request.position, key)
+        ):
             return
         await session.stop()
         if self._archive and request.after.isalnum():
-            for other in list(self._open.values()):  # a fork's parent may still be saving
+            for other in set(self._open.values()) - {terminal}:  # a fork's parent may be saving
                 if other.saving and _last_id(other.session.log) == request.after:
                     await asyncio.shield(other.saving)
             if saved := await to_daemon(SavedTerminal.read, self._archive, request.after):
                 session.saved = saved
                 return
+        if is_known:
+            return
         if request.position <= len(session.log.commands):  # the log is of another history
             session.saved = SavedTerminal()
         raise CommandsLost("that state of its sandbox was not retained")

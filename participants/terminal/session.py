@@ -92,6 +92,12 @@ class TerminalSession:
     def log(self, log: CommandLog) -> None:
         self.saved = evolve(self.saved, log=log)
 
+    def lacks_save_point(self, position: int, key: str) -> bool:
+        """Return whether `run` would have to restore a state other than the save point's."""
+        later = self.log.commands[position:]
+        must_restore = later[0].key != key if later else not self._name
+        return must_restore and self.log.saved_commands != position
+
     async def run(
         self, position: int, key: str, call: TerminalCall, idle_s: float = 0.0
     ) -> tuple[LoggedCommand, ExecResult]:
