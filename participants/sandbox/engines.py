@@ -87,6 +87,7 @@ class ContainerImage:
     workspace: str
     user: str
     env: Mapping[str, str] = field(repr=False)
+    has_entrypoint: bool
 
 
 class ContainerPaths(Struct):
@@ -182,6 +183,7 @@ class ContainerEngine:
             workspace=config.get("WorkingDir") or "/",
             user=config.get("User") or "",
             env=dict(pair.partition("=")[::2] for pair in config.get("Env") or ()),
+            has_entrypoint=any(config.get("Entrypoint") or ()),
         )
 
     async def upper_layer(self, container: str) -> str:

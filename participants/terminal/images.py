@@ -24,7 +24,6 @@ from quiesce.participants.terminal.harbor_tasks import (
     EnvironmentConfig,
     config_of,
     digest_of,
-    log,
     resolved,
 )
 
@@ -50,10 +49,16 @@ def task_sandbox(
             folder, config = describe(launch.task)
             if launch.command and launch.task.get("user"):
                 raise ValueError(f"{folder.parent} sets agent.user, which needs a TerminalAgent.")
+            _check_network(kind, folder, config)
             async with builds[key := f"{folder} {config.docker_image}"]:
                 if key not in images:
-                    _warn_of_network(kind, folder, config)
                     images[key] = await _image(folder, config)
+            if (await self._engine.image(images[key])).has_entrypoint:
+                raise ValueError(
+                    f"The image of {folder.parent} has an ENTRYPOINT, which quiesce does not run. "
+                    "If the task works without it, end its Dockerfile with `ENTRYPOINT []` and "
+                    "set no docker_image. Otherwise leave the task out."
+                )
             settings = {
                 "image": images[key], "workspace": config.workdir, "cpus": config.cpus,
                 "memory_bytes": config.memory_bytes, "network": config.network == "public",
@@ -66,12 +71,12 @@ def task_sandbox(
     return TaskSandbox(**{name: itemgetter(name) for name in names}, **options)
 
 
-def _warn_of_network(kind: SandboxKind, folder: Path, config: EnvironmentConfig) -> None:
+def _check_network(kind: SandboxKind, folder: Path, config: EnvironmentConfig) -> None:
     if kind == "gvisor" and config.network == "public":
-        log.warning(
-            "%s allows network access, but gVisor sandboxes have none. If its agent or its tests "
-            'download anything, use a container. Otherwise set network_mode = "no-network".',
-            folder.parent,
+        raise ValueError(
+            f"{folder.parent} allows network access, but gVisor sandboxes have none. If its agent "
+            "or its tests download anything, use a container. Otherwise set "
+            'network_mode = "no-network" under [environment] in its task.toml.'
         )
 
 

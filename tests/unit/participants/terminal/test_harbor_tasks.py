@@ -7,9 +7,11 @@ import pytest
 
 from quiesce import CommandAgent, TerminalAgent, harbor
 from quiesce.jobs.sandboxes import is_folder
+from quiesce.participants.sandbox import engines
+from quiesce.participants.terminal import images
 from quiesce.participants.terminal.commands import grading
 from quiesce.participants.terminal.harbor_tasks import config_of, verify
-from quiesce.sandbox import ExecResult, SandboxError
+from quiesce.sandbox import ExecResult, Launch, SandboxError
 
 FILES = {
     "task.toml": b'[agent]\ntimeout_sec = 9\n[environment]\nmemory = "2G"\nallow_internet = false',
@@ -133,3 +135,20 @@ async def test_a_failed_copy_scores_0_only_if_the_agent_may_have_caused_it(
     with pytest.raises(SandboxError) if is_outage else contextlib.nullcontext():
         assert (await verify(grading(sandbox, "agent", task, clean_copy), task))["reward"] == 0
     assert sandbox.start.call_count == sandbox.stop.call_count == 1
+
+
+@pytest.mark.parametrize(("kind", "problem"), [("gvisor", "network"), ("container", "ENTRYPOINT")])
+async def test_a_task_that_its_sandbox_cannot_serve_does_not_start(
+    tmp_path, monkeypatch, kind, problem
+):
+    class Sandbox:
+        def __init__(self, **settings):
+            self._engine = engines.ContainerEngine("true")
+
+    inspected = '[{"Id": "0", "Config": {"Entrypoint": ["/start"]}}]'
+    monkeypatch.setattr(engines, "run_program", mock.AsyncMock(return_value=inspected))
+    monkeypatch.setitem(images.SANDBOXES, kind, Sandbox)
+    write(tmp_path, {"task.toml": b"environment.docker_image = 'prebuilt:1'"})
+    launch = Launch(name="a", task=harbor.tasks(tmp_path)[0])
+    with pytest.raises(ValueError, match=problem):
+        await images.task_sandbox(kind).start(launch, None, None)
