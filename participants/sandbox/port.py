@@ -16,6 +16,8 @@ T = TypeVar("T")
 Send = Callable[[bytes], Awaitable[bytes]]  # sends a request to the tool and returns its response
 PING = b'{"operation": "ping", "data_bytes": 0}'  # a request that only a dead sandbox fails
 SHORT_BYTES = 1 << 16  # parsing less takes less time than handing it to a thread
+# How many sandboxes are saved at once before a deadline. One writer must store them all in time.
+DEADLINE_SAVES = 4
 
 
 class SandboxError(Exception):

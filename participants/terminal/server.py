@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import os
 from collections import defaultdict
 from collections.abc import Coroutine, Iterator, Mapping
@@ -24,6 +25,7 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import branching, ends, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import ServerGate
@@ -37,7 +39,13 @@ from quiesce.participants.gym.servers.program.state_gc import StateCollector
 from quiesce.participants.rollouts.reply import body_digest
 from quiesce.participants.sandbox.archive import StateArchive
 from quiesce.participants.sandbox.contents import Contents
-from quiesce.participants.sandbox.port import CommandSandbox, ExecResult, SandboxDied, State
+from quiesce.participants.sandbox.port import (
+    DEADLINE_SAVES,
+    CommandSandbox,
+    ExecResult,
+    SandboxDied,
+    State,
+)
 from quiesce.participants.terminal.client import (
     IDLE_MS,
     LIMIT_MS,
@@ -120,11 +128,13 @@ class TerminalServer(Part[SavedTerminal]):
         self._exported, self._chunks = TrackedDict[SavedTerminal](), TrackedDict[None]()
         self._tasks = set[asyncio.Task[Any]]()
         self._save_slots = asyncio.Semaphore(os.cpu_count() or 1)
+        self._saved_for: Fence | None = None  # the last snapshot that got new save points
         self.gate = ServerGate(self, root)
         self._recalled = RecoveryCache[SavedTerminal](self.gate, self._on_recall)
         self._collector = StateCollector(sandbox, root, SERVICE, None, self._states)
         routes = {
             f"{wire.CHECKPOINT}/precopy": Route(wire.Precopy, self._precopy, limits.LISTS_BYTES),
+            f"{wire.CHECKPOINT}/commit": Route(wire.Commit, self._commit, limits.LISTS_BYTES),
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
             recovery.RECALL: self._recalled.route,
             recovery.INVENTORY: inventory_route(self._inventory),
@@ -255,10 +265,29 @@ class TerminalServer(Part[SavedTerminal]):
 
     async def _precopy(self, message: wire.Precopy) -> wire.Report:
         """Save the sandboxes that have changed, while their rollouts wait for the model."""
+        self._saved_for = message.fence
         saves = [self._spawn(self._save_if_idle(terminal)) for terminal in self._open.values()]
         if saves:
             await asyncio.wait(saves, timeout=message.timeout_s / 2)
         return await self.gate.precopy(message)
+
+    async def _commit(self, message: wire.Commit) -> wire.Report:
+        """Write the snapshot. A save with a deadline has no precopy, so first take save points.
+
+        No earlier message tells this server that the hold is a save, and not a weight update.
+        """
+        terminals = iter(list(self._open.values()))
+
+        async def save_in_turn() -> None:
+            for terminal in terminals:
+                await asyncio.shield(self._spawn(self._save_if_idle(terminal)))
+
+        if self._saved_for != message.fence == self.gate.fence:
+            self._saved_for = message.fence
+            with contextlib.suppress(TimeoutError):  # the others keep their older save points
+                async with asyncio.timeout(message.timeout_s / 4):
+                    await asyncio.gather(*(save_in_turn() for _ in range(DEADLINE_SAVES)))
+        return await self.gate.commit(message)
 
     async def _save_if_idle(self, terminal: _OpenTerminal) -> None:
         async with self._save_slots:

@@ -46,13 +46,13 @@ async def hold(model, turn):
     await until(lambda: ("task", turn) in model.held)
 
 
-async def restored(job_of, model, task, turns, **options):
+async def restored(job_of, model, task, turns, save=Job.save, **options):
     """Save at each of these turns, end the job, and finish the rollout in another."""
     async with job_of(**options) as job:
         playing = asyncio.create_task(play(job, task))
         for turn in turns:
             await hold(model, turn)
-            assert isinstance(await job.save(), Saved)
+            assert isinstance(await save(job), Saved)
         playing.cancel()
     await until(lambda: not model.held)
     model.release()
@@ -88,8 +88,9 @@ async def test_a_command_whose_caller_is_cancelled_runs_once(job_of):
         assert (await play(job, {})).result == {"log": "once\n", "sandbox_restores": []}
 
 
-async def test_files_and_turns_survive_a_restore(job_of, model, tmp_path):
-    rollout = await restored(job_of, model, task_of(*FILES), [2])
+@pytest.mark.parametrize("save", [Job.save, lambda job: job.engine.save_before(600)])
+async def test_files_and_turns_survive_a_restore(job_of, model, tmp_path, save):
+    rollout = await restored(job_of, model, task_of(*FILES), [2], save)
     first, _, last = rollout.result["seen"]
     assert (last, rollout.result["sandbox_restores"]) == (f"{first}\nonce", ["files"])
     assert (repeated(model), rollout.turns, len(rollout.trajectories)) == ([], 3, 1)

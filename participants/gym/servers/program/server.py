@@ -20,9 +20,11 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.store import Fence
+from quiesce.fsm.tables.hold import CLOSING
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.ends import MODEL_SERVER, SANDBOX, Outage
+from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.servers.hold.part import PartExport, Read
 from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.http.asgi import LOOPBACK, address_of, log_raised
@@ -53,6 +55,7 @@ from quiesce.participants.rollouts.recorder import RECORDERS
 from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import (
+    DEADLINE_SAVES,
     Exit,
     Launch,
     Program,
@@ -68,6 +71,7 @@ from quiesce.storage.folder.location import root_path
 SHOWN_CHARS = 500  # characters of a program's output that an error or a result shows
 STILL_RUNNING = Exit(124, "")  # for a program that runs on after a limit; `timeout`'s exit code
 CHECK_LIMITS_S = 0.5
+SAVING_MEMORY = "the sandboxes' memory is being saved"  # a blocker that is not a rollout
 MAX_SANDBOX_DEATHS = 3  # the saved reply may be what kills the sandbox
 
 
@@ -207,6 +211,8 @@ class ProgramServer(RunServer[ProgramRun]):
             wire.Precopy, self._precopy, LISTS_BYTES
         )
         self._due_for: Fence | None = None  # the last save for which save points were requested
+        self._unsaved: list[ProgramAttempt] = []  # due, because this hold had no precopy
+        self._late_saves: list[asyncio.Task[Any]] = []
         self._warned = set[str]()
         self._holding: asyncio.Task[None] | None = None
         self._warn_of_arguments()
@@ -465,17 +471,34 @@ class ProgramServer(RunServer[ProgramRun]):
 
     async def _precopy(self, message: wire.Precopy) -> wire.Report:
         """Before a save, save the memory of the programs that wait for the model (P29)."""
-        attempts = iter(self._attempts_due(message.fence))
+        if attempts := self._attempts_due(message.fence):
+            tasks = self._save_memory(attempts, os.cpu_count() or 1)
+            await asyncio.wait(tasks, timeout=message.timeout_s / 2)
+        return await self.gate.precopy(message)
+
+    def _save_memory(self, attempts: list[ProgramAttempt], count: int) -> list[asyncio.Task[Any]]:
+        """Start `count` tasks that take these programs' save points."""
+        waiting = iter(attempts)
 
         async def save_in_turn() -> None:
-            for attempt in attempts:
+            for attempt in waiting:
                 attempt.saver.request_save_point()
                 await attempt.run.until_copied()
+            self.gate.wake_drain()
 
-        if saves_processes(self._sandbox):
-            tasks = [asyncio.create_task(save_in_turn()) for _ in range(os.cpu_count() or 1)]
-            await asyncio.wait(list(map(self._track, tasks)), timeout=message.timeout_s / 2)
-        return await self.gate.precopy(message)
+        return [self._track(asyncio.create_task(save_in_turn())) for _ in range(count)]
+
+    def freeze(self) -> None:
+        """In a save with a deadline, take the save points that a precopy would have (P29)."""
+        attempts, self._unsaved, gate = self._unsaved, [], self.gate
+        is_save = gate.phase == CLOSING and gate.fence and not gate.is_held_by(pause_id(gate.fence))
+        if attempts and is_save and gate.skips_stragglers:
+            self._late_saves = self._save_memory(attempts, DEADLINE_SAVES)
+
+    def _end_late_saves(self) -> None:
+        """Stop starting save points and waiting for them. Those in flight continue."""
+        while self._late_saves:
+            self._late_saves.pop().cancel()
 
     def _attempts_due(self, fence: Fence | None) -> list[ProgramAttempt]:
         """Return the programs whose memory this save needs, the first time that it asks."""
@@ -486,7 +509,9 @@ class ProgramServer(RunServer[ProgramRun]):
         """At the start of a pause, stop counting active time and delete unused sandbox states."""
         if not self.gate.has_private_root:  # It would not see which states snapshots still name.
             self._state_collector.sweep_soon()
-        for attempt in self._attempts_due(self.gate.fence):  # not every save has a precopy
+        self._end_late_saves()
+        self._unsaved = self._attempts_due(self.gate.fence)
+        for attempt in self._unsaved:
             attempt.saver.is_due = True
         self._hold_stopwatches(held=True)
         if self._holding is None or self._holding.done():
@@ -505,8 +530,11 @@ class ProgramServer(RunServer[ProgramRun]):
     def blockers(self) -> list[str]:
         """Return the rollouts with a model call in flight.
 
-        A save waits for these calls only, so that their replies are saved too (P1).
+        A save waits for these calls, so that their replies are saved too (P1). One with a deadline
+        also waits for the save points that it has started (P29).
         """
+        if not all(task.done() for task in self._late_saves):
+            return [SAVING_MEMORY]
         if self.gate.holds_replies:
             return []
         return sorted(
@@ -517,10 +545,13 @@ class ProgramServer(RunServer[ProgramRun]):
 
     def waits_for(self, blocker: str) -> str:
         """Say that this rollout is waiting for the policy server."""
+        if blocker == SAVING_MEMORY:
+            return blocker
         return f"{self._router.policy} has not answered {blocker}"
 
     def give_up(self) -> None:
         """Stop making the save wait for model calls, and hold back their replies instead."""
+        self._end_late_saves()
         self.gate.hold_replies()
 
     def export(self, _: wire.Commit) -> PartExport:

@@ -1,5 +1,6 @@
 """The terminal server's choice of save points."""
 
+import asyncio
 from unittest import mock
 
 import msgspec
@@ -31,4 +32,15 @@ async def test_a_rollout_behind_its_save_point_continues_from_the_archive(tmp_pa
     assert await run("second", 1, first.id) == await run("second", 1, first.id)
     assert (await run("another", 1, first.id)).restored_by == "files"
     assert (sandbox.start.call_args.args[1], sandbox.exec.call_count) == (State(1), 3)
+    await server.aclose()
+
+
+async def test_a_commit_does_not_wait_for_a_save_point_that_hangs(tmp_path):
+    server, ends = TerminalServer("terminal", mock.AsyncMock(), tmp_path, "t" * 32), asyncio.Event()
+    terminal = server._terminal_of(CallingRun("p0_g0", wire.RunId(0, 0), 0))
+    terminal.session, server.gate = mock.AsyncMock(save=ends.wait), mock.AsyncMock()
+    terminal.session.log.point = None
+    await server._commit(message := mock.Mock(fence=server.gate.fence, timeout_s=0.01))
+    server.gate.commit.assert_awaited_once_with(message)
+    ends.set()
     await server.aclose()

@@ -2,11 +2,13 @@
 
 import asyncio
 import json
+from unittest import mock
 
 import pytest
 
 from quiesce import Refused
 from quiesce.gym import RunRequest
+from quiesce.participants.gym.servers.hold import gate
 from quiesce.participants.gym.servers.program.server import MAX_SANDBOX_DEATHS
 from quiesce.sandbox import SandboxDied, SandboxError
 from tests.program_world import (
@@ -54,6 +56,25 @@ async def test_memory_is_saved_only_for_a_snapshot_and_once_for_a_call(root):
         world.model.hold(3).set()
         await world.runs[0]
     assert world.server.counts["save_points"] == 1
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_a_save_with_a_deadline_takes_a_save_point_or_keeps_the_older_one(root, hangs):
+    sandbox, ends = MemorySandbox(), asyncio.Event()
+    async with ProgramServerHarness(root, sandbox) as world:
+        world.model.hold(3)
+        await world.stop_at(2)
+        await world.save()
+        world.model.hold(2).set()
+        await world.model.until(3)
+        if hangs:
+            sandbox.hook = lambda name: ends.wait() if name == "save" else asyncio.sleep(0)
+        with mock.patch.object(gate, "STRAGGLER_SHARE", 0 if hangs else 0.9):
+            assert not (await world.engine.save_before(600)).left_out
+        ends.set()
+    async with ProgramServerHarness(root, sandbox) as world:
+        await world.run()
+    assert sandbox.ran.count(2) == 1 + hangs
 
 
 async def test_a_program_that_a_snapshot_finds_busy_is_saved_at_its_next_call(root):
