@@ -207,9 +207,8 @@ class ProgramServer(RunServer[ProgramRun]):
         self._gateway_url, self._listening = "", contextlib.AsyncExitStack()
         self._busy = set[asyncio.Task[Any]]()  # tasks that own a sandbox
         self.app.routes[f"{wire.CHECKPOINT}/status"] = Route(wire.Control, self._status)
-        self.app.routes[f"{wire.CHECKPOINT}/precopy"] = Route(
-            wire.Precopy, self._precopy, LISTS_BYTES
-        )
+        precopy = Route(wire.Precopy, self._precopy, LISTS_BYTES)
+        self.app.routes[f"{wire.CHECKPOINT}/precopy"] = precopy
         self._due_for: Fence | None = None  # the last save for which save points were requested
         self._unsaved: list[ProgramAttempt] = []  # due, because this hold had no precopy
         self._late_saves: list[asyncio.Task[Any]] = []
