@@ -50,6 +50,20 @@ def test_two_connections_continue_with_text_bytes_and_a_close_by_the_server(webs
     assert "2 exact" in check(loop, depends_on_time=True)
 
 
+def test_connect_may_have_the_attributes_of_release_13(websockets):
+    class OldConnect(websockets.connect):
+        async def __aenter__(self):
+            vars(self).pop("uri", None)
+            return await self
+
+    async def loop(task, http):
+        async with OldConnect("ws://env/ws") as connection:
+            await turn(http)
+        assert connection.close_code == 1000
+
+    assert "1 exact" in check(loop)
+
+
 def test_a_reader_task_does_not_block_a_save(websockets):
     async def read(connection):
         return [message async for message in connection]

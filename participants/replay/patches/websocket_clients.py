@@ -56,9 +56,12 @@ def _init(real: Any) -> Any:
 
 def _await(real: Any) -> Any:
     def wait(self: Any) -> Generator[Any, None, Any]:
-        arguments: Any = getattr(self, "_quiesce_arguments", (self.uri, {}))
-        recorded = yield from _open(*arguments).__await__()
-        return recorded or (yield from real(self))
+        # An object from before the patch has only its `uri`, and in websockets 13.0 not even that.
+        uri, options = getattr(self, "_quiesce_arguments", (getattr(self, "uri", ""), {}))
+        if uri and (recorded := (yield from _open(uri, options).__await__())):
+            self.connection = recorded  # older releases expect this in `__aexit__`
+            return recorded
+        return (yield from real(self))
 
     return wait
 
