@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 from typing import Any
 
 import httpx
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidHandshake
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.participants.rollouts import websocket_calls as calls
 
-# A remote server does not show when it has handled a message, except by replying to it.
-REPLY_TIMEOUT_S = 60.0
+log = logger("quiesce.job")
+
+SLOW_REPLY_S = 60.0
 _SERVER_LOST = (None, calls.GOING_AWAY, calls.ABNORMAL, calls.RESTART)
+# Before release 15, websockets uses no proxy and rejects the option.
+_DIRECT: Any = {"proxy": None} if "proxy" in inspect.signature(connect).parameters else {}
 
 
 async def forward(
@@ -25,7 +30,7 @@ async def forward(
     code, reason = calls.BAD_GATEWAY, f"The WebSocket to {url.netloc.decode()} failed."
     try:
         server = await connect(
-            str(url).replace("http", "ws", 1), additional_headers=headers, proxy=None,
+            str(url).replace("http", "ws", 1), additional_headers=headers, **_DIRECT,
             subprotocols=scope["subprotocols"] or None, max_size=None, ping_timeout=None,
         )  # fmt: skip
     except (OSError, InvalidHandshake) as error:
@@ -47,8 +52,16 @@ async def _relay(server: ClientConnection, receive: Any, send: Any) -> None:
             replied.clear()
             with contextlib.suppress(ConnectionClosed):
                 await server.send(event["text"] if "text" in event else event["bytes"])
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(replied.wait(), REPLY_TIMEOUT_S)
+            # A remote server shows that it has handled a message only by replying to it.
+            try:
+                await asyncio.wait_for(replied.wait(), SLOW_REPLY_S)
+            except TimeoutError:
+                log.warning(
+                    "The tool server at %s has not replied to a WebSocket message in %g s. Still "
+                    "waiting, because it must reply to every message.",
+                    server.remote_address, SLOW_REPLY_S,
+                )  # fmt: skip
+                await replied.wait()
         await server.close()
 
     sending = asyncio.create_task(to_server())

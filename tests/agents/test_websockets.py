@@ -153,3 +153,9 @@ def test_a_session_on_a_running_server_is_rebuilt(websockets):
 
     with served(add_up) as url:
         assert "3 exact" in check(loop, app_of(Tool(url=url)))
+
+
+def test_a_slow_reply_of_a_running_server_belongs_to_its_message(websockets, monkeypatch, caplog):
+    monkeypatch.setattr("quiesce.jobs.websocket_proxy.SLOW_REPLY_S", 0)
+    test_a_session_on_a_running_server_is_rebuilt(websockets)
+    assert "has not replied" in caplog.text
