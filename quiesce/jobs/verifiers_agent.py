@@ -8,6 +8,7 @@ import copy
 import functools
 import json
 import secrets
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -17,7 +18,11 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.protocol import ends
-from quiesce.participants.gym.servers.agent.external import EpisodeRequest, ExternalEpisode
+from quiesce.participants.gym.servers.agent.external import (
+    UNSEEN_TURN,
+    EpisodeRequest,
+    ExternalEpisode,
+)
 from quiesce.participants.gym.servers.http.asgi import to_response
 from quiesce.participants.gym.servers.http.listening import serving
 
@@ -111,6 +116,8 @@ class VerifiersAgent:
             raise _error_of(played)
         if player.trained - {trace.id for trace in played.traces}:
             raise ends.Outage(ends.SANDBOX, "verifiers discarded an attempt that had taken turns")
+        if any(t.is_timeout and player.turns[t.id] > t.num_turns for t in played.traces):
+            raise ends.Outage(ends.SANDBOX, UNSEEN_TURN)  # the reply was on its way to verifiers
         return _result_of(played, player.trained)
 
     def _build_task(self, task: Mapping[str, Any]) -> Any:
@@ -171,6 +178,7 @@ class _Player:
     episode: ExternalEpisode
     traces: list[Any] = field(factory=list)
     trained: set[str] = field(factory=set)
+    turns: Counter[str] = field(factory=Counter)  # by trace id
 
     async def respond(self, request: Request, route: str) -> Response:
         ids, trace_id = [trace.id for trace in self.traces], request.headers.get("x-session-id", "")
@@ -185,7 +193,11 @@ class _Player:
         disconnect = asyncio.ensure_future(request.receive())
         try:
             await asyncio.wait((calling, disconnect), return_when=asyncio.FIRST_COMPLETED)
-            return to_response(calling.result()) if calling.done() else Response(status_code=499)
+            if not calling.done():
+                return Response(status_code=499)
+            if is_turn and calling.result().good:
+                self.turns[trace_id] += 1
+            return to_response(calling.result())
         finally:
             calling.cancel()
             disconnect.cancel()

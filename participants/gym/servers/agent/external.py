@@ -38,6 +38,7 @@ _DIVERGED = (
     "its episode did not repeat the saved model calls when it ran again. Seed the environment from "
     "its task, and keep times and temporary paths out of its observations"
 )
+UNSEEN_TURN = "the episode stopped waiting for a model reply that had already become a turn"
 
 
 @frozen
@@ -61,6 +62,7 @@ class EpisodeRequest:
 class _EpisodeCall:
     caller: int
     digest: str
+    number: int = 0  # of its event, once the loop has taken that
     reply: Reply | None = None
     answered: asyncio.Event = field(factory=asyncio.Event)
 
@@ -107,7 +109,7 @@ class ExternalEpisode:
         expected = [saved for saved in self._saved if saved.caller == request.caller]
         if same := next((saved for saved in expected if saved.digest == digest), None):
             self._saved.remove(same)
-            return await same.wait()
+            return await self._wait_for(same)
         if expected:
             self._transport.start_over(_DIVERGED)
             return Reply(httpx.codes.GONE, (), b"")
@@ -122,7 +124,14 @@ class ExternalEpisode:
             else:
                 event["reply"] = reply.status, reply.headers, reply.body.decode(errors="replace")
         self._emit(event, call)
-        return await call.wait()
+        return await self._wait_for(call)
+
+    async def _wait_for(self, call: _EpisodeCall) -> Reply:
+        try:
+            return await call.wait()
+        except asyncio.CancelledError:
+            self._emit({"abandoned": None}, call)
+            raise
 
     async def _play(self) -> None:
         try:
@@ -145,6 +154,8 @@ class ExternalEpisode:
         event, self._live_call = self._events.popleft()
         if not self._events:
             self._has_events.clear()
+        if "abandoned" in event and self._live_call is not None:
+            event["abandoned"] = self._live_call.number
         if "body" in event:
             event["body"] = copy.deepcopy(self._bodies).patch(number, event["body"])
         return event
@@ -159,31 +170,47 @@ class ExternalEpisode:
 
     async def result(self) -> Any:
         """Make the episode's model calls until it ends, and return its result."""
-        turns: list[asyncio.Task[None]] = []
+        turns: dict[int, asyncio.Task[bool]] = {}
         # A run counts as parked only while it waits for a call or a timer.
         timer = self._run.loop.call_later(NEVER_S, ignore)
         try:
             for number in itertools.count(1):
                 event = await self._next_event(number)
+                if "abandoned" in event:
+                    if turn := turns.pop(event["abandoned"], None):
+                        await self._abandon(turn)
+                    continue
                 if "digest" not in event:
                     break
                 if (call := self._live_call) is None:
                     self._saved.append(call := _EpisodeCall(event["caller"], event["digest"]))
+                call.number = number
                 if "reply" in event:
                     status, headers, text = event["reply"]
                     call.answer(Reply(status, tuple(map(tuple, headers)), text.encode()))
                 else:
                     body = self._bodies.text(number, tuple(event["body"])).encode()
-                    turns.append(asyncio.create_task(self._take_turn(call, event, body)))
+                    turns[number] = asyncio.create_task(self._take_turn(call, event, body))
+            for turn in [turn for turn in turns.values() if not turn.done()]:
+                await self._abandon(turn)
         finally:
             timer.cancel()
-            for task in filter(None, (*turns, self._task)):
+            for task in filter(None, (*turns.values(), self._task)):
                 task.cancel()
         if "outage" in event:
             raise ends.Outage(*event["outage"])
         if "error" in event:
             raise RuntimeError(f"The episode failed with {event['error']}")
         return event["result"]
+
+    async def _abandon(self, turn: asyncio.Task[bool]) -> None:
+        """Cancel a call whose reply the episode will never see. Raise Outage if it is too late."""
+        turn.cancel()
+        await asyncio.wait([turn])
+        was_answered = not turn.cancelled() and turn.result()
+        # The journal gets a reply before the task does.
+        if was_answered or any(entry.abandoned for entry in self._run.journal.committed()):
+            raise ends.Outage(ends.SANDBOX, UNSEEN_TURN)
 
     async def _next_event(self, number: int) -> dict[str, Any]:
         def take(number: int) -> dict[str, Any]:
@@ -209,8 +236,11 @@ class ExternalEpisode:
         if not woken.done():
             woken.set_result(None)
 
-    async def _take_turn(self, call: _EpisodeCall, event: dict[str, Any], body: bytes) -> None:
-        call.answer(await self._send("POST", event["route"], event["headers"], body, record=True))
+    async def _take_turn(self, call: _EpisodeCall, event: dict[str, Any], body: bytes) -> bool:
+        """Answer the call with the model's reply, and return whether that is a success."""
+        reply = await self._send("POST", event["route"], event["headers"], body, record=True)
+        call.answer(reply)
+        return reply.good
 
     async def _send(
         self, method: str, route: str, headers: Mapping[str, str], body: bytes, *, record: bool

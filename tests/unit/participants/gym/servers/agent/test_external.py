@@ -1,6 +1,7 @@
 """An episode outside its run continues from the saved model replies (W73)."""
 
 import asyncio
+import contextlib
 import itertools
 import json
 
@@ -8,7 +9,12 @@ import httpx
 import pytest
 
 from quiesce.gym import Outage
-from quiesce.participants.gym.servers.agent.external import EpisodeRequest, ExternalEpisode
+from quiesce.participants.gym.servers.agent.external import (
+    EpisodeRequest,
+    ExternalEpisode,
+    _EpisodeCall,
+)
+from quiesce.participants.replay.context import current_run
 from quiesce.testing import check_loop
 
 
@@ -77,3 +83,42 @@ def test_a_failed_untrained_call_is_an_outage():
     reply = httpx.Response(503)
     with pytest.raises(AssertionError, match="the model server failed"):
         check(lambda episode: complete(episode, "Ask.", is_turn=False), lambda *_: reply)
+
+
+def test_an_abandoned_call_is_no_turn():
+    moved_on = asyncio.Event()
+
+    async def model(request, _):
+        if request["prompt"] == "Go.":
+            moved_on.set()
+        await moved_on.wait()
+        return "a"
+
+    async def work(episode):
+        moved_on.clear()
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(complete(episode, "Slow."), 0.05)
+        await complete(episode, "Go.")
+        await complete(episode, "Go.")
+
+    async def loop(task, http):
+        await ExternalEpisode(work).result()
+        assert len(current_run().journal.committed()) == 2
+
+    assert "0 started over, 0 wrong" in str(check_loop(loop, model=model, depends_on_time=True))
+
+
+def test_a_call_that_is_abandoned_as_its_reply_arrives_gives_no_reward(monkeypatch):
+    answer, calling = _EpisodeCall.answer, []
+
+    def answer_too_late(call, reply):
+        calling[-1].cancel()
+        answer(call, reply)
+
+    async def work(episode):
+        calling.append(asyncio.create_task(complete(episode, "Go.")))
+        await asyncio.wait(calling)
+
+    monkeypatch.setattr(_EpisodeCall, "answer", answer_too_late)
+    with pytest.raises(AssertionError, match="the sandbox failed"):
+        check(work)
