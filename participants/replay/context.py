@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
+from collections.abc import Coroutine
 from concurrent.futures import Future
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 # The run's Scheduler, typed as Any because scheduler.py imports this module. It is set in the
 # loop's first task, and inherited by the tasks and `asyncio.to_thread` threads that the loop
@@ -51,3 +55,12 @@ class _ThreadState(threading.local):
 
 
 THIS_THREAD = _ThreadState()
+
+
+def submit_to_loop(call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> Future[T]:
+    """Start a worker thread's call on its run's loop. Raises RuntimeError if that has closed."""
+    try:
+        return asyncio.run_coroutine_threadsafe(call, loop)
+    except RuntimeError:
+        call.close()  # Python would otherwise warn that it was never awaited.
+        raise

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextvars import Context, copy_context
 from typing import Any, ParamSpec, TypeVar
 
-from quiesce.participants.replay.context import CURRENT, current_run
+from quiesce.participants.replay.context import CURRENT, current_run, submit_to_loop
 from quiesce.participants.rollouts.journal import Failure
 from quiesce.participants.rollouts.json_values import dumps
 from quiesce.participants.rollouts.reply import Reply
@@ -74,7 +74,7 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
         in_thread = run.transport.step(
             name, digest, lambda: asyncio.to_thread(_call_outcome, bound)
         )
-        return _result(asyncio.run_coroutine_threadsafe(in_thread, run.loop).result())
+        return _result(submit_to_loop(in_thread, run.loop).result())
 
     wrapper: Any = asynchronous if inspect.iscoroutinefunction(work) else blocking
     return wrapper  # type: ignore[no-any-return]  # it has the signature of `work`

@@ -18,6 +18,7 @@ from attrs import frozen
 from msgspec import Struct
 
 from quiesce.participants.gym.protocol.ends import SANDBOX, Outage
+from quiesce.participants.replay.context import submit_to_loop
 from quiesce.participants.sandbox.port import ExecRequest, ExecResult
 from quiesce.participants.terminal import commands
 from quiesce.participants.terminal.session import TerminalCall
@@ -277,7 +278,7 @@ class BlockingTerminal:
             with contextlib.suppress(RuntimeError):
                 if asyncio.get_running_loop() is self._loop:
                     return work  # a lambda has passed this object on to an async function
-            return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+            return submit_to_loop(work, self._loop).result()
 
         return call
 

@@ -8,7 +8,6 @@ responses are translated.
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import importlib
 import importlib.util
@@ -21,7 +20,7 @@ from typing import Any
 import httpx
 from attrs import frozen
 
-from quiesce.participants.replay.context import GUARD, calling_run
+from quiesce.participants.replay.context import GUARD, calling_run, submit_to_loop
 from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES, yielding_chunks
 from quiesce.participants.replay.patches.replacing import replace, report_unknown_address
 from quiesce.participants.replay.scheduler import Scheduler
@@ -116,7 +115,7 @@ class _RunTransport:
             )
         request.read()
         response = self._send(request, in_pieces=False)
-        return asyncio.run_coroutine_threadsafe(response, self.scheduler.loop).result()
+        return submit_to_loop(response, self.scheduler.loop).result()
 
     async def _send(self, request: Any, *, in_pieces: bool) -> Any:
         """Send a request via the run's transport. `in_pieces` chunks a long event stream."""

@@ -23,7 +23,13 @@ from websockets.http11 import Response
 from websockets.protocol import State
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.replay.context import GUARD, SESSION, STARTING_JOB, calling_run
+from quiesce.participants.replay.context import (
+    GUARD,
+    SESSION,
+    STARTING_JOB,
+    calling_run,
+    submit_to_loop,
+)
 from quiesce.participants.replay.patches.replacing import host_and_port, replace, report_websocket
 from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.replay.thread_jobs import run_as_job
@@ -246,9 +252,7 @@ class RecordedWebSocket:
         call = self._transport.handle_async_request(request)
         if not self._run.loop.is_this_thread():
             # A blocking client has a thread of its own, which works for the job that waits for it.
-            submitted = run_as_job(
-                STARTING_JOB.get(), asyncio.run_coroutine_threadsafe, call, self._run.loop
-            )
+            submitted = run_as_job(STARTING_JOB.get(), submit_to_loop, call, self._run.loop)
             call = asyncio.wrap_future(submitted)
         response: httpx.Response = await call
         response.request = request

@@ -24,7 +24,7 @@ from quiesce.participants.gym.servers.agent.calls import OutgoingCalls, response
 from quiesce.participants.gym.servers.agent.runs import LoopRun, rebuild_transport_error
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.replay.context import CURRENT, JOB
+from quiesce.participants.replay.context import CURRENT, JOB, submit_to_loop
 from quiesce.participants.replay.digests import BodyDigests
 from quiesce.participants.replay.patches.replacing import report_websocket
 from quiesce.participants.replay.steps import context_outside_runs
@@ -196,7 +196,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
             return await self._handle(request)
         # The request comes from a thread of the run that has its own event loop.
         await request.aread()
-        elsewhere = asyncio.run_coroutine_threadsafe(self._handle(request), loop)
+        elsewhere = submit_to_loop(self._handle(request), loop)
         return await asyncio.wrap_future(elsewhere)
 
     async def _handle(self, request: httpx.Request) -> httpx.Response:
