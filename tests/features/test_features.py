@@ -81,7 +81,9 @@ async def crash_and_finish(kind, model, folder):
 
 async def saved(job):
     await asyncio.sleep(0.05)
-    await job.engine.save()
+    await job.engine.save()  # It is skipped while the timer's save is running.
+    if not any(job.root.glob("snapshot_*")):
+        return []
     return await asyncio.to_thread(lambda: list(read(job.root)))
 
 
