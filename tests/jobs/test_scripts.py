@@ -41,7 +41,10 @@ def run(folder, *, client="", parameter="", guard=""):
 
 @pytest.mark.parametrize("how", [{"parameter": ", http"}, {"client": CLIENT, "guard": GUARD}])
 def test_a_script_runs_its_own_agent_and_tool(tmp_path, how):
-    assert run(tmp_path, **how) == (0, "[6.0, 12.0]\n", "")
+    code, output, errors = run(tmp_path, **how)
+    assert (code, output) == (0, "[6.0, 12.0]\n")
+    [warning] = errors.splitlines()
+    assert "no model call" in warning  # This agent calls only its tool.
 
 
 def test_a_client_in_a_script_without_a_guard_gets_advice(tmp_path):

@@ -1,6 +1,5 @@
 """What is captured behind vllm-router and sglang-router (make test-routers)."""
 
-import contextlib
 from fnmatch import fnmatchcase
 
 import httpx
@@ -8,9 +7,6 @@ import pytest
 from attrs import evolve
 
 from quiesce.controller import trajectories
-from quiesce.gym import PolicyServer
-from quiesce.participants.gym.servers.http.listening import serving
-from tests.gym_world import TOKEN, Rows
 from tests.jobs.model import wait_until
 from tests.jobs.model_drill import drill
 from tests.model_servers.calls import CALL_TOKENS, CALLS
@@ -21,7 +17,7 @@ if not chosen():
     pytest.skip("run by make test-routers", allow_module_level=True)
 
 from tests.model_servers.clients import with_httpx
-from tests.model_servers.test_same_answers import Ways, captured, through
+from tests.model_servers.ways import captured, through, ways_to
 
 PAIRS = [("vllm_router", "vllm"), ("vllm_router", "sglang"), ("sglang_router", "sglang")]
 pytestmark = [
@@ -66,11 +62,10 @@ def url(routers, router, worker):
 async def test_tokens_are_captured_as_the_manual_says(url, router, worker, tmp_path, caplog):
     calls = [call for call in CALLS[worker] if call.variant in ("plain", "tools", "emoji")]
     losses = LOSSES if router == "sglang_router" else {}
-    sink, found, wanted = Rows(), {}, {}
-    policy = PolicyServer("policy", url, sink, tmp_path, TOKEN)
-    async with contextlib.aclosing(policy), serving(policy.app, 0) as proxy:
+    found, wanted = {}, {}
+    async with ways_to(url, tmp_path) as ways:
         for call in calls:
-            reply, row = await through(Ways(url, proxy, sink.rows), with_httpx, call)
+            reply, row = await through(ways, with_httpx, call)
             assert reply == await with_httpx(url, call, {}), call.name
             rest = (left for names, left in losses.items() if fnmatchcase(call.name, names))
             found[call.name], wanted[call.name] = captured(row), next(rest, expected(worker, call))
