@@ -6,7 +6,6 @@ import asyncio
 import json
 import sys
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,17 +20,12 @@ from quiesce.participants.replay.context import current_run
 from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.reply import Reply
+from tests.growth.cpu_time import assert_linear
 from tests.gym_world import GymHarness
 from tests.streaming import BODY, DONE, Model, chunk, stripped
 
 URL = "http://policy/v1/chat/completions"
 SOURCE = str(Path(sse.__file__).parents[3])  # participants
-
-
-def cpu_s(work: Callable[[], object]) -> float:
-    begin = time.process_time()
-    work()
-    return time.process_time() - begin
 
 
 def read_events(count: int) -> None:
@@ -45,15 +39,13 @@ def cut_small_pieces(count: int) -> None:
     """One event, such as the whole response that ends a stream."""
     cutter = sse.EventSplitter()
     for _ in range(count):
-        assert not list(cutter.feed(b"x" * 1000))
+        assert not list(cutter.feed(b"x" * 50))
     assert len(list(cutter.feed(b"\n\n"))) == 1
 
 
 @pytest.mark.parametrize("work", [read_events, cut_small_pieces])
-def test_ten_times_the_reply_takes_about_ten_times_as_long(work: Callable[[int], None]) -> None:
-    """A hundred times, where each event or piece copies the others."""
-    work(10)
-    assert cpu_s(lambda: work(10_000)) < 30 * cpu_s(lambda: work(1000))
+def test_a_reply_is_read_in_linear_time(work: Callable[[int], None]) -> None:
+    assert_linear(work)
 
 
 # -- the event loop has others to serve ------------------------------------------------------------

@@ -6,7 +6,6 @@ from __future__ import annotations
 import json
 import os
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format.lineage import LineageRecord, abandoned_snapshots
 from quiesce.storage.parts import part
 from tests.folders import body, went_back
+from tests.growth.cpu_time import assert_linear
 
 
 def calls(work: Callable[[], Any]) -> int:
@@ -89,13 +89,10 @@ def test_the_last_thing_that_happened_is_read_from_the_end(tmp_path: Path) -> No
 def test_a_long_record_is_put_together_once() -> None:
     """Of many pieces: adding each to what is there would copy that each time."""
 
-    def reading(pieces: int) -> float:
-        chunks, begun_s = [b"x" * 1000] * pieces, time.process_time()
-        assert [len(line) for line in part._lines(chunks)] == [pieces * 1000]
-        return time.process_time() - begun_s
+    def read(pieces: int) -> None:
+        assert [len(line) for line in part._lines([b"x" * 50] * pieces)] == [pieces * 50]
 
-    few_s = min(reading(100) for _ in range(5))
-    assert min(reading(3000) for _ in range(5)) < 150 * few_s
+    assert_linear(read)
 
 
 async def test_records_that_are_saved_no_more_hold_no_file_open(tmp_path: Path) -> None:
