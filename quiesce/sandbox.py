@@ -21,6 +21,7 @@ from quiesce.participants.sandbox.port import (
     SandboxDied,
     SandboxError,
     State,
+    StateRejected,
 )
 
 __all__ = [
@@ -42,4 +43,5 @@ __all__ = [
     "SandboxDied",
     "SandboxError",
     "State",
+    "StateRejected",
 ]

@@ -18,6 +18,7 @@ PING = b'{"operation": "ping", "data_bytes": 0}'  # a request that only a dead s
 SHORT_BYTES = 1 << 16  # parsing less takes less time than handing it to a thread
 # How many sandboxes are saved at once before a deadline. One writer must store them all in time.
 DEADLINE_SAVES = 4
+START_RETRY_PAUSES_S = (1.0, 5.0, 15.0)  # between attempts to start from a save point
 
 
 class SandboxError(Exception):
@@ -135,6 +136,10 @@ class Sandbox(Protocol):
             launch: The program, its task and the sandbox's name.
             state: The saved files to start on, or None to start on the task's image.
             contents: The bytes that `state` refers to.
+
+        Raises:
+            StateRejected: `state` does not fit, so the rollout starts over.
+            SandboxError: The start failed otherwise. With a `state`, it is retried three times.
         """
 
     async def save(self, name: str, contents: Contents) -> State:

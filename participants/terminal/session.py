@@ -16,6 +16,7 @@ from attrs import evolve, frozen
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.sandbox.port import (
+    START_RETRY_PAUSES_S,
     CommandSandbox,
     ExecRequest,
     ExecResult,
@@ -39,7 +40,6 @@ log = logger("quiesce.sandbox")
 
 T = TypeVar("T")
 MAX_IDLE_S = 60.0  # the longest wait between two commands that a restore repeats
-RETRY_PAUSES_S = (1.0, 5.0, 15.0)  # between attempts to start from a save point
 SETTLE_PAUSES_S = (0.0, 0.1, 0.4, 1.5, 3.0)  # for re-executed processes to start and end
 
 
@@ -201,7 +201,7 @@ class TerminalSession:
 
     async def _launch(self, state: State | None) -> None:
         """Start a sandbox. With saved work at stake, a failure of the engine is retried."""
-        for pause_s in (*(RETRY_PAUSES_S if state else ()), None):
+        for pause_s in (*(START_RETRY_PAUSES_S if state else ()), None):
             self._name = f"terminal-{secrets.token_hex(8)}"
             launch = Launch(name=self._name, task=self.log.task, door=self._door)
             try:

@@ -40,7 +40,7 @@ PUBLIC = {
     "quiesce.sandbox": (
         "CommandSandbox ContainerSandbox Contents ExecRequest ExecResult ExecSandbox Exit "
         "GvisorSandbox IncompleteState Launch NemoGymProvider OverlaySandbox Program Provider "
-        "Sandbox SandboxDied SandboxError State"
+        "Sandbox SandboxDied SandboxError State StateRejected"
     ),
     "quiesce.testing": (
         "BarrierConformance CaptureSinkConformance Conformance DataPlaneConformance IN_PROCESS "

@@ -56,6 +56,7 @@ from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import (
     DEADLINE_SAVES,
+    START_RETRY_PAUSES_S,
     Exit,
     Launch,
     Program,
@@ -63,6 +64,7 @@ from quiesce.participants.sandbox.port import (
     SandboxDied,
     SandboxError,
     State,
+    StateRejected,
     saves_processes,
 )
 from quiesce.storage.disk.paths import resolve_user_path
@@ -77,6 +79,10 @@ MAX_SANDBOX_DEATHS = 3  # the saved reply may be what kills the sandbox
 
 class _DivergedAfterResume(Exception):
     """A restored program has passed its save point, but cannot continue as it would have."""
+
+
+class _StartFailed(ReplayMismatch):
+    """A sandbox did not start from a save point, for a reason that may be temporary."""
 
 
 class _NoTurn(Exception):
@@ -345,7 +351,7 @@ class ProgramServer(RunServer[ProgramRun]):
                     await self._fall_back(run, point, why)
                 for method in (method for method in self._resume_methods if method in point.ways):
                     try:
-                        return await self._run_once(run, method)
+                        return await self._run_from_save_point(run, method)
                     except ReplayMismatch as mismatch:
                         why = f"{method}: {mismatch}"
                         self.counts[wire.REPLAY_MISMATCH] += 1
@@ -371,6 +377,16 @@ class ProgramServer(RunServer[ProgramRun]):
         log.warning(
             "%s falls back from turn %d to turn %d: %s", run.rollout_id, turns, retained_turns, why
         )
+
+    async def _run_from_save_point(self, run: ProgramRun, method: ResumeMethod) -> Any:
+        """Resume the program. A failed start is retried, because saved work is at stake."""
+        for pause_s in START_RETRY_PAUSES_S:
+            try:
+                return await self._run_once(run, method)
+            except _StartFailed as error:
+                log.warning("%s: the sandbox did not start (%s). Retrying.", run.rollout_id, error)
+                await asyncio.sleep(pause_s)
+        return await self._run_once(run, method)
 
     async def _run_once(self, run: ProgramRun, method: ResumeMethod | None) -> Any:
         """Start the program once and return its result. Raises ReplayMismatch if it diverges."""
@@ -423,7 +439,8 @@ class ProgramServer(RunServer[ProgramRun]):
         try:
             program = await self._sandbox.start(launch, state, contents)
         except SandboxError as error:
-            raise error if state is None else ReplayMismatch(str(error)) from None
+            kind = ReplayMismatch if isinstance(error, StateRejected) else _StartFailed
+            raise error if state is None else kind(str(error)) from None
         attempt.started(program)
         if not program.records_commands and self._resume_methods == ("replay",):
             self._warn(

@@ -10,7 +10,7 @@ from quiesce import Refused
 from quiesce.gym import RunRequest
 from quiesce.participants.gym.servers.hold import gate
 from quiesce.participants.gym.servers.program.server import MAX_SANDBOX_DEATHS
-from quiesce.sandbox import SandboxDied, SandboxError
+from quiesce.sandbox import SandboxDied, StateRejected
 from tests.program_world import (
     ROLLOUT,
     DictSandbox,
@@ -95,7 +95,7 @@ async def test_no_call_is_answered_before_the_restore_is_verified(root):
         async def start(self, *arguments):
             await super().start(*arguments)
             await asyncio.sleep(1)
-            raise SandboxError("a process is missing")
+            raise StateRejected("a process is missing")
 
     await saved_at(root, MemorySandbox(), 3)
     world = await starts_over(root, LosesAProcess(), "a process is missing")

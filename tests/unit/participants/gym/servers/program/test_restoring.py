@@ -6,10 +6,10 @@ import json
 import pytest
 from attrs import evolve
 
-from quiesce.participants.gym.servers.program import attempt
+from quiesce.participants.gym.servers.program import attempt, server
 from quiesce.participants.gym.servers.program.saver import Saver
 from quiesce.participants.rollouts.model_apis import api_of
-from quiesce.sandbox import SandboxError
+from quiesce.sandbox import SandboxError, StateRejected
 from tests.program_world import (
     TOOLS,
     DictSandbox,
@@ -150,12 +150,30 @@ async def test_a_save_point_that_claims_a_handoff_to_a_sub_agent_is_refused(root
 async def test_files_that_cannot_be_put_back_make_it_start_over(root, method):
     async def refuse(called):
         if called == method:
-            raise SandboxError("the image has other files")
+            raise StateRejected("the image has other files")
 
     sandbox = DictSandbox()
     await saved_at(root, sandbox, 3)
     sandbox.hook = refuse
     assert (await starts_over(root, sandbox, "the image has other files")).model.asked == []
+
+
+@pytest.mark.parametrize("failures", [3, 4])
+async def test_a_failed_start_is_retried_three_times(root, monkeypatch, failures):
+    errors = [SandboxError("the registry is away")] * failures
+
+    async def fail(called):
+        if called == "start" and errors:
+            raise errors.pop()
+
+    monkeypatch.setattr(server, "START_RETRY_PAUSES_S", (0, 0, 0))
+    await saved_at(root, sandbox := DictSandbox(), 3)
+    sandbox.hook = fail
+    if failures > 3:
+        await starts_over(root, sandbox, "the registry is away", resume="replay")
+        return
+    async with ProgramServerHarness(root, sandbox, resume="replay") as world:
+        assert ((await world.run()).replayed, sandbox.ran) == (2, WHOLE)
 
 
 async def test_a_saved_call_that_never_comes_is_a_mismatch(root, monkeypatch):
