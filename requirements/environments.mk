@@ -111,6 +111,7 @@ AFTER_programs = LITELLM_LOCAL_MODEL_COST_MAP=True MSWEA_SILENT_STARTUP=1 MSWEA_
 	$(NPM_INSTALL) $(NPM_HARNESSES)
 	touch $@
 
+AFTER_terminal = $(AFTER_programs)
 # Harbor needs Python 3.12.
 .venv-terminal/ready: VENV_PYTHON = $(lastword $(PYTHONS))
 

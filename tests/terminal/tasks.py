@@ -24,6 +24,7 @@ from quiesce.rollouts import ToolCall
 from tests.terminal.containers import IMAGE
 
 TASKS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
+SLOW_COMMAND, SLOW_S = 4, 3  # it pauses halfway, so that a kill can fall inside it
 CONFIG = f"""[agent]
 timeout_sec = 3600
 [environment]
@@ -59,7 +60,8 @@ def next_command(name: str, ids: list[str], seen: str) -> str:
         return ""
     values = dict(re.findall(r"\b([a-z]+)=([\w/.]+)", seen.replace("\\n", "\n")))
     values["id"] = secrets.token_hex(4)
-    line = f"({steps[len(ids)]}); echo @id@ >> /var/log/ran; echo ended-$(({len(ids) + 1}))"
+    pause = f"sleep {SLOW_S}; " * (len(ids) + 1 == SLOW_COMMAND)
+    line = f"echo @id@ >> /var/log/ran; {pause}({steps[len(ids)]}); echo ended-$(({len(ids) + 1}))"
     return re.sub(r"@(\w+)@", lambda found: values.get(found[1], "unknown"), line)
 
 

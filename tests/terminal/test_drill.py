@@ -16,7 +16,7 @@ from tests import sampling
 from tests.fresh import REPOSITORY
 from tests.jobs.model import served
 from tests.terminal.containers import MINI_FOLDERS
-from tests.terminal.tasks import TASKS, SolvingModel, write_tasks
+from tests.terminal.tasks import SLOW_COMMAND, SLOW_S, TASKS, SolvingModel, write_tasks
 
 pytestmark = [pytest.mark.terminal, pytest.mark.timeout(3600)]
 SAMPLE = ["python-repl", "slim-image"]
@@ -24,6 +24,7 @@ IS_FULL = sampling.name() == sampling.ALL
 NAMES = os.environ.get("TASKS", "").split() or (list(TASKS) if IS_FULL else SAMPLE)
 TASKS_PER_JOB = 5 * (os.cpu_count() or 1)
 PATIENCE_S = 600
+INSIDE = SLOW_COMMAND - 0.5  # the number of commands while the slow one runs
 TURNS = 7  # five steps, the list of ids, and "done"
 
 
@@ -31,7 +32,7 @@ class Drill:
     """Runs an agent of trainer.py."""
 
     # After how many commands it saves, and after how many it is killed.
-    kills = ((2, 2), (3, 4), (5, 5))
+    kills = ((2, 2), (3, INSIDE), (5, 6))
 
     def __init__(self, folder, names, agent, sandbox, url):
         self.names = names
@@ -84,7 +85,7 @@ class Drill:
 class HarborDrill(Drill):
     """Runs one of Harbor's agents with Harbor's own commands."""
 
-    kills = ((2, 2), (4, 4), (5, 5))
+    kills = ((2, 2), (3, INSIDE), (5, 5))
 
     def arguments(self):
         line = f"run -p tasks -m openai/m -o jobs --job-name j -y -q -a {self.agent}"
@@ -129,7 +130,12 @@ def kill_and_finish(drill, model):
             else:
                 play_until(saved)
                 drill.save()
-                play_until(killed)
+                if killed == INSIDE:
+                    model.limit = SLOW_COMMAND
+                    time.sleep(SLOW_S / 3)
+                    drill.save()
+                else:
+                    play_until(killed)
         while model.waiting:
             time.sleep(0.1)
         for kept in model.earliest.values() if restored else ():

@@ -1,4 +1,4 @@
-"""Forks of programs, and programs whose sandbox dies, on real engines."""
+"""Forks of programs and terminals, and programs whose sandbox dies, on real engines."""
 
 import asyncio
 import math
@@ -19,13 +19,15 @@ def podman(*arguments):
     return set(subprocess.check_output(["podman", *arguments], text=True, timeout=120).split())
 
 
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("kind", ["program", "loop"])
 @pytest.mark.parametrize(
     ("sandbox", "task"), [("gvisor", "api-token"), ("container", "git-recover")]
 )
-async def test_forks_of_a_program_finish_its_task(tmp_path, sandbox, task):
+async def test_forks_finish_the_task_of_their_parent(tmp_path, kind, sandbox, task):
     write_tasks(tmp_path, [task])
     with served(model := SolvingModel()) as url:
-        agent = agent_for("program", sandbox, url, forkable=True)
+        agent = agent_for(kind, sandbox, url, forkable=True)
         async with Job(tmp_path / "job", agent=agent, model=url) as job:
             [[parent]] = await job.play(1, harbor.tasks(tmp_path / task))
             model.earliest.clear()
