@@ -6,7 +6,7 @@ mkdir -p "$1" && cd "$1"
 rm -rf apt bin gvisor images podman rootfs
 
 # runc, because crun refuses hybrid cgroups.
-micromamba create --quiet --yes --prefix "$PWD/podman" -c conda-forge podman runc &
+micromamba create --quiet --yes --prefix "$PWD/podman" -c conda-forge podman runc slirp4netns &
 
 # apt gets its own sources and state. It takes nothing for installed, so it downloads a whole system.
 mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' 'Release: bookworm' | sed -n 1p)
@@ -45,7 +45,7 @@ python3 -c 'import asciinema.__main__, http.server, pip._internal.commands.insta
 END
 
 wait $!
-mkdir bin && ln -s ../podman/bin/{podman,runc} ../gvisor/usr/bin/runsc bin
+mkdir bin && ln -s ../podman/bin/{podman,runc,slirp4netns} ../gvisor/usr/bin/runsc bin
 # Each test session begins with a copy of the store `images`.
 printf '[engine]\nlock_type="file"\nevents_logger="none"\n' >apt/containers.conf
 tar -cC rootfs . | PATH=$PWD/podman/bin:$PATH CONTAINERS_CONF=apt/containers.conf \

@@ -46,6 +46,13 @@ class ChannelState(Struct):
     processes: ProcessTable = []
 
 
+class _FreezeReport(Struct):
+    """The stopped processes, and the addresses outside loopback that they are connected to."""
+
+    processes: ProcessTable
+    peers: list[str] = []
+
+
 @define
 class _Tunnel:
     """A connection from the sandbox to `port`, or to the gateway if that is None.
@@ -86,7 +93,7 @@ class Channel:
 
     async def start(self, saved: ChannelState, *, end_processes: bool) -> None:
         """Verify the sandbox's processes, and take over the work that was in flight (P27)."""
-        alive = {pid for pid, _, _ in await self._freeze()}
+        alive = {pid for pid, _, _ in (await self._freeze()).processes}
         self._calls = saved.calls
         if end_processes:
             self._write(frames.KILL)
@@ -147,7 +154,8 @@ class Channel:
         async with self._writing:
             try:
                 calls |= self._by_id
-                state = ChannelState(self._calls, doors=self._doors, processes=await self._freeze())
+                report = await self._freeze()
+                state = ChannelState(self._calls, doors=self._doors, processes=report.processes)
                 for command_id, (number, response) in calls.items():
                     if response.done():
                         state.responses[command_id] = response.result()
@@ -156,21 +164,26 @@ class Channel:
                 for number, tunnel in self._tunnels.items():
                     if tunnel.unanswered is None:
                         to = f"the host's port {tunnel.port}" if tunnel.port else "the gateway"
-                        raise IncompleteState(f"a restore would break an open connection to {to}")
-                    state.requests[number] = bytes(tunnel.unanswered)
+                        report.peers.append(to)
+                    else:
+                        state.requests[number] = bytes(tunnel.unanswered)
+                if report.peers:
+                    raise IncompleteState(
+                        f"a restore would break an open connection to {report.peers[0]:.50}"
+                    )
                 if foreign := [name for _, parent, name in state.processes if parent == 0]:
                     raise IncompleteState(f"a restore would lose {foreign[0]!r} of `runsc exec`")
                 yield state
             finally:
                 self._write(frames.THAW)
 
-    async def _freeze(self) -> ProcessTable:
+    async def _freeze(self) -> _FreezeReport:
         if earlier := self._expected.get((frames.FREEZE, 0)):  # its caller was cancelled
             await self._result(earlier)
         self._write(frames.FREEZE)
-        table = await self._result(self._expect(frames.FREEZE, 0))
+        report = await self._result(self._expect(frames.FREEZE, 0))
         try:
-            return msgspec.json.decode(table, type=ProcessTable)
+            return msgspec.json.decode(report, type=_FreezeReport)
         except ValueError:
             raise SandboxError("the sandbox sent a malformed process table") from None
 

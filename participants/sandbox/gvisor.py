@@ -27,6 +27,7 @@ from quiesce.participants.sandbox.channel import Channel, ChannelState
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.engines import PerTask, container_name, run_program
 from quiesce.participants.sandbox.local import Folder
+from quiesce.participants.sandbox.network import RESOLV_CONF, connected_namespace, runsc_prefix
 from quiesce.participants.sandbox.port import (
     PING,
     Launch,
@@ -72,9 +73,10 @@ class _CheckpointValue(Struct):
 
 @frozen
 class _Bundle:
-    """A folder from which runsc can start a sandbox, with the command `runsc`."""
+    """A folder from which runsc can start a sandbox, with the command `prefix` + `runsc`."""
 
     folder: Path
+    prefix: list[str]
     runsc: list[str]
     image: engines.ContainerImage
     settings: engines.ContainerSettings
@@ -147,7 +149,7 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
     """Runs each program on gVisor, and saves its processes and their memory with its files.
 
     Shells, tmux sessions and servers continue after a restore. It needs root, runsc of July 2024 or
-    later, and Podman for the images. The sandbox reaches only the gateway and `ports`.
+    later, and Podman for the images.
 
     Args:
         image: The image's name, or a function that returns it for a task.
@@ -157,6 +159,7 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         cpus: As for `ContainerSandbox`.
         memory_bytes: The most memory to use, including gVisor's own.
         max_processes: The most processes of each user other than root.
+        network: Allow connections to other hosts. This needs slirp4netns.
         read_only: Host paths that appear at the same place. They must not change until a restore.
         ports: Ports on the host's loopback that the sandbox may reach, besides the gateway.
         scratch: Where the sandbox's files are kept while it runs.
@@ -179,6 +182,7 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         cpus: PerTask[float | None] = None,
         memory_bytes: PerTask[int | None] = None,
         max_processes: PerTask[int | None] = engines.MAX_PROCESSES,
+        network: PerTask[bool] = False,
         read_only: Folder | Iterable[Folder] = (),
         ports: Iterable[int] = (),
         scratch: Folder | None = None,
@@ -187,7 +191,7 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         super().__init__(Scratch(scratch, "gvisor"), max_bytes)
         self._settings = engines.settings_by_task(
             image=image, workspace=workspace, cpus=cpus, memory_bytes=memory_bytes,
-            max_processes=max_processes,
+            max_processes=max_processes, network=network,
         )  # fmt: skip
         self._read_only, self._ports = local.read_only_paths(read_only), list(map(int, ports))
         local.check_hidden(self._scratch.path, self._read_only)
@@ -211,18 +215,23 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         root = await self._engine("mount", container_name(folder))
         python = await to_daemon(runtime.build, self._runtimes)
         mounts = {INSTALL_DIR: python, **{str(path): path for path in self._read_only}}
-        config = _oci_config(root, image, settings, mounts)
+        network = await connected_namespace(stack, folder / "network") if settings.network else ""
+        config = _oci_config(root, image, settings, mounts, network)
         await to_daemon((folder / "config.json").write_text, json.dumps(config))
         (folder / "files").mkdir()
         runsc = [*self._command(folder), f"--overlay2=root:dir={folder / 'files'}"]
         runsc += [] if config["linux"]["resources"] else ["--ignore-cgroups"]
+        # Without the second flag, even a connection that is closing would fail a checkpoint.
+        runsc += ["--network=sandbox", "--net-disconnect-ok"] if network else ["--network=none"]
         requires = {
             "image": image.digest,
             "version of runsc": self._version,
-            "build of Python or quiesce": python.name,
+            "network": str(settings.network),
             "read_only": str(sorted(map(str, self._read_only))),
+            **{f"build of {name}": digest for name, digest in runtime.binary_digests().items()},
         }
-        return _Bundle(folder, runsc, image, settings, requires, stack)
+        prefix = runsc_prefix(network) if network else []
+        return _Bundle(folder, prefix, runsc, image, settings, requires, stack)
 
     async def _begin(
         self, opened: _Bundle, launch: Launch, state: State | None, contents: Contents
@@ -239,7 +248,8 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
             action = ["restore", f"--image-path={checkpoint}"]
         with (errors := opened.folder / "errors").open("wb") as stderr:
             process = await asyncio.create_subprocess_exec(
-                *opened.runsc, *action, f"--bundle={opened.folder}", container_name(opened.folder),
+                *opened.prefix, *opened.runsc, *action, f"--bundle={opened.folder}",
+                container_name(opened.folder),
                 stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=stderr,
                 start_new_session=True,
             )  # fmt: skip
@@ -257,15 +267,19 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
             raise kind(f"`runsc {action[0]}` failed: {why or 'no response'}") from None
         if value is None:
             paths = await engines.prepare(channel.send, opened.image, opened.settings, {})
-            hosts = GENERATED_FILES["/etc/hosts"].encode()
-            await call_tool(channel.send, dict, hosts, operation="write_file", path="/etc/hosts")
+            files = {"/etc/hosts": GENERATED_FILES["/etc/hosts"]}
+            files |= {"/etc/resolv.conf": RESOLV_CONF} if opened.settings.network else {}
+            for path, text in files.items():
+                await call_tool(
+                    channel.send, dict, text.encode(), operation="write_file", path=path
+                )
         else:
             paths = value.paths
             await to_daemon(shutil.rmtree, checkpoint)
         return _RunningGvisor(opened, channel, launch, paths, self._max_bytes)
 
     def _command(self, folder: Path) -> list[str]:
-        return [self._runsc, f"--root={folder / 'state'}", "--network=none", "--platform=systrap"]
+        return [self._runsc, f"--root={folder / 'state'}", "--platform=systrap"]
 
     async def _close(self, folder: Path) -> None:
         await run_program(*self._command(folder), "delete", "--force", container_name(folder))
@@ -301,6 +315,7 @@ def _oci_config(
     image: engines.ContainerImage,
     settings: engines.ContainerSettings,
     mounts: Mapping[str, Path],
+    network_namespace: str,
 ) -> dict[str, Any]:
     # With libevent's poll backend, an idle tmux server spins on gVisor.
     env = {"PATH": PATH, "EVENT_NOPOLL": "1", "HOSTNAME": engines.HOSTNAME, **image.env}
@@ -311,7 +326,8 @@ def _oci_config(
         resources["cpu"] = {"period": CPU_PERIOD_US, "quota": int(settings.cpus * CPU_PERIOD_US)}
     if settings.memory_bytes:
         resources["memory"] = {"limit": int(settings.memory_bytes)}
-    namespaces = [{"type": kind} for kind in ("pid", "network", "ipc", "uts", "mount")]
+    namespaces = [{"type": kind} for kind in ("pid", "ipc", "uts", "mount")]
+    namespaces.append({"type": "network", "path": network_namespace})
     return {
         "ociVersion": "1.0.0",
         "hostname": engines.HOSTNAME,
@@ -356,11 +372,9 @@ def _unpack(
     """Write a saved checkpoint into a new folder. Raise StateRejected if it does not fit (P24)."""
     try:
         value = msgspec.convert(state.value, _CheckpointValue)
-        for what, now in requires.items():
-            if value.requires[what] != now:
-                raise StateRejected(
-                    f"the sandbox was saved with another {what}: {value.requires[what]}, not {now}"
-                )
+        for what, then in value.requires.items():
+            if (now := requires.get(what)) != then:
+                raise StateRejected(f"the sandbox was saved with another {what}: {then}, not {now}")
         folder.mkdir()
         for name, digests in msgspec.json.decode(contents.get(value.index), type=_Index).items():
             with (folder / name).open("wb") as file:

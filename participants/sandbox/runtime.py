@@ -41,7 +41,7 @@ print(json.dumps({spec.name: spec.origin for spec in specs if spec.has_location}
 
 def build(scratch: Scratch) -> Path:
     """Return the runtime's folder, creating it if necessary. Its name is a digest of its files."""
-    digest, sources = _sources()
+    sources, digest = _sources(), _digest(json.dumps(_digests(), sort_keys=True).encode())
     with scratch.locked():
         folder = scratch.path / digest
         # A cleaner of temporary files may have removed a part.
@@ -51,6 +51,25 @@ def build(scratch: Scratch) -> Path:
                 _copy(sources, Path(draft, digest))
                 Path(draft, digest).rename(folder)
     return folder
+
+
+def binary_digests() -> dict[str, str]:
+    """Return the digests of the runtime's files that a process maps into its memory, by name.
+
+    A checkpoint depends on only these, because it already holds the scripts that it runs.
+    """
+    return {
+        name: digest for name, digest in _digests().items() if not name.endswith((".py", ".pyc"))
+    }
+
+
+@functools.cache
+def _digests() -> dict[str, str]:
+    return {name: _digest(Path(source).read_bytes()) for name, source in _sources().items()}
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:32]
 
 
 def _copy(sources: dict[str, str], folder: Path) -> None:
@@ -68,8 +87,8 @@ def _copy(sources: dict[str, str], folder: Path) -> None:
 
 
 @functools.cache
-def _sources() -> tuple[str, dict[str, str]]:
-    """Return a digest of the runtime, and the host's file for each of its files."""
+def _sources() -> dict[str, str]:
+    """Return the host's file for each of the runtime's files."""
     python, scripts = os.path.realpath(sys.executable), SCRIPTS["tool.py"].parent
     sources = {f"bin/{INTERPRETER}": python, f"{_STDLIB}/os.pyc": os.__file__}
     sources |= {name: str(SCRIPTS[name]) for name in ("tool.py", "shell.py")}
@@ -86,10 +105,7 @@ def _sources() -> tuple[str, dict[str, str]]:
     for library in re.findall(r"(?:\t|=> )(/(?:(?!=>).)*) \(0x", _output("ldd", *binaries)):
         name = os.path.basename(library)
         sources[INTERPRETER if re.match(r"ld(-|64\.)", name) else f"lib/{name}"] = library
-    digest = hashlib.sha256()
-    for name, source in sorted(sources.items()):
-        digest.update(name.encode() + Path(source).read_bytes())
-    return digest.hexdigest()[:32], sources
+    return sources
 
 
 def _output(*command: str) -> str:

@@ -49,7 +49,6 @@ def task_sandbox(
             folder, config = describe(launch.task)
             if launch.command and launch.task.get("user"):
                 raise ValueError(f"{folder.parent} sets agent.user, which needs a TerminalAgent.")
-            _check_network(kind, folder, config)
             async with builds[key := f"{folder} {config.docker_image}"]:
                 if key not in images:
                     images[key] = await _image(folder, config)
@@ -67,17 +66,8 @@ def task_sandbox(
             program: Program = await super().start(launch, state, contents)
             return program
 
-    names = ["image", "workspace", "cpus", "memory_bytes", *["network"] * (kind == "container")]
+    names = ["image", "workspace", "cpus", "memory_bytes", "network"]
     return TaskSandbox(**{name: itemgetter(name) for name in names}, **options)
-
-
-def _check_network(kind: SandboxKind, folder: Path, config: EnvironmentConfig) -> None:
-    if kind == "gvisor" and config.network == "public":
-        raise ValueError(
-            f"{folder.parent} allows network access, but gVisor sandboxes have none. If its agent "
-            "or its tests download anything, use a container. Otherwise set "
-            'network_mode = "no-network" under [environment] in its task.toml.'
-        )
 
 
 async def _image(folder: Path, config: EnvironmentConfig) -> str:

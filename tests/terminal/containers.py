@@ -12,16 +12,20 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
 
+import pytest
+
 INSTALLED = Path(__file__).parents[2] / ".venv-containers"
 PODMAN = INSTALLED / "podman"
 IMAGE = "localhost/terminal:1"
 # mini-swe-agent runs in a sandbox that has these folders of the host.
 MINI, MINI_FOLDERS = f"{sys.prefix}/bin/mini", (sys.prefix, sys.base_prefix)
 
+needs_tun = pytest.mark.skipif(not os.path.exists("/dev/net/tun"), reason="needs /dev/net/tun")
+
 CONTAINERS_CONF = """
 [containers]
 default_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]
-netns = "none"
+netns = "slirp4netns"
 [engine]
 runtime = "runc"
 cgroup_manager = "cgroupfs"

@@ -6,9 +6,11 @@ import shutil
 import subprocess
 import sys
 import tarfile
+from pathlib import Path
 
 import pytest
 
+from quiesce.participants.sandbox import runtime
 from quiesce.sandbox import (
     ContainerSandbox,
     ExecRequest,
@@ -16,14 +18,16 @@ from quiesce.sandbox import (
     IncompleteState,
     SandboxDied,
     SandboxError,
+    StateRejected,
 )
 from quiesce.testing import SandboxConformance
 from tests.sandboxes import as_tool, check_saves_of_many_files
-from tests.terminal.containers import IMAGE
+from tests.terminal.containers import IMAGE, needs_tun
 
 pytestmark = [pytest.mark.terminal, pytest.mark.sampled(10)]
 on_both = pytest.mark.parametrize("kind", [ContainerSandbox, GvisorSandbox])
 
+OUTSIDE = "192.0.2.1"  # a second address in the network namespace of the tests
 BLOCKED = """mkfifo fifo; cat fifo > from-fifo &
 perl -MIO::Socket -e '$s = IO::Socket::INET->new(Listen => 1, LocalAddr => "127.0.0.1:99");
     open F, ">listening"; print {$s->accept} "accepted"' &
@@ -198,3 +202,69 @@ async def test_an_open_connection_to_the_host_prevents_a_checkpoint(tmp_path):
                 writer.close()
             assert await reading == "5000000\n"
             await box.save()
+
+
+@pytest.fixture
+async def outside_server():
+    """The port of a server that echoes a line, on OUTSIDE and on the host's loopback."""
+
+    async def echo(reader, writer):
+        writer.write(await reader.readline())
+        writer.close()
+
+    output("ip", "address", "replace", OUTSIDE, "dev", "lo")
+    async with await asyncio.start_server(echo, "0.0.0.0", 0) as server:
+        yield server.sockets[0].getsockname()[1]
+
+
+@needs_tun
+@on_both
+async def test_the_network_works_after_a_restore_and_hides_the_host(kind, tmp_path, outside_server):
+    ask = f"bash -c 'exec 3<>/dev/tcp/$0/{outside_server}; echo hello >&3; cat <&3'"
+    async with as_tool(kind(IMAGE, scratch=tmp_path, network=True)) as box:
+        assert await box.sh(f"{ask} {OUTSIDE}") == "hello\n"
+        async with as_tool(box.sandbox, await box.save()) as again:
+            for each in (box, again):
+                assert await each.sh(f"{ask} {OUTSIDE}") == "hello\n"
+            # slirp4netns can map 10.0.2.2 to the host's loopback.
+            assert not await again.sh(f"{ask} 127.0.0.1 || timeout 2 {ask} 10.0.2.2 || true")
+
+
+@needs_tun
+async def test_only_a_connection_that_leaves_gvisor_prevents_a_checkpoint(tmp_path, outside_server):
+    hold = """mkfifo {0}.in; bash -c 'exec 3<>/dev/tcp/{0}/{1}; touch {0}; cat {0}.in >&3
+        head -1 <&3 > {0}.tmp; exec 3>&-; mv {0}.tmp {0}.out' &
+        until [ -e {0} ]; do sleep 0.05; done"""
+    use = "echo PING > {0}.in; until [ -e {0}.out ]; do sleep 0.05; done; cat {0}.out"
+    async with as_tool(GvisorSandbox(IMAGE, scratch=tmp_path, network=True)) as box:
+        await box.sh("redis-server > /dev/null & until redis-cli ping; do sleep 0.05; done")
+        await box.sh(hold.format("localhost", 6379))
+        await box.sh(hold.format(OUTSIDE, outside_server))
+        with pytest.raises(IncompleteState, match=OUTSIDE):
+            await box.save()
+        assert await box.sh(use.format(OUTSIDE)) == "PING\n"
+        async with as_tool(box.sandbox, await box.save()) as again:
+            for each in (box, again):
+                assert "PONG" in await each.sh(use.format("localhost"))
+
+
+async def test_a_checkpoint_outlives_new_scripts_but_not_a_new_library(tmp_path, monkeypatch):
+    def change(*suffixes):
+        sources, digests = dict(runtime._sources()), dict(runtime._digests())
+        for name in (name for name in sources if name.endswith(suffixes)):
+            copy = tmp_path / Path(name).name
+            copy.write_bytes(Path(sources[name]).read_bytes() + b"\nNEWER = True\n")
+            sources[name], digests[name] = str(copy), "newer"
+        monkeypatch.setattr(runtime, "_sources", lambda: sources)
+        monkeypatch.setattr(runtime, "_digests", lambda: digests)
+
+    async with as_tool(GvisorSandbox(IMAGE, scratch=tmp_path)) as box:
+        await box.sh("redis-server > /dev/null & until redis-cli incr n; do sleep 0.05; done")
+        saved = await box.save()
+    change("tool.py", "/multiplexer.pyc", "/commands.pyc")
+    async with as_tool(box.sandbox, saved) as box:
+        assert await box.sh("redis-cli incr n; tail -1 /.quiesce/tool.py") == "2\nNEWER = True\n"
+    change("libc.so.6")
+    with pytest.raises(StateRejected, match="another build of lib/libc"):
+        async with as_tool(box.sandbox, saved):
+            pass

@@ -15,7 +15,7 @@ from quiesce.participants.rollouts.model_apis.scripted import response_to
 from quiesce.rollouts import ToolCall
 from tests.jobs.model import Model, served, until, wait_until
 from tests.jobs.support import finish, python
-from tests.terminal.containers import IMAGE, MINI_FOLDERS
+from tests.terminal.containers import IMAGE, MINI_FOLDERS, needs_tun
 
 pytestmark = [pytest.mark.terminal, pytest.mark.timeout(1200)]
 HARBOR = f"{sys.prefix}/bin/harbor"
@@ -115,6 +115,15 @@ def trial_result(folder, process):
     return result["verifier_result"]["rewards"]["reward"], error and error["exception_type"]
 
 
+def kill_and_resume(folder, model, agent, environment):
+    with harbor_run(folder, model, agent, environment) as process:
+        wait_for(process, lambda: model.is_holding)
+    wait_until(lambda: not model.is_holding)
+    model.holds = False
+    with python(HARBOR, "job", "resume", "-p", "jobs/j", cwd=folder) as process:
+        return trial_result(folder, process)
+
+
 def containers():
     return set(subprocess.check_output(["podman", "ps", "-aq"], text=True).split())
 
@@ -131,14 +140,19 @@ def containers():
 def test_a_resumed_job_continues_its_trial(typist, tmp_path, *, agent, environment, value, repeats):
     write_task(tmp_path / "task")
     typist.value, before = value, containers()
-    with harbor_run(tmp_path, typist, agent, environment) as process:
-        wait_for(process, lambda: typist.is_holding)
-    wait_until(lambda: not typist.is_holding)
-    typist.holds = False
-    with python(HARBOR, "job", "resume", "-p", "jobs/j", cwd=tmp_path) as process:
-        assert trial_result(tmp_path, process) == (1, None)
+    assert kill_and_resume(tmp_path, typist, agent, environment) == (1, None)
     assert (typist.answered != [0, 1, 2]) == repeats
     assert containers() <= before
+
+
+@rarely
+@needs_tun
+def test_a_task_with_harbors_defaults_has_a_network_and_continues(typist, tmp_path):
+    write_task(task := tmp_path / "task", f"grep eth0 /proc/net/route && {TEST}", image=False)
+    (task / "task.toml").write_text("")
+    (task / "environment/Dockerfile").write_text(f"FROM {IMAGE}\nRUN echo given > seed\n")
+    assert kill_and_resume(tmp_path, typist, "terminus-2", "Gvisor") == (1, None)
+    assert typist.answered == [0, 1, 2]
 
 
 @rarely

@@ -3,6 +3,9 @@
 gVisor cannot checkpoint a connection to the host, and does not restore what `runsc exec` started.
 It does reconnect the standard streams. So this process starts every command, and holds the inner
 end of every connection. The host's side is in channel.py.
+
+A restored sandbox runs the scripts of the release that saved it. So the host must keep supporting
+every released form of these frames, and of the tool's requests.
 """
 
 from __future__ import annotations
@@ -29,12 +32,13 @@ HEADER = struct.Struct("!BQQ")  # a frame's kind, number and length
     LISTEN,  # accept connections on the port `number`; the response is an error message, if any
     OPEN,  # a connection was accepted on the port in the payload
     DATA,  # bytes of a connection; an empty payload ends them
-    FREEZE,  # stop all processes, respond with their table, and wait for the next frame
+    FREEZE,  # stop all processes, describe them and their connections, and wait for the next frame
     THAW,  # continue after FREEZE
     KILL,  # end all other processes
 ) = range(7)
 MAX_CONNECTIONS = 256
 PIECE_BYTES = 1 << 18
+TCP_CLOSED, TCP_LISTENING = "07", "0A"  # states in /proc/net/tcp
 
 
 class _Peer:
@@ -89,7 +93,8 @@ class Multiplexer:
             self._serve_clients(readable, writable)
             if self._input in readable:
                 while self._receive() == FREEZE:
-                    self._send(FREEZE, 0, json.dumps(self._freezer.freeze()).encode())
+                    report = {"processes": self._freezer.freeze(), "peers": _remote_peers()}
+                    self._send(FREEZE, 0, json.dumps(report).encode())
             self._freezer.thaw()
 
     def _serve_calls(self, readable: list[int]) -> None:
@@ -181,3 +186,19 @@ class Multiplexer:
         rest = memoryview(HEADER.pack(kind, number, len(payload)) + payload)
         while rest:
             rest = rest[os.write(self._output, rest[:PIECE_BYTES]) :]
+
+
+def _remote_peers() -> list[str]:
+    """Return the address of the other end of each TCP connection that is not on loopback."""
+    peers = []
+    for table, family in (("tcp", socket.AF_INET), ("tcp6", socket.AF_INET6)):
+        with open(f"/proc/net/{table}", encoding="ascii") as file:
+            rows = [line.split()[2:4] for line in file][1:]
+        for remote, state in rows:
+            digits = remote.partition(":")[0]
+            words = [int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)]
+            address = socket.inet_ntop(family, struct.pack(f"={len(words)}I", *words))
+            is_local = address in ("::", "::1") or address.split(":")[-1].startswith(("0.", "127."))
+            if state not in (TCP_CLOSED, TCP_LISTENING) and not is_local:
+                peers.append(address)
+    return peers

@@ -27,13 +27,15 @@ def frame(kind, payload):
 
 async def test_a_restore_that_lacks_a_process_fails():
     saved = ChannelState(processes=[(2, 1, "tmux"), (3, 2, "redis")])
-    async with channel_that_receives(frame(frames.FREEZE, b'[[2, 1, "tmux"]]')) as channel:
+    async with channel_that_receives(
+        frame(frames.FREEZE, b'{"processes": [[2, 1, "tmux"]]}')
+    ) as channel:
         with pytest.raises(SandboxError, match="redis"):
             await channel.start(saved, end_processes=False)
 
 
 async def test_a_command_that_ended_during_the_save_does_not_run_again():
-    async with channel_that_receives(frame(frames.FREEZE, b"[]")) as channel:
+    async with channel_that_receives(frame(frames.FREEZE, b'{"processes": []}')) as channel:
         await channel.start(ChannelState(responses={"build": b"done"}), end_processes=False)
         assert await channel.send(b"make", "build") == b"done"
 
