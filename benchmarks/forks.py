@@ -39,9 +39,10 @@ for turn in range({TURN + 1}):
 async def measure(folder: Path) -> list[float]:
     arrivals_s, times_s, barrier = list[float](), list[float](), asyncio.Barrier(1)
 
-    async def answer(*_: object) -> str:
-        await barrier.wait()
-        arrivals_s.append(time.monotonic())
+    async def answer(request: dict[str, object], _: int) -> str:
+        if "messages" in request:  # the policy server also asks what the model server supports
+            await barrier.wait()
+            arrivals_s.append(time.monotonic())
         return "Go on."
 
     image = make_image(folder / "image", FILES, holes=True)
