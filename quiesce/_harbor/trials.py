@@ -132,7 +132,7 @@ class ContainerEnvironment(CommandEnvironment):
         if others := set(self.network_policy.allowed_hosts) - {model_host}:
             raise SandboxError(
                 f"The task may reach {min(others)}, but quiesce can allow only the host of the "
-                'agent\'s base URL. Set network_mode = "public", and use a container.'
+                'agent\'s base URL. Set network_mode = "public".'
             )
 
     async def stop(self, delete: bool) -> None:  # noqa: ARG002
@@ -141,6 +141,8 @@ class ContainerEnvironment(CommandEnvironment):
     async def _run(self, request: ExecRequest) -> ExecResult:
         if self.recorder:
             return await self.recorder.run(request)
+        if not self._name:
+            raise SandboxError("The trial's sandbox has not started.")
         return await self._engine.exec(self._name, request)
 
 

@@ -150,7 +150,8 @@ def test_a_resumed_job_continues_its_trial(typist, tmp_path, *, agent, environme
 def test_a_task_with_harbors_defaults_has_a_network_and_continues(typist, tmp_path):
     write_task(task := tmp_path / "task", f"grep eth0 /proc/net/route && {TEST}", image=False)
     (task / "task.toml").write_text("")
-    (task / "environment/Dockerfile").write_text(f"FROM {IMAGE}\nRUN echo given > seed\n")
+    recipe = f"FROM {IMAGE}\nRUN --network=none echo given > seed\n"  # a bridge needs iptables
+    (task / "environment/Dockerfile").write_text(recipe)
     assert kill_and_resume(tmp_path, typist, "terminus-2", "Gvisor") == (1, None)
     assert typist.answered == [0, 1, 2]
 
