@@ -19,14 +19,17 @@ from typing import Any
 
 from starlette.applications import Starlette
 from starlette.requests import Request
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from quiesce.participants.rollouts.model_apis import chat, responses
 from quiesce.participants.rollouts.model_apis.api import Generation, ToolCall
+from quiesce.participants.rollouts.model_apis.fields import MAX_ID
+from quiesce.participants.rollouts.model_apis.sse import event_of
 
 Body = Mapping[str, Any]
 
+MODEL_NAME = "scripted"
 HIT_BELOW = 17
 _HAND = re.compile(r"Your hand: .* = (\d+)")
 _RENDERED = ("role", "content", "tool_calls")  # the message fields that /tokenize includes
@@ -36,7 +39,7 @@ class Scripted:
     """The scripted model server, whose ASGI application is `app`.
 
     It serves POST /v1/chat/completions, /v1/responses and /tokenize, GET /calls (the number of
-    model calls so far) and GET /health.
+    model calls so far), GET /v1/models and GET /health. Only chat completions can stream.
 
     Args:
         seed: Varies the choices that the model makes.
@@ -50,15 +53,20 @@ class Scripted:
                 Route("/v1/chat/completions", self._complete, methods=["POST"]),
                 Route("/v1/responses", self._respond, methods=["POST"]),
                 Route("/tokenize", self._tokenize, methods=["POST"]),
+                Route("/v1/models", self._models),
                 Route("/calls", self._count),
                 Route("/health", self._health),
             ]
         )
 
-    async def _complete(self, request: Request) -> JSONResponse:
+    async def _complete(self, request: Request) -> Response:
         """Handle POST /v1/chat/completions."""
         body = await request.json()
-        return JSONResponse(completion(await self._generate(body, body["messages"])))
+        generation = await self._generate(body, body["messages"])
+        if body.get("stream"):
+            events = b"".join(map(event_of, chat.events(generation)))
+            return Response(events, media_type="text/event-stream")
+        return JSONResponse(completion(generation))
 
     async def _respond(self, request: Request) -> JSONResponse:
         """Handle POST /v1/responses, and reply without logprobs."""
@@ -98,6 +106,10 @@ class Scripted:
         text = json.dumps([[message.get(name) for name in _RENDERED] for message in messages])
         return JSONResponse({"tokens": Generation(0, "", text).ids})
 
+    async def _models(self, _: Request) -> JSONResponse:
+        """Handle GET /v1/models."""
+        return JSONResponse({"object": "list", "data": [{"id": MODEL_NAME, "object": "model"}]})
+
     async def _count(self, _: Request) -> JSONResponse:
         """Handle GET /calls, which returns the number of model calls so far."""
         return JSONResponse({"calls": self.calls})
@@ -109,10 +121,11 @@ class Scripted:
 
 def generation_after(conversation: Sequence[Body], output: ToolCall | str) -> Generation:
     """Return `output` as the model's next reply, with the conversation's checksum as its id."""
-    number = zlib.crc32(json.dumps(conversation).encode())
+    # The number is also the prompt's only token, so it must be a valid token id.
+    number = zlib.crc32(json.dumps(conversation).encode()) % MAX_ID
     if isinstance(output, str):
-        return Generation(number, "scripted", output)
-    return Generation(number, "scripted", "", [output])
+        return Generation(number, MODEL_NAME, output)
+    return Generation(number, MODEL_NAME, "", [output])
 
 
 def completion(generation: Generation) -> dict[str, Any]:
