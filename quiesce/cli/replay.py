@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import inspect
 import json
 import os
 import shutil
@@ -68,7 +67,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
         "--loop",
         required=True,
         metavar="MODULE:NAME",
-        help="the agent: a function, a CommandAgent, or its server; also path/to/file.py:NAME",
+        help="the agent, as given to a Job, or its server; also path/to/file.py:NAME",
     )
     parser.add_argument("--agent", metavar="NAME", help="only the rollouts of this agent server")
     parser.add_argument(
@@ -108,28 +107,34 @@ def _run(arguments: argparse.Namespace) -> int:
 
 def _import_agents(name: str) -> dict[Kind, Any]:
     """Import what --loop names, and return the agent for each kind of rollout. Raises `Failed`."""
-    from quiesce.jobs.agents import CommandAgent, loop_of, program_options
+    from quiesce.jobs.agents import CommandAgent, TerminalAgent, loop_of, program_options
+    from quiesce.jobs.verifiers_agent import VerifiersAgent
     from quiesce.participants.gym.servers.program.server import ProgramServer
     from quiesce.participants.sandbox.port import SandboxError
     from quiesce.participants.testing.replay_check.check import kinds_played_by
 
     try:
         found = import_object(name)
-        if isinstance(found, CommandAgent):
+        if isinstance(found, VerifiersAgent):
+            # Its loop would only read the saved episode back, and so pass after any change.
+            raise Failed(
+                f"Cannot check {name}, because a verifiers episode needs its tools. "
+                "A restore starts over the rollouts whose requests have changed.",
+                USAGE,
+            )
+        if isinstance(found, TerminalAgent):
+            found = loop_of(found)
+        elif isinstance(found, CommandAgent):
             servers, options = {"policy": "http://policy.invalid"}, program_options(found)
             found = ProgramServer("agent", servers=servers, root=".", token=None, **options)
     except (ValueError, SandboxError) as error:
         raise Failed(str(error), USAGE) from None
-    agents, problem = dict["Kind", Any](), ""
     try:
         agents = dict.fromkeys(kinds_played_by(found), found)
     except TypeError as error:
-        problem = str(error)
-    if "loop" not in agents and inspect.isfunction(found):
-        with contextlib.suppress(ValueError):
-            agents["loop"] = loop_of(found)  # a function of only the task, as `Job` accepts
-    if not agents:
-        raise Failed(f"{name}: {problem}", USAGE)
+        raise Failed(f"{name}: {error}", USAGE) from None
+    if agents.keys() == {"local"}:
+        agents["loop"] = loop_of(found)  # a callable of only the task, as `Job` accepts
     return agents
 
 
