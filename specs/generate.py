@@ -41,7 +41,7 @@ FEATURES = {
     "keep": "[Keep](histories.md#keep-finished-rollouts) when finished",
     "replay_check": "[Check changed code](deploy-a-fix.md#check-the-change)",
     "go_back": "[Go back](deploy-a-fix.md#rollouts-that-diverge) to the last matching call",
-    "fork": "[Fork](forks.md) at any turn",
+    "fork": "[Fork](forks.md)",
     "fork_actions": "Give a fork its next action",
 }
 OPENAPI = HERE / "openapi.json"

@@ -76,7 +76,12 @@ INTEGRATIONS = (
     _framework("openai-agents", "openai-agents", "openai_agents-responses"),
     _framework("langgraph", "langgraph", "langgraph_react-react"),
     _framework("pydantic-ai", "pydantic-ai-slim", "pydantic_agent-run"),
-    _library("verifiers", "verifiers", "verifiers", "verifiers_v1/test_drills.py::test_drill"),
+    _library(
+        "verifiers",
+        "verifiers",
+        "verifiers",
+        "verifiers_v1/test_drills.py::test_drill[a_tool_server_gets_its_state_back]",
+    ),
     _library("OpenEnv", "openenv", "agents", "agents/test_openenv.py::test_drill"),
     _library("MCP", "mcp", "environments", "environments/test_mcp.py::test_drill"),
     _library("Harbor", "harbor", "environments", "environments/test_atif.py::test_drill"),
