@@ -170,6 +170,7 @@ class Gym(Participant):
         """
         message = wire.Drain(**_control(attempt))
         if isinstance(attempt, Pause):  # every server is closed by now
+            self._weights.frozen |= attempt.generations == "freeze"
             await self._announce(attempt, paused=True)
         reports = await self._call_and_merge(attempt, lambda actor: actor.drain(message))
         self._phases = QUIET
@@ -285,6 +286,14 @@ class Gym(Participant):
                 self._updating = None
                 await self._after_update(pause, pause.remaining_s() / 3)
             await self._announce(pause, paused=False)
+
+    async def _confirm_unfrozen(self, attempt: Attempt | Restore) -> None:
+        """After a release that reached every server, stop telling new ones to end a freeze (U6)."""
+        with contextlib.suppress(Refused):
+            outlooks = await self._call_actors(lambda actor: actor.outlook(), offers="outlook")
+            if not any(outlook.lost for outlook in outlooks):
+                self._weights.frozen = False
+                await self._announce(attempt, paused=False)
 
     async def _announce(self, context: Attempt | Restore, *, paused: bool) -> None:
         """Record the current state of the weights, and have it sent with all later requests."""
@@ -560,6 +569,8 @@ class Gym(Participant):
         elif isinstance(attempt, Pause):
             await self._end_pause(attempt)
         await self._release(attempt, lambda actor: actor.resume_checkpoint(message))
+        if self._weights.frozen:
+            await self._confirm_unfrozen(attempt)
         if isinstance(attempt, Restore):
             newest = Recall(incarnation=attempt.fence.incarnation)
             if attempt.snapshot is not None:

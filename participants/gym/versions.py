@@ -89,11 +89,15 @@ class WeightsLog:
 
     Model servers can outlive the trainer. The file tells a restore whether they may have received
     newer weights than the snapshot knows of.
+
+    Attributes:
+        frozen: The value of `WeightsState.frozen` in the next state.
     """
 
     def __init__(self) -> None:
         self._state: WeightsState | None = None
         self._root: Path | None = None
+        self.frozen = False
 
     async def after_restore(self, restore: Restore) -> VersionHistory:
         """Return the history of weight versions that the restored snapshot recorded.
@@ -105,6 +109,7 @@ class WeightsLog:
         last = self._state if self._root is None else await to_daemon(_read, self._root)
         if last is not None and last.fence.root != restore.fence.root:
             last = None
+        self.frozen = last is not None and last.frozen
         if last is None or last.version is None:
             agrees = history.version is None
         else:
@@ -132,6 +137,7 @@ class WeightsLog:
             version=history.version,
             paused=paused,
             checkpoint_version=history.checkpoint_version,
+            frozen=self.frozen,
         )
         if self._root is not None and state.version is not None:
             try:

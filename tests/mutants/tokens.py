@@ -33,7 +33,7 @@ ROWS = (
     Safeguard(GENERATION, "rendered.can_continue or", "True or",
               "G5: a grammar does not restart in the middle of a reply",
               f"{OF_JOBS}::test_a_call_that_cannot_continue_is_generated_again_and_counted"),
-    Safeguard(f"{POLICY}/server.py", "replica = ledger.replica =", "replica =",
+    Safeguard(f"{POLICY}/server.py", "caller.rollout_id, ledger.replica)", "caller.rollout_id, 0)",
               "G6: a rollout stays where its prefix cache is",
               f"{OF_JOBS}::test_a_rollout_moves_once_when_its_model_server_is_lost"),
     Safeguard("participants/gym/participant.py", '_generations(attempt) == "abort"', "False",
@@ -58,5 +58,14 @@ ROWS = (
     Safeguard(f"{POLICY}/tokens/sglang.py", "if settings.get(name) not in accepted:", "if False:",
               "G12: a model's default sampling parameters are never ignored",
               f"{OF_REPLIES}::test_a_server_with_default_settings_is_told_which_flag_it_needs"),
+    Safeguard(f"{POLICY}/replicas.py", "self._watched and replica not in self._lost", "self._watched",
+              "G13: a replica that may have restarted does not get the current version",
+              f"{OF_JOBS}::test_the_last_replica_is_used_without_a_version_after_a_restart"),
+    Safeguard(f"{POLICY}/replicas.py", "if not await server.responds():", "if False:",
+              "G13: a replica that missed an update is avoided",
+              f"{OF_JOBS}::test_an_idle_replica_that_misses_part_of_an_update_is_avoided"),
+    Safeguard(f"{POLICY}/tokens/vllm.py", "await api._check_parsers(send)", "pass",
+              "G14: a model in another format gets vLLM's own replies",
+              f"{OF_REPLIES}::test_other_parsers_turn_token_mode_off"),
 )
 # fmt: on

@@ -158,22 +158,57 @@ async def test_each_listed_model_server_is_frozen_and_reset(root):
 # -- a new policy server ---------------------------------------------------------------------------
 
 
+class Unshared(VersionedJob):
+    """Its policy servers cannot rely on a file of their predecessors, as on a cluster."""
+
+    def _server(self, kind, name, neighbours):
+        server = super()._server(kind, name, neighbours)
+        server.gate.has_private_root = kind == "policy"
+        return server
+
+
+ROOTS = pytest.mark.parametrize("job_type", [VersionedJob, Unshared])
+
+
+@ROOTS
+@MODES
 @simulated
-async def test_a_new_policy_server_leaves_the_trainers_pause_alone(root):
-    job = VersionedJob(root, policy=FREEZES)
+async def test_a_new_policy_server_leaves_the_trainers_pause_alone(
+    root, job_type, generations, caplog
+):
+    job = job_type(root, policy=FREEZES)
     await job.until_turn(0)
-    await job.update(1, generations="freeze")
+    await job.update(1, generations=generations)
     job.model.running.clear()
     job.replace("policy")
     await asyncio.sleep(100)
     assert not job.model.running.is_set()
+    assert bool(warnings(caplog, "resume it yourself")) == (job_type is Unshared)
 
 
+@pytest.mark.parametrize("delay_s", [1, 300])
+@simulated
+async def test_a_successor_that_starts_after_the_update_ends_the_freeze(root, delay_s):
+    job = Unshared(root, ("agent", "tools", "policy/0", "policy/1"), policy=FREEZES)
+    await job.until_turn(1)
+    async with job.paused(generations="freeze"):
+        job.kill("policy/1")
+        await asyncio.sleep(delay_s)
+    resumes = job.model.routes.count("/resume")
+    await asyncio.sleep(delay_s)
+    job.replace("policy/1")
+    await asyncio.sleep(100)
+    await job.save()
+    assert job.model.routes.count("/resume") == resumes + 1
+
+
+@ROOTS
 @pytest.mark.parametrize("trainer_dies", [False, True])
 @simulated
-async def test_it_ends_its_predecessors_freeze_after_the_update(root, trainer_dies):
-    job = VersionedJob(root, policy=FREEZES)
+async def test_it_ends_its_predecessors_freeze_after_the_update(root, job_type, trainer_dies):
+    job = job_type(root, policy=FREEZES)
     await job.until_turn(1)
+    await job.update(0)
     async with job.paused(generations="freeze"):
         job.replace("policy")
         await asyncio.sleep(30)

@@ -31,12 +31,13 @@ class Models(httpx.AsyncBaseTransport):
     Attributes:
         faults: By the id of a token, how the stream ends after it.
         statuses: Those of the next responses.
+        stale: By host, the version that it has instead of `version`.
     """
 
     def __init__(self):
         self.sampled, self.faults, self.statuses, self.down = [], {}, [], set()
         self.version, self.template, self.has_token_routes = 0, [7], True
-        self.resets, self.running = [], asyncio.Event()
+        self.stale, self.resets, self.running = {}, [], asyncio.Event()
         self.running.set()
 
     async def handle_async_request(self, request):
@@ -65,7 +66,7 @@ class Models(httpx.AsyncBaseTransport):
         await self.running.wait()
         if host in self.down:
             raise httpx.ReadError("reset")
-        self.sampled.append(Sampled(list(context), self.version, host))
+        self.sampled.append(Sampled(list(context), self.stale.get(host, self.version), host))
         context.append(len(self.sampled) - 1)
         return context[-1]
 

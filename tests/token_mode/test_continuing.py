@@ -1,4 +1,4 @@
-"""G1 to G8: whole jobs in token mode, in simulated processes on virtual time.
+"""G1 to G8, and G13: whole jobs in token mode, in simulated processes on virtual time.
 
 All rollouts send the same request at every turn, so only their identity can keep them apart.
 """
@@ -13,6 +13,7 @@ from attrs import evolve
 from quiesce.controller import trajectories
 from quiesce.gym import PolicyServer
 from quiesce.participants.gym.servers.runs import calls
+from quiesce.rollouts import Runner
 from tests.gym_world import TOKEN
 from tests.harness.job import ask
 from tests.recovery.job import RecoveryJob, simulated
@@ -268,3 +269,90 @@ async def test_aborting_updates_use_up_none_of_a_calls_tries(root, monkeypatch):
         await job.update("abort", version)
         await job.until_sampled(1 + 2 * version)
     assert await job.audit() == 0
+
+
+# -- model servers that come back (G13) ------------------------------------------------------------
+
+MODES = pytest.mark.parametrize("mode", ["auto", "off"])
+
+
+class IdleJob(TokenJob):
+    """Its training rollouts are over, and a test plays further ones."""
+
+    async def at_version(self, version):
+        await self.play(0)
+        await self.ended()
+        if version is not None:
+            await self.update("finish", version)
+        return self
+
+    async def origins(self):
+        """Play a rollout, and return the hosts of its tokens with their labels."""
+        rl = self.trainer.rl
+        runner = Runner(rl.gym, rl.plane, incarnation=rl.incarnation)
+        history = await self.trainer.does(runner.run({}))
+        return {
+            (self.models.sampled[token].host, row["policy_version"])
+            for row in history.rows.values()
+            for token in row["token_ids"]
+        }
+
+
+@MODES
+@simulated
+async def test_a_replica_that_comes_back_waits_for_the_next_update(root, mode):
+    job = await IdleJob(root, hosts="ab", token_mode=mode).at_version(1)
+    job.models.down = {"a"}
+    assert await job.origins() == {("b", -1)}  # It could have restarted unnoticed.
+    await job.update("finish", 2)
+    job.models.down = set()
+    assert await job.origins() == {("b", 2)}
+    await job.update("finish", 3)
+    assert await job.origins() == {("a", 3)}
+    await job.update("finish", 4)
+    job.models.down = {"a"}
+    assert await job.origins() == {("b", -1)}
+
+
+@pytest.mark.parametrize(("before", "after"), [("a", ""), ("", "a")])
+@simulated
+async def test_an_idle_replica_that_misses_part_of_an_update_is_avoided(root, before, after):
+    job = await IdleJob(root, hosts="ab").at_version(1)
+    job.models.down = set(before)
+    asyncio.get_running_loop().call_later(50, setattr, job.models, "down", set(after))
+    await job.update("finish", 2)
+    job.models.down = set()
+    await asyncio.sleep(100)
+    assert await job.origins() == {("b", -1)}
+
+
+@MODES
+@simulated
+async def test_the_last_replica_is_used_without_a_version_after_a_restart(root, mode):
+    job = await TokenJob(root, hosts="ab", token_mode=mode).play(2)
+    await job.update("abort", 1)
+    await job.until_sampled(5)
+    job.models.down = {"a"}
+    await job.until_sampled(8)
+    await asyncio.sleep(LENGTH + 11)
+    job.models.down, job.models.stale = {"b"}, {"a": 0}
+    await job.audit(unknown_versions=True)
+    assert job.models.sampled[-1].host == "a"
+
+
+@simulated
+async def test_a_job_without_updates_returns_to_a_replica(root):
+    job = await IdleJob(root, hosts="ab").at_version(None)
+    job.models.down = {"a"}
+    assert await job.origins() == {("b", 0)}
+    job.models.down = set()
+    assert await job.origins() == {("a", 0)}
+
+
+@simulated
+async def test_a_single_model_server_keeps_its_version_with_a_warning(root, caplog):
+    job = await IdleJob(root).at_version(1)
+    job.models.down = {"a"}
+    asyncio.get_running_loop().call_later(10, job.models.down.clear)
+    assert await job.origins() == {("a", 1)}
+    assert caplog.text.count("may come back with other weights") == 1

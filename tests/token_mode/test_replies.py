@@ -1,6 +1,7 @@
 """Stop strings, append-only prompts and parsing, with a tokenizer whose tokens are characters."""
 
 import json
+import re
 from array import array
 
 import httpx
@@ -108,3 +109,58 @@ async def test_a_server_with_default_settings_is_told_which_flag_it_needs(owner,
 
     with pytest.raises(Unsupported, match=advice):
         await detect(send, append_only=False)
+
+
+HERMES, QWEN3 = r"<tool_call>\n(.*)\n</tool_call>", r"<think>(\w*)(?:</think>)?"
+
+
+def vllm_with(tools, reasoning):
+    """Return the `send` of a vLLM whose parsers are these patterns, or None."""
+
+    def parse(ids):
+        text, parsed = "".join(map(chr, ids)), {}
+        if reasoning and (found := re.search(reasoning, text)):
+            text, parsed["reasoning"] = text.replace(found[0], ""), found[1]
+        if tools and (found := re.search(tools, text)):
+            text, call = text.replace(found[0], ""), json.loads(found[1])
+            function = call | {"arguments": json.dumps(call["arguments"])}
+            parsed["tool_calls"] = [{"index": 0, "id": "a", "function": function}]
+        return parsed | {"content": text}
+
+    async def send(path, body=b"{}"):
+        request = json.loads(body)
+        if "tools" in request and not tools:
+            return httpx.Response(400, text="tool choice requires --tool-call-parser to be set")
+        if path == "/v1/models":
+            reply = {"data": [{"id": "demo", "owned_by": "vllm", "max_model_len": 99}]}
+        elif path == "/tokenize":
+            reply = {"tokens": list(ids_of(request["prompt"]))}
+        elif generated := request.get("generate_response") or request.get("generate_chunk"):
+            key = "delta" if request.get("stream") else "message"
+            choices = [{"index": 0, key: parse(generated["choices"][0]["token_ids"])}]
+            reply = {"choices": choices, "chunk": {"choices": choices}, "stream_state": {}}
+        else:
+            reply = {"token_ids": [1], "sampling_params": {}, "reasoning_parser_kwargs": reasoning}
+        return httpx.Response(200, json=reply)
+
+    return send
+
+
+@pytest.mark.parametrize("tools", [None, HERMES])
+@pytest.mark.parametrize("reasoning", [None, QWEN3])
+async def test_the_tested_parsers_get_token_mode(tools, reasoning):
+    assert (await detect(vllm_with(tools, reasoning), append_only=False)).model == "demo"
+
+
+@pytest.mark.parametrize(
+    ("tools", "reasoning"),
+    [
+        pytest.param(r"\[TOOL_CALLS](.*)", None, id="other calls"),
+        pytest.param(HERMES, r"\[THINK](.*)", id="other reasoning"),
+        pytest.param(r"\n" + HERMES, QWEN3, id="drops white space"),
+        pytest.param(HERMES, r"<think>(.*)</think>", id="misreads a short reply"),
+    ],
+)
+async def test_other_parsers_turn_token_mode_off(tools, reasoning):
+    with pytest.raises(Unsupported, match="parsers must be"):
+        await detect(vllm_with(tools, reasoning), append_only=False)

@@ -52,6 +52,8 @@ class WeightsState:
         version: The version of the weights, UNKNOWN_VERSION, or None if the job never set one.
         paused: The pause of `fence` holds the rollouts, so the weights may change at any moment.
         checkpoint_version: After a restore, the version that the restored checkpoint has.
+        frozen: A pause has frozen the model servers, and not every policy server has confirmed a
+            release since (U6).
     """
 
     fence: Fence
@@ -59,6 +61,7 @@ class WeightsState:
     version: int | None = None
     paused: bool = False
     checkpoint_version: int | None = None
+    frozen: bool = False
 
     def encoded(self) -> str:
         """Return the state as JSON text, for an HTTP header or a file."""

@@ -110,7 +110,9 @@ class ServerGate:
         has_private_root: Whether that is a folder of its own, which lacks most snapshots.
         moved: Whether the part changed while the server had to be quiet.
         weights: The newest state of the weights that this server has received.
-        on_weights: Called with the previous and the new state when `weights` changes.
+        on_weights: Called with the previous and the new state when `weights` changes, and when
+            `weights_confirmed` becomes true.
+        weights_confirmed: Whether the trainer itself has sent a state. Other servers may lag.
         stateless: The services that keep no state between calls.
     """
 
@@ -121,6 +123,7 @@ class ServerGate:
         self.moved = False
         self.weights: WeightsState | None = None
         self.on_weights: Callable[[WeightsState | None, WeightsState], None] = lambda _, __: None
+        self.weights_confirmed = False
         self.stateless = frozenset[str]()
         self._machine = Machine(HOLD)
         self._lease_end_s = 0.0
@@ -225,6 +228,9 @@ class ServerGate:
         They give the version of the model's weights, and the names of services that keep no state.
         """
         self.receive_weights(headers.get(WEIGHTS_HEADER))
+        if not self.weights_confirmed and self.weights is not None and WEIGHTS_HEADER in headers:
+            self.weights_confirmed = True
+            self.on_weights(self.weights, self.weights)
         if (services := headers.get(wire.STATELESS)) is not None:
             self.stateless = frozenset(filter(None, services.split(",")))
 

@@ -154,6 +154,14 @@ class ModelServer:
         """Return whether the server reports that it is paused, or False if it cannot tell."""
         return True in await self._pause_states(1)
 
+    async def responds(self) -> bool:
+        """Return whether the server is up. One that rejects the request or its key is."""
+        try:
+            await self._call("GET", "/v1/models", timeout_s=LOOKUP_TIMEOUT_S)
+        except CallFailed as error:
+            return error.is_final
+        return True
+
     async def models(self) -> list[dict[str, Any]]:
         """Return the models and adapters that it serves, or nothing if it does not list them."""
         return mappings((await self._look_up("/v1/models")).get("data"))

@@ -152,6 +152,7 @@ class PolicyServer(Part[CallLedger]):
         self._replicas = ModelReplicas(
             upstreams,
             lambda new: self._updates.add_servers(model_servers_at((), new.client, routes)),
+            self._updates.has_updates,
         )
         self.gate.on_weights = self._follow_weights
         self._recovery_cache = RecoveryCache[CallLedger](
@@ -415,8 +416,10 @@ class PolicyServer(Part[CallLedger]):
                     ledger.images_up_to(after, after_row),
                 ),
             )  # fmt: skip
+            replica = self._choose_replica(caller, ledger)
+            first_label = self._label(loop_request, replica, version)
             model_reply = await self._generate(
-                caller, ledger, call, request, loop_request, version=version
+                caller, ledger, call, request, loop_request, replica=replica, version=version
             )
         if isinstance(model_reply, TokenReply):
             row = self._capture.row_of_tokens(loop_request, model_reply.reply, model_reply.output)
@@ -425,7 +428,7 @@ class PolicyServer(Part[CallLedger]):
             model_reply.check_finished()
             if not model_reply.succeeded:
                 return model_reply.for_the_caller()
-            version = self._label(loop_request, version)
+            version = self._label(loop_request, replica, first_label)
             row = await self._capture.row(loop_request, model_reply, CallVersions(version, version))
             self._capture.check(request.scope["path"], model_reply, row)
         else:
@@ -444,8 +447,16 @@ class PolicyServer(Part[CallLedger]):
         call.image_ids = frozenset(row["image_ids"].split())
         return _with_row(model_reply.reply, call)
 
-    def _label(self, request: LoopRequest, version: int) -> int:
-        """Return `version`, unless the request names a model that an update has replaced."""
+    def _choose_replica(self, caller: CallingRun, ledger: CallLedger) -> int:
+        if self.gate.is_held_by(caller.during_pause) and self._freezer.is_freezing():
+            return 0  # Only this server's own model server is thawed for an evaluation.
+        ledger.replica = self._replicas.choose(caller.rollout_id, ledger.replica)
+        return ledger.replica
+
+    def _label(self, request: LoopRequest, replica: int, version: int) -> int:
+        """Return `version`, unless the model server or the requested model may be outdated."""
+        if not self._replicas.has_current_weights(replica):
+            return weights.UNKNOWN_VERSION
         is_outdated = self._updates.is_superseded(str((request.options or {}).get("model")))
         return weights.UNKNOWN_VERSION if is_outdated else version
 
@@ -471,6 +482,7 @@ class PolicyServer(Part[CallLedger]):
         request: Request,
         loop_request: LoopRequest,
         *,
+        replica: int,
         version: int,
     ) -> ModelReply | TokenReply:
         """Send a call to the rollout's model server, and return the reply.
@@ -481,10 +493,6 @@ class PolicyServer(Part[CallLedger]):
         gate, number = self.gate.seen_by(caller.during_pause), call_in(request.headers, wire.CALL)
         assert number is not None
         evaluating = self.gate.is_held_by(caller.during_pause)
-        if evaluating and self._freezer.is_freezing():
-            replica = 0  # Only this server's own model server is thawed.
-        else:
-            replica = ledger.replica = self._replicas.choose(caller.rollout_id, ledger.replica)
 
         def before_send() -> None:
             """Have the caller resend, rather than retry during or after an update (U10)."""
@@ -499,7 +507,7 @@ class PolicyServer(Part[CallLedger]):
             request=request, loop_request=loop_request, upstream=self._replicas.upstreams[replica],
             stream=call.stream, tokens=ledger.tokens, number=number,
             incarnation=caller.run.incarnation, row=call.row, before_send=before_send,
-            version=lambda: self._label(loop_request, self._updates.current()),
+            version=lambda: self._label(loop_request, replica, self._updates.current()),
             until_unfrozen=partial(gate.until, is_unfrozen),
             on_change=partial(self._ledgers.mark_dirty, caller.rollout_id),
         )  # fmt: skip
@@ -555,7 +563,7 @@ class PolicyServer(Part[CallLedger]):
         self._freezer.recover()
 
     async def _before_update(self, message: weights.BeforeUpdate) -> wire.Report:
-        """Before a weight update, note which models are served, to detect any that it adds.
+        """Before a weight update, note which model servers are up, and which models they serve.
 
         With `message.wait_for_tools`, first wait a limited time for tools' own model calls to end.
         """
@@ -569,7 +577,7 @@ class PolicyServer(Part[CallLedger]):
                     "Those calls may be interrupted, or use the new weights.",
                     self.name,
                 )
-        await self._updates.before_update()
+        await asyncio.gather(self._updates.before_update(), self._replicas.before_update())
         return self.gate.status()
 
     async def _abort_generations(self, message: wire.Control) -> wire.Report:
@@ -603,6 +611,7 @@ class PolicyServer(Part[CallLedger]):
                 f"restore ({current}).",
             )
         self.policy_version = message.policy_version
+        await self._replicas.confirm_update()
         return self.gate.status()
 
     async def _retire(self, message: wire.Retire) -> wire.Report:

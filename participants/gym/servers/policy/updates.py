@@ -95,6 +95,11 @@ class Updates:
         """Return whether a model server that rollouts have moved to is known to be paused."""
         return any(await asyncio.gather(*(server.is_paused() for server in self._in_use[1:])))
 
+    def has_updates(self) -> bool:
+        """Return whether the job has set a version, so a restarted model server may be outdated."""
+        state = self._gate.weights
+        return self.version != 0 or (state is not None and state.version is not None)
+
     def current(self) -> int:
         """Return the version of the weights that the model servers generate with now.
 
@@ -187,7 +192,8 @@ class Freezer:
     """Pauses and resumes the model servers of one policy server, one operation at a time (U6).
 
     While they are paused, a marker file exists in the root. If this process dies, its successor can
-    then tell this pause from one that the trainer made itself.
+    then tell this pause from one that the trainer made itself. Without a shared root, the
+    successor relies on `WeightsState.frozen` instead.
 
     Attributes:
         frozen: Whether this process has paused the model servers, or is about to.
@@ -206,9 +212,13 @@ class Freezer:
 
     def recover(self) -> None:
         """Resume model servers that an earlier process left paused, unless weights are updating."""
-        updating = self._gate.weights is not None and self._gate.weights.paused
-        if self._last is None and self._can_freeze and not updating:
+        state = self._gate.weights
+        if self._last is not None or not self._can_freeze or (state is not None and state.paused):
+            return
+        if not self._gate.has_private_root:
             self._enqueue(self._resume_if_marked)
+        elif state is not None and self._gate.weights_confirmed:
+            self._enqueue(self._resume_all if state.frozen else self._warn_if_paused)
 
     def close(self) -> None:
         """Cancel the background tasks, without resuming the model servers."""
@@ -328,13 +338,18 @@ class Freezer:
 
     async def _resume_if_marked(self) -> None:
         """Resume the model servers if a marker file says an earlier process paused them."""
-        if self._gate.has_private_root:  # That process may have left its marker on another node.
-            await self._resume_all()
-            return
         with contextlib.suppress(OSError):
             if await to_daemon(durable.exists, self._marker):
                 log.warning("Resuming %s, which an earlier process left paused.", self._names)
                 await self._resume_all()
+
+    async def _warn_if_paused(self) -> None:
+        """Report a pause, since a trainer that restarts on another node has forgotten a freeze."""
+        if await self.is_paused():
+            log.warning(
+                "Found %s paused, and left it so. If you did not pause it, an earlier job died "
+                "during a weight update. In that case, resume it yourself.", self._names,
+            )  # fmt: skip
 
     async def _resume_all(self) -> None:
         """Resume every model server, and remove the file that marks them as paused."""

@@ -55,6 +55,10 @@ STATEFUL = (
 STATEFUL_EVEN_IF_ZERO = ("seed", "thinking_token_budget")
 DEFAULT_MAX_TOKENS = 16  # Render omits parameters that have their default value.
 STUB = {"messages": [{"role": "user", "content": "x"}]}
+# A reply in the formats of the parsers qwen3 and hermes, which are the tested ones (G14).
+SAMPLE_REASONING = "<think>Why</think>"
+SAMPLE_CALL = '<tool_call>\n{"name": "look", "arguments": {"at": 1}}\n</tool_call>'
+SAMPLE_TOOL = {"type": "function", "function": {"name": "look", "parameters": {"type": "object"}}}
 
 
 class ReplyWriter(Protocol):
@@ -145,7 +149,7 @@ class VllmApi:
         # A server with a store looks for the previous response. Any other rejects `background`.
         stored = {"input": "x", "background": True, "previous_response_id": "resp_none"}
         think_ids = await tokenize(send, "<think></think>")
-        return cls(
+        api = cls(
             model=models[0]["id"],
             aliases=frozenset(model["id"] for model in models if not model.get("parent")),
             context_tokens=models[0]["max_model_len"],
@@ -154,6 +158,49 @@ class VllmApi:
             think_ids=think_ids if len(think_ids) == 2 else (),
             can_disable_thinking=await _can_disable_thinking(send),
             end_of_turn=await _end_of_turn(send) if append_only else None,
+        )
+        await api._check_parsers(send)
+        return api
+
+    async def _check_parsers(self, send: Send) -> None:
+        """Raise Unsupported unless each parser that the server has reads a sample correctly (G14).
+
+        vLLM does not name its tool parser. With others, derender can differ from a direct call: it
+        drops their tool call ids, and ignores how they adjust the request.
+        """
+        request: JsonObject = STUB | {"chat_template_kwargs": {"enable_thinking": True}}
+        with_tools = request | {"tools": [SAMPLE_TOOL]}
+        response = await send(f"{CHAT}/render", encode(with_tools))
+        has_tools = "--tool-call-parser" not in response.text  # Its error asks for that flag.
+        request = with_tools if has_tools else request
+        rendered = await post(send, f"{CHAT}/render", request, JsonObject)
+        has_reasoning = rendered.get("reasoning_parser_kwargs") is not None
+        sample = SAMPLE_REASONING * has_reasoning + "Yes\n" + SAMPLE_CALL * has_tools
+        parts = ("Why" * has_reasoning, "Yes\n", [("look", {"at": 1})] * has_tools)
+        cases = [(False, sample, parts), (True, sample, parts)]
+        if has_reasoning:  # Some streaming parsers leave the tag in reasoning that is cut short.
+            cases.append((True, "<think>Why", ("Why", "", [])))
+        for stream, text, expected in cases:
+            options, sampling = request | {"stream": stream}, rendered["sampling_params"]
+            parser = self.parser(send, options, sampling, rendered["token_ids"])
+            with suppress(Unsupported):  # A parser may fail on another format.
+                message, _, _ = await parser.parse(TokenChunk(await tokenize(send, text)))
+                calls = [(call.name, call.input) for call in message.calls]
+                # Some tokenizers put a space before the text.
+                texts = [(part or "").lstrip(" ") for part in (message.reasoning, message.content)]
+                if (*texts, calls) == expected:
+                    continue
+            raise Unsupported(
+                "vLLM's parsers must be hermes for tools and qwen3 for reasoning, or none"
+            )
+
+    def parser(
+        self, send: Send, request: JsonObject, sampling: Mapping[str, Any], prompt: Sequence[int]
+    ) -> VllmParser:
+        """Return the parser for the reply to a chat request."""
+        prompt_json = msgspec.Raw(encode(list(prompt)))
+        return VllmParser(
+            send, request, sampling, prompt, prompt_json, self.has_parsers, *self.think_ids[1:]
         )
 
     async def render(
@@ -296,17 +343,8 @@ class VllmCall:
         return WrittenReply(reply, length, finish_reason, chars, memo)
 
     async def _parse(self, send: Send, generated: TokenChunk) -> ParsedGeneration:
-        api, prompt_json = self._api, msgspec.Raw(encode(self.prompt_ids.tolist()))
-        request = self._chat_request | {"stream": self._rendered["stream"]}
-        parser = VllmParser(
-            send,
-            request,
-            self._sampling,
-            self.prompt_ids,
-            prompt_json,
-            api.has_parsers,
-            *api.think_ids[1:],
-        )
+        api, request = self._api, self._chat_request | {"stream": self._rendered["stream"]}
+        parser = api.parser(send, request, self._sampling, self.prompt_ids)
         message, length, stop_reason = await parser.parse(generated)
         ids, cached = generated.ids[:length], generated.details.get("cached_tokens")
         model = self._request.get("model") or api.model
