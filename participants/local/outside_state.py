@@ -18,6 +18,7 @@ from typing import Any, Literal
 
 from attrs import field, frozen
 
+from quiesce.fsm.ports.syntax import statements_of
 from quiesce.participants.local import libraries
 from quiesce.participants.local.fingerprints import Fingerprint
 
@@ -200,7 +201,7 @@ def _is_code(value: Any) -> bool:
 def _names_in(code: CodeType) -> tuple[set[tuple[Name, Access]], dict[str, str]]:
     """Return the dotted names in a function's body, and what the function itself imports."""
     try:
-        (definition,) = ast.parse(textwrap.dedent(inspect.getsource(code))).body
+        (definition,) = statements_of(textwrap.dedent(inspect.getsource(code)))
     except (OSError, SyntaxError, TypeError, ValueError):
         definition = None
     if not isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef):

@@ -19,6 +19,8 @@ from typing import Any, NamedTuple
 import cloudpickle
 from starlette.datastructures import State
 
+from quiesce.fsm.ports.syntax import statements_of
+
 MAIN = "__main__"
 # A copy of one of these is as good as the original, or cloudpickle refers to it by name itself.
 _VALUES = (
@@ -201,7 +203,7 @@ def _guarded_script() -> _Script | None:
     path = getattr(sys.modules[MAIN], "__file__", None)
     try:
         script = _Script(path, Path(path).read_bytes()) if path else None
-        statements = ast.parse(script.source).body if script else []
+        statements = statements_of(script.source) if script else []
     except (OSError, SyntaxError, ValueError):
         return None
     conditions = (
