@@ -7,6 +7,9 @@ NPM_INSTALL = npm install --prefix $(@D) --ignore-scripts --no-audit --no-fund -
 	--save-exact
 VENV_PYTHON = $(PYTHON)
 CREATE = $(BIN)/uv venv --quiet --clear --python '$(VENV_PYTHON)' $(@D)
+# A raylet exits unless its agents start within 15 s, so their modules are compiled beforehand.
+COMPILE_RAY = $(@D)/bin/python -c 'from ray.dashboard import agent, head, http_server_agent, utils; \
+	utils.logger.disabled = True; utils.get_all_modules(utils.DashboardAgentModule)'
 
 # Builds .venv-NAME from the lock of the group NAME. AFTER_NAME holds any further commands.
 .venv-%/ready: requirements/%.txt pyproject.toml .venv/bin/uv
@@ -31,9 +34,10 @@ CREATE = $(BIN)/uv venv --quiet --clear --python '$(VENV_PYTHON)' $(@D)
 
 # pip installs torch, because it finds a local CPU build where there is one.
 .venv/demo: requirements/full.txt .venv/test
-	$(BIN)/pip install --quiet $(TORCH)
+	$(BIN)/pip install --quiet --no-compile $(TORCH)
 	$(INSTALL) -r $<
-	$(BIN)/python -c 'import quiesce.transfer_queue, ray.dashboard.agent, ray.dashboard.head'
+	$(BIN)/python -c 'import quiesce.transfer_queue'
+	$(COMPILE_RAY)
 	touch $@
 
 # The lowest and the newest versions, on the oldest and the newest Python that pyenv or PATH has.
@@ -83,6 +87,8 @@ $(GYM_VENV)/ready: VENV_PYTHON = $(GYM_PYTHON)
 	grep -v ^skyrl== $< | $(INSTALL) -r -
 	grep ^skyrl== $< | $(INSTALL) --python-version 3.12 -r -
 	touch $@
+
+AFTER_trainers = $(COMPILE_RAY)
 
 # Suites that run without a network find SmolLM2 in Hugging Face's cache.
 AFTER_model-servers = $(@D)/bin/python -m quiesce.demo.llm_weights

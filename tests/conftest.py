@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import logging
+import os
 import tempfile
 from collections.abc import Iterator
 from itertools import chain
@@ -38,6 +40,8 @@ def anyio_backend() -> str:
 
 def pytest_configure(config) -> None:
     own_mounts.have()
+    # At Ray's default of 15, its workers get hardly any CPU beside another test.
+    os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
     home = tempfile.TemporaryDirectory(prefix="quiesce_home_")
     config.stash[RAY_HOME] = home.name
     config.add_cleanup(home.cleanup)
@@ -66,6 +70,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 # Tasks of killed simulated processes never end. asyncio reports each when the garbage collector
 # finds it, which is during some later test that may be checking its own log.
 logging.getLogger("asyncio").addFilter(lambda record: "was destroyed" not in str(record.msg))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def collect_ignored_garbage(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Collect the garbage of a module that ignores warnings, or it would fail a later test."""
+    yield
+    if ("ignore",) in [mark.args for mark in request.node.iter_markers("filterwarnings")]:
+        gc.collect()
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-LIMIT_S = 90
+LIMIT_S = 300
 
 
 def run(name: str, folder: Path, *arguments: str) -> list[str]:

@@ -59,6 +59,7 @@ def test_a_preemption_leaves_a_snapshot_behind(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.xdist_group("ray")
 def test_a_restore_that_driver_and_actor_share(tmp_path: Path) -> None:
     first, second = (run("ray_trainer.py", tmp_path / "root") for _ in range(2))

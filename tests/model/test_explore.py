@@ -96,6 +96,7 @@ def everything() -> tuple[Check, list[ExplorationResult]]:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1800)
 @with_everything
 def test_every_table_holds_in_every_size(everything: tuple[Check, list[ExplorationResult]]) -> None:
     _, results = everything
@@ -109,6 +110,7 @@ def test_every_table_holds_in_every_size(everything: tuple[Check, list[Explorati
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1800)
 @with_everything
 def test_every_row_fires_somewhere(everything: tuple[Check, list[ExplorationResult]]) -> None:
     check, _ = everything

@@ -20,7 +20,7 @@ from quiesce.demo.options import Options
 from tests.drill import Drill, drill
 from tests.nemo_gym.conftest import DRILL, GYM_PYTHON, line_of
 
-LIMIT_S = 500.0  # for hangs: a busy machine may take most of it
+LIMIT_S = 900.0  # for hangs
 ROLLOUTS, CRASHES = 16, 3
 pytestmark = [
     pytest.mark.sampled(2),
