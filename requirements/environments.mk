@@ -88,6 +88,7 @@ $(GYM_VENV)/ready: VENV_PYTHON = $(GYM_PYTHON)
 	grep ^skyrl== $< | $(INSTALL) --python-version 3.12 -r -
 	touch $@
 
+AFTER_cluster = $(COMPILE_RAY)
 AFTER_trainers = $(COMPILE_RAY)
 
 # Suites that run without a network find SmolLM2 in Hugging Face's cache.

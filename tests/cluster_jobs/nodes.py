@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import httpx
@@ -68,7 +69,8 @@ class Node(Host):
 
     def processes(self):
         """Return the name of each process on this node, by its pid outside of the node."""
-        return {pid: name for top in self._processes for pid, name in descendants(top.pid).items()}
+        # The pid of a process that has ended may belong to another one by now.
+        return descendants(*(top.pid for top in self._processes if top.returncode is None))
 
     def servers(self):
         return {name for name in self.processes().values() if "/" in name}
@@ -143,8 +145,10 @@ class Cluster:
         return node
 
     def node_of(self, server):
-        [node] = [node for node in self.nodes if server in node.servers()]
-        return node
+        """Return the server's node. If the server is restarting, wait for that."""
+        while len(nodes := [node for node in self.nodes if server in node.servers()]) != 1:
+            time.sleep(0.1)
+        return nodes[0]
 
     def servers(self):
         return {name for node in self.nodes for name in node.servers()}

@@ -36,8 +36,10 @@ def test_the_samples_equal_those_of_an_undisturbed_job(cluster, model):
     assert all(node.servers() for node in cluster.nodes)
 
     # This node has an agent server, a policy server, and the only server of the tool.
-    cluster.node_of("localhost-9/0").power_off()
+    lost, servers = cluster.node_of("localhost-9/0"), cluster.servers()
+    lost.power_off()
     play_until(4)
+    wait_until(lambda: cluster.servers() == servers)
 
     added = cluster.add_node()
     trainer.call("job.resize(4)")

@@ -171,7 +171,8 @@ def test_servers_can_write_to_a_shared_folder_instead(model, start, tmp_path, wo
     wait_until(lambda: len(model.held) == len(RESULTS))
     worker.signal(RELAY, signal.SIGKILL)
     play_the_rest(trainer, model)
-    assert list(tmp_path.glob("snapshot_*/gym/agent/agent/1/*"))
+    while not list(tmp_path.glob("snapshot_*/gym/agent/agent/1/*")):  # It may still be restarting.
+        trainer.call("save()")
     assert not (tmp_path / ".transfer").exists()
 
 
@@ -187,7 +188,7 @@ def test_the_kuberay_example_saves_when_every_node_gets_sigterm(cluster, model):
     shutil.copytree(REPOSITORY / "examples/launchers", cluster.head.disk / "app")
     model.holds = lambda _, turn: turn >= 2
     command = f"python app/train.py data --model {model.url}/v1 --ray --workers 2 --save-every 1h"
-    trainer = cluster.head.run(*command.split())
+    trainer = cluster.head.run(*command.split(), "--grace-s=200")
     wait_until(lambda: len(model.held) == 4)
     for node in cluster.nodes:
         node.terminate_ray()

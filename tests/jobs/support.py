@@ -58,10 +58,10 @@ def processes():
     return found
 
 
-def descendants(pid):
+def descendants(*pids):
     """Return their names by pid."""
     everyone, found = processes(), {}
-    parents = [pid]
+    parents = pids
     while parents:
         children = {child: name for child, (of, name) in everyone.items() if of == parents[0]}
         found |= children

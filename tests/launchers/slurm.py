@@ -7,6 +7,8 @@ import subprocess
 import sys
 import time
 
+from quiesce.demo.processes import free_ports
+
 CONFIGURATION = """
 ClusterName=test
 SlurmctldHost={host}(127.0.0.1)
@@ -62,13 +64,8 @@ class Slurm:
 
     @contextlib.contextmanager
     def running(self):
-        with (
-            socket.create_server(("127.0.0.1", 0)) as one,
-            socket.create_server(("127.0.0.1", 0)) as two,
-        ):
-            ports = one.getsockname()[1], two.getsockname()[1]
         host = socket.gethostname().partition(".")[0]
-        text = CONFIGURATION.format(host=host, ports=ports, folder=self._folder)
+        text = CONFIGURATION.format(host=host, ports=free_ports(2), folder=self._folder)
         (self._folder / "slurm.conf").write_text(text)
         with contextlib.ExitStack() as stack:
             for command in (["slurmctld", "-D"], ["slurmd", "-D", "-N", "node"]):

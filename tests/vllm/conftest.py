@@ -37,7 +37,9 @@ def checkpoints(tmp_path_factory):
 @pytest.fixture
 async def worker(servers, checkpoints):
     """A client of the first vLLM, which has version 0 and an empty cache."""
-    async with httpx.AsyncClient(base_url=servers.url("worker0"), timeout=LIMIT_S) as client:
+    # vLLM closes an idle connection after 5 s, which could be just as a test reuses it.
+    url, limits = servers.url("worker0"), httpx.Limits(max_keepalive_connections=0)
+    async with httpx.AsyncClient(base_url=url, timeout=LIMIT_S, limits=limits) as client:
         await load(client, checkpoints[0])
         await post(client, "/update_weight_version", new_version="default")
         await post(client, "/reset_prefix_cache")
