@@ -196,7 +196,8 @@ test-vllm: .venv/test $(GYM_VENV)/ready .venv-vllm/ready ## Kill and restore a j
 	QUIESCE_MODEL_SERVERS=vllm QUIESCE_GYM_PYTHON=$(CURDIR)/$(GYM_BIN)/python \
 		$(BIN)/pytest tests/vllm/test_drill.py $(ARGS)
 
-test-weight-updates: .venv/test .venv-vllm/ready ## Test updates and interrupted replies on real vLLM
+# It needs no SGLang, but a parallel target must not install that while vLLM runs.
+test-weight-updates: .venv/test .venv-vllm/sglang ## Test updates and interrupted replies on real vLLM
 	QUIESCE_MODEL_SERVERS=vllm $(ON_LOOPBACK) $(BIN)/pytest tests/vllm/test_weight_updates.py \
 		tests/vllm/test_token_mode.py $(ARGS)
 

@@ -26,6 +26,7 @@ def environment() -> dict[str, str]:
         "RAY_gcs_server_port_wait_time_s": str(START_TIMEOUT_S),
         "RAY_worker_register_timeout_seconds": str(START_TIMEOUT_S),
         "RAY_agent_register_timeout_ms": str(1000 * START_TIMEOUT_S),
+        "RAY_worker_niceness": "0",  # at the default of 15, a busy machine starves the workers
         "TQ_NUM_THREADS": "2",
         "TQ_LOGGING_LEVEL": "WARNING",
     }

@@ -16,7 +16,6 @@ from quiesce.demo import local_ray
 # Ray reads these when it is imported. Workers in process groups of their own would miss the kill.
 os.environ.update(local_ray.environment(), RAY_process_group_cleanup_enabled="0")
 os.environ.update(RAY_enable_worker_prestart="0", RAY_prestart_worker_first_driver="0")
-os.environ.update(RAY_worker_niceness="0")  # so that another suite cannot starve the workers
 sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "verl"))
 
 import datasets
