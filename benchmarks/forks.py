@@ -1,4 +1,4 @@
-"""Times `job.fork` of a program on an overlay, until every fork has sent its first model call.
+"""Times `job.fork` on an overlay, until every fork runs in its sandbox and waits for the model.
 
 With `--copy`, each sandbox copies the image instead, as it does by default.
 """
@@ -6,15 +6,17 @@ With `--copy`, each sandbox copies the image instead, as it does by default.
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from statistics import median
 
-from benchmarks.programs import make_image
-from quiesce import CommandAgent, Job
+from benchmarks import terminal
+from benchmarks.programs import make_image, show
+from benchmarks.report import machine
+from quiesce import CommandAgent, Job, TerminalAgent
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.testing.loop_check.model import ScriptedModel
 from quiesce.sandbox import OverlaySandbox
@@ -36,7 +38,15 @@ for turn in range({TURN + 1}):
 """
 
 
-async def measure(folder: Path) -> list[float]:
+def agent_of(kind: str, sandbox: OverlaySandbox, url: str) -> CommandAgent | TerminalAgent:
+    if kind == "terminal":  # its sandbox starts with the command after the fork's first reply
+        function = partial(terminal.agent, url=url, turns=TURN + 1)
+        return TerminalAgent(function, sandbox=sandbox, forkable=True)
+    command = [sys.executable, "-S", "-c", PROGRAM]
+    return CommandAgent(command, forkable=True, options={"sandbox": sandbox, "resume": kind})
+
+
+async def measure(folder: Path, image: Path, kind: str) -> list[float]:
     arrivals_s, times_s, barrier = list[float](), list[float](), asyncio.Barrier(1)
 
     async def answer(request: dict[str, object], _: int) -> str:
@@ -45,13 +55,10 @@ async def measure(folder: Path) -> list[float]:
             arrivals_s.append(time.monotonic())
         return "Go on."
 
-    image = make_image(folder / "image", FILES, holes=True)
-    command = [sys.executable, "-S", "-c", PROGRAM]
     sandbox = OverlaySandbox(image, read_only=[sys.prefix], copy_image="--copy" in sys.argv)
-    agent = CommandAgent(command, forkable=True, options={"sandbox": sandbox, "resume": "replay"})
     async with (
         serving(ScriptedModel(answer), 0) as url,
-        Job(folder / "job", agent=agent, model=url) as job,
+        Job(folder, agent=agent_of(kind, sandbox, url), model=url) as job,
     ):
         [[parent]] = await job.play(1, [{}])
         barrier = asyncio.Barrier(FORKS)
@@ -62,10 +69,15 @@ async def measure(folder: Path) -> list[float]:
     return times_s
 
 
+async def main(folder: Path) -> None:
+    image, rows = make_image(folder / "image", FILES, holes=True), []
+    for kind in ("terminal", "handoff", "replay"):
+        times_s = await measure(folder / kind, image, kind)
+        rows.append((kind, median(times_s) * 1000, min(times_s) * 1000))
+    show((f"{FORKS} forks at turn {TURN}", "Median ms", "Best ms"), rows)
+    print(f"Machine: {machine()}.")
+
+
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as name:
-        found_s = asyncio.run(measure(Path(name)))
-    print(
-        f"{FORKS} forks at turn {TURN}: median {median(found_s):.2f} s, best {min(found_s):.2f} s, "
-        f"at a load of {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores"
-    )
+        asyncio.run(main(Path(name)))

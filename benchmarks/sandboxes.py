@@ -11,7 +11,7 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.program_fleet import all_cpu_s
-from benchmarks.programs import show
+from benchmarks.programs import make_image, show
 from benchmarks.report import machine
 from quiesce.sandbox import (
     CommandSandbox,
@@ -27,7 +27,8 @@ REPEATS = 7
 MAKE = "for d in $(seq {}); do mkdir d$d; for f in $(seq 100); do echo $d $f > d$d/$f; done; done"
 TURNS = {
     "No change": "cat d1/1",
-    "3 files of 20 kB": "for d in 1 2 3; do head -c 20000 /dev/urandom > d$d/1; done",
+    "3 files of 20 kB": "for f in a b c; do head -c 20000 /dev/urandom > $f; done",
+    "Each among 100 new files": "for d in 1 2 3; do head -c 20000 /dev/urandom > d$d/1; done",
     "A new folder": "mktemp -d -p .",
 }
 
@@ -52,10 +53,10 @@ async def measure(sandbox: CommandSandbox, folders: int) -> list[float]:
 
 
 async def main(folder: Path, image: str | None) -> None:
-    (empty := folder / "image").mkdir()
+    files = make_image(folder / "image", 5000, holes=True)
     sandboxes: dict[str, CommandSandbox] = {
-        "`OverlaySandbox`": OverlaySandbox(empty, scratch=folder),
-        "With `copy_image=False`": OverlaySandbox(empty, scratch=folder, copy_image=False),
+        "`OverlaySandbox`": OverlaySandbox(files, scratch=folder),
+        "With `copy_image=False`": OverlaySandbox(files, scratch=folder, copy_image=False),
     }
     if image:
         sandboxes["`ContainerSandbox`"] = ContainerSandbox(image, scratch=folder)

@@ -27,19 +27,20 @@ from quiesce.sandbox import CommandSandbox, Contents, ExecRequest, Launch
 TURNS, MODEL_S = 10, 2.0
 CONFIG = {"snapshot_attempt_interval_s": 1}
 COMMAND = "for file in a b c; do head -c 20000 /dev/urandom > $file; done"
+TLS = httpx.create_ssl_context()  # each new client would load the certificates again
 
 
-async def loop(url: str, run: Callable[[str], Awaitable[object]]) -> None:
+async def loop(url: str, run: Callable[[str], Awaitable[object]], turns: int = TURNS) -> None:
     messages = [{"role": "user", "content": "Edit the files."}]
-    async with httpx.AsyncClient(timeout=None) as http:
-        for _ in range(TURNS + 1):
+    async with httpx.AsyncClient(timeout=None, verify=TLS) as http:
+        for _ in range(turns + 1):
             await run(COMMAND)
             reply = await http.post(f"{url}/v1/chat/completions", json={"messages": messages})
             messages += [reply.json()["choices"][0]["message"], messages[0]]
 
 
-async def agent(_task: object, terminal: Terminal, *, url: str) -> None:
-    await loop(url, terminal.exec)
+async def agent(_task: object, terminal: Terminal, *, url: str, turns: int = TURNS) -> None:
+    await loop(url, terminal.exec, turns)
 
 
 async def play_bare(url: str, sandbox: CommandSandbox) -> None:

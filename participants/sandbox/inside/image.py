@@ -7,7 +7,6 @@ image (P24).
 from __future__ import annotations
 
 import hashlib
-import marshal
 import os
 import re
 import stat
@@ -56,14 +55,16 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
             if not (is_exact or top["watched"] or is_identified):
                 base.add(folder, entries or {})
         if is_exact and not is_identified:
-            listed = _listed(files.raw(top["lower"]) or root, root, excluded)
+            original = files.raw(top["lower"]) or root, root, excluded
             # A container's inode numbers and times may repeat in another image.
-            stamps = marshal.dumps([files.stamp(status) for _, _, status in listed], 2)
-            key = hashlib.sha256(stamps).hexdigest() if top["lower"] else ""
-            known = request["cache"].get(key) if key else None
-            digests[top["path"]] = cache[key] = known or _contents_digest(listed)
+            key = _stamps_digest(_walk_original(*original)) if top["lower"] else ""
+            if not (key and (known := request["cache"].get(key))):
+                listed = _listed(*original)
+                known = f"{_contents_digest(listed)} {_sizes_digest(listed)}"
+            cache[key] = known
+            digests[top["path"]], of_sizes = known.split()
             if top is tops[0]:
-                sizes = _sizes_digest(listed)
+                sizes = of_sizes
     for root in request["read_only"]:
         for folder, entries in _walk(files.raw(root).rstrip(b"/"), excluded):
             base.add(folder, entries or {})
@@ -87,19 +88,28 @@ def _walk(root: bytes, excluded: Excluded) -> Iterator[tuple[bytes, Entries | No
         folders += [folder + b"/" + name for name in names]
 
 
+def _walk_original(
+    source: bytes, root: bytes, excluded: Excluded
+) -> Iterator[tuple[bytes, Entries | None]]:
+    """Walk `source`, which holds the original files that the sandbox sees at the path `root`."""
+    below = {at[len(root) :]: names for at, names in excluded.items() if at.startswith(root)}
+    return _walk(source, {source + at: names for at, names in below.items()})
+
+
 def _listed(
     source: bytes, root: bytes, excluded: Excluded
 ) -> list[tuple[bytes, bytes, os.stat_result]]:
-    """Return (relative name, path, stat result) for everything below the folder `source`.
-
-    `source` holds the original files that the sandbox sees at the path `root`.
-    """
-    below = {at[len(root) :]: names for at, names in excluded.items() if at.startswith(root)}
+    """Return (relative name, path, stat result) for everything that `_walk_original` finds."""
     return [
         (folder[len(source) :] + b"/" + name, folder + b"/" + name, status)
-        for folder, entries in _walk(source, {source + at: names for at, names in below.items()})
+        for folder, entries in _walk_original(source, root, excluded)
         for name, status in sorted((entries or {}).items())
     ]
+
+
+def _stamps_digest(folders: Iterator[tuple[bytes, Entries | None]]) -> str:
+    """Hash the files' names and stat fields, which is much faster than hashing their contents."""
+    return _digest(files.hash_of(entries or {}) for _, entries in folders)
 
 
 def _digest(values: Iterator[object]) -> str:

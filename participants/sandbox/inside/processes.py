@@ -174,7 +174,7 @@ def _sockets(gateway_port: int) -> dict[str, str]:
     Unnamed Unix socket pairs are left out.
     """
     roles = {}
-    for row in (*_rows("/proc/net/tcp"), *_rows("/proc/net/tcp6")):
+    for row in (*_rows("/proc/net/tcp"), *_tcp6_rows()):
         port, remote_port = (int(address.rpartition(":")[2], 16) for address in row[1:3])
         to_gateway = row[3] == ESTABLISHED and remote_port == gateway_port
         roles[row[9]] = f"tcp {port}" if row[3] == LISTENING else GATEWAY if to_gateway else OTHER
@@ -184,6 +184,16 @@ def _sockets(gateway_port: int) -> dict[str, str]:
         if len(row) > 7:
             roles[row[6]] = f"unix {row[7]}"
     return {f"socket:[{inode}]": role for inode, role in roles.items()}
+
+
+def _tcp6_rows() -> list[list[str]]:
+    """Return the IPv6 TCP sockets. Listing even none takes the kernel milliseconds."""
+    with contextlib.suppress(OSError):
+        # gVisor reports zero for every count, including the total.
+        has_counts = not _read("/proc/net/sockstat").startswith(b"sockets: used 0\n")
+        if has_counts and _read("/proc/net/sockstat6").startswith(b"TCP6: inuse 0\n"):
+            return []
+    return _rows("/proc/net/tcp6")
 
 
 def _accepted() -> int | None:

@@ -1,10 +1,12 @@
 """P21: there is no save point while a restore would lose or reset a process."""
 
 import shutil
+import socket
 
 import pytest
 
 from quiesce.participants.sandbox import processes
+from quiesce.participants.sandbox.inside.processes import _sockets
 from tests.sandboxes import Containers, needs_bubblewrap, needs_containers, on_both, opened
 from tests.unit.participants.sandbox.rollouts import StartedOver, restored
 
@@ -144,3 +146,9 @@ async def test_a_process_that_came_with_the_container_is_watched_too(tmp_path):
 
 async def test_shared_memory_outside_the_file_system_is_not_lost(lab):
     assert await restored(lab, ["ipcmk -M 1", "true"], "ipcs -m | grep -c ^0x") == (1, "1\n")
+
+
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="needs IPv6")
+def test_a_listener_on_ipv6_is_seen():
+    with socket.create_server(("::", 0), family=socket.AF_INET6) as listener:
+        assert f"tcp {listener.getsockname()[1]}" in _sockets(0).values()
