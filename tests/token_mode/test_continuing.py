@@ -299,8 +299,9 @@ class IdleJob(TokenJob):
 
 
 @MODES
+@pytest.mark.parametrize("updates_again", [False, True])
 @simulated
-async def test_a_replica_that_comes_back_waits_for_the_next_update(root, mode):
+async def test_a_replica_that_comes_back_waits_for_the_next_update(root, mode, updates_again):
     job = await IdleJob(root, hosts="ab", token_mode=mode).at_version(1)
     job.models.down = {"a"}
     assert await job.origins() == {("b", -1)}  # It could have restarted unnoticed.
@@ -309,7 +310,8 @@ async def test_a_replica_that_comes_back_waits_for_the_next_update(root, mode):
     assert await job.origins() == {("b", 2)}
     await job.update("finish", 3)
     assert await job.origins() == {("a", 3)}
-    await job.update("finish", 4)
+    if updates_again:
+        await job.update("finish", 4)
     job.models.down = {"a"}
     assert await job.origins() == {("b", -1)}
 
