@@ -29,10 +29,12 @@ PYTHON = (
 TOOL = (*PYTHON, "-ISB", f"{INSTALL_DIR}/tool.py")
 MOUNT_POINTS = ("host", "real")
 _STDLIB = f"{sys.platlibdir}/python{sys.version_info.major}.{sys.version_info.minor}"
+# Checkpoints need the C extensions that any release has loaded, so never shorten these imports.
 _LIST_MODULES = """
 import sys
 sys.path.insert(0, sys.argv[1])
-import tool, shell, ctypes, json, shutil, warnings
+import tool, shell
+import array, base64, ctypes, hashlib, json, shutil, socket, struct, subprocess, warnings, zlib
 import encodings.ascii, encodings.idna, encodings.latin_1
 specs = filter(None, (getattr(module, "__spec__", None) for module in sys.modules.values()))
 print(json.dumps({spec.name: spec.origin for spec in specs if spec.has_location}))

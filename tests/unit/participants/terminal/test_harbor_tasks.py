@@ -137,10 +137,8 @@ async def test_a_failed_copy_scores_0_only_if_the_agent_may_have_caused_it(
     assert sandbox.start.call_count == sandbox.stop.call_count == 1
 
 
-@pytest.mark.parametrize(("kind", "problem"), [("gvisor", "network"), ("container", "ENTRYPOINT")])
-async def test_a_task_that_its_sandbox_cannot_serve_does_not_start(
-    tmp_path, monkeypatch, kind, problem
-):
+@pytest.mark.parametrize("kind", ["gvisor", "container"])
+async def test_an_image_with_an_entry_point_does_not_start(tmp_path, monkeypatch, kind):
     class Sandbox:
         def __init__(self, **settings):
             self._engine = engines.ContainerEngine("true")
@@ -150,5 +148,5 @@ async def test_a_task_that_its_sandbox_cannot_serve_does_not_start(
     monkeypatch.setitem(images.SANDBOXES, kind, Sandbox)
     write(tmp_path, {"task.toml": b"environment.docker_image = 'prebuilt:1'"})
     launch = Launch(name="a", task=harbor.tasks(tmp_path)[0])
-    with pytest.raises(ValueError, match=problem):
+    with pytest.raises(ValueError, match="ENTRYPOINT"):
         await images.task_sandbox(kind).start(launch, None, None)
