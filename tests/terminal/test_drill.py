@@ -93,7 +93,8 @@ class HarborDrill(Drill):
         if (self.folder / "jobs").exists():
             line = "job resume -p jobs/j"
         elif self.agent == "terminus-2":
-            line += f" --ak api_base={self.url}"
+            # On a busy machine, asciinema drops the first keys, which the script never retypes.
+            line += f" --ak api_base={self.url} --ak record_terminal_session=false"
         else:
             line += f" --ae PATH=/usr/local/bin:/usr/sbin:/usr/bin:{sys.prefix}/bin"
             line += f" --ae OPENAI_BASE_URL={self.url} --ae LITELLM_LOCAL_MODEL_COST_MAP=True"
