@@ -7,6 +7,7 @@ import hashlib
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, Literal
@@ -18,7 +19,7 @@ from quiesce.participants.sandbox.container import ContainerSandbox
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.engines import ContainerEngine, run_program
 from quiesce.participants.sandbox.gvisor import GvisorSandbox
-from quiesce.participants.sandbox.port import CommandSandbox, Launch, Program, State
+from quiesce.participants.sandbox.port import CommandSandbox, Launch, Program, SandboxError, State
 from quiesce.participants.terminal.harbor_tasks import (
     FOLDER_FIELD,
     EnvironmentConfig,
@@ -79,8 +80,12 @@ async def _image(folder: Path, config: EnvironmentConfig) -> str:
     if not await engine("images", "-q", tag):
         with tempfile.NamedTemporaryFile(buffering=0) as file:
             file.write(recipe)
-            build = ("build", "-q", "-t", tag, "-f", file.name, folder)
-            await run_program(engine.path, *build, timeout_s=config.build_timeout_sec)
+            command = (engine.path, "build", "-q", "-t", tag, "-f", file.name, folder)
+            build = partial(run_program, *command, timeout_s=config.build_timeout_sec)
+            try:
+                await build()
+            except SandboxError:  # Podman sometimes fails one of several simultaneous builds
+                await build()
     return tag
 
 

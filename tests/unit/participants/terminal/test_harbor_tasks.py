@@ -150,3 +150,14 @@ async def test_an_image_with_an_entry_point_does_not_start(tmp_path, monkeypatch
     launch = Launch(name="a", task=harbor.tasks(tmp_path)[0])
     with pytest.raises(ValueError, match="ENTRYPOINT"):
         await images.task_sandbox(kind).start(launch, None, None)
+
+
+async def test_a_failed_build_is_repeated_once(tmp_path, monkeypatch):
+    failure, config = SandboxError("unpacking failed"), images.EnvironmentConfig()
+    (tmp_path / "Dockerfile").write_text("FROM debian")
+    monkeypatch.setattr(images, "ContainerEngine", lambda _: engines.ContainerEngine("true"))
+    builds = mock.AsyncMock(side_effect=[failure, "", failure, failure])
+    monkeypatch.setattr(images, "run_program", builds)
+    assert (await images._image(tmp_path, config)).startswith("localhost/quiesce-task:")
+    with pytest.raises(SandboxError, match="unpacking failed"):
+        await images._image(tmp_path, config)
