@@ -42,7 +42,7 @@ class Driver:
     """A job whose model runs in this process, and whose trainer and servers run in others.
 
     Attributes:
-        live: How many rollouts wait for the model when the job stands still.
+        live: How many rollouts wait for the model when the job is idle.
     """
 
     trainer: Child

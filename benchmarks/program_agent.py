@@ -61,11 +61,11 @@ def converse(task: Task, name: str) -> None:
     messages, draw, took_s = [{"role": "user", "content": name}], random.Random(name), 0.0
     for turn in itertools.count(1):
         asked = {"user": name, "turn": turn, "took_s": took_s, "messages": messages, "tools": TOOLS}
-        door, begun_s = http.client.HTTPConnection(address), time.perf_counter()
-        door.request("POST", f"/{path}/chat/completions", json.dumps(asked).encode())
-        said = json.load(door.getresponse())["choices"][0]["message"]
+        gateway, begun_s = http.client.HTTPConnection(address), time.perf_counter()
+        gateway.request("POST", f"/{path}/chat/completions", json.dumps(asked).encode())
+        said = json.load(gateway.getresponse())["choices"][0]["message"]
         took_s = time.perf_counter() - begun_s
-        door.close()
+        gateway.close()
         work(task, turn, draw)
         messages += [said, {"role": "tool", "content": "done"}]
 

@@ -200,10 +200,10 @@ async def _after_one_percent(trainer: Job, repeats: int) -> tuple[float, ...]:
 
 
 async def restored(trainer: Job, size: Size) -> Stretch:
-    """Into servers that have just been started, by an engine that has."""
+    """Measure a restore into new servers, by a new engine."""
     await trainer.close()
-    anew = Job(trainer.root, Fleet(trainer.root, size))
+    restarted = Job(trainer.root, Fleet(trainer.root, size))
     async with watched() as stretch:
-        await anew.engine.restore()
-    await anew.engine.close()
+        await restarted.engine.restore()
+    await restarted.engine.close()
     return stretch

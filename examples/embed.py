@@ -2,7 +2,7 @@
 
     python examples/embed.py FOLDER
 
-Run it, kill it at any instant (Ctrl-C, kill -9), run it again: it goes on from the newest snapshot.
+Kill it at any instant (Ctrl-C, kill -9), and run it again. It continues from the newest snapshot.
 """
 
 import asyncio

@@ -1,9 +1,9 @@
-"""A controller that is a Ray actor: the driver begins the restore, the actor goes on with it.
+"""A controller that is a Ray actor: the driver begins the restore, and the actor finishes it.
 
     python examples/ray_trainer.py FOLDER
 
 Sandboxes live in a Ray actor of their own. Each run of the program plays a few turns and ends with
-a snapshot; run it again and it goes on from there.
+a snapshot; run it again and it continues from there.
 """
 
 import asyncio

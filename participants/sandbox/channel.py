@@ -34,14 +34,14 @@ class ChannelState(Struct):
         calls: How many requests the tool has been sent.
         running: The numbers of the requests in flight that have an id.
         responses: The responses, by id, that their callers may not have seen.
-        doors: The gateway's URLs at all starts, because processes remember them.
+        gateway_urls: The gateway's URLs at all starts, because processes remember them.
         requests: What each open connection to the gateway has sent.
     """
 
     calls: int = 0
     running: dict[str, int] = {}
     responses: dict[str, bytes] = {}
-    doors: list[str] = []
+    gateway_urls: list[str] = []
     requests: dict[int, bytes] = {}
     processes: ProcessTable = []
 
@@ -71,7 +71,7 @@ class Channel:
     """Talks to a sandbox's first process. It trusts nothing that it receives.
 
     Args:
-        door: The gateway's URL, or "".
+        gateway_url: The gateway's URL, or "".
         ports: The other ports of the host's loopback that the sandbox may reach.
     """
 
@@ -79,11 +79,12 @@ class Channel:
         self,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        door: str,
+        gateway_url: str,
         ports: Collection[int],
     ) -> None:
-        self._reader, self._writer, self._door, self._ports = reader, writer, door, ports
-        self._doors, self._calls = list[str](), 0
+        self._reader, self._writer, self._gateway_url = reader, writer, gateway_url
+        self._ports = ports
+        self._gateway_urls, self._calls = list[str](), 0
         self._writing = asyncio.Lock()  # held throughout a checkpoint
         self._expected: dict[tuple[int, int], asyncio.Future[bytes]] = {}
         self._by_id: dict[str, tuple[int, asyncio.Future[bytes]]] = {}
@@ -101,7 +102,7 @@ class Channel:
         for pid, _, name in saved.processes:
             if pid not in alive:
                 raise StateRejected(f"the process {name!r} ({pid}) did not survive the restore")
-        self._doors = sorted({*saved.doors, self._door} - {""})
+        self._gateway_urls = sorted({*saved.gateway_urls, self._gateway_url} - {""})
         for command_id, number in saved.running.items():
             self._by_id[command_id] = number, self._expect(frames.CALL, number)
         for command_id, response in saved.responses.items():
@@ -112,7 +113,7 @@ class Channel:
             if request:
                 self._feed(number, request)
         self._write(frames.THAW)
-        for port in filter(None, {urlsplit(self._door).port, *self._ports}):
+        for port in filter(None, {urlsplit(self._gateway_url).port, *self._ports}):
             self._write(frames.LISTEN, port)
             if error := await self._result(self._expect(frames.LISTEN, port)):
                 raise SandboxError(f"the sandbox cannot listen on port {port}: {error[:200]!r}")
@@ -155,7 +156,9 @@ class Channel:
             try:
                 calls |= self._by_id
                 report = await self._freeze()
-                state = ChannelState(self._calls, doors=self._doors, processes=report.processes)
+                state = ChannelState(
+                    self._calls, gateway_urls=self._gateway_urls, processes=report.processes
+                )
                 for command_id, (number, response) in calls.items():
                     if response.done():
                         state.responses[command_id] = response.result()
@@ -232,7 +235,7 @@ class Channel:
         tunnel = self._tunnels[number]
         tunnel.held_bytes += len(data)
         if sum(other.held_bytes for other in self._tunnels.values()) > BUFFER_BYTES:
-            raise ValueError("too much unread data")
+            raise ValueError("the sandbox sends data faster than its connections deliver it")
         if not data:
             tunnel.unanswered = None
             tunnel.incoming.feed_eof()
@@ -245,7 +248,7 @@ class Channel:
         """Connect a tunnel to its server on the host, until that server closes the connection."""
         with contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):
             head = b"" if tunnel.port else await tunnel.incoming.readuntil(b"\r\n\r\n")
-            if port := tunnel.port or urlsplit(self._door).port:
+            if port := tunnel.port or urlsplit(self._gateway_url).port:
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 writer.write(head and self._redirected(head))
                 uploading = asyncio.create_task(_upload(tunnel, writer))
@@ -264,12 +267,13 @@ class Channel:
 
     def _redirected(self, head: bytes) -> bytes:
         """Address an HTTP request to this start's gateway, as the last one on its connection."""
-        door, (method, _, rest) = urlsplit(self._door), head.partition(b" ")
-        paths = (urlsplit(url).path.encode() for url in self._doors)
+        gateway, (method, _, rest) = urlsplit(self._gateway_url), head.partition(b" ")
+        paths = (urlsplit(url).path.encode() for url in self._gateway_urls)
         if known := [path for path in paths if rest.startswith(path)]:
-            rest = door.path.encode() + rest.removeprefix(max(known, key=len))
+            rest = gateway.path.encode() + rest.removeprefix(max(known, key=len))
         rest = re.sub(rb"(?i)\r\n(connection|host):[^\r]*", b"", rest).removesuffix(b"\r\n")
-        return b"%s %shost: %s\r\nconnection: close\r\n\r\n" % (method, rest, door.netloc.encode())
+        host = gateway.netloc.encode()
+        return b"%s %shost: %s\r\nconnection: close\r\n\r\n" % (method, rest, host)
 
 
 async def _upload(tunnel: _Tunnel, writer: asyncio.StreamWriter) -> None:

@@ -140,7 +140,7 @@ class RestorePlan:
     Attributes:
         setup: Fingerprints of the files that the saved run's setup changed, if known.
         removed: Paths that the saved run once had and then deleted.
-        door: The gateway URL of this start.
+        gateway_url: The gateway URL of this start.
         is_task_path: Returns whether a path is in a task folder, where no files may be added.
     """
 
@@ -148,7 +148,7 @@ class RestorePlan:
     removed: Collection[str]
     running: ProcessSummary
     home: str | None
-    door: str
+    gateway_url: str
     contents: Contents
     is_task_path: Callable[[str], bool]
 
@@ -239,7 +239,7 @@ class RestorePlan:
 
     def _contains_gateway_url(self, node: Node) -> bool:
         """Return whether the file contains the model URL given to the restarted program."""
-        url = self.door.encode()
+        url = self.gateway_url.encode()
         return bool(url) and any(url in self.contents.get(digest) for _, digest in node.chunks)
 
     def _without_numbers(self, node: Node) -> list[bytes]:

@@ -315,7 +315,7 @@ class Workspace:
         """Build the plan that decides which current files survive a restore of `saved`."""
         return RestorePlan(
             setup=self._origin.setup, removed=saved.removed, running=running, home=self._home,
-            door=self._gateway_url, contents=contents, is_task_path=self._is_task_path,
+            gateway_url=self._gateway_url, contents=contents, is_task_path=self._is_task_path,
         )  # fmt: skip
 
     async def put_task(self, state: State, contents: Contents, running: ProcessSummary) -> None:

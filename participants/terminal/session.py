@@ -63,7 +63,7 @@ class TerminalSession:
     Args:
         label: Names the rollout in log messages.
         reexecute: Whether a restore runs the commands after the save point again.
-        door: The URL of a gateway that the sandbox may reach.
+        gateway_url: The URL of a gateway that the sandbox may reach.
     """
 
     def __init__(
@@ -73,10 +73,10 @@ class TerminalSession:
         saved: SavedTerminal,
         *,
         reexecute: bool = False,
-        door: str = "",
+        gateway_url: str = "",
     ) -> None:
         self._sandbox, self._label, self.saved = sandbox, label, saved
-        self._reexecute, self._door = reexecute, door
+        self._reexecute, self._gateway_url = reexecute, gateway_url
         self._name = ""  # of the running sandbox
         self._in_flight = self._restored_by = ""
         self._idle_since_s = 0.0
@@ -203,7 +203,7 @@ class TerminalSession:
         """Start a sandbox. With saved work at stake, a failure of the engine is retried."""
         for pause_s in (*(START_RETRY_PAUSES_S if state else ()), None):
             self._name = f"terminal-{secrets.token_hex(8)}"
-            launch = Launch(name=self._name, task=self.log.task, door=self._door)
+            launch = Launch(name=self._name, task=self.log.task, door=self._gateway_url)
             try:
                 await self._sandbox.start(launch, state, self.saved.contents)
             except SandboxError as error:

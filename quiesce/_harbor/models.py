@@ -39,7 +39,9 @@ async def recording(agent: Any, recorder: TrialRecorder) -> AsyncIterator[None]:
             recorder.origin = "/".join(agent.model_connection.execution_base_url.split("/")[:3])
             client = await stack.enter_async_context(httpx.AsyncClient(timeout=None))
             gateway = _ModelGateway(recorder, client)
-            recorder.door = await stack.enter_async_context(serving(gateway, 0)) + gateway.prefix
+            recorder.gateway_url = (
+                await stack.enter_async_context(serving(gateway, 0)) + gateway.prefix
+            )
             stack.callback(gateway.cancel_calls)
         elif agent.model_name:
             log.warning(

@@ -51,7 +51,7 @@ class TrialRecorder:
 
     Attributes:
         origin: The model server's origin, for an agent that calls it from inside the sandbox.
-        door: The URL of the gateway that stands in for that origin.
+        gateway_url: The URL of the gateway that stands in for that origin.
         failure: Why the attempt must be repeated, or "".
     """
 
@@ -63,7 +63,7 @@ class TrialRecorder:
         self._limit: tuple[asyncio.Timeout, float] | None = None
         self._began_s = self._now_s()
         self.is_live = asyncio.Event()  # set once a command really runs
-        self.origin = self.door = self.failure = self._inner_door = ""
+        self.origin = self.gateway_url = self.failure = self._inner_gateway_url = ""
 
     @property
     def is_replaying(self) -> bool:
@@ -74,12 +74,16 @@ class TrialRecorder:
         """Start the sandbox from its save point, if it has one. Raises SandboxError."""
         saved = await to_daemon(SavedTerminal.read, self._archive, _NEWEST)
         if saved is None or saved.log.point is None:
-            saved = SavedTerminal(CommandLog({"door": self.door}))
+            saved = SavedTerminal(CommandLog({"gateway_url": self.gateway_url}))
         # Restored processes keep the URL that they were started with.
-        self._inner_door = saved.log.task["door"] if saves_processes(sandbox) else self.door
-        self._session = session = TerminalSession(sandbox, self._name, saved, door=self.door)
+        self._inner_gateway_url = (
+            saved.log.task["gateway_url"] if saves_processes(sandbox) else self.gateway_url
+        )
+        self._session = session = TerminalSession(
+            sandbox, self._name, saved, gateway_url=self.gateway_url
+        )
         session.warns = saves_processes(sandbox)  # a container is expected to refuse saves
-        task = {**task, "door": self._inner_door}
+        task = {**task, "gateway_url": self._inner_gateway_url}
         session.log = evolve(saved.log.truncated(saved.log.saved_commands), task=task)
         try:
             await session.start()
@@ -120,9 +124,9 @@ class TrialRecorder:
         """Point the command at the gateway wherever it names the model server."""
         if not self.origin:
             return TerminalCall(request)
-        origin, door = self.origin, self._inner_door
-        command = [word.replace(origin, door) for word in request.command]
-        env = {name: value.replace(origin, door) for name, value in request.env.items()}
+        origin, gateway_url = self.origin, self._inner_gateway_url
+        command = [word.replace(origin, gateway_url) for word in request.command]
+        env = {name: value.replace(origin, gateway_url) for name, value in request.env.items()}
         return TerminalCall(evolve(request, command=command, env=env))
 
     def _digest(self, text: str) -> str:

@@ -11,7 +11,7 @@ BUDGET, MEMORY, FALLBACK, SLOW = (
     for name in ("budget", "history_guard", "fallback", "slow_calls")
 )
 PROCESSES, FORKS = (f"tests/unit/{PROGRAM}/test_{name}.py" for name in ("memory", "forks"))
-DOOR = "tests/security/test_door.py"
+OF_GATEWAY = "tests/security/test_gateway.py"
 
 # fmt: off
 ROWS = (
@@ -75,11 +75,11 @@ ROWS = (
               f"{RESTORING}::test_what_its_own_tools_did_again_is_taken_back_and_never_seen"),
     Safeguard(f"{PROGRAM}/gateway.py", "if not allowed or ", "if ",
               "P10: a program reaches no admin route of the model server",
-              f"{DOOR}::test_only_model_calls_pass"),
+              f"{OF_GATEWAY}::test_only_model_calls_pass"),
     Safeguard(f"{PROGRAM}/gateway.py", "if _FORWARDED.fullmatch(name) and ",
               "if name != \"host\" and ",
               "P10: a program cannot impersonate another rollout",
-              f"{DOOR}::test_a_program_cannot_speak_for_another_rollout"),
+              f"{OF_GATEWAY}::test_a_program_cannot_speak_for_another_rollout"),
     Safeguard("participants/gym/servers/program/saver.py", " if seen_lengths else 0", " * 0 if seen_lengths else 0",
               "P13: replies from another model are reported",
               f"{SAVING}::test_replies_from_elsewhere_are_named"),

@@ -24,7 +24,7 @@ class Sandboxes(Participant):
         self._staged: dict[str, Path] | None = None
 
     async def prepare(self, attempt: Attempt) -> None:
-        self.pool.close_door()
+        self.pool.pause()
 
     async def drain(self, attempt: Attempt) -> None:
         await self.pool.empty()
@@ -40,7 +40,7 @@ class Sandboxes(Participant):
         return {"sandboxes": len(sessions)}
 
     async def fence(self, restore: Restore) -> None:
-        self.pool.close_door()
+        self.pool.pause()
         await self.pool.empty()
 
     async def restore(self, restore: Restore) -> None:
@@ -55,11 +55,11 @@ class Sandboxes(Participant):
         if isinstance(attempt, Restore) and self._staged is not None:
             await self.pool.start_from(self._staged)
             self._staged = None
-        self.pool.open_door()
+        self.pool.resume()
 
     async def rollback(self, restore: Restore) -> None:
         self._staged = None
-        self.pool.open_door()
+        self.pool.resume()
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:

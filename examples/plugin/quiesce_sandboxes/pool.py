@@ -1,5 +1,5 @@
 """A pool of sandboxes, one process for each session. It knows nothing of snapshots, but it can
-close its door, say when nobody is inside, copy a database and start from copies."""
+pause, report when no statement is running, copy a database and start from copies."""
 
 from __future__ import annotations
 
@@ -65,8 +65,8 @@ class SandboxPool:
         self._sandboxes: dict[str, Sandbox] = {}
         self._calls: set[asyncio.Task[list[Any]]] = set()
         self._starting = asyncio.Lock()
-        self._door = asyncio.Event()
-        self._door.set()
+        self._accepting = asyncio.Event()
+        self._accepting.set()
 
     @property
     def sessions(self) -> list[str]:
@@ -74,24 +74,24 @@ class SandboxPool:
 
     @property
     def is_closed(self) -> bool:
-        return not self._door.is_set()
+        return not self._accepting.is_set()
 
     async def run(self, session: str, statement: str, *arguments: Any) -> list[Any]:
-        """One statement in the session's database. Waits while the door is closed."""
+        """One statement in the session's database. Waits while the pool is paused."""
         if not SESSION.fullmatch(session):
             raise ValueError(f"{session!r} is no session: letters, digits, '_' and '-' only")
-        await self._door.wait()
+        await self._accepting.wait()
         # It counts from here on, and to its end even if the caller goes away.
         call = asyncio.create_task(self._call(session, statement, *arguments))
         self._calls.add(call)
         call.add_done_callback(self._calls.discard)
         return await asyncio.shield(call)
 
-    def close_door(self) -> None:
-        self._door.clear()
+    def pause(self) -> None:
+        self._accepting.clear()
 
-    def open_door(self) -> None:
-        self._door.set()
+    def resume(self) -> None:
+        self._accepting.set()
 
     async def empty(self) -> None:
         """Wait until no statement runs."""

@@ -1,4 +1,4 @@
-"""What a program can do through its door (P10)."""
+"""What a program can do through its gateway (P10)."""
 
 import asyncio
 import json
@@ -59,7 +59,7 @@ async def test_a_program_cannot_speak_for_another_rollout(world):
     assert world.live().journal.rows() == ("p0_g0/call-2",)
 
 
-async def test_only_the_key_of_a_running_program_opens_the_door(world):
+async def test_only_the_key_of_a_running_program_opens_the_gateway(world):
     url = world.sandbox.boxes[0].launch.door
     base, _, key = url.rpartition("/")
 
