@@ -92,7 +92,7 @@ class Renewal:
             raise HoldLost(f"{failed.participant}: {failed.__cause__}") from failed
         except TimeoutError as late:
             names = ", ".join(sorted(unconfirmed))
-            raise HoldLost(f"not renewed within {limit_s:g} s: {names}") from late
+            raise HoldLost(f"{names} did not extend the pause within {limit_s:g} s") from late
 
     async def _loop(self, pause_s: float) -> None:
         """Renew the leases after `pause_s` and then periodically, and report any that is lost."""

@@ -98,9 +98,11 @@ def restore_outcome(execution: Execution, restoring: RestoreSteps) -> Restored:
         aborted = any(row.target == "aborting" for row in execution.machine.fired)
         release = restoring.rollback_release if aborted else restoring.activation
         unconfirmed = sorted(name for names in release.unconfirmed().values() for name in names)
+        step = "The rollback" if aborted else "The switch to the restored state"
         raise RestoreFailed(
-            f"{execution.cause or 'activation'}: not confirmed by {', '.join(unconfirmed)}. The "
-            f"snapshot is untouched. Restart these servers and call {_retry_hint(execution)}"
+            f"{execution.cause or 'the restore did not finish'}. {step} was not confirmed by "
+            f"{', '.join(unconfirmed)}. The snapshot is untouched. Restart these servers and call "
+            f"{_retry_hint(execution)}"
         )
     if execution.cancelled:
         raise asyncio.CancelledError

@@ -157,8 +157,8 @@ class SaveSteps(OperationSteps, tables=SAVES):
             # With a barrier, the trainer's changes already wait for the end of the cut.
             if self.engine_context.barrier is None and self.engine_context.hold_offs != before:
                 raise TrainerMoved(
-                    "the trainer entered hold_off() during the cut, "
-                    "so its state may have changed while the save read it"
+                    "the trainer entered hold_off() while the save was reading its state, "
+                    "so that state may have changed"
                 )
         # The check waits for Gym, so it runs outside the barrier (S3), and after the cut (S4).
         await self.renewal.check()
@@ -237,8 +237,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
         """
         if self.engine_context.held_off:
             raise TrainerMoved(
-                "the trainer was inside hold_off() when the cut was due, "
-                "so the save could not read its state"
+                "the trainer was inside hold_off() when the save had to read its state"
             )
         anchor = self.engine_context.anchor()
         if anchor is None and self.anchor is not None:

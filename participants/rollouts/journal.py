@@ -401,8 +401,8 @@ class Journal:
         if not entry.is_kind(*kind):
             server, method, route, digest = kind
             raise ReplayMismatch(
-                f"{method} {server}{route} with body {digest[:8]} is not what the saved run did "
-                f"here, call {entry.number}: {entry.method} {entry.server}{entry.route} with body "
+                f"{method} {server}{route} with body {digest[:8]} differs from the saved run's "
+                f"call {entry.number}: {entry.method} {entry.server}{entry.route} with body "
                 f"{entry.digest[:8]}"
             )
         self.unreplayed -= 1

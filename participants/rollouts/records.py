@@ -56,7 +56,10 @@ def encode_journal(record: Record) -> dict[str, Any]:
 
 
 def _entry_record(entry: Entry, entries: Sequence[Entry]) -> dict[str, Any]:
-    """Serialize a recorded call without default values. It may quote replies in `entries`."""
+    """Serialize a recorded call without default values.
+
+    Bytes that it repeats from a reply in `entries` are stored as a reference to that reply.
+    """
     record: dict[str, Any] = {
         "server": entry.server,
         "method": entry.method,

@@ -237,7 +237,7 @@ class MemoryParticipant(Participant):
             raise Refused("stale_fence", f"{self.name} has closed {self.closed_fence}")
         if self.active_fence is not None and fence != self.active_fence:
             if _order(fence) < _order(self.active_fence):
-                raise Refused("stale_fence", f"{self.name} is held by {self.active_fence}")
+                raise Refused("stale_fence", f"{self.name} is paused for a newer attempt")
             self._release(hold.NEWER)
         self.active_fence = fence
 

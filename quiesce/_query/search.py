@@ -105,8 +105,8 @@ class Search:
                 self.trainer_stopped = trainer_has_stopped(where.root)
                 if self.snapshot is None and not self.files:
                     raise Failed(
-                        f"{where.name} has no snapshot on the current line, and no kept rollouts: "
-                        f"see quiesce list {where.name}"
+                        f"{where.name} has no snapshot that a restore would use, and no kept "
+                        f"rollouts. See quiesce list {where.name}"
                     )
                 return
         raise Failed(

@@ -70,8 +70,8 @@ def _newest(where: RootLocation, key: bytes | None) -> str:
         return found.newest
     if found.snapshots:
         raise Failed(
-            f"{root} has no snapshot on the current line: see quiesce list {root} "
-            "for why a restore ignores each one"
+            f"{root} has no snapshot that a restore would use. See quiesce list {root} "
+            "for why it ignores each one"
         )
     raise Failed(f"no published snapshot below {root}: see quiesce status {root}")
 

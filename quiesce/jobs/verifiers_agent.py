@@ -87,7 +87,10 @@ class VerifiersAgent:
         for task in self._env.taskset:
             fields = type(task.data).model_fields
             if excluded := [name for name in fields if fields[name].exclude]:
-                raise ValueError(f"Tasks would lose {excluded[0]}. Remove its exclude=True.")
+                raise ValueError(
+                    f"The task field {excluded[0]!r} cannot be saved, because it has exclude=True. "
+                    "Remove that option from the field."
+                )
             yield task.data.model_dump(mode="json")
 
     async def __call__(self, task: Mapping[str, Any]) -> Any:
@@ -165,6 +168,7 @@ def _result_of(played: Any, trained: set[str]) -> dict[str, Any]:
 
 @functools.cache
 def _warn_of_several_traces() -> None:
+    """Warn, once, that an episode with several trained conversations has no single reward."""
     log.warning(
         "An episode has several trainable traces, so its rollout has no single reward. Read each "
         "trace's reward from the result's `traces`."

@@ -156,7 +156,7 @@ class BaseRoot(RootBackend):
         if newest > self.incarnation:
             raise BlockingIOError(
                 errno.EAGAIN,
-                f"a newer controller (incarnation {newest}) has taken this root over",
+                f"a trainer that started later (incarnation {newest}) has taken this root over",
                 str(self.path),
             )
 
@@ -200,7 +200,7 @@ class BaseRoot(RootBackend):
         left = self.left()
         if left:
             log.warning(
-                "%s: %d snapshots are not on the current line, so a plain restore() ignores them",
+                "%s: a plain restore() ignores %d abandoned snapshots. `quiesce list` says why",
                 self.path,
                 len(left),
             )

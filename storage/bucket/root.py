@@ -110,7 +110,8 @@ class BucketRoot(Root):
         yield
         self.pull()
         if (self.snapshots(), self.newest_incarnation()) != before:
-            raise BlockingIOError(errno.EAGAIN, "a trainer wrote here in the meantime", self.name)
+            why = "a trainer wrote to this root during the command. Stop it, and try again"
+            raise BlockingIOError(errno.EAGAIN, why, self.name)
 
     def replace_manifest(self, snapshot: str, data: bytes) -> None:
         """Overwrite a snapshot's manifest in the bucket, and then in the local copy."""

@@ -72,7 +72,8 @@ def _read_key_file(file: Path | str, source: str, root: Path | None = None) -> b
         raise FileNotFoundError(errno.ENOENT, f"No such file; {MAKE_ONE}", str(path))
     mode = durable.stat_path(path).st_mode
     if stat.S_ISDIR(mode):
-        raise IsADirectoryError(errno.EISDIR, "a folder; name the key file itself", str(path))
+        why = "this is a folder. Give the path of the key file itself"
+        raise IsADirectoryError(errno.EISDIR, why, str(path))
     if mode & 0o077:
         why = f"others may use this key, mode {stat.S_IMODE(mode):04o}: chmod 600 it"
         raise PermissionError(errno.EPERM, why, str(path))
@@ -88,5 +89,5 @@ def _validated_key(key: bytes, source: str) -> bytes:
     if not key:
         raise OSError(errno.EINVAL, f"an empty key; {MAKE_ONE}", source)
     if is_blank(key):
-        log.warning("%s: only blanks or quotes, a key that anyone can guess; %s", source, MAKE_ONE)
+        log.warning("%s has only blanks or quotes, so anyone can guess it; %s", source, MAKE_ONE)
     return key

@@ -397,7 +397,7 @@ class Root(BaseRoot):
     def quarantine(self, rejected: Sequence[SnapshotRejected]) -> None:
         """Rename unusable snapshots to `quarantine_<id>`. Restores and pruning skip them (F4.3)."""
         for error in rejected:
-            log.warning("%s; put aside as quarantine_%s", error, error.snapshot)
+            log.warning("%s. The snapshot is renamed to quarantine_%s", error, error.snapshot)
             aside = self.path / f"quarantine_{error.snapshot}"
             durable.rename_noreplace(self.path / error.snapshot, aside)
         if rejected:
@@ -471,8 +471,8 @@ class Root(BaseRoot):
             raise OSError(errno.EOVERFLOW, why, str(self.path / whose))
         if found > begun:
             log.warning(
-                "%s: %s is from a controller that never started here. It is a copy or another "
-                "tool's, or %s was lost. Incarnations continue at %d (they count trainer starts)",
+                "%s: %s was written by a trainer whose start is not recorded here. It was copied "
+                "here, or %s was lost. This trainer start gets the next free number, %d",
                 *(self.path, known, self._lineage.name, found + 1),
             )
         self.incarnation = 1 + max(begun, found)

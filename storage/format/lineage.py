@@ -152,8 +152,8 @@ def check_take_over(fence: Fence, root: str, incarnation: int, done: Iterable[Or
         )
     if fence.incarnation != incarnation:
         raise ValueError(
-            f"the token is outdated, because controller {incarnation} started after the restore "
-            f"of controller {fence.incarnation}; {_RETRY_HINT}"
+            f"the restore token is outdated. It is from trainer start {fence.incarnation}, and "
+            f"start {incarnation} has opened the root since; {_RETRY_HINT}"
         )
     if any(order > (fence.incarnation, fence.sequence) for order in done):
         raise ValueError(f"another process has already finished this restore; {_RETRY_HINT}")

@@ -255,7 +255,7 @@ async def test_a_controller_that_began_in_between_wins() -> None:
     other = servers.new_actor()
     await other.restore()
     await other.close()
-    with pytest.raises(ValueError, match=f"controller 3 started after the restore.*{CALL}"):
+    with pytest.raises(ValueError, match=f"start 3 has opened the root.*{CALL}"):
         await servers.actor.restore(token)
     assert items(servers) == RESTORED
     assert servers.held() == []

@@ -143,7 +143,7 @@ async def test_the_last_look_at_the_holds_does_not_wait_for_it() -> None:
     outcome = await servers.engine.save()
     assert isinstance(outcome, Aborted)
     assert outcome.reason is AbortReason.HOLD_LOST
-    assert outcome.cause.detail == "not renewed within 15 s: stubborn"
+    assert outcome.cause.detail == "stubborn did not extend the pause within 15 s"
     servers.assert_all_run()
     await servers.assert_the_next_save_waits_for_the_renewal()
 

@@ -281,7 +281,9 @@ class GateModel(RowCoverage):
         """Handle a message that takes effect once. A repeat gets the recorded response."""
         event = self._messages[_ROUTES.get(message, message)].event
         if message == TAKE and (server.phase, event) not in self._rows:
-            raise RuleViolation(f"H1: a newer fence is refused by a server that is {server.phase}")
+            raise RuleViolation(
+                f"H1: a server in the state {server.phase!r} refuses a newer save, pause or restore"
+            )
         if server.ended and message in RELEASES:
             return server, True
         if self._is_misplaced(server, message):
@@ -327,7 +329,10 @@ class GateModel(RowCoverage):
         """Take the event's transition, or raise `RuleViolation` if the table has none."""
         row = self.fire(server.phase, event)
         if row is None:
-            raise RuleViolation(f"HOLD has no row for {event!r} in {server.phase!r}")
+            raise RuleViolation(
+                f"a server in the state {server.phase!r} got the event {event!r}, but its table "
+                "has no such transition. Add one in fsm/tables/hold.py"
+            )
         return server._replace(phase=row.target, quiet=server.quiet and row.target != hold.OPEN)
 
 

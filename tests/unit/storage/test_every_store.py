@@ -394,7 +394,7 @@ async def test_only_one_process_goes_on(start: Start) -> None:
 async def test_a_controller_that_began_since_is_not_overtaken(start: Start) -> None:
     fence, snapshot = await handed_over(start)
     await (await opened(start)).close()
-    with pytest.raises(ValueError, match="controller 3 started after the restore of"):
+    with pytest.raises(ValueError, match="start 3 has opened the root"):
         await start().take_over(fence, snapshot)
     with pytest.raises(ValueError, match="same root"):
         await start().take_over(evolve(fence, root="another"), snapshot)

@@ -285,7 +285,10 @@ def parse_increment(record: Any, lists: int) -> tuple[Any, int, tuple[int, ...]]
         type(count) is int and count >= 0 for count in numbers_field
     )
     if not numbers or len(numbers_field) != lists + 1:
-        raise ValueError(f"part: expected {lists + 1} whole numbers, not {numbers_field!r:.80}")
+        raise ValueError(
+            f"A saved record's field `part` must be {lists + 1} whole numbers, "
+            f"not {numbers_field!r:.80}"
+        )
     return (
         {key: record[key] for key in record if key != "part"},
         numbers_field[0],

@@ -148,7 +148,7 @@ class ModelServer:
                 await self._call("POST", self._routes.resume)
             if True not in await self._pause_states(self._samples):
                 return
-        raise CallFailed("it says that it is still paused", None)
+        raise CallFailed("the model server is still paused after the request to resume", None)
 
     async def is_paused(self) -> bool:
         """Return whether the server reports that it is paused, or False if it cannot tell."""

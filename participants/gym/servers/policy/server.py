@@ -523,7 +523,7 @@ class PolicyServer(Part[CallLedger]):
             raise
 
     async def _forward(self, attempt: CallAttempt, call: LedgerCall) -> ModelReply:
-        """Send a call to the route that the agent has chosen."""
+        """Forward a call to the model server on the agent's own path, without token mode."""
         stream = call.stream
         if self._capture.required and not stream.correctable:
             # Do not stream to the caller, because the reply may still be refused.

@@ -203,7 +203,7 @@ def test_a_snapshot_that_is_named_is_read_as_it_was(released: Path) -> None:
 
 def test_kept_rollouts_need_no_snapshot(released: Path) -> None:
     shutil.rmtree(released / SNAPSHOT)
-    with pytest.raises(ValueError, match="no snapshot on the current line, and no kept rollouts"):
+    with pytest.raises(ValueError, match="no kept rollouts"):
         read(released)
     keep(released, ("p0_g0", 1, 0))
     for place in (released, released / "rollouts", *released.glob("rollouts/*")):

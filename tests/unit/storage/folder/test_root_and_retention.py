@@ -165,7 +165,7 @@ def test_damage_is_refused_by_name_and_the_older_one_is_taken(
         assert saved is not None
         assert saved.id == older.name
         assert folders(root, "quarantine") == [f"quarantine_{newer.name}"]
-        assert f"put aside as quarantine_{newer.name}" in caplog.text
+        assert f"quarantine_{newer.name}" in caplog.text
         await store.restored(saved)
         assert await save(store) == "snapshot_000003-000002"
         await store.close()

@@ -125,5 +125,5 @@ def test_a_part_that_is_missing_or_there_twice_is_refused(numbers):
 
 @pytest.mark.parametrize("part", [3, [1], [1, "2"], [True, 2], [1, 2, 3], [1, -1]])
 def test_a_part_is_read_strictly(part):
-    with pytest.raises(ValueError, match="part: expected 2 whole numbers"):
+    with pytest.raises(ValueError, match="`part` must be 2 whole numbers"):
         parse_increment({"part": part}, 1)
