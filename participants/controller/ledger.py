@@ -147,7 +147,8 @@ class MutationPermit:
             )
         if self.kind not in kinds:
             raise InvariantError(
-                f"This ledger change needs a mutation of a kind in {kinds}, not {self.kind!r}."
+                f"The ledger was changed inside mutation({self.kind!r}), but this change is "
+                f"allowed only in a mutation of one of these kinds: {kinds}."
             )
 
 

@@ -142,6 +142,7 @@ class ContainerSandbox(ToolSandbox):
                 )
 
     async def _close(self, folder: Path) -> None:
+        """Remove the container that belongs to this scratch folder."""
         await self._engine.remove(container_name(folder))
 
     async def _remove_orphans(self) -> None:

@@ -608,7 +608,10 @@ def _chunks(path: str, seen: _ScanEntry) -> Iterator[Chunk]:
 
 
 def _to_read(path: str, seen: _ScanEntry) -> list[Chunk]:
-    """Return the chunks to read. An empty file gets one too, because it may be mid-rewrite."""
+    """Return all byte ranges that a save must copy of this scanned file.
+
+    An empty file gets an empty range, so that the copy notices if it was written after the scan.
+    """
     return list(_chunks(path, seen)) or [(path, 0, 0)] * (seen.node.kind == "file")
 
 

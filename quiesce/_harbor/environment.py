@@ -77,6 +77,7 @@ class CommandEnvironment(base.BaseEnvironment):  # type: ignore[misc]
 
 
 def _read(path: Path) -> tuple[bytes, int]:
+    """Return a file's bytes and its permission bits."""
     return path.read_bytes(), path.stat().st_mode & 0o777
 
 

@@ -62,9 +62,10 @@ class CallVersions:
         return self.first if self.first == self.last else UNKNOWN_VERSION
 
     def reported_as(self, header: str) -> CallVersions:
-        """Return the call's weight versions, corrected to the number in a reply's header.
+        """Return the version that the model server reports, as both the first and the last one.
 
-        The header is ignored if it is no number, or if the weights changed during the call.
+        `header` is the reply's version header. It is ignored if it is no number, or if the weights
+        changed during the call.
         """
         version = parse_unsigned(header)
         changed = self.first != self.last and UNKNOWN_VERSION not in (self.first, self.last)

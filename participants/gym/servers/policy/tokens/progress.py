@@ -44,7 +44,7 @@ class CallProgress:
         self.details = {**self.details, **chunk.details}
 
     def spans_up_to(self, length: int) -> list[tuple[int, int]]:
-        """Return the spans of the first `length` tokens."""
+        """Return the first `length` tokens' weights versions, as pairs of version and count."""
         spans = []
         for version, count in self.spans:
             spans.append((version, min(count, length)))
