@@ -129,8 +129,9 @@ soak: .venv/test ## Try new seeds and examples; ARGS=--hypothesis-seed=N repeats
 	SAMPLE=$$(date +%s) $(BIN)/python -m tests.simulation --seconds $(SOAK_S)
 	HYPOTHESIS_PROFILE=soak $(BIN)/pytest tests/model --timeout 1800 $(ARGS)
 
+# --counts fails if a kind of fault was never tried, so no test may be left out.
 test-stores: .venv-stores/ready ## Test a job on emulators of S3, GCS and Azure; needs npm
-	.venv-stores/bin/pytest tests/stores --counts $(ARGS)
+	.venv-stores/bin/pytest tests/stores --counts $(ARGS) --one-in 1
 
 test-agents: .venv-agents/ready ## Test agents and environments of other frameworks
 	$(ON_LOOPBACK) .venv-agents/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --loop-table \
