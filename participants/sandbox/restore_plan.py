@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Annotated, Literal
 
-from attrs import frozen
+from attrs import field, frozen
 from msgspec import Meta, Struct, structs
 
 from quiesce.participants.sandbox.contents import Contents
@@ -148,7 +148,7 @@ class RestorePlan:
     removed: Collection[str]
     running: ProcessSummary
     home: str | None
-    gateway_url: str
+    gateway_url: str = field(repr=False)
     contents: Contents
     is_task_path: Callable[[str], bool]
 
