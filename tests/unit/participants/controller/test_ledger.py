@@ -28,7 +28,7 @@ def sealed(ledger: RolloutLedger, *names: str) -> RolloutLedger:
 
 def test_a_change_outside_of_its_mutation_is_a_bug() -> None:
     ledger, slot = reserved("p0"), MutationPermit("dispatch")
-    with pytest.raises(InvariantError, match="not 'dispatch'"):
+    with pytest.raises(InvariantError, match=r"'dispatch'.*'claim'"):
         ledger.claim(slot, "p0")
     slot.close()
     with pytest.raises(InvariantError, match="ended"):

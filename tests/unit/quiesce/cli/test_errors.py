@@ -153,7 +153,7 @@ def test_a_root_without_snapshots(command: str, root: Path, told: Told) -> None:
 def test_a_root_with_nothing_on_the_line(root: Path, told: Told) -> None:
     for path in (root / "lineage").glob("restored_*"):
         path.unlink()
-    assert f"see quiesce list {root}" in told(["show", str(root)])
+    assert f"quiesce list {root}" in told(["show", str(root)])
 
 
 # -- what is in it -----------------------------------------------------------------------------

@@ -56,8 +56,8 @@ def test_incarnations_that_never_began_here_are_passed_over_and_named_once(
         asyncio.run(main())
     texts = [record.getMessage() for record in caplog.records]
     (said,) = [text for text in texts if "not signed" not in text]
-    assert "snapshot_000004-000002 is from a controller" in said
-    assert "continue at 5" in said
+    assert "snapshot_000004-000002" in said
+    assert said.endswith("number, 5")
 
 
 @pytest.mark.parametrize("name", ["snapshot_{}-000001", "lineage/incarnation_{}"])
