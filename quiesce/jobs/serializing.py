@@ -183,16 +183,17 @@ def _top_level_objects() -> dict[int, _Address]:
     The first name wins, because a module finishes importing before those that use it.
     """
     main = sys.modules[MAIN]
+    # Another thread may be importing. `copy()` is atomic, and `list(items())` is not.
     sources = [
         (module, name, None)
-        for name, module in list(sys.modules.items())
+        for name, module in sys.modules.copy().items()
         if issubclass(type(module), types.ModuleType) and module is not main
     ]
     script = _guarded_script()
     addresses: dict[int, _Address] = {}
     for module, source, path in (*sources, *([(main, main.__package__, script)] if script else [])):
         # Reading the names this way does not trigger the import of a lazily loaded module.
-        for name, value in list(object.__getattribute__(module, "__dict__").items()):
+        for name, value in object.__getattribute__(module, "__dict__").copy().items():
             if not issubclass(type(value), _VALUES):
                 addresses.setdefault(id(value), _Address(source or "", name, path))
     return addresses

@@ -44,10 +44,11 @@ def _replace_by_name(new: dict[int, Any]) -> None:
     quiesce and the standard library are skipped. The latter needs real clocks for its locks, queues
     and sockets.
     """
-    for name, module in list(sys.modules.items()):
+    # Another thread may be importing. `copy()` is atomic, and `list(items())` is not.
+    for name, module in sys.modules.copy().items():
         if name.partition(".")[0] in _UNPATCHED_PACKAGES:
             continue
-        for attribute, value in list(getattr(module, "__dict__", {}).items()):
+        for attribute, value in getattr(module, "__dict__", {}).copy().items():
             if id(value) in new:
                 setattr(module, attribute, new[id(value)])
 
