@@ -44,9 +44,9 @@ class _Stored:
 
 def stored_form(history: LocalHistory) -> Any:
     """Convert a rollout's history, or an addition to it, to a record that msgspec can encode."""
-    journal = history.journal
+    journal = encode_journal(history.journal, binary=True)
     return _Stored(
-        history.group, history.member, history.task, encode_journal(journal), journal.kept[0],
+        history.group, history.member, history.task, journal, history.journal.kept[0],
         history.states, history.labels, history.restores, history.started_over,
     )  # fmt: skip
 

@@ -38,14 +38,19 @@ OLDER_FORM = (
 _Range = tuple[int, int, int]  # an `Excerpt`: the call's number, start and end
 
 
-def encode_journal(record: Record) -> dict[str, Any]:
-    """Return the journal as JSON-serializable data, to be written with `trusted_json_line`."""
+def encode_journal(record: Record, *, binary: bool = False) -> dict[str, Any]:
+    """Return the journal as JSON-serializable data, to be written with `trusted_json_line`.
+
+    Args:
+        binary: Leave binary bodies as bytes, for msgspec to encode. It writes the same base64 in
+            JSON, and the bytes themselves in MessagePack.
+    """
     begun, entries = record.beginning, record.earlier + record.entries
     return {
         "version": VERSION,
         "kind": record.kind,
         "beginning": [begun.seed, begun.at_us, begun.wall_us],
-        "entries": [_entry_record(entry, entries) for entry in record.entries],
+        "entries": [_entry_record(entry, entries, binary) for entry in record.entries],
         "events": [(e.kind, e.number, e.issued, e.at_us, e.wall_us) for e in record.events],
         "reads": {name: (reads.looks, reads.ticks) for name, reads in record.reads.items()},
         "addresses": [tuple(address) for address in record.addresses],
@@ -55,7 +60,7 @@ def encode_journal(record: Record) -> dict[str, Any]:
     }
 
 
-def _entry_record(entry: Entry, entries: Sequence[Entry]) -> dict[str, Any]:
+def _entry_record(entry: Entry, entries: Sequence[Entry], binary: bool) -> dict[str, Any]:
     """Serialize a recorded call without default values.
 
     Bytes that it repeats from a reply in `entries` are stored as a reference to that reply.
@@ -74,7 +79,7 @@ def _entry_record(entry: Entry, entries: Sequence[Entry]) -> dict[str, Any]:
     if entry.revision is not None:
         record["revision"] = entry.revision
     if entry.outcome is not None:
-        record["outcome"] = _outcome_record(entry.outcome, entries)
+        record["outcome"] = _outcome_record(entry.outcome, entries, binary)
     if entry.request:
         record["request"] = [
             _piece_record(item, entries) if isinstance(item, Excerpt) else item
@@ -83,7 +88,9 @@ def _entry_record(entry: Entry, entries: Sequence[Entry]) -> dict[str, Any]:
     return record
 
 
-def _outcome_record(outcome: Reply | Failure, entries: Sequence[Entry]) -> dict[str, Any]:
+def _outcome_record(
+    outcome: Reply | Failure, entries: Sequence[Entry], binary: bool
+) -> dict[str, Any]:
     """Serialize a reply or failure. A reply may quote byte ranges of replies in `entries`."""
     if isinstance(outcome, Failure):
         return {"error": outcome.kind, "message": outcome.message}
@@ -94,7 +101,7 @@ def _outcome_record(outcome: Reply | Failure, entries: Sequence[Entry]) -> dict[
         else:
             record["body"] = outcome.body.decode()
     except UnicodeDecodeError:
-        record["body_base64"] = base64.b64encode(outcome.body).decode()
+        record["body_base64"] = outcome.body if binary else base64.b64encode(outcome.body).decode()
     return record
 
 
@@ -191,7 +198,7 @@ class _Outcome(Struct, gc=False):
     status: int | None = None
     headers: tuple[tuple[str, str], ...] | None = None
     body: str | None = None
-    body_base64: str | None = None
+    body_base64: bytes | None = None  # msgspec decodes it
     pieces: list[str | _Range] | None = None
 
     def build(self, outcomes: _Outcomes) -> Reply | Failure:
@@ -206,8 +213,7 @@ class _Outcome(Struct, gc=False):
         if self.body is not None:
             return Reply(self.status, self.headers, self.body.encode())
         if self.body_base64 is not None:
-            body = base64.b64decode(self.body_base64, validate=True)
-            return Reply(self.status, self.headers, body)
+            return Reply(self.status, self.headers, self.body_base64)
         if self.pieces is not None:
             pieces = (
                 piece.encode() if isinstance(piece, str) else outcomes.excerpt(*piece)

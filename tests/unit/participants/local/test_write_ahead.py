@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import random
 import shutil
 import tempfile
 import threading
@@ -436,3 +437,16 @@ def test_the_log_restores_the_state_at_the_crash_and_steps_get_the_same_batches(
 
     with tempfile.TemporaryDirectory() as root:
         virtual_time.run(job(Path(root)))
+
+
+async def test_the_log_stores_a_binary_reply_at_about_its_own_size(tmp_path):
+    reply = random.randbytes(100_000)
+
+    async with logged(tmp_path) as first:
+        await first.play(lambda: recorded("image", lambda: asyncio.sleep(0, reply)))
+    log_bytes = sum(path.stat().st_size for path in log_files(tmp_path))
+    async with logged(tmp_path) as second:
+        replayed = await second.play(lambda: recorded("image", lambda: asyncio.sleep(0, b"new")))
+
+    assert log_bytes < 1.05 * len(reply)
+    assert replayed == reply
