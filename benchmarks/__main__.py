@@ -50,7 +50,7 @@ def sections_of(*, rollouts: int, turns: int, tokens: int, call_s: float) -> Sec
     return {
         "job": lambda: reference_job(shape, MEMORY),
         "long-turn": lambda: long_turn(tokens),
-        "peers": lambda: compare(few, CONTENDERS, call_s),
+        "peers": lambda: compare(few, CONTENDERS, call_s, repeats=5),
         "job-on-ray": lambda: reference_job(shape, TRANSFER_QUEUE),
         # Early: what large fleets leave on the heap would be in its collections.
         "garbage": lambda: garbage([10_000]),

@@ -60,7 +60,8 @@ LAYOUTS = {
     "peer costs": Layout(
         "Peers: cost of a turn",
         "{rollouts} rollouts of {turns} turns and {tokens:,} tokens, with a model that answers at "
-        "once. `added` is above the plain loop; for `Job`, above the one with an HTTP tool.",
+        "once. Medians of {repeats} runs. `added` is above the plain loop; for `Job`, above the "
+        "one with an HTTP tool.",
         ("contender", "CPU ms per turn", "added", "MB on disk"),
     ),
     "peer kills": Layout(

@@ -1,4 +1,4 @@
-"""Runs each contender on the same rollouts: once undisturbed, and once with kills."""
+"""Runs each contender on the same rollouts, both undisturbed and with kills."""
 
 from __future__ import annotations
 
@@ -42,14 +42,25 @@ PEERS = (DBOS, LANGGRAPH, LANGGRAPH_TUNED)
 CONTENDERS = (PLAIN, PLAIN_HTTP, *PEERS, LOCAL, JOB)
 
 
-async def compare(shape: Shape, contenders: Sequence[Contender], call_s: float) -> list[Table]:
-    """`call_s` is the model's time for a call in the runs with kills. Baselines come first."""
+async def compare(
+    shape: Shape, contenders: Sequence[Contender], call_s: float, *, repeats: int
+) -> list[Table]:
+    """Measure the contenders, which must include their baselines.
+
+    Args:
+        call_s: The model's time for a call in the runs with kills.
+        repeats: How many undisturbed runs each contender has. The contenders take turns, because
+            the machine's speed drifts by more than the cheapest of them adds.
+    """
     setup = {"rollouts": shape.rollouts, "turns": shape.turns, "tokens": shape.tokens}
-    costs = Table("peer costs", setup)
+    costs = Table("peer costs", {**setup, "repeats": repeats})
     kills = Table("peer kills", {**setup, "kills": len(KILLS), "call_s": call_s})
-    turns_ms: dict[Contender, float] = {}
+    runs: dict[Contender, list[tuple[float, float]]] = {contender: [] for contender in contenders}
+    for contender in [*contenders] * repeats:
+        runs[contender].append(await _undisturbed(contender, shape))
+    turns_ms = {each: statistics.median(turn_ms for turn_ms, _ in runs[each]) for each in runs}
     for contender in contenders:
-        turns_ms[contender], size_mb = await _undisturbed(contender, shape)
+        size_mb = statistics.median(size_mb for _, size_mb in runs[contender])
         added_ms = None
         if contender.baseline is not None:
             added_ms = turns_ms[contender] - turns_ms[contender.baseline]

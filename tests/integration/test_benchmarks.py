@@ -31,7 +31,7 @@ class TestSections:
     @pytest.mark.parametrize("ours", [LOCAL, JOB], ids=lambda ours: ours.module)
     async def test_a_contender_gives_the_right_rows_after_kills(self, ours: Contender) -> None:
         shape = Shape(rollouts=2, turns=20, group_size=2, waiting_groups=0)
-        costs, kills = await compare(shape, [ours.baseline, ours], call_s=0.1)
+        costs, kills = await compare(shape, [ours.baseline, ours], call_s=0.1, repeats=1)
         assert [row["MB on disk"] > 0 for row in costs.records()] == [False, True]
         (row,) = kills.records()
         assert ours is JOB or row["turns, worst kill"] == 0
