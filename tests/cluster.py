@@ -1,5 +1,5 @@
-"""A whole trainer over any number of Gym servers, in one process: real servers, real controller,
-a real snapshot folder, and no socket."""
+"""A complete trainer with any number of Gym servers in one process. The servers, the controller
+and the snapshot folder are real, but there are no sockets."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.gym_world import TOKEN, Counter, Upstream, play
 from tests.harness.job import agent_server, all_participants, coordinator
 from tests.harness.network import url_of
 
-Names = dict[str, wire.Kind]  # by name of server
+Names = dict[str, wire.Kind]  # Maps each server's name to its kind.
 Server = AgentServer | PolicyServer | ResourceServer
 GROUPS, GROUP_SIZE, TURNS = 3, 4, 3
 ROLLOUTS = [f"p{group}_g{member}" for group in range(GROUPS) for member in range(GROUP_SIZE)]
@@ -35,7 +35,7 @@ ANCHOR = Anchor(0, "base weights")
 
 
 def replicas(agents: int, resources: int, policies: int = 1) -> Names:
-    """So many of each, as replicas of one service."""
+    """Return the names and kinds of the given number of replicas of each service."""
     counts: dict[str, tuple[wire.Kind, int]] = {
         "agent": ("agent", agents),
         "policy": ("policy", policies),
@@ -45,7 +45,7 @@ def replicas(agents: int, resources: int, policies: int = 1) -> Names:
 
 
 class Model(Upstream):
-    """Answers so many calls, and the next ones when it is told to go on."""
+    """A model that answers `answers` calls, then blocks further calls until `go_on` is called."""
 
     def __init__(self, answers: int | None) -> None:
         super().__init__()
@@ -72,10 +72,12 @@ async def rollout(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
 
 
 class JobAttempt:
-    """One life of the trainer and of all Gym servers. Nothing but `root` outlives it.
+    """One attempt of the trainer and all Gym servers. Only `root` outlives it.
 
-    answers: of the model, then it stands still. lives_on: servers of an earlier life. changes:
-    arguments of the others, by service.
+    Args:
+        answers: The number of calls that the model answers before it blocks.
+        lives_on: Servers that survive from an earlier attempt.
+        changes: Arguments for the newly created servers, by service.
     """
 
     def __init__(
@@ -122,7 +124,7 @@ class JobAttempt:
         return ResourceServer(name, counter.app, root=self.root, token=TOKEN, **options)
 
     async def play(self) -> None:
-        """Until every rollout is finished, or waits for a reply that the model does not give."""
+        """Run until every rollout has finished or is blocked on the model."""
         pumping = asyncio.create_task(self.pump.run())
         stands_still = asyncio.create_task(self.model.stands_still.wait())
         await asyncio.wait({pumping, stands_still}, return_when=asyncio.FIRST_COMPLETED)
@@ -134,5 +136,5 @@ class JobAttempt:
         return [name for name, kind in self.kinds.items() if kind == "agent"]
 
     def applied(self) -> list[str]:
-        """Every effect of a tool in this life, by rollout."""
+        """Return all tool effects of this attempt, sorted by rollout."""
         return sorted(effect for counter in self.tools.values() for effect in counter.applied)

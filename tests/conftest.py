@@ -1,4 +1,4 @@
-"""What holds in every test: each attempt's trace is validated, and nothing changes unseen."""
+"""Shared setup, and checks in every test for invalid engine traces and untracked state changes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytest_plugins = (
     "tests.sampling",
     "tests.suites",
 )
-pytest.register_assert_rewrite("tests.kills.job")  # its assertions say what they compared
+pytest.register_assert_rewrite("tests.kills.job")  # Make its assertions show the compared values.
 
 RAY_HOME = pytest.StashKey[str]()
 
@@ -82,15 +82,15 @@ def collect_ignored_garbage(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def disks_are_slow_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A status or a line of the history that took its thread a second is none that is lost: what a
-    test reads there is up to no machine's speed."""
+    """Do not treat a slow write of the status or the history as a hung one, so that what a test
+    reads from them does not depend on the machine's speed."""
     monkeypatch.setattr(watch, "HANGS_S", 60.0)
 
 
 @pytest.fixture(autouse=True)
 def overlooked(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
-    """In a pause Gym servers look only at what has stirred. Here they look at the others, too,
-    whenever they look, and must find nothing new. The list must be empty at the end of the test."""
+    """During a pause, Gym servers refresh only the entries that are marked as changed. Make each
+    refresh check the other entries too, and fail the test if any of them has changed."""
     look, look_at_all, found = ExportCache.refresh_changed, ExportCache.refresh_all, list[Any]()
 
     def look_at_others(part: ExportCache, still: IsIdle) -> None:
@@ -120,8 +120,8 @@ def _said(part: ExportCache) -> dict[str, Any]:
 
 @pytest.fixture(autouse=True)
 def traces(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """Every attempt of every engine is replayed when it ends. The list has what was wrong; it must
-    be empty at the end of the test."""
+    """Validate the trace of every engine attempt when it ends. The yielded list collects the
+    problems, and must be empty at the end of the test."""
     found: list[str] = []
     go = Execution.run
 

@@ -1,4 +1,4 @@
-"""A Gym for controller tests: it keeps runs in memory, and moves only when told to."""
+"""A fake Gym for controller tests. It keeps runs in memory and advances them only on request."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ SERVERS = ("agent/0", "agent/1")
 
 @define
 class FakeRun:
-    """What an agent server knows of one rollout."""
+    """An agent server's state for one rollout."""
 
     server: str
     attempt_index: int
@@ -51,11 +51,11 @@ class FakeGym:
         self.acknowledged: list[ResultRef] = []
         self.retired: list[str] = []
         self.asked: list[RunRequest] = []
-        self.failures: list[Exception] = []  # raised by the next calls of run_rollout
+        self.failures: list[Exception] = []  # The next calls of run_rollout raise these.
         self.ack_failures: list[Exception] = []
-        self.auto = False  # runs finish by themselves, after two more turns
-        self.pace = 0  # rounds of the loop that a turn takes then
-        self._open = asyncio.Event()  # turns that are played by themselves stand still without it
+        self.auto = False  # If true, runs finish automatically after two more turns.
+        self.pace = 0  # The number of event loop iterations that an automatic turn takes.
+        self._open = asyncio.Event()  # Automatic turns are paused while this is not set.
         self._open.set()
         self._under_way = 0
 
@@ -115,7 +115,7 @@ class FakeGym:
         return run
 
     async def park(self) -> None:
-        """Until `go_on`, turns end but none begins: as drained servers, they write no more rows."""
+        """Finish in-flight turns and, like drained servers, write no more rows until `go_on`."""
         self._open.clear()
         await until(lambda: not self._under_way)
 
@@ -154,7 +154,7 @@ class FakeGym:
         )
 
     def take(self, saved: Saved) -> None:
-        """The runs of a snapshot, of however many servers (R10)."""
+        """Load the runs of a snapshot, which may come from a different number of servers (R10)."""
         self.runs = copy.deepcopy(saved.runs)
         if set(saved.servers) != set(self.servers):
             for name, run in self.runs.items():
@@ -163,7 +163,7 @@ class FakeGym:
     # -- a snapshot of it ------------------------------------------------------------------------
 
     def facts(self) -> dict[str, Any]:
-        """As the Gym participant's restore gives them to the join."""
+        """Return the facts that the Gym participant's restore would pass to the controller."""
         parked = {n: r for n, r in self.runs.items() if r.result is None}
         ended = {n: r for n, r in self.runs.items() if r.result is not None}
         base = {
@@ -187,7 +187,7 @@ def last_call(run: FakeRun) -> str | None:
 
 @define
 class ControllerHarness:
-    """One trainer with its controller, data plane and Gym; `saved` is what a snapshot holds."""
+    """One trainer with its controller, data plane and Gym. `save` returns a snapshot's contents."""
 
     rl: RlController
     gym: FakeGym
@@ -219,7 +219,7 @@ class Saved:
 
 
 def answer_oddly(gym: FakeGym, chance: random.Random) -> None:
-    """Every third time it is asked for a rollout."""
+    """Make about a third of the calls to `run_rollout` raise a random error."""
     run = gym.run_rollout
     odd = (Refused("bad_answer"), Refused("lineage_lost"), Unavailable("away"), KeyError("key"))
 
@@ -251,14 +251,14 @@ def world(
 
 
 async def restore(saved: Saved, incarnation: int = 2, **options: Any) -> ControllerHarness:
-    """Fresh processes, and every step of a restore up to its resume."""
+    """Create a fresh trainer and run every step of a restore, up to its resume."""
     return await restored_into(world(opened=False, **options), saved, incarnation)
 
 
 async def restored_into(
     new: ControllerHarness, saved: Saved, incarnation: int = 2
 ) -> ControllerHarness:
-    """The same with a trainer that is made already."""
+    """Restore like `restore`, but into an existing trainer."""
     new.plane._partitions = copy.deepcopy(saved.plane._partitions)
     new.gym.take(saved)
     found = Found(incarnation=incarnation, anchor_step=saved.anchor_step, gym=new.gym.facts())
@@ -277,7 +277,7 @@ async def restored_into(
 
 
 async def send_all(job: ControllerHarness) -> list[RunRequest]:
-    """Send what is unsent, as the pump would."""
+    """Send all unsent rollouts, as the pump would."""
     requests = [await job.rl.send(name) for name in list(job.rl.ledger.unsent())]
     sent = [request for request in requests if request is not None]
     for request in sent:
@@ -286,7 +286,7 @@ async def send_all(job: ControllerHarness) -> list[RunRequest]:
 
 
 async def play(job: ControllerHarness, request: RunRequest, turns: int = 2) -> bool:
-    """Some turns, the end, and the result taken in."""
+    """Play `turns` turns, end the rollout, and pass its result to the controller."""
     for _ in range(turns):
         await job.gym.turn(request.rollout_id)
     job.gym.end(request.rollout_id)

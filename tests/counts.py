@@ -1,7 +1,7 @@
-"""What a suite tried, by kind: a safeguard that nobody attacked must not look green.
+"""Counts the cases that a suite tried, by kind, so that an untested safeguard does not look green.
 
-`@pytest.mark.tries("kind")` names what a test tries; its fixture `tried` counts each attempt. With
-`pytest --counts` the table is printed, and a kind with nothing tried fails.
+`@pytest.mark.tries("kind")` names what a test tries, and the `tried` fixture counts each attempt.
+`pytest --counts` prints the table, and fails if any kind has no attempts.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Named here, so that a kind whose tests do nothing is there with 0."""
+    """Register every kind now, so that one whose tests try nothing is listed with a count of 0."""
     for item in items:
         for mark in item.iter_markers("tries"):
             config.stash[KINDS][mark.args[0]] += 0
@@ -35,7 +35,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.fixture
 def tried(request: pytest.FixtureRequest) -> Callable[[], None]:
-    """Call it for each attempt."""
+    """Return a function that the test calls once for each attempt."""
     kinds = [mark.args[0] for mark in request.node.iter_markers("tries")]
     assert kinds, "say what this test tries: @pytest.mark.tries(...)"
 
@@ -47,7 +47,7 @@ def tried(request: pytest.FixtureRequest) -> Callable[[], None]:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    """One of several processes (pytest-xdist) has ended: what it tried counts here."""
+    """Add the counts of a pytest-xdist worker that has finished."""
     node.config.stash[KINDS].update(getattr(node, "workeroutput", {}).get("kinds", {}))
 
 

@@ -1,5 +1,5 @@
-"""One whole demo in a test: its processes are killed with SIGKILL as often as asked, and what is
-left at the end has to pass the audit."""
+"""Runs a complete demo in a test. Its processes are killed with SIGKILL as often as requested, and
+the final state must pass the audit."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quiesce.demo.supervisor import Supervisor
 
 @frozen
 class Drill:
-    """What it was, and what came of it."""
+    """The options of a drill and its results."""
 
     options: Options
     progress: Progress
@@ -29,7 +29,7 @@ class Drill:
 
 
 def drill(folder: Path, options: Options, kind: Callable[..., Supervisor] = Supervisor) -> Drill:
-    """All rollouts finished, each effect of them is there once, and every kill was restored."""
+    """Run the demo. All rollouts must finish, each effect occur once, and each kill be restored."""
     said, progress = io.StringIO(), Progress()
     demo = kind(options, folder, Display(progress, Console(file=said, width=200)))
     try:

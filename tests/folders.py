@@ -1,4 +1,4 @@
-"""Snapshots for tests: one small save, the same on every store."""
+"""Helpers that save small snapshots for tests, in the same way on every store."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def body(step: int | None = 0, **changes: Any) -> dict[str, Any]:
 
 
 async def sealed(store: Store, step: int | None = 0, rows: int = 3) -> Draft:
-    """A draft with two files of `tq` and, in a folder store, one written by a Gym server."""
+    """Return a sealed draft with two `tq` files and, in a folder store, one from a Gym server."""
     draft = await store.begin(await store.fence())
     async with draft.part("tq") as part:
         write = part.records("rows")
@@ -47,14 +47,14 @@ async def sealed(store: Store, step: int | None = 0, rows: int = 3) -> Draft:
 
 
 async def save(store: Store, step: int | None = 0) -> str:
-    """Save one snapshot, durably; its id."""
+    """Save one snapshot durably and return its id."""
     draft = await sealed(store, step)
     assert await store.publish(draft) == Publication(published=True, durable=True)
     return draft.id
 
 
 async def save_turns(store: Store, turns: dict[str, int]) -> str:
-    """A snapshot of records that are too many to be written anew each time (F8)."""
+    """Save a snapshot with keyed records that are too large to rewrite in every save (F8)."""
     draft = await store.begin(await store.fence())
     async with draft.part("tq") as part:
         keys, write = part.keyed("rows", turns)
@@ -70,7 +70,7 @@ async def newest(store: Store, *, if_bad: str = "raise") -> SavedSnapshot | None
 
 
 async def newest_id(root: Path) -> str | None:
-    """What a new controller finds, as a fresh incarnation; every row of it is read."""
+    """Open the root as a new incarnation, read the newest snapshot's rows, and return its id."""
     store = FolderStore(root)
     await store.open()
     try:
@@ -83,7 +83,7 @@ async def newest_id(root: Path) -> str | None:
 
 
 async def root_with(root: Path, count: int, **options: Any) -> FolderStore:
-    """An open store on a new root in which `count` snapshots were published before."""
+    """Return an open store on a new root, after publishing `count` snapshots in it."""
     store = FolderStore(root, **options)
     await store.open()
     for step in range(count):
@@ -104,7 +104,7 @@ def fill(store: Store, count: int) -> None:
 
 
 async def gone_on(root: Path, **options: Any) -> FolderStore:
-    """The next incarnation on a root, gone on from the newest snapshot."""
+    """Open the root as the next incarnation, continuing from the newest snapshot."""
     store = FolderStore(root, **options)
     await store.open()
     await store.restored(await newest(store))
@@ -112,12 +112,12 @@ async def gone_on(root: Path, **options: Any) -> FolderStore:
 
 
 def folders(root: Path, kind: str) -> list[str]:
-    """Names of the root's folders that begin with `kind` ("tmp", "snapshot", "trash"...)."""
+    """Return the root's folder names that begin with `kind`, such as "tmp" or "snapshot"."""
     return sorted(path.name for path in root.iterdir() if path.name.startswith(f"{kind}_"))
 
 
 async def went_back(root: Path, snapshot: str | None, saves: int = 1) -> list[str]:
-    """The next incarnation, gone back to that snapshot (None: from nothing); what it saved."""
+    """Start the next incarnation from `snapshot` (None: from nothing). Return the ids it saves."""
     store = FolderStore(root)
     await store.open()
     before = None if snapshot is None else open_snapshot(read_manifest(root / snapshot), root)
@@ -130,5 +130,5 @@ async def went_back(root: Path, snapshot: str | None, saves: int = 1) -> list[st
 
 
 def times(root: Path) -> dict[Path, int]:
-    """When each file and folder was last written: to see that nothing changed."""
+    """Return the modification time of every file and folder, to check that nothing changed."""
     return {path: path.stat().st_mtime_ns for path in root.rglob("*")}

@@ -1,4 +1,4 @@
-"""A fresh virtual environment with quiesce in it, as somebody else would have."""
+"""A fresh virtual environment in which quiesce is installed as a user would install it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ PACKAGES = ("fsm", "participants", "quiesce", "storage")
 
 
 class Fresh:
-    """`python` is the environment's. Built from copies: a build leaves things behind."""
+    """A virtual environment whose interpreter is `python`. Packages are built from a copy of the
+    source, because a build leaves files behind."""
 
     def __init__(self, folder: Path) -> None:
         uv = Path(sys.executable).with_name("uv")
@@ -38,13 +39,13 @@ class Fresh:
         shutil.copytree(source, target, symlinks=True, ignore=leftovers)
 
     def build(self, kind: str, source: Path) -> Path:
-        """The `--wheel` or `--sdist` of a folder or of an sdist."""
+        """Build a `--wheel` or `--sdist` from a folder or an sdist, and return its path."""
         target = Path(tempfile.mkdtemp(dir=self.folder))
         self._run("build", "--quiet", kind, "--out-dir", str(target), str(source))
         return next(target.glob("quiesce-*"))
 
     def install(self, *packages: str) -> None:
-        """From local paths, or from the package index."""
+        """Install packages from local paths or from the package index."""
         self._run("pip", "install", "--quiet", "--python", str(self.python), *packages)
 
     def git_url(self) -> str:
@@ -55,7 +56,7 @@ class Fresh:
 
     def activated(self) -> dict[str, str]:
         """Return the variables of a shell in which the environment is activated."""
-        tools = self.folder / "tools"  # uv alone: its own folder also has our `quiesce`
+        tools = self.folder / "tools"  # Expose only uv, whose own folder also has our `quiesce`.
         if not tools.exists():
             tools.mkdir()
             (tools / "uv").symlink_to(self._uv)

@@ -1,5 +1,5 @@
-"""The checkpoint protocol to Gym servers, message by message, as a trainer's actor speaks it: tests
-send what they like, when they like."""
+"""A client for the checkpoint protocol of Gym servers. It sends the same messages as a trainer's
+coordinator, but lets tests choose each message and when to send it."""
 
 from __future__ import annotations
 
@@ -20,8 +20,13 @@ TIMED: dict[str, Any] = {"label": "test", "timeout_s": 30.0}
 
 
 class Protocol:
-    """servers: by name, in the order in which they are closed: callers first (S5). resources: those
-    that are no agent and no policy. clients: of each, with the token."""
+    """Sends protocol messages to a set of Gym servers.
+
+    Attributes:
+        servers: The servers by name, in the order in which they are paused, callers first (S5).
+        resources: The servers that are neither agent nor policy servers.
+        clients: An authenticated client for each server.
+    """
 
     root: Path
     servers: Mapping[str, Any]
@@ -29,7 +34,7 @@ class Protocol:
     clients: Mapping[str, httpx.AsyncClient]
 
     async def ask(self, name: str, operation: str, message: Any) -> wire.Report:
-        """One control operation; raises AssertionError for anything but 200."""
+        """Send one control message. Raise AssertionError unless the status is 200."""
         return report(await send(self.clients[name], operation, message))
 
     def start(self, rollout: str = ROLLOUT, **changes: Any) -> asyncio.Task[httpx.Response]:
@@ -67,14 +72,14 @@ class Protocol:
         return saved
 
     async def publish(self, fence: Fence) -> tuple[str, dict[str, wire.Report]]:
-        """Of servers that are closed: the snapshot's id, and what each wrote."""
+        """Commit paused servers and publish. Return the snapshot's id and each server's report."""
         reports = await self.commit(fence)
         snapshot = f"snapshot_{fence.incarnation:06}-{fence.sequence:06}"
         (self.root / folder_of(fence)).rename(self.root / snapshot)
         return snapshot, reports
 
     async def save(self, fence: Fence, **options: Any) -> tuple[str, dict[str, wire.Report]]:
-        """A whole snapshot; the servers stay held."""
+        """Take a complete snapshot, and leave the servers held."""
         await self.close(fence, **options)
         return await self.publish(fence)
 

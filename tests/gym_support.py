@@ -1,4 +1,4 @@
-"""What the tests of the trainer's side of Gym share."""
+"""Shared helpers for the tests of the trainer's side of Gym."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FOLDER, SNAPSHOT = "tmp_000003-000007_abcdef01", "snapshot_000003-000007"
 
 
 def five_servers() -> ScriptedGym:
-    """Two policy servers, two agents, one resource server, in no helpful order."""
+    """Return two policy servers, two agent servers and one resource server, in a mixed order."""
     return ScriptedGym(
         ("resource", "tools"),
         ("agent", "a0"),
@@ -37,7 +37,7 @@ def five_servers() -> ScriptedGym:
 
 
 def actor_of(gym: ScriptedGym, wire_to: httpx.AsyncBaseTransport | None = None) -> GymCoordinator:
-    """wire_to: what its messages go through, in place of the Gym itself."""
+    """Return a coordinator for `gym`. If `wire_to` is given, messages use that transport."""
     return GymCoordinator(
         gym.servers,
         TOKEN,
@@ -76,12 +76,12 @@ def entry(path: str) -> FileEntry:
 
 
 def run(main: Callable[[], Any]) -> Any:
-    """A test's coroutine, with a limit so that a hang fails here and not at the runner's."""
+    """Run a test's coroutine with a timeout, so that a hang fails here and not in the runner."""
     return asyncio.run(asyncio.wait_for(main(), 100))
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Lets other tasks run until the condition holds; `run` limits how long that may take."""
+    """Let other tasks run until the condition holds. `run` limits how long that may take."""
     while not condition():  # noqa: ASYNC110
         await asyncio.sleep(0)
 
@@ -140,7 +140,7 @@ class Part:
 
 @define
 class Snapshot:
-    """A published snapshot, as far as Gym looks at it."""
+    """A fake published snapshot with only the members that Gym uses."""
 
     entries: tuple[FileEntry, ...] = ()
     facts: dict[str, Any] = field(factory=dict)

@@ -56,13 +56,13 @@ KINDS = ("policy", "agent", "resource")
 
 
 class Upstream:
-    """A model that answers with what it was told; `hold()` makes it wait, `fail` makes it fail."""
+    """A model that echoes its prompt. It waits while `open` is clear, and `fail` makes it fail."""
 
     def __init__(self) -> None:
         self.asked: list[dict[str, Any]] = []
         self.open = asyncio.Event()
         self.open.set()
-        self.fail: list[int] = []  # statuses for the next calls
+        self.fail: list[int] = []  # The error statuses for the next calls.
         self.app = Starlette(routes=[Route("/v1/chat/completions", self.answer, methods=["POST"])])
 
     async def answer(self, request: Request) -> JSONResponse:
@@ -78,11 +78,11 @@ class Upstream:
 
 
 class Counter:
-    """A tool that counts per rollout, and the codec of its sessions."""
+    """A tool that keeps a count for each rollout. It is also the codec of its sessions."""
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
-        self.applied: list[str] = []  # every effect ever, outside the sessions
+        self.applied: list[str] = []  # A log of every effect, which is not part of any session.
         self.open = asyncio.Event()
         self.open.set()
         self.app = Starlette(
@@ -130,7 +130,7 @@ class Rows:
 
 
 async def play(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
-    """Ask the model, call the tool, `turns` times; the history is the result."""
+    """Call the model and then the tool `task["turns"]` times, and return the history."""
     history: list[Any] = []
     for turn in range(task["turns"]):
         message = {"role": "user", "content": f"{task['say']} {turn} {history[-1:]}"}
@@ -143,7 +143,7 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
 
 
 class GymHarness(InProcessServers, Protocol):
-    """One policy, one agent, one resource server, each with a control client of that name."""
+    """One policy, agent and resource server each, with control clients under those three names."""
 
     def __init__(
         self, root: Path, loop: Any = play, upstream: Any = None, policy: Any = None, **tools: Any

@@ -1,5 +1,7 @@
-"""The real TransferQueue without Ray: its classes undecorated, in threads of this process. It
-starts in a second, and leaves out what `cluster` does."""
+"""The real TransferQueue without Ray: its actor classes run undecorated, in this process's threads.
+
+It starts in a second, but does not exercise the `cluster` module.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ def _plain(actor: Any) -> Any:
 
 @contextmanager
 def local_queue(units: int = 2) -> Iterator[tuple[TransferQueuePlane, list[Any]]]:
-    """A plane, and the storage units behind it."""
+    """Yield a plane and the storage units behind it."""
     controller = _plain(TransferQueueController)(polling_mode=True)
     config = {"total_storage_size": None, "num_data_storage_units": units}
     stores = [_plain(SimpleStorageUnit)(config) for _ in range(units)]
@@ -32,7 +34,7 @@ def local_queue(units: int = 2) -> Iterator[tuple[TransferQueuePlane, list[Any]]
     interface._TQ_CLIENT, interface._TQ_CONTROLLER = (
         client,
         object(),
-    )  # only asked whether it is there
+    )  # The controller is only checked for presence, so any object will do.
     plane = TransferQueuePlane(Topology("local", "SimpleStorage", units, "SequentialSampler"), 20)
     try:
         yield plane, stores

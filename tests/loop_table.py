@@ -1,4 +1,4 @@
-"""`pytest --loop-table`: at the end, how often each loop was cut, and what became of it."""
+"""`pytest --loop-table` prints how often each agent loop was cut, and with which outcomes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from quiesce.participants.testing.loop_check.report import EXACT, STARTED_OVER, 
 
 COLUMNS = ("loop", "cuts", EXACT, STARTED_OVER, WRONG, "rows without tokens")
 ROW, LINE = "loop table: row", "loop table: line"
-_told: list[tuple[str, object]] = []  # by the test that runs
+_told: list[tuple[str, object]] = []  # The rows and lines that the current test has added.
 
 
 def add(report: LoopReport, name: str = "") -> LoopReport:
@@ -21,7 +21,7 @@ def add(report: LoopReport, name: str = "") -> LoopReport:
 
 
 def say(line: str) -> None:
-    """Below the table."""
+    """Add a line to print below the table."""
     _told.append((LINE, line))
 
 
@@ -31,7 +31,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
-    """With its report, what a test told comes out of the process that it ran in."""
+    """Attach the test's rows and lines to its report, which carries them out of the worker."""
     item.user_properties += _told
     _told.clear()
     return (yield)

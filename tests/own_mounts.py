@@ -1,4 +1,4 @@
-"""What tests mount is gone with their process, also when that is killed."""
+"""Makes the mounts of tests disappear with their process, even if it is killed."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ _MS_REC, _MS_PRIVATE = 0x4000, 0x40000
 
 
 def have() -> None:
-    """From now on nobody sees what is mounted but this process and those that it starts (to look:
-    `nsenter -m -t PID`). Without the right to mount anything nothing changes."""
+    """Enter a private mount namespace, so that only this process and its children see new mounts.
+
+    Inspect them with `nsenter -m -t PID`. Without permission to mount, this does nothing.
+    """
     libc = ctypes.CDLL(None)
     if libc.unshare(_CLONE_NEWNS) == 0:
         libc.mount(b"none", b"/", None, _MS_REC | _MS_PRIVATE, None)

@@ -1,5 +1,7 @@
-"""A program server with a real door, engine and store. Its programs are coroutines of the test,
-and their files a dict."""
+"""A test harness for a program server with a real gateway, engine and store.
+
+Its programs are coroutines in the test process, and their files are a dict.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ TOOLS = [{"type": "function", "function": {"name": "bash"}}]
 
 
 async def until(condition):
-    """Threads and sockets take real time; the test's own time-out bounds it."""
+    """Poll in real time, which threads and sockets need. The test's timeout bounds the wait."""
     while not condition():  # noqa: ASYNC110
         await asyncio.sleep(0.002)
 
@@ -37,7 +39,7 @@ class Box:
 
     def __init__(self, sandbox, launch, files):
         self.sandbox, self.launch, self.files = sandbox, launch, files
-        self.start = len(sandbox.boxes)  # 0: the first
+        self.start = len(sandbox.boxes)  # The first sandbox to start gets 0.
         self.http = httpx.AsyncClient(base_url=launch.door, timeout=None, verify=False)
         self.main = asyncio.create_task(sandbox.program(self))
 
@@ -49,15 +51,18 @@ class Box:
         return Exit(0, json.dumps(command))
 
     async def ask(self, messages, tools=TOOLS):
-        """Appends the reply. Returns the id of its tool call, if it has one."""
+        """Call the model, append its reply to `messages`, and return its tool call id or None."""
         body = {"model": "m", "messages": messages, "tools": tools}
         answer = await self.http.post("/v1/chat/completions", json=body)
         messages.append(message := answer.raise_for_status().json()["choices"][0]["message"])
         return message["tool_calls"][0]["id"] if "tool_calls" in message else None
 
     async def sh(self, command, work=None):
-        """As the stand-in. The command appends itself to the file `log`, and prints how many
-        commands have really run. work: awaited while it runs."""
+        """Run a command through the gateway, as the sandbox's stand-in shell does.
+
+        The command appends itself to the file `log`, and prints how many commands have really run.
+        `work` is awaited while the command runs.
+        """
         asked = await self.http.post("/commands", content=f"-c\0{command}")
         if asked.status_code == 200:
             return asked.text
@@ -75,7 +80,7 @@ class Box:
         return printed
 
     async def talk(self, prompt="fix it", tool=None, tools=TOOLS):
-        """A conversation, to its end. tool: of the turn's number; by default a command."""
+        """Play a conversation to its end. Each turn awaits `tool(turn)`, or else runs a command."""
         messages = [{"role": "user", "content": prompt}]
         while call := await self.ask(messages, tools):
             turn = json.loads(messages[-1]["tool_calls"][0]["function"]["arguments"])["turn"]
@@ -85,7 +90,11 @@ class Box:
 
 
 class DictSandbox:
-    """ran: the commands that really ran. hook: awaited with the name of each method."""
+    """A fake sandbox that keeps its files in a dict.
+
+    `ran` lists the commands that really ran. `hook` is awaited with the method's name in `start`,
+    `save` and `put`.
+    """
 
     def __init__(self, program=Box.talk, *, external=False):
         self.program, self.external = program, external
@@ -128,15 +137,17 @@ class DictSandbox:
 
 
 class SplittingSandbox(DictSandbox):
-    """Also lets a replay show each turn its own files. It has no home folder."""
+    """A DictSandbox that lets a replay show each turn its own files. It has no home folder."""
 
     async def split(self, name, contents):
         return State({}, external=False), await self.save(name, contents)
 
 
 class Model:
-    """Calls a tool in each of `turns` turns of a conversation. asked: every request. held: calls
-    that wait for their event, by prompt and turn."""
+    """A fake model that calls a tool in each of the first `turns` turns of a conversation.
+
+    `asked` lists every request. `held` maps a prompt and turn to the event that its call waits for.
+    """
 
     def __init__(self, turns):
         self.turns, self.asked, self.held = turns, [], {}
@@ -164,8 +175,11 @@ class Model:
 
 
 class ProgramServerHarness:
-    """One life of a job. rows: snapshots have its token-capture rows, and can be verified but not
-    restored, for lack of a controller. options: of its program servers."""
+    """A job from one start to its shutdown.
+
+    With `rows`, snapshots include the token-capture rows. They can then be verified but not
+    restored, because there is no controller. `options` are passed to the program servers.
+    """
 
     def __init__(
         self,
@@ -220,7 +234,7 @@ class ProgramServerHarness:
         return self.servers[placement.home(rollout, self.servers)]
 
     def run(self, rollout=ROLLOUT, task=None, **more):
-        """From where the restore has put it, if anywhere. more: of the request."""
+        """Start the rollout, or continue it if it was restored. `more` goes into the request."""
         server, place = self.home(rollout), {"attempt_index": 0, "expect": "fresh"}
         if (saved := server._rollouts.entries.get(rollout)) is not None:
             last = saved.journal.last_call()
@@ -237,7 +251,7 @@ class ProgramServerHarness:
         return self.home(rollout)._rollouts.entries[rollout]
 
     async def stop_at(self, turn, prompt="fix it", rollout=ROLLOUT):
-        """Runs until that call is open, and its files are copied."""
+        """Run until the model call of `turn` is in flight and the sandbox's files are copied."""
         self.model.hold(turn, prompt)
         self.run(rollout)
         await self.model.until(turn, prompt)
@@ -250,7 +264,7 @@ class ProgramServerHarness:
         return saved
 
     async def save_at_each(self, turns):
-        """Yields after each snapshot."""
+        """Save during the model call of each of `turns`, and yield the turn after each save."""
         for turn in turns:
             self.model.hold(turn)
         self.run()
@@ -263,7 +277,7 @@ class ProgramServerHarness:
 
 
 async def saved_at(root, sandbox, turn, **options):
-    """A life that ends with a snapshot at this open call. Returns what the model was asked."""
+    """Run a job, save during the model call of `turn`, and stop. Return the model's requests."""
     async with ProgramServerHarness(root, sandbox, **options) as world:
         await world.stop_at(turn)
         await world.save()

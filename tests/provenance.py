@@ -1,8 +1,8 @@
-"""For tests that compare the training rows of a disturbed job with those of an undisturbed one."""
+"""Helpers for comparing the training rows of an interrupted job with those of a clean run."""
 
 from quiesce.participants.gym.protocol import wire
 
-# These columns say what happened to a rollout, so a crash has to change them.
+# These columns record what happened to a rollout, so a crash is expected to change them.
 PROVENANCE = {"incarnation", "rolled_back", *(f"{kind}_at" for kind in wire.RESUMPTIONS)}
 
 

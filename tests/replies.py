@@ -1,7 +1,7 @@
-"""What model servers answer: examples of all reply formats, and how servers spell their tokens.
+"""Sample model server replies in every format, with each server's way of reporting tokens.
 
-Samples say what their row has to be; where they do not, they generate 11, 12 with the logprobs
--0.25, -0.5.
+Each sample states the row that is expected from it. The default is the token ids 11 and 12, with
+the logprobs -0.25 and -0.5.
 """
 
 from __future__ import annotations
@@ -27,8 +27,12 @@ GENERATION = Generation(1, "policy", "Oh Hi!")
 
 @frozen
 class Sample:
-    """reply: the body of a plain answer, or the events of a streamed one. prompt: whether the
-    reply has the prompt's ids. choices: how often the tokens were generated."""
+    """A model server's reply, and the tokens that must be captured from it.
+
+    reply: The body of a plain response, or the events of a streamed one.
+    prompt: Whether the reply includes the prompt's token ids.
+    choices: The number of choices, each of which has the same tokens.
+    """
 
     name: str
     path: str
@@ -88,7 +92,7 @@ def _message(part: dict[str, Any], **item: Any) -> dict[str, Any]:
 
 
 def _half(number: int) -> dict[str, Any]:
-    """Of the logprobs of a chat completion: those of one token."""
+    """Return chat completion logprobs for just one of the two tokens."""
     return {"content": [_BARE["content"][number]]}
 
 

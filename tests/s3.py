@@ -1,4 +1,4 @@
-"""The part of S3 that a store of snapshots uses, in memory, on a free port of this host."""
+"""An in-memory fake of the S3 features that a snapshot store uses, served on a free local port."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from xml.sax.saxutils import escape
 from attrs import define, field
 from obstore.store import S3Store
 
-# What the network does with a request: cut the line before or after it was done.
+# A network fault closes the connection either before or after the request is applied.
 Fault = Literal["cut before", "cut after"]
 NOW = "2026-01-01T00:00:00.000Z"
 _AT_ONCE = timedelta(milliseconds=1)
-# Options of a client that asks again up to three times, at once.
+# Options for a client that retries up to three times, with almost no backoff.
 QUICK_CLIENT: dict[str, Any] = {
     "client_options": {"allow_http": True},
     "retry_config": {
@@ -36,8 +36,13 @@ QUICK_CLIENT: dict[str, Any] = {
 
 @define
 class Bucket:
-    """fault: asked for each request, by its method and path. conditions: does it honour those of
-    a put? locked: keys that cannot be deleted. signature: of the last request."""
+    """The state of the fake bucket.
+
+    fault: Called with each request's method and path, and returns the fault to inject, if any.
+    conditions: Whether conditional puts are honoured.
+    locked: The keys that cannot be deleted.
+    signature: The Authorization header of the last request.
+    """
 
     objects: dict[str, bytes] = field(factory=dict)
     pieces: dict[str, dict[int, bytes]] = field(factory=dict)
@@ -50,7 +55,7 @@ class Bucket:
     endpoint: str = ""
 
     def store(self, **config: Any) -> S3Store:
-        """A client of it."""
+        """Return a client for this bucket."""
         return S3Store(
             "b",
             prefix="run7",
@@ -64,7 +69,7 @@ class Bucket:
 
 
 class Refused(Exception):
-    """An answer that is an error: status and S3's code."""
+    """An error response. Its arguments are the HTTP status and the S3 error code."""
 
     @property
     def answer(self) -> tuple[int, bytes]:
@@ -124,7 +129,7 @@ class Handler(BaseHTTPRequestHandler):
     bucket: Bucket
 
     def log_message(self, *arguments: object) -> None:
-        """Says nothing."""
+        """Suppress the request log."""
 
     def _answer(self) -> None:
         data = self.rfile.read(int(self.headers.get("content-length", 0)))
@@ -186,7 +191,7 @@ class Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def served() -> Iterator[Bucket]:
-    """A bucket "b", empty."""
+    """Serve an empty bucket named "b"."""
     bucket = Bucket()
     with listening(type("BucketHandler", (Handler,), {"bucket": bucket})) as port:
         bucket.endpoint = f"http://127.0.0.1:{port}"
@@ -195,7 +200,7 @@ def served() -> Iterator[Bucket]:
 
 @contextmanager
 def own_environment(home: Path, **variables: str) -> Iterator[None]:
-    """Clients find no credentials, endpoints or proxies of whoever runs the tests."""
+    """Hide the credentials, endpoints and proxies of the user who runs the tests from clients."""
     theirs = re.compile("(AWS|AZURE|AZURITE|BOTO|GOOGLE)_.*|.*_PROXY", re.IGNORECASE)
     kept = {name: value for name, value in os.environ.items() if not theirs.fullmatch(name)}
     own = {"HOME": str(home), "BOTO_CONFIG": os.devnull, "AWS_EC2_METADATA_DISABLED": "true"}
@@ -204,12 +209,12 @@ def own_environment(home: Path, **variables: str) -> Iterator[None]:
 
 
 class Server(ThreadingHTTPServer):
-    request_queue_size = 128  # a store opens many connections at once
+    request_queue_size = 128  # A store opens many connections at once.
 
 
 @contextmanager
 def listening(handler: type[BaseHTTPRequestHandler]) -> Iterator[int]:
-    """The port of a server in a thread."""
+    """Run a server in a thread, and yield its port."""
     server = Server(("127.0.0.1", 0), handler)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()

@@ -1,7 +1,7 @@
-"""Where all cases take long, each commit tries some of them, and the next commit others.
+"""Samples test cases where running all of them is slow. Each commit runs a different subset.
 
-Which ones, and which examples Hypothesis draws, follows from the name of the sample alone. Every
-run prints it: `SAMPLE=4f2a91c` repeats that run, `SAMPLE=all` tries all cases.
+The sample's name alone determines the subset, and the examples that Hypothesis draws. Every run
+prints that name. `SAMPLE=4f2a91c` repeats a run, and `SAMPLE=all` runs all cases.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 @cache
 def name() -> str:
-    """The commit, unless SAMPLE says something else."""
+    """Return the sample's name: $SAMPLE if it is set, or else the commit's short hash."""
     if given := os.environ.get("SAMPLE"):
         return given
     ask = ["git", "rev-parse", "--short=7", "HEAD"]
@@ -36,14 +36,14 @@ def name() -> str:
 
 
 def said() -> str:
-    """What every suite prints."""
+    """Return the description of the sample that every suite prints."""
     if name() == ALL:
         return "all cases"
     return f"a sample: SAMPLE={name()} repeats it, SAMPLE={ALL} tries all cases"
 
 
 def some(cases: Sequence[T], count: int, of: str) -> list[T]:
-    """So many of the cases, in their order. of: what they are cases of."""
+    """Return `count` of the cases, in their order. `of` names the set and seeds the choice."""
     if name() == ALL or len(cases) <= count:
         return list(cases)
     chosen = random.Random(f"{name()} {of}").sample(range(len(cases)), count)
@@ -51,7 +51,7 @@ def some(cases: Sequence[T], count: int, of: str) -> list[T]:
 
 
 def numbers(sample: Callable[[Sequence[int], int], list[int]], stride: int) -> Iterator[int]:
-    """1, 2, 3 ... without end; of a sample each `stride`-th."""
+    """Yield 1, 2, 3 and so on forever, or only every `stride`-th number in a sampled run."""
     begins = sample(range(1, stride + 1), 1)
     for beyond in itertools.count(0, stride):
         yield from (begin + beyond for begin in begins)
@@ -59,13 +59,13 @@ def numbers(sample: Callable[[Sequence[int], int], list[int]], stride: int) -> I
 
 # -- as a plugin of pytest -------------------------------------------------------------------------
 
-# HYPOTHESIS_PROFILE=soak: ten times as many examples as all cases have, and new ones in every run.
+# HYPOTHESIS_PROFILE=soak draws ten times as many examples as SAMPLE=all, and new ones in every run.
 SOAK = os.environ.get("HYPOTHESIS_PROFILE") == "soak"
 EXAMPLES = 3_000 if SOAK else 300 if name() == ALL else 60
 settings.register_profile(
     "quiesce",
     database=None,
-    derandomize=False,  # hypothesis sets it where it finds CI, and would ignore the seed
+    derandomize=False,  # Hypothesis turns this on in CI, and would then ignore the seed.
     deadline=None,
     max_examples=EXAMPLES,
     stateful_step_count=40,
@@ -74,11 +74,11 @@ settings.register_profile(
 )
 settings.load_profile("quiesce")
 
-# --one-in leaves these whole: they rely on details of a dependency or of Python itself.
+# --one-in never samples these, because they rely on details of a dependency or of Python itself.
 NEAR_DEPENDENCIES = (
     "tests/docs/test_monitoring.py",  # prometheus-client
     "tests/integration/",  # uvicorn, starlette, httpx
-    "tests/released/",  # what other versions have written
+    "tests/released/",  # files written by other versions
     "tests/security/test_bodies.py",  # starlette
     "tests/security/test_heads.py",  # uvicorn, h11, httptools
     "tests/security/test_requests.py",  # msgspec, cattrs
@@ -124,7 +124,7 @@ def pytest_terminal_summary(
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """After -k and -m: what is asked for by name is not left out."""
+    """Sample after -k and -m have been applied, so that a test selected by name always runs."""
     left_out = _beyond_their_count(items)
     rest = [item for item in items if item not in left_out]
     left_out |= _beyond_their_share(rest, config.getoption("--one-in"))
@@ -134,9 +134,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _beyond_their_count(items: Sequence[pytest.Item]) -> set[pytest.Item]:
-    """The cases of a test are its parameters, and those of a class or a module are its tests.
+    """Return the items to deselect so that each `sampled` mark keeps only its count of cases.
 
-    Tests that are marked with the same `among` share one count.
+    The cases of a test are its parameters, and those of a class or a module are its tests. Tests
+    that are marked with the same `among` share one count.
     """
     whole = defaultdict[tuple[str, int], list[pytest.Item]](list)
     for item in items:
@@ -150,7 +151,7 @@ def _beyond_their_count(items: Sequence[pytest.Item]) -> set[pytest.Item]:
 
 
 def _beyond_their_share(items: Sequence[pytest.Item], one_in: int) -> set[pytest.Item]:
-    """Shares are rounded up, so every file runs at least one test."""
+    """Return the items that --one-in deselects. Every file keeps at least one test."""
     files = defaultdict[str, list[pytest.Item]](list)
     for item in items:
         files[item.nodeid.partition("::")[0]].append(item)

@@ -1,4 +1,4 @@
-"""What tests with real sandboxes share."""
+"""Shared helpers for tests with real sandboxes."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from quiesce.sandbox import (
 )
 
 HELPERS = Path(__file__).parent / "unit/participants/sandbox"
-# Containers get the oldest Python that they may have, if pyenv has it.
+# Containers get the oldest Python that they support, if pyenv has it.
 _OLDEST = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv")).glob("versions/3.8.*/bin")
 PYTHON = next((path / "python3" for path in _OLDEST), Path(sys.executable)).resolve()
-NO_DOOR = "http://127.0.0.1:0/key"  # nobody can listen there
+NO_DOOR = "http://127.0.0.1:0/key"  # Nothing can listen on port 0.
 IMAGE = {"a": "a\n", "b": "b\n", "old/a": "old a\n", "old/deep/b": "deep b\n"}
 
 
@@ -54,12 +54,12 @@ KINDS = [
     pytest.param("exec", marks=needs_containers),
 ]
 on_both = pytest.mark.parametrize("kind", KINDS)
-# An OverlaySandbox with copy_image=False finds its changes in another way.
+# "layered" is an OverlaySandbox with copy_image=False, which detects changes differently.
 on_all = pytest.mark.parametrize("kind", [*KINDS, pytest.param("layered", marks=needs_bubblewrap)])
 
 
 class Containers:
-    """A `Provider` of real containers, from container.sh. flags: of its `run`."""
+    """A `Provider` of real containers, made by container.sh. `flags` go to its `run` command."""
 
     def __init__(self, folder: Path, image: Path, flags: Sequence[str] = (), user: int = 0) -> None:
         self.folder, self.image, self._flags, self._user = folder, image, flags, str(user)
@@ -123,7 +123,7 @@ class Box:
 
 
 class Lab:
-    """An image, and a `Sandbox` of one kind over it. options: of that."""
+    """An image and a `Sandbox` of the given kind over it. `options` are passed to the sandbox."""
 
     def __init__(self, kind: str, folder: Path, **options: Any) -> None:
         self.image, self.scratch, self.contents = folder / "image", folder / "scratch", Contents()
@@ -140,7 +140,7 @@ class Lab:
         else:
             self.python = str(PYTHON)
             provider = options.pop("provider", self.containers)
-            options.setdefault("ignore_paths", "/usr")  # this host's, which is large
+            options.setdefault("ignore_paths", "/usr")  # It is the host's /usr, which is large.
             self.sandbox = ExecSandbox(provider, python=self.python, **options)
 
     async def start(
@@ -156,7 +156,7 @@ class Lab:
             await self.sandbox.stop(self.names.pop())
 
     def folders(self) -> list[Path]:
-        """Of sandboxes and containers."""
+        """Return the folders of all existing sandboxes and containers."""
         return sorted([*self.scratch.glob("*/*"), *self.containers.folder.glob("*")])
 
 
@@ -173,7 +173,7 @@ async def opened(kind: str, folder: Path, **options: Any) -> AsyncIterator[Lab]:
 
 
 def processes_with(word: str) -> Iterator[int]:
-    """In their command line."""
+    """Yield the ids of the processes whose command line contains `word`."""
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
             if word.encode() in path.read_bytes():
@@ -220,7 +220,7 @@ time.sleep(9999)
 
 
 async def check_saves_of_many_files(sandbox: Any, python: str, image_file: str) -> None:
-    """With this many files, scans rely on inotify."""
+    """Check that saves see each kind of change, with enough files that scans rely on inotify."""
     steps = {
         "first": "mkdir many; cd many; seq 600 | xargs touch; echo first > 1; echo 123456 > 3",
         "edited": "echo edited > many/1",
@@ -232,7 +232,7 @@ async def check_saves_of_many_files(sandbox: Any, python: str, image_file: str) 
     }
     async with as_tool(sandbox) as box:
         for text, script in steps.items():
-            await box.sh(f"{script}\nsleep 0.03")  # until the files no longer count as fresh
+            await box.sh(f"{script}\nsleep 0.03")  # Wait until the files no longer count as fresh.
             state = await sandbox.save_files(box.name, box.contents)
             assert f"{text}\n".encode() in map(box.contents.get, state.contents), text
             assert await sandbox.save_files(box.name, box.contents) == state

@@ -15,7 +15,7 @@ from quiesce.fsm.running.trace import Trace
 async def attempt(
     store: Store, participant: Participant, facts: Mapping[str, Mapping[str, Any]]
 ) -> tuple[Attempt, Draft, Operation]:
-    """A save that has come as far as the cut. facts: what other participants said."""
+    """Set up a save that has reached the cut. `facts` are the reports of other participants."""
     operation = Operation("save", [participant], Trace("save", time.monotonic))
     operation.fence = await store.fence()
     operation.facts.update({name: dict(said) for name, said in facts.items()})
@@ -41,7 +41,7 @@ async def publish(
 async def save(
     store: Store, participant: Participant, facts: Mapping[str, Mapping[str, Any]]
 ) -> dict[str, Any]:
-    """One whole snapshot of one participant that has a `cut`; returns its facts."""
+    """Publish a complete snapshot of one participant that has a `cut`, and return its facts."""
     seen, draft, _ = await attempt(store, participant, facts)
     said = dict(await participant.cut(seen) or {})
     await publish(store, draft, participant, said)
@@ -51,7 +51,7 @@ async def save(
 async def newest(
     store: Store, participant: Participant, *, going_back: bool = False
 ) -> tuple[Restore, Operation]:
-    """A restore of the newest snapshot, verified by the store, before its first hook."""
+    """Set up a restore of the newest verified snapshot, without calling any participant hook."""
     topology = {participant.name: dict(await participant.describe())}
     found = await store.newest(
         topology, {participant.name: participant.format_version}, if_bad="raise"

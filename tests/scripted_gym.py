@@ -1,13 +1,12 @@
-"""Gym servers in this process: real gates and control routes over parts that say what a test tells
-them to, without loops, models or tools.
+"""In-process Gym servers with real gates and control routes, but no loops, models or tools.
 
-`server.faults` makes messages go wrong:
+Each server's part reports whatever the test configures. `server.faults` injects faults:
 
-    Fault("commit", "refuse", code="busy")   answered 409, nothing done
-    Fault("resume", "late")                  done only after `server.go_on.set()`
-    Fault("prepare", "lose")                 done, but the connection breaks before the answer
-    Fault("drain", "crash")                  the process dies; `server.restart()` starts it afresh
-    Fault("renew", "lapse")                  the lease has just ended
+    Fault("commit", "refuse", code="busy")   responds with 409 and does nothing
+    Fault("resume", "late")                  runs only after `server.go_on.set()`
+    Fault("prepare", "lose")                 runs, but the connection breaks before the response
+    Fault("drain", "crash")                  the process dies; `server.restart()` restarts it
+    Fault("renew", "lapse")                  the lease has just expired
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ MESSAGES: dict[str, type] = {
 
 @define
 class Fault:
-    """Something that goes wrong the next `times` times that `operation` arrives."""
+    """A fault that is injected the next `times` times that `operation` arrives."""
 
     operation: str
     what: Literal["refuse", "late", "lose", "crash", "lapse"]
@@ -64,8 +63,13 @@ class Fault:
 
 
 class ScriptedPart:
-    """moving: what a drain waits for. shared: none of it can be given up. records, report: what it
-    exports; report: also what it says of what it staged. did: what the gate had it do."""
+    """A server part whose behaviour the test configures.
+
+    moving: The blockers that a drain waits for.
+    shared: If true, `give_up` cannot drop the blockers.
+    records, report: The data that it exports. `stage` also returns `report`.
+    did: The calls that it received from the gate.
+    """
 
     def __init__(self, kind: wire.Kind = "agent", name: str = "agent0") -> None:
         self.kind, self.name = kind, name
@@ -127,8 +131,12 @@ class ScriptedPart:
 
 
 class ScriptedServer:
-    """capabilities: what it says otherwise than it is. received: every message, in order. over:
-    does it say of acknowledged results that they are over?"""
+    """A Gym server with a real gate over a `ScriptedPart`.
+
+    capabilities: Overrides for the capabilities that it reports.
+    received: Every message, in order.
+    over: Whether it reports acknowledged results as finished.
+    """
 
     def __init__(self, kind: wire.Kind, name: str, root: Path, log: list[tuple[str, str]]) -> None:
         self.kind, self.name = kind, name
@@ -142,7 +150,7 @@ class ScriptedServer:
         self.restart()
 
     def restart(self) -> None:
-        """A fresh process: alive, open, and without memory."""
+        """Simulate a new process, which is alive and has a fresh, open gate."""
         self.alive = True
         self.gate = ServerGate(self.part, self._root)
         more = (wire.ACKNOWLEDGE, wire.RETIRE) if self.kind == "agent" else (wire.RETIRE,)
@@ -158,16 +166,16 @@ class ScriptedServer:
         return len([did for did in self.part.did if did[0] == "activate"])
 
     def parks(self) -> None:
-        """What a drain waits for has ended."""
+        """Clear the blockers, so that a waiting drain can finish."""
         self.part.moving = ()
         self.gate.wake_drain()
 
     def lapse(self) -> None:
-        """The lease has just ended (H3)."""
+        """Make the lease expire now (H3)."""
         self.gate._renew(0.0)
 
     async def app(self, scope: Any, receive: Any, send: Any) -> None:
-        """Raises httpx.TransportError for no answer at all: in this process a client gets it."""
+        """Handle a request. To send no response, raise httpx.TransportError into the client."""
         request = Request(scope, receive)
         path, body = scope["path"], await request.body()
         operation = path.rsplit("/", 1)[-1]
@@ -185,7 +193,7 @@ class ScriptedServer:
             message = parse_message(MESSAGES[path], body, "the message")
             self.received.append(message)
             for folder in (getattr(message, "folder", ""), getattr(message, "snapshot", "")):
-                (self._root / folder).mkdir(exist_ok=True)  # the trainer's side has made it
+                (self._root / folder).mkdir(exist_ok=True)  # The trainer normally creates it.
         reply, _ = await call_buffered(self._plane, scope, body)
         if fault is not None and fault.what == "lose":
             raise httpx.ReadError(f"{self.name} hung up")
@@ -212,7 +220,7 @@ class ScriptedServer:
         )
 
     async def _run(self, scope: Any, receive: Any, send: Any) -> None:
-        """POST /run."""
+        """Handle POST /run."""
         request = Request(scope, receive)
 
         async def answer() -> Response:
@@ -257,7 +265,7 @@ class ScriptedGym(httpx.AsyncBaseTransport):
         )
 
     def order(self, operations: Iterable[str]) -> list[tuple[str, str]]:
-        """The log without other operations."""
+        """Return the log entries of the given operations, in order."""
         wanted = frozenset(operations)
         return [entry for entry in self.log if entry[1] in wanted]
 

@@ -1,7 +1,7 @@
-"""A skip that nobody expected fails: a machine that lost a tool must not look green.
+"""Fails the run on an unexpected skip, so that a machine with a missing tool does not pass.
 
-`pytest --strict-skips=REGEX`: skips whose reason matches REGEX are expected, and so are those of
-the conformance suite, where a rule does not apply to a participant.
+With `pytest --strict-skips=REGEX`, a skip is expected if its reason matches REGEX. So are the skips
+of the conformance suite, which mean that a rule does not apply to a participant.
 """
 
 from __future__ import annotations

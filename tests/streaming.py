@@ -1,4 +1,4 @@
-"""A model that streams what a test says, and who listens to it."""
+"""A streaming model that a test scripts, and a client that collects its output."""
 
 from __future__ import annotations
 
@@ -26,13 +26,16 @@ def chunk(text: str, number: int, **more: Any) -> bytes:
 
 
 class Model:
-    """An upstream that streams what a test says, when it says it. Each call is one queue: bytes
-    are sent, `break` breaks the connection, None ends the reply."""
+    """A fake upstream that streams the pieces that a test provides, when it provides them.
+
+    Each call has one queue. Bytes are sent, "break" drops the connection, and None ends the reply.
+    """
 
     def __init__(self) -> None:
         self.calls: list[asyncio.Queue[Any]] = []
         self.asked: list[Any] = []
-        self.script: list[list[Any]] = []  # of calls to come; without one, the test says
+        # Replies for future calls. A call without one waits for `say`.
+        self.script: list[list[Any]] = []
 
     @property
     def app(self) -> Any:
@@ -57,12 +60,12 @@ class Model:
             self.calls[call].put_nowait(piece)
 
     def will_say(self, *words: str, end: Any = (DONE, None)) -> None:
-        """The whole of the next call that has no script yet."""
+        """Script the complete reply of the next call that has no script yet."""
         self.script.append([chunk(word, number) for number, word in enumerate(words)] + [*end])
 
 
 class Listener:
-    """A caller of the policy server, or the loop: what it has heard so far."""
+    """Collects the stream that a loop or another caller of the policy server receives."""
 
     def __init__(self) -> None:
         self.heard = b""
@@ -89,7 +92,7 @@ def play(root: Any, main: Any, loop: Any = None, **options: Any) -> None:
 
 
 def stripped(text: str) -> bytes:
-    """A chunk as a loop gets it that did not ask for tokens."""
+    """Return a chunk as a loop receives it if it did not request token ids."""
     choice = {"index": 0, "delta": {"content": text}, "logprobs": None}
     return b"data: " + json.dumps({"choices": [choice]}).encode() + b"\n\n"
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-# These start processes or sandboxes, play whole jobs, or search many orders of events. Their tests
+# These tests start processes or sandboxes, run complete jobs, or explore many event orders. They
 # get the marker `integration`, except for those marked `smoke`.
 INTEGRATION = (
     "tests/branches/",
@@ -63,7 +63,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
-    """Imports create a million objects and hardly any garbage."""
+    """Disable the GC, because imports create a million objects and hardly any garbage."""
     gc.disable()
     try:
         return (yield)
@@ -78,7 +78,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.fixture(scope="session")
 def tmpfs_folder(pytestconfig: pytest.Config) -> Iterator[str | None]:
-    """A folder in memory, or None. A container's /dev/shm is often small and runs no programs."""
+    """Yield a folder in memory, or None. A container's /dev/shm is often small and noexec."""
     if (
         pytestconfig.getoption("--tmpfs")
         and os.access(TMPFS, os.W_OK)
@@ -93,7 +93,7 @@ def tmpfs_folder(pytestconfig: pytest.Config) -> Iterator[str | None]:
 
 @pytest.fixture
 def tmp_path(request: pytest.FixtureRequest, tmp_path: Path, tmpfs_folder: str | None) -> Path:
-    """In memory, an fsync does not wait. Smoke tests use the disk, which sandboxes may need."""
+    """Use tmpfs, where fsync does not wait. Smoke tests use the disk, which sandboxes may need."""
     if tmpfs_folder is None or request.node.get_closest_marker("smoke"):
         return tmp_path
     return Path(tempfile.mkdtemp(dir=tmpfs_folder))

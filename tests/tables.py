@@ -1,4 +1,4 @@
-"""What tests ask of a table instead of naming its states: a state may be put between others."""
+"""Queries on a state table, so that tests need not name states and new states can be inserted."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from quiesce.fsm.tables.table import StateTable, TableState
 
 
 def way(table: StateTable) -> list[TableState]:
-    """The states of a run in which everything goes well, but for its end."""
+    """Return the states of a successful run, without the terminal state."""
     states, state = [], table.states[table.initial]
     while not state.terminal:
         states.append(state)

@@ -1,7 +1,7 @@
-"""Every trace that a test leaves is replayed through its table (trace validation).
+"""Trace validation: every trace that a test produces is replayed through its state table.
 
-The rules here hold for any attempt that ran to its end, whoever took part in it: participants in
-memory, over HTTP, or in a Ray actor.
+These rules hold for any completed attempt, whether its participants are in memory, behind HTTP or
+in a Ray actor.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ STOPPING = ("pause", "prepare", "drain", "commit", "cut", "fence")
 
 
 def problems(table: StateTable, trace: Trace, operation: Operation | None) -> list[str]:
-    """What a finished attempt did against its table or its rules, in words."""
+    """Describe each way in which a finished attempt violated its state table or the rules."""
     found = list(_illegal_rows(table, trace))
     if operation is not None and not found:
         calls = [Call(event) for event in trace.events if event.kind == "call"]
-        # Some tables end on purpose with everybody parked.
+        # Some tables deliberately end with all rollouts parked.
         if table.states[_last_state(table, trace)].rollouts != PARKED:
             found += _not_released(calls, operation)
         found += _out_of_order(calls, operation)
@@ -35,12 +35,12 @@ def problems(table: StateTable, trace: Trace, operation: Operation | None) -> li
 
 
 class Call:
-    """One hook that ended: who, which, and from when to when."""
+    """One completed hook call: the participant, the hook, and its start and end times."""
 
     def __init__(self, event: TraceEvent) -> None:
         self.who, self.hook = event.what.rsplit(".", 1)
         self.ended_s = event.at_s
-        # Differences of floats: what began at one instant must not look as if it had not.
+        # Round off the float error, so that calls that began at the same instant compare equal.
         self.began_s = round(event.at_s - float(event.data["took_s"]), 6)
 
     def __str__(self) -> str:
@@ -69,7 +69,7 @@ def _last_state(table: StateTable, trace: Trace) -> str:
 
 
 def _not_released(calls: list[Call], operation: Operation) -> Iterator[str]:
-    """S6: whoever was told is released, after the last time it was told."""
+    """Report participants that were not released after their last pause, prepare or fence (S6)."""
     participants = [participant for rank in operation.ranks for participant in rank]
     released = {call.who: call.began_s for call in calls if call.hook in RELEASES}
     for participant in participants:
@@ -81,7 +81,7 @@ def _not_released(calls: list[Call], operation: Operation) -> Iterator[str]:
 
 
 def _out_of_order(calls: list[Call], operation: Operation) -> Iterator[str]:
-    """S5: stop from the caller's side; open (in the first round) from the callee's side."""
+    """Check that callers stop first, and that callees are released first in round one (S5)."""
     rank = {
         participant.name: i for i, ranked in enumerate(operation.ranks) for participant in ranked
     }
@@ -96,7 +96,7 @@ def _out_of_order(calls: list[Call], operation: Operation) -> Iterator[str]:
             firsts.setdefault(call.who, call)
         order: list[Any] = list(firsts.values())
         for before, after in itertools.pairwise(order):
-            # At one instant the order of beginnings is not known.
+            # The order of calls that began at the same instant is unknown.
             if rank[before.who] < rank[after.who] and before.began_s < after.began_s:
                 yield f"{before} began before {after}, which it calls"
 

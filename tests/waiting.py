@@ -1,4 +1,4 @@
-"""Let the other tasks of the loop run: bounded, and without a clock."""
+"""Helpers that let the event loop's other tasks run for a bounded number of rounds, not a time."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import suppress
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """As far as it takes for the condition to hold."""
+    """Let other tasks run until the condition holds."""
     for _ in range(20_000):
         if condition():
             return
@@ -17,16 +17,16 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 async def settle(rounds: int = 200) -> None:
-    """As far as they come."""
+    """Let other tasks run for `rounds` iterations of the event loop."""
     for _ in range(rounds):
         await asyncio.sleep(0)
 
 
 async def hung_up(listener: asyncio.Server, writers: Iterable[asyncio.StreamWriter]) -> None:
-    """Stop listening, and wait until each connection is closed: what is left open when its event
-    loop ends is found by a later test's garbage collection."""
+    """Stop listening, and wait until each connection is closed. A connection that outlives its
+    event loop would be reported by the garbage collector during a later test."""
     listener.close()
     for writer in writers:
-        writer.close()  # a client that timed out while it connected never closes its end
+        writer.close()  # A client that timed out while connecting never closes its end.
         with suppress(ConnectionError):
             await writer.wait_closed()

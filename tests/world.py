@@ -1,7 +1,7 @@
-"""A small system around the real engine: servers, wires that lose answers, controllers that die.
+"""A small system around the real engine, with servers, lossy connections and controllers that die.
 
-The controller calls the Gym, the Gym calls the data plane. What really happened is kept by a
-`Witness`, which no engine ever sees: it is what the oracle of the model tests asks.
+The controller calls the Gym, and the Gym calls the data plane. A `Witness`, which no engine can
+see, records what really happened. The oracle of the model tests checks against that record.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from quiesce.storage.memory.store import MemoryDisk, MemoryStore
 T = TypeVar("T")
 NAMES = ("controller", "gym", "data_plane")
 CALLEES = {"controller": ("gym", "data_plane"), "gym": ("data_plane",), "data_plane": ()}
-HANGING_UP_S = 0.1  # a call that is cancelled does not end at once,
-STUBBORN_S = 2.0  # or waits for its answer all the same
+HANGING_UP_S = 0.1  # A cancelled call takes this long to end.
+STUBBORN_S = 2.0  # A stubborn call waits this long for its response despite being cancelled.
 RELEASES = ("resume", "rollback")
 HOOKS = (
     "pause", "prepare", "drain", "commit", "cut", "renew", "resume",
@@ -50,11 +50,12 @@ CONFIG = EngineConfig(
 
 @define
 class Witness:
-    """What really happened. history: the items of everybody after each change.
+    """A record of what really happened.
 
-    committed, activated: (fence, name) → the items that were written or brought back.
-    spoiled: fences under which something moved before everybody had written.
-    broken: rules that were seen broken, in words.
+    history: the items of all stations after each change.
+    committed, activated: the items that were written or restored, by (fence, name).
+    spoiled: the fences under which something changed before all stations had committed.
+    broken: descriptions of the rule violations that were observed.
     """
 
     stations: dict[str, Station] = field(factory=dict)
@@ -72,7 +73,7 @@ class Witness:
 
 
 class Station(MemoryParticipant):
-    """A server: the participant in memory, with the hooks that it leaves out, and a witness."""
+    """A server: a `MemoryParticipant` with the hooks that it lacks, and with a witness."""
 
     witness: Witness
     calls_under_way: set[asyncio.Task[Any]]
@@ -107,10 +108,11 @@ class Station(MemoryParticipant):
 
 @define
 class Cable:
-    """One controller's connection to the world. After `cut` no call and no answer gets through.
+    """One controller's connection to the world. Once it is cut, no call or response gets through.
 
-    fences, called: what went through, in order. latency_s: how long each answer is under way.
-    stubborn: this many calls that are cancelled wait for the answer all the same.
+    fences, called: the fences and the calls that went through, in order.
+    latency_s: how long each response is in flight.
+    stubborn: how many cancelled calls will still wait for their response.
     """
 
     witness: Witness
@@ -123,7 +125,7 @@ class Cable:
     under_way: list[str] = field(factory=list)
 
     async def carry(self, call: Awaitable[T]) -> T:
-        """The answer of `call`; of a cut cable nothing ever comes back."""
+        """Return the result of `call`, or hang forever if the cable is cut."""
         try:
             if self.is_cut:
                 await never()
@@ -138,7 +140,7 @@ class Cable:
         return answer
 
     async def answer(self, task: asyncio.Task[T]) -> T:
-        """The answer of what goes on over there, whether its caller is still there or not."""
+        """Return the result of a remote task, which keeps running if its caller is cancelled."""
         try:
             return await self.carry(asyncio.shield(task))
         except asyncio.CancelledError:
@@ -165,8 +167,8 @@ async def never() -> None:
 
 
 class Line(Participant):
-    """A station as a controller sees it. A call goes on in the station when its caller is gone;
-    rules about who may be called when are checked here, at the moment of the call."""
+    """A controller's proxy for a station. A call continues in the station after its caller is
+    gone. The rules about which station may be called when are checked here, on each call."""
 
     def __init__(self, station: Station, cable: Cable, everyone: dict[str, Station]) -> None:
         self.name, self.restore_step = station.name, station.restore_step
@@ -198,11 +200,11 @@ class Line(Participant):
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._station.calls_under_way.discard(task)
         if not task.cancelled():
-            task.exception()  # seen: its caller may be gone
+            task.exception()  # Mark the exception as retrieved, because the caller may be gone.
 
     def _check(self, hook: str, seen: Attempt | Restore) -> None:
         broken = self._cable.witness.broken
-        # Renewals are not the cut's: they go on beside it, and it does not wait for them.
+        # Renewals are not part of the cut. They run alongside it, and it does not wait for them.
         if self._cable.barrier_held and hook not in ("cut", "renew"):
             broken.append(f"S3: {self.name}.{hook} is called under the data-plane barrier")
         if hook not in RELEASES:
@@ -229,7 +231,7 @@ for _hook in HOOKS:
 
 
 class WiredStore:
-    """A store behind a cable, each operation of which can be made slow: {operation: seconds}."""
+    """A store behind a cable. `slow` maps an operation to the seconds by which it is delayed."""
 
     def __init__(self, store: MemoryStore, cable: Cable) -> None:
         self._store, self._cable = store, cable
@@ -267,11 +269,11 @@ class Controller:
         self.engine = SnapshotEngine(config, self.store, lines, barrier=self.cable.barrier)
 
     def lose_lock(self) -> None:
-        """It lives on, but the root is no longer its own."""
+        """Make the controller lose its root while it keeps running."""
         self.memory.crash()
 
     def die(self) -> None:
-        """The process ends here: nothing that it does is seen by anybody any more."""
+        """Simulate the death of the process, so that nothing it does has any further effect."""
         self.cable.is_cut = True
         self.lose_lock()
         for task in self.memory._publishing:
@@ -279,7 +281,7 @@ class Controller:
 
 
 class FaultyEngineHarness:
-    """Three stations, a disk that outlives everybody, and the controller in charge."""
+    """Three stations, a disk that survives all crashes, and the current controller."""
 
     def __init__(self, config: EngineConfig = CONFIG, latency_s: float = 0.0) -> None:
         self.config, self.latency_s = config, latency_s
@@ -293,12 +295,12 @@ class FaultyEngineHarness:
         self.witness.observe()
         for station in self.stations.values():
             station.witness, station.calls_under_way = self.witness, set()
-        self.controllers: list[Controller] = []  # all of them: the dead ones still wait
+        self.controllers: list[Controller] = []  # This includes dead ones, whose tasks still wait.
         self.new_controller()
 
     @property
     def controller(self) -> Controller:
-        """The one in charge."""
+        """The current controller."""
         return self.controllers[-1]
 
     @property
@@ -330,7 +332,8 @@ class FaultyEngineHarness:
         self.witness.observe()
 
     def _spoil(self, name: str) -> None:
-        """S4: parts written before and after this do not describe one instant."""
+        """Spoil the current fence if parts are written both before and after this change, since
+        they would not describe a single instant (S4)."""
         station, committed = self.stations[name], self.witness.committed
         fence = station.active_fence
         if fence is None or station.phase not in (hold.HELD, hold.COMMITTED):
@@ -347,7 +350,7 @@ class FaultyEngineHarness:
         return sorted(self.disk.snapshots)
 
     def saved_items(self, snapshot: str) -> tuple[tuple[str, ...], ...]:
-        """Read from the bytes on the disk."""
+        """Return each station's items, read from the snapshot's bytes on the disk."""
         files = self.disk.snapshots[snapshot]
         return tuple(
             tuple(json.loads(line)["item"] for line in files[f"{name}/items.jsonl"].splitlines())
@@ -355,7 +358,7 @@ class FaultyEngineHarness:
         )
 
     def problems_of(self, snapshot: str) -> list[str]:
-        """What is wrong with a published snapshot, by what really happened (S4, F2)."""
+        """Return a published snapshot's problems, judged by the witness's record (S4, F2)."""
         files = self.disk.snapshots[snapshot]
         missing = [name for name in NAMES if f"{name}/items.jsonl" not in files]
         if missing:

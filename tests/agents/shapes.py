@@ -1,4 +1,4 @@
-"""What frameworks do beyond one tool after the other, each as its users write it."""
+"""Agent loops that go beyond sequential tool calls, each written in its framework's usual way."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ BOUGHT = [
 
 
 def hears(model: Any, **options: Any) -> Callable[[Any], Any]:
-    """What the model answers to this loop, and more options of `check_loop`."""
+    """Attach the model's replies and extra `check_loop` options to the decorated loop."""
 
     def named(loop: Any) -> Any:
         loop.model, loop.options = model, options
@@ -161,7 +161,7 @@ class Said(TypedDict):
 
 
 def graph(node: Callable[[str], Any]) -> Any:
-    """Three at once, and one after them."""
+    """Build a graph of three parallel nodes followed by a final node."""
     made = StateGraph(Said)
     for name in "abc":
         made.add_node(name, node(name)).add_edge(START, name).add_edge(name, "last")

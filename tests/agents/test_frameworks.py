@@ -1,5 +1,5 @@
-"""Agents of other people's frameworks, as examples/agents has them: unmodified, and cut at every
-turn. Run by `make test-agents`, which has the frameworks."""
+"""The agents in examples/agents, built on third-party frameworks, run unmodified and are cut at
+every turn. Run these tests with `make test-agents`, which provides the frameworks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests import loop_table
 
 pytestmark = [
     pytest.mark.frameworks,
-    pytest.mark.filterwarnings("ignore"),  # those of frameworks are not ours
+    pytest.mark.filterwarnings("ignore"),  # Ignore the frameworks' own warnings.
 ]
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "agents"
@@ -40,7 +40,7 @@ EXAMPLE_LOOPS = {
     "pydantic_agent": ("run", "streamed"),
     "verifiers_env": ("rollout",),
 }
-SHAPES = {  # of tests/agents/shapes.py, by framework
+SHAPES = {  # The loops in tests/agents/shapes.py, by framework.
     "openai": ("retries", "time_out", "questions_at_once", "blocking_client_in_a_thread"),
     "openai-agents": (
         "handoff",
@@ -59,7 +59,7 @@ SHAPES = {  # of tests/agents/shapes.py, by framework
 
 
 def pairs(names: dict[str, tuple[str, ...]]) -> list[Any]:
-    """On several cores, what imports the same is on one."""
+    """Return test parameters, grouped so that tests with the same imports share an xdist worker."""
     return [
         pytest.param(key, name, marks=pytest.mark.xdist_group("shapes" if names is SHAPES else key))
         for key, several in names.items()
@@ -69,8 +69,8 @@ def pairs(names: dict[str, tuple[str, ...]]) -> list[Any]:
 
 @pytest.fixture(autouse=True)
 def as_a_program(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Examples import each other by name, as programs of one folder do. What frameworks leave open
-    is closed here, and not during a test that minds."""
+    """Let the examples import each other by name, like scripts in one folder. Afterwards, collect
+    the objects that frameworks leave open, so that they cannot disturb a later test."""
     monkeypatch.syspath_prepend(EXAMPLES)
     yield
     gc.collect()
@@ -84,20 +84,20 @@ def cut(name: str, loop: Any, model: Any = MODEL, **options: Any) -> LoopReport:
 
 
 @pytest.mark.parametrize(("module", "name"), pairs(EXAMPLE_LOOPS))
-def test_examples(module: str, name: str) -> None:
+def test_example_loop_continues_at_every_turn(module: str, name: str) -> None:
     report = cut(f"{module}.{name}", getattr(importlib.import_module(module), name))
     assert len(report.cuts) == len(MODEL)
 
 
 @pytest.mark.parametrize(("framework", "name"), pairs(SHAPES))
-def test_other_shapes(framework: str, name: str) -> None:
+def test_other_framework_patterns_continue_after_a_cut(framework: str, name: str) -> None:
     loop = getattr(importlib.import_module("tests.agents.shapes"), name)
     report = cut(f"{framework}: {name.replace('_', ' ')}", loop, loop.model, **loop.options)
     assert len(report.cuts) >= 2
 
 
 @pytest.mark.parametrize("name", ["shop", "openai_sdk:chat"])
-def test_they_are_served(name: str, tmp_path: Path) -> None:
+def test_serve_script_starts_an_example_as_a_server(name: str, tmp_path: Path) -> None:
     [port] = free_ports(1)
     command = [sys.executable, str(EXAMPLES / "serve.py"), name, str(port), str(tmp_path)]
     urls = [] if name == "shop" else ["http://127.0.0.1:1", "http://127.0.0.1:2"]
@@ -111,7 +111,7 @@ def test_they_are_served(name: str, tmp_path: Path) -> None:
 
 
 def capabilities(server: subprocess.Popen[bytes], port: int) -> dict[str, Any]:
-    """What the server says of itself, when it listens."""
+    """Wait until the server listens, and return its capabilities."""
     url, secret = f"http://127.0.0.1:{port}{CAPABILITIES}", {"authorization": "Bearer secret"}
     while server.poll() is None:
         try:
@@ -123,6 +123,6 @@ def capabilities(server: subprocess.Popen[bytes], port: int) -> dict[str, Any]:
     raise AssertionError("it ended")
 
 
-def test_every_example_is_here() -> None:
+def test_every_example_is_covered() -> None:
     programs = {path.stem for path in EXAMPLES.glob("*.py")} - {"shop", "serve"}
     assert programs == EXAMPLE_LOOPS.keys()

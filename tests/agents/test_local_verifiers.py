@@ -1,4 +1,4 @@
-"""verifiers has one environment for all rollouts, and each rollout's session in `state`."""
+"""Local rollouts in verifiers, which shares one environment and keeps each session in `state`."""
 
 import asyncio
 import random
@@ -59,7 +59,7 @@ def table():
 
 
 @pytest.mark.parametrize("turns", range(TURNS))
-async def test_a_rollout_goes_on_with_its_state(table, tmp_path, turns, caplog):
+async def test_a_rollout_resumes_with_its_state(table, tmp_path, turns, caplog):
     async with life(FolderStore(tmp_path)) as first:
         env = table()
         env.stall_at = turns

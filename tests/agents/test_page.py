@@ -1,4 +1,4 @@
-"""The page on agents, and the job that is assembled around its loop, without the install line."""
+"""Runs the agents guide and the page that assembles a job around its loop, except `pip install`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.frameworks
 
 
 @pytest.mark.timeout(600)
-def test_the_page_does_what_it_says(tmp_path: Path) -> None:
+def test_the_agent_pages_run_as_documented(tmp_path: Path) -> None:
     for name in ("guide/agents.md", "reference/assemble.md"):
         page = on_free_ports(name, tmp_path, 8100, 8101, 8102, 8103)
         play(

@@ -1,4 +1,4 @@
-"""Agents that were written for a release pass the suite of today."""
+"""Agents that were written for an earlier release still work with the current code."""
 
 from __future__ import annotations
 
@@ -13,5 +13,7 @@ pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(LIMIT_S)]
 
 
 @pytest.mark.parametrize("archive", kept("agents/*"), ids=named)
-def test_a_released_agent_is_saved_right(archive: Path, tmp_path: Path) -> None:
+def test_an_agent_from_an_earlier_release_prints_the_same_output(
+    archive: Path, tmp_path: Path
+) -> None:
     go_on(archive, tmp_path)

@@ -1,4 +1,4 @@
-"""A job whose rollouts are forked, or whose agent is changed between two lives."""
+"""A job whose rollouts are forked, or whose agent is changed across a restart."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PARENT = "p0_g0"
 
 
 class ForkableJob(recovery.Sampling):
-    """Its model never says the same twice, and its tool answers with all that it was told."""
+    """A job whose model never repeats a reply, and whose tool returns all its session's inputs."""
 
     turns, concurrency = 6, 100
 
@@ -30,7 +30,7 @@ class ForkableJob(recovery.Sampling):
         return {"reward": 1.0, "tokens": tokens, "answers": answers}
 
     async def until_turn(self, turns: int) -> None:
-        """Start, and go on into the generation after so many turns."""
+        """Start the job and run it until halfway through the generation after `turns` turns."""
         await self.start_trainer().restore()
         await asyncio.sleep(turns * (MODEL_S + 1) + MODEL_S / 2)
 
@@ -42,7 +42,7 @@ class ForkableJob(recovery.Sampling):
         return Runner(rl.gym, rl.plane, incarnation=rl.incarnation, **options)
 
     async def restart(self, **choices: Any) -> None:
-        """As `crash`, with these choices for the restore."""
+        """Crash and restart like `crash`, passing `choices` to the restore."""
         self.trainer.process.kill()
         for name in self.network.hosts:
             self.replace(name)
@@ -51,8 +51,8 @@ class ForkableJob(recovery.Sampling):
         trainer.working = trainer.process.start(trainer.work(restored))
 
     async def trained(self) -> dict[str, dict[str, Any]]:
-        """The training rows at the end, each with its result's `tokens`. Each rollout had a session
-        of its own, which heard each of its tokens once."""
+        """Wait for the job to end and return its training rows, each with its result's `tokens`.
+        Check that each rollout had its own session, which received each of its tokens once."""
         await self.ended()
         rows = await self.trainer.rows()
         for row in rows.values():

@@ -1,4 +1,4 @@
-"""Branches that meet time limits, drops, saves and lost servers."""
+"""How forks and rewound rollouts handle timeouts, drops, saves and lost servers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Budget(ForkableJob):
 
 
 @simulated
-async def test_a_tools_server_lost_while_a_fork_aligns_costs_no_group(root):
+async def test_a_group_survives_losing_the_tool_server_while_its_forks_align_sessions(root):
     job = job_with(Drawing, root, **REPLAYED)
     await job.until_turn(4)
     await job.save()
@@ -44,10 +44,10 @@ async def test_a_tools_server_lost_while_a_fork_aligns_costs_no_group(root):
 
 @pytest.mark.parametrize("kind", ["replay", "marked"])
 @simulated
-async def test_a_recovered_fork_does_not_go_back_behind_its_fork_point(root, kind):
+async def test_a_recovered_fork_never_rewinds_past_its_fork_point(root, kind):
     if kind == "replay":
         job = job_with(Drawing, root, **REPLAYED)
-    else:  # each process of the tools answers otherwise
+    else:  # Each tool server process returns different responses.
         job = type("Marked", (ForkableJob,), {"marked": True})(root)
     await job.until_turn(4)
     await job.save()
@@ -60,7 +60,7 @@ async def test_a_recovered_fork_does_not_go_back_behind_its_fork_point(root, kin
 
 
 @simulated
-async def test_a_runner_that_is_cancelled_leaves_nothing(root):
+async def test_a_cancelled_runner_leaves_no_rows_or_runs(root):
     job = ForkableJob(root)
     await job.until_turn(0)
     await job.ended()
@@ -75,7 +75,7 @@ async def test_a_runner_that_is_cancelled_leaves_nothing(root):
 
 @pytest.mark.parametrize("after_s", [0.3, 2.5])
 @simulated
-async def test_a_fork_dropped_while_it_aligns_leaves_nothing(root, after_s):
+async def test_a_fork_dropped_while_aligning_sessions_leaves_no_state_behind(root, after_s):
     job = ForkableJob(root)
     await job.until_turn(4)
     group = await job.fork(PARENT, 3)
@@ -89,8 +89,8 @@ async def test_a_fork_dropped_while_it_aligns_leaves_nothing(root, after_s):
 
 
 @simulated
-async def test_a_fork_of_a_parent_whose_tool_call_timed_out(root):
-    """The parent gave the call up, and the server applied it. Its fork must have that effect."""
+async def test_a_fork_has_the_effect_of_its_parents_timed_out_tool_call(root):
+    """The parent stopped waiting, but the server applied the call, so the fork must see it too."""
 
     class Slow(Transcript):
         async def add(self, request):
@@ -118,8 +118,8 @@ async def test_a_fork_of_a_parent_whose_tool_call_timed_out(root):
 
 
 @simulated
-async def test_a_fork_whose_reply_was_given_up_by_a_timeout(root):
-    """The loop's own timeout, with a retry: the fork point is the call that was answered."""
+async def test_a_fork_after_a_timed_out_model_call_has_the_right_tokens(root):
+    """The loop times out and retries. The fork point is the call that got a response."""
 
     class Retries(ForkableJob):
         async def loop(self, task, http):
@@ -157,7 +157,7 @@ async def test_a_fork_has_the_deadline_of_its_parent_at_that_turn(root):
 
 @simulated
 async def test_going_back_keeps_the_random_numbers_and_clock_of_a_restored_run(root):
-    """Go back, play on with threads and clocks, save, restore: no mismatch."""
+    """A loop that uses threads and clocks goes back, continues and restores without a mismatch."""
 
     class Looks(Fixed):
         async def loop(self, task, http):
@@ -194,7 +194,9 @@ async def test_a_restore_does_not_renew_a_timeout(root):
 @pytest.mark.parametrize("after_s", [0.5, 2.5])
 @pytest.mark.parametrize("kind", ["fork", "back"])
 @simulated
-async def test_a_branch_saved_while_it_aligns_keeps_its_turns_and_action(root, kind, after_s):
+async def test_a_branch_saved_while_aligning_sessions_keeps_its_turns_and_action(
+    root, kind, after_s
+):
     job = type("Special", (Fixed,), {"environment": Drawing})(root, **REPLAYED)
     if kind == "back":
         saved = await job.saved()

@@ -1,4 +1,4 @@
-"""Forks share their parent's past, and nothing after it (specs/branch.md)."""
+"""Forks share their parent's history up to the fork point, and nothing later (specs/branch.md)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ REPLAYED = {"codec": None, "mode": "replay", "reads": ()}
 
 
 class Stamping(Transcript):
-    """No function of its requests: only its state can be copied."""
+    """A tool that replay cannot rebuild, so it can only be forked by copying its state."""
 
     stamps = itertools.count()
 
@@ -35,7 +35,7 @@ class Stamping(Transcript):
 
 class Drawing(Transcript):
     async def add(self, request):
-        own = copy.copy(self)  # sessions take turns in `add`
+        own = copy.copy(self)  # Calls of different sessions interleave in `add`.
         own.mark = random.random()
         return await Transcript.add(own, request)
 
@@ -89,7 +89,7 @@ async def test_a_fork_can_be_given_its_next_action_and_has_no_tokens_for_it(root
 
 @pytest.mark.parametrize("names", [SINGLE, REPLICAS], ids=["single", "replicas"])
 @simulated
-async def test_a_codec_copies_a_session_that_no_requests_make_again(root, names):
+async def test_a_codec_copies_a_session_that_replay_cannot_rebuild(root, names):
     job = job_with(Stamping, root, names)
     await job.until_turn(3)
     group = await job.fork(PARENT, n=4)
@@ -97,7 +97,7 @@ async def test_a_codec_copies_a_session_that_no_requests_make_again(root, names)
 
 
 @simulated
-async def test_an_earlier_turn_of_such_a_session_is_refused_before_any_generation(root):
+async def test_forking_an_unreplayable_session_at_an_earlier_turn_fails_before_generating(root):
     job = job_with(Stamping, root)
     await job.until_turn(3)
     asked = []
@@ -112,7 +112,7 @@ async def test_an_earlier_turn_of_such_a_session_is_refused_before_any_generatio
 
 @pytest.mark.parametrize("turn", [1, 3])
 @simulated
-async def test_a_session_without_a_codec_is_made_again_with_what_it_drew(root, turn):
+async def test_a_session_without_a_codec_is_rebuilt_with_the_same_random_numbers(root, turn):
     job = job_with(Drawing, root, **REPLAYED)
     await job.until_turn(3)
     group = await job.fork(PARENT, turn)
@@ -128,7 +128,7 @@ async def test_a_session_without_a_codec_is_made_again_with_what_it_drew(root, t
     ],
 )
 @simulated
-async def test_what_cannot_be_forked_says_so_and_changes_nothing(root, tools, why):
+async def test_an_unforkable_tool_server_refuses_the_fork_and_changes_nothing(root, tools, why):
     job = ForkableJob(root, **tools)
     await job.until_turn(2)
     with pytest.raises(Refused, match=f"not_forkable.*tools cannot fork a session.*{why}"):
@@ -137,7 +137,7 @@ async def test_what_cannot_be_forked_says_so_and_changes_nothing(root, tools, wh
 
 
 @simulated
-async def test_a_server_refuses_a_fork_that_nobody_has_announced(root):
+async def test_an_unforkable_server_refuses_a_fork_that_was_not_announced(root):
     job = ForkableJob(root, forkable=False)
     await job.until_turn(2)
 
@@ -162,7 +162,7 @@ async def test_a_server_refuses_a_fork_that_nobody_has_announced(root):
     ],
 )
 @simulated
-async def test_bad_arguments(root, arguments, error, why):
+async def test_fork_rejects_bad_arguments(root, arguments, error, why):
     job = ForkableJob(root)
     await job.until_turn(2)
     with pytest.raises(error, match=why):
@@ -175,7 +175,7 @@ async def test_bad_arguments(root, arguments, error, why):
     [({"record_requests": False}, "task was not recorded"), ({"mode": "restart_only"}, "replay")],
 )
 @simulated
-async def test_an_agent_that_cannot_fork_says_so(root, agent, why):
+async def test_an_agent_that_cannot_fork_reports_why(root, agent, why):
     job = ForkableJob(root, agent=agent)
     await job.until_turn(2)
     with pytest.raises(Refused, match=f"not_forkable.*{why}"):
@@ -187,7 +187,7 @@ async def test_an_agent_that_cannot_fork_says_so(root, agent, why):
 @pytest.mark.parametrize("concurrency", [2, 100], ids=["queued", "running"])
 @simulated
 async def test_forks_survive_a_crash_at_any_point(root, concurrency, after_s):
-    """Also while they wait for their turn, or make their sessions again."""
+    """This includes forks that are still queued or are rebuilding their sessions."""
     job = ForkableJob(root)
     job.concurrency = concurrency
     await job.until_turn(3)
@@ -243,7 +243,7 @@ async def test_a_kept_rollout_is_forked_when_nothing_else_is_left_of_it(root):
 
 
 @simulated
-async def test_a_runner_forks_forks_and_leaves_nothing_behind(root):
+async def test_a_runner_can_fork_a_fork_and_leaves_nothing_behind(root):
     job = ForkableJob(root, REPLICAS)
     await job.until_turn(0)
     runner, does = job.runner(), job.trainer.does
@@ -307,7 +307,7 @@ async def test_a_loop_with_calls_in_parallel_is_forked_at_each_turn(root, turn):
 
 
 @simulated
-async def test_a_session_of_another_history_is_not_taken_for_the_parents(root):
+async def test_a_session_of_another_rollout_is_not_mistaken_for_the_parents(root):
     job = ForkableJob(root)
     await job.until_turn(2)
     rl, does = job.trainer.rl, job.trainer.does

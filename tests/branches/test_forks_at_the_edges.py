@@ -1,4 +1,4 @@
-"""Forks of unusual parents, and what happens around them."""
+"""Edge cases of forking, such as unusual parents."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def restarts(root, saved):
 
 
 class ById(Transcript):
-    """Finds its sessions by an id in the body."""
+    """A tool that looks up its sessions by an id in the request body."""
 
     async def add(self, request):
         said = await request.json()
@@ -75,7 +75,7 @@ async def test_a_fork_whose_shared_turns_only_read_is_saved(root):
 
 
 class Uneven(ForkableJob):
-    """Two model calls at once; the first one takes longer."""
+    """A job whose loop makes two concurrent model calls, of which the first takes longer."""
 
     async def _model(self, scope, receive, send):
         if b"slow" in (await receive())["body"]:
@@ -90,7 +90,7 @@ class Uneven(ForkableJob):
 
 
 @simulated
-async def test_a_row_says_which_calls_are_the_parents_also_if_an_own_one_comes_first(root):
+async def test_a_row_marks_the_shared_calls_even_if_an_unshared_call_comes_first(root):
     job = Uneven(root)
     await job.start_trainer().restore()
     await asyncio.sleep(1.5 * MODEL_S)
@@ -103,7 +103,7 @@ async def test_a_row_says_which_calls_are_the_parents_also_if_an_own_one_comes_f
 
 
 @simulated
-async def test_a_fork_with_an_own_turn_before_a_shared_one_survives(root):
+async def test_a_fork_with_an_unshared_turn_before_a_shared_one_survives_a_restore(root):
     job = Uneven(root)
     await job.start_trainer().restore()
     await asyncio.sleep(1.5 * MODEL_S)
@@ -129,7 +129,7 @@ async def test_a_snapshot_taken_while_a_runner_forks_can_be_restored(root):
 
 
 @simulated
-async def test_a_fork_that_starts_over_does_not_meet_its_old_session_in_the_app(root):
+async def test_a_fork_that_starts_over_does_not_reuse_its_old_session_in_the_app(root):
     class Once(ForkableJob):
         environment, lives = Drawing, 0
 
@@ -231,7 +231,7 @@ async def test_a_parent_in_a_long_tool_call_can_be_forked(root):
 
 
 @simulated
-async def test_a_dropped_fork_puts_no_prompt_back(root):
+async def test_dropping_a_fork_does_not_requeue_a_prompt(root):
     job = ForkableJob(root)
     await job.until_turn(2)
     group = await job.fork(PARENT)
@@ -280,7 +280,7 @@ async def test_a_save_does_not_wait_for_a_long_fork_and_loses_nothing(root, afte
     assert job.start_overs() == []
 
 
-async def test_step_rollouts_take_no_forks():
+async def test_step_rollouts_refuse_forks():
     steps = StepRollouts(None, None, None, group_size=2)
     with pytest.raises(Refused, match=r"not_forkable.*Runner"):
         await steps.rl.fork(PARENT)

@@ -1,4 +1,4 @@
-"""A restore with a changed agent starts its rollouts over, or goes back, by choice (B1, B2)."""
+"""After the agent changes, `if_diverged` makes restored rollouts start over or go back (B1, B2)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SAVED_TURNS = 4
 
 
 class Fixed(ForkableJob):
-    """changed_from: the turn from which today's loop asks something else."""
+    """A job whose loop sends different prompts from turn `changed_from` on."""
 
     changed_from = ForkableJob.turns
 
@@ -27,7 +27,7 @@ class Fixed(ForkableJob):
         return "changed" * (turn >= self.changed_from), super().prompt(turn, answers)
 
     async def saved(self, turns=SAVED_TURNS) -> dict[str, list[int]]:
-        """The tokens of each rollout in a snapshot."""
+        """Run the job, save a snapshot, and return the tokens of each rollout in it."""
         await self.until_turn(turns - 1)
         await self.save()
         rl = self.trainer.rl
@@ -46,7 +46,7 @@ class Fixed(ForkableJob):
 @pytest.mark.parametrize("names", [SINGLE, REPLICAS], ids=["single", "replicas"])
 @pytest.mark.parametrize("turn", range(SAVED_TURNS + 1))
 @simulated
-async def test_going_back_keeps_the_turns_that_agree(root, names, turn):
+async def test_going_back_keeps_the_turns_that_still_match(root, names, turn):
     job = Fixed(root, names)
     saved = await job.saved()
     job.changed_from = turn
@@ -67,7 +67,7 @@ async def test_by_default_a_rollout_that_diverges_starts_over(root):
 
 
 @simulated
-async def test_a_loop_that_ends_sooner_now_ends_there(root):
+async def test_a_loop_changed_to_end_sooner_keeps_the_turns_up_to_its_new_end(root):
     job = Fixed(root)
     saved = await job.saved()
     job.turns = 2
@@ -76,7 +76,7 @@ async def test_a_loop_that_ends_sooner_now_ends_there(root):
 
 
 @simulated
-async def test_a_loop_that_waits_for_something_else_now_goes_back(root):
+async def test_a_loop_changed_to_wait_for_something_else_goes_back(root):
     job = Fixed(root)
     saved = await job.saved()
     loop = job.loop
@@ -100,7 +100,7 @@ async def test_a_loop_that_waits_for_something_else_now_goes_back(root):
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("after_s", [0.0, 0.5, 1.5, MODEL_S, 2 * MODEL_S])
 @simulated
-async def test_a_snapshot_at_any_time_after_it_has_the_shorter_history(root, after_s):
+async def test_a_snapshot_at_any_time_after_going_back_has_the_shorter_history(root, after_s):
     job = Fixed(root)
     saved = await job.saved()
     job.changed_from = 2
@@ -113,7 +113,7 @@ async def test_a_snapshot_at_any_time_after_it_has_the_shorter_history(root, aft
 
 
 @simulated
-async def test_a_session_without_a_codec_goes_back_with_what_it_drew(root):
+async def test_a_session_without_a_codec_goes_back_with_the_same_random_numbers(root):
     job = type("Special", (Fixed,), {"environment": Drawing})(root, **REPLAYED)
     saved = await job.saved()
     job.changed_from = 2
@@ -132,7 +132,7 @@ async def test_a_session_that_cannot_go_back_starts_its_rollout_over(root):
 
 
 @simulated
-async def test_a_loop_that_never_agrees_with_itself_does_not_go_back_for_ever(root):
+async def test_a_loop_that_keeps_diverging_eventually_starts_over(root):
     job = Fixed(root)
     saved = await job.saved()
     begun, loop = {}, job.loop
@@ -149,7 +149,7 @@ async def test_a_loop_that_never_agrees_with_itself_does_not_go_back_for_ever(ro
 
 
 @simulated
-async def test_the_choice_is_checked(root):
+async def test_restore_validates_if_diverged(root):
     job = Fixed(root)
     engine = job.start_trainer().engine
     with pytest.raises(ValueError, match=r"if_diverged.*go_back"):
@@ -160,7 +160,7 @@ async def test_the_choice_is_checked(root):
 
 @pytest.mark.parametrize("after_s", [0, 5])
 @simulated
-async def test_a_save_does_not_wait_for_a_long_way_back_and_loses_nothing(root, after_s):
+async def test_a_save_does_not_wait_for_a_long_rewind_and_loses_nothing(root, after_s):
     job = Fixed(root)
     job.turns = job.changed_from = 24
     saved = await job.saved(22)

@@ -1,4 +1,4 @@
-"""What a journal keeps of tasks and requests (B1), and what a given action looks like."""
+"""How a journal records tasks and requests, and how a given action becomes a response (B1)."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ def new_chars(patch):
 
 
 @given(st.lists(st.lists(st.sampled_from(BLOCKS) | st.text(max_size=3)).map("".join), max_size=12))
-def test_patches_give_their_texts_back(texts):
+def test_patches_round_trip(texts):
     writer, reader = Patcher(), Patcher()
     patches = [writer.patch(number, text) for number, text in enumerate(texts, start=1)]
     assert [reader.text(number, patch) for number, patch in enumerate(patches, start=1)] == texts
 
 
 @pytest.mark.parametrize(("window", "lanes"), [(0, 1), (10, 1), (0, 3)])
-def test_a_request_costs_what_is_new_in_it(window, lanes):
-    """Also with a sliding window, a seed behind the tools, and sub-agents that take turns."""
+def test_only_the_new_text_of_a_request_is_stored(window, lanes):
+    """This holds with a sliding window, a seed after the tools, and interleaved sub-agents."""
     patcher, said, stored = Patcher(), [[] for _ in range(lanes)], 0
     for turn in range(1, 100):
         messages = said[turn % lanes]
@@ -75,7 +75,7 @@ class Talking(ForkableJob):
 
 
 @simulated
-async def test_a_conversation_is_stored_once_and_read_whole_across_a_restore(root):
+async def test_a_conversation_is_stored_once_and_read_in_full_across_a_restore(root):
     job = Talking(root)
     await job.until_turn(2)
     await job.save()
@@ -104,7 +104,7 @@ async def test_without_recording_a_snapshot_has_neither_task_nor_prompt_and_rest
     assert job.start_overs() == []
 
 
-def test_a_run_that_uses_none_of_this_has_no_key_that_an_older_server_would_refuse():
+def test_a_plain_run_request_has_no_key_that_an_older_server_would_refuse():
     request = wire.RunRequest(
         rollout_id="r", attempt_index=0, incarnation=0, lineage=0, expect="fresh"
     )

@@ -9,7 +9,7 @@ from tests.jobs.model import Model
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """The network and its host for services. Each node's log is in pytest's temporary folder."""
+    """Create the network and its services host. Node logs go to pytest's temporary folder."""
     pytest.importorskip("moto", reason="run by make test-cluster")
     if os.geteuid() != 0:
         pytest.skip("needs root, to make network namespaces")

@@ -24,7 +24,7 @@ from tests.jobs.support import descendants
 DISK = "/srv"  # where each node mounts its own tmpfs
 BIN = Path(sys.executable).parent
 S3_PORT, GCS_PORT = 9000, 6379
-RELAY = "ray::Relay"  # the name of its process
+RELAY = "ray::Relay"  # The name of the relay's process.
 USER_FILES = ("tests/cluster_jobs/trainer.py", "tests/jobs/agents.py", "benchmarks/workload.py")
 CLONE_NEWNET = 0x40000000
 

@@ -13,7 +13,7 @@ ROLLOUTS = 2 * len(TASKS)
 
 
 def test_the_samples_equal_those_of_an_undisturbed_job(cluster, model):
-    saved = []  # each model call of a snapshot, and how often it had been made by then
+    saved = []  # Each model call in a snapshot, with the number of times it had been made by then.
 
     def play_until(turn):
         model.holds = lambda _, at: at >= turn

@@ -1,4 +1,4 @@
-"""A save whose large file cannot go from its node to the bucket (C7)."""
+"""A save in which a node cannot upload its large file to the bucket (C7)."""
 
 import errno
 import hashlib
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.cluster
 
 
 class Node(Participant):
-    """Writes a large file on a disk of its own, behind a relay that runs in this process."""
+    """A participant that writes a large file to its own disk, behind an in-process relay."""
 
     name = "gym"
 
@@ -41,7 +41,7 @@ class Node(Participant):
         return {}
 
 
-async def test_the_file_goes_through_the_trainer_in_the_same_save(tmp_path, monkeypatch):
+async def test_a_failed_upload_falls_back_to_the_trainer_in_the_same_save(tmp_path, monkeypatch):
     def refuse(*_):
         raise OSError(errno.EACCES, "the credentials have expired")
 

@@ -1,4 +1,4 @@
-"""The reference job's rollouts meet faults in mid-play. SAMPLE=all plays it at its full size."""
+"""The reference job with faults injected mid-rollout. SAMPLE=all runs it at full size."""
 
 import os
 import signal

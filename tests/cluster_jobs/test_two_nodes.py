@@ -29,7 +29,7 @@ def worker(cluster):
 
 @pytest.fixture
 def start(cluster, model, tmp_path):
-    """Start trainers on one folder. No server may outlive them."""
+    """Yield a function that starts trainers on one folder. No server may outlive them."""
     trainers = []
 
     def start(options="workers=2"):
@@ -54,7 +54,7 @@ def play_the_rest(trainer, model):
     assert not [turn for _, turn in model.repeated if turn < 2]
 
 
-def test_the_job_outlives_all_its_actors_in_a_step_and_in_a_weight_update(cluster, model, start):
+def test_the_job_survives_killed_relays_during_a_step_and_a_weight_update(cluster, model, start):
     play_two_turns(trainer := start(), model)
     for node in cluster.nodes:
         node.signal(RELAY, signal.SIGKILL)
@@ -74,7 +74,7 @@ def test_replaced_servers_that_keep_running_change_no_result(cluster, model, sta
     extra = cluster.add_node()
     play_two_turns(trainer := start("workers=3"), model)
     others, servers = cluster.nodes[:2], cluster.servers()
-    # Stopped, Ray's processes cannot end this node's servers, which still reach all others.
+    # While stopped, Ray cannot end this node's servers, which can still reach all other servers.
     for name in ("raylet", RELAY):
         extra.signal(name, signal.SIGSTOP)
     wait_until(lambda: {name for node in others for name in node.servers()} == servers)
@@ -176,7 +176,7 @@ def test_servers_can_write_to_a_shared_folder_instead(model, start, tmp_path, wo
     assert not (tmp_path / ".transfer").exists()
 
 
-def test_a_module_that_the_nodes_lack_is_named_at_the_start(cluster, start):
+def test_a_module_missing_on_the_nodes_is_reported_at_startup(cluster, start):
     assert start("agent='nowhere:agent'").wait() == 1
     error = cluster.head.log.read_text().rpartition("JobError")[2]
     assert "nowhere" in error

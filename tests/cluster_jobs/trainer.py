@@ -19,7 +19,7 @@ import quiesce
 from quiesce.fsm.ports.daemons import to_daemon
 
 MODEL = sys.argv[1]
-UNPICKLABLE = threading.Lock()  # so workers have to import this script
+UNPICKLABLE = threading.Lock()  # This forces workers to import this script.
 HISTORY_COLUMNS = ("incarnation", "restored_at", "recovered_at")
 
 
@@ -29,7 +29,7 @@ async def agent(task):
 
 
 def samples(groups):
-    """Return all that a trainer gets, except for the columns that tell of restores."""
+    """Return everything that a trainer receives, except the columns that record restores."""
     return [
         {name: value for name, value in rollout.row.items() if name not in HISTORY_COLUMNS}
         | {"result": rollout.result}

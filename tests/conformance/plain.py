@@ -1,4 +1,4 @@
-"""The least that a participant can be and be right, and its suite."""
+"""A minimal correct participant and its conformance suite."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quiesce.testing import IN_PROCESS, Conformance
 
 
 class Plain(Participant):
-    """A list in the trainer's process."""
+    """A participant whose state is a list in the trainer's process."""
 
     name = "plain"
 

@@ -1,4 +1,4 @@
-"""The controller over our own bookkeeping, and over the least that a trainer can have."""
+"""Conformance of the controller participant, with `RlController` and with a minimal `RlState`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class TestRlController(ControllerConformance):
         await controller.rl.draw()
 
     async def observe(self, controller: Any) -> Any:
-        """Not the runs: every unfinished rollout has another one after a restore."""
+        """Ignore run numbers, because a restore gives every unfinished rollout a new run."""
         rl = controller.rl
         return rl.loader.drawn, sorted(entry.rollout_id for entry in rl.ledger.entries())
 
@@ -37,7 +37,7 @@ class TestRlController(ControllerConformance):
 
 
 class Least:
-    """An `RlState` of a trainer that keeps nothing but the prompts that it has drawn."""
+    """A minimal `RlState` that stores only the prompts that the trainer has drawn."""
 
     def __init__(self, *, opened: bool) -> None:
         self.opened = opened

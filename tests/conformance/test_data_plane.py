@@ -1,4 +1,4 @@
-"""The rows of any data plane, saved and put back by `DataPlanePart`."""
+"""Conformance of `DataPlanePart`, which saves and restores the rows of any data plane."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from quiesce.testing import IN_PROCESS, Conformance
 
 
 class KeepsEverything(Participant):
-    """In the controller's place: a join that keeps every row."""
+    """A stand-in for the controller that keeps every row in a restore."""
 
     name, calls = "controller", frozenset({"data_plane"})
     restore_step = "load_controller"
@@ -26,7 +26,7 @@ class KeepsEverything(Participant):
 
 
 class DataPlaneConformance(Conformance):
-    """For every data plane. A subclass makes the participant."""
+    """The base suite for all data planes. Subclasses create the participant."""
 
     no_hold = "writers elsewhere are drained by Gym; the barrier keeps the others out of the cut"
     no_staging = "rows are loaded into an empty data plane; a rollback empties it"

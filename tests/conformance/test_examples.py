@@ -1,4 +1,4 @@
-"""Participants that people copy from the examples."""
+"""Conformance of the example participants, which users copy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gym: one agent, one policy and one resource server, over real HTTP."""
+"""Conformance of the Gym participant over real HTTP, with agent, policy and resource servers."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from quiesce.testing import Conformance
 from tests.gym_world import TOKEN, Counter, Upstream, play, run_request
 from tests.integration.http_support import Ports, served
 
-Names = dict[str, wire.Kind]  # by name of server
+Names = dict[str, wire.Kind]  # Maps each server's name to its kind.
 ONE_OF_EACH: Names = {"agent0": "agent", "policy": "policy", "tools": "resource"}
 
 
 class ServedGym(Gym):
-    """Gym with its servers in this process, on ports of their own."""
+    """A Gym participant whose servers run in this process, each on its own port."""
 
     def __init__(self, root: Path, kinds: Names = ONE_OF_EACH) -> None:
         self.kinds, self.root = kinds, root
@@ -85,7 +85,7 @@ class ServedGym(Gym):
 
 
 class GymInAnotherProcess(Gym):
-    """Its own actor of the same servers."""
+    """A second Gym participant with its own coordinator for the same servers."""
 
     def __init__(self, served: ServedGym) -> None:
         self.served, self.actor = served, served.new_actor()
@@ -97,7 +97,7 @@ class GymInAnotherProcess(Gym):
 
 
 class Served(ConformanceBase):
-    """How the suite uses a served Gym."""
+    """The hooks through which the conformance suite drives a `ServedGym`."""
 
     async def make(self) -> ServedGym:
         gym = ServedGym(self.root)
@@ -113,13 +113,13 @@ class Served(ConformanceBase):
         await gym.stop()
 
     async def work(self, gym: ServedGym, number: int) -> None:
-        """One rollout of three turns; its result is kept, since nobody acknowledges it."""
+        """Run one three-turn rollout. Its result is never acknowledged, so it is retained."""
         request = run_request(f"p{number}_g0", incarnation=gym.incarnation)
         agents = list(gym.agents)
         await gym.actor.run_rollout(agents[number % len(agents)], request)
 
     async def observe(self, gym: ServedGym) -> Any:
-        """Wherever it is."""
+        """Return the retained results and tool state, regardless of which replica has them."""
         known = [item for agent in gym.agents.values() for item in agent._rollouts.entries.items()]
         kept = {name: r for name, r in known if isinstance(r, RetainedResult)}
         results = {name: (r.reply.result, r.reply.rows) for name, r in kept.items()}
@@ -135,7 +135,7 @@ class TestGym(Served, Conformance):
 
 
 def replicas(agents: int, resources: int, policies: int = 1) -> Names:
-    """So many of each, as replicas of one service."""
+    """Return the names and kinds of the given number of replicas of each service."""
     counts: dict[str, tuple[wire.Kind, int]] = {
         "agent": ("agent", agents),
         "policy": ("policy", policies),
@@ -160,7 +160,7 @@ def only_restore_tests(suite: type) -> type:
 @only_restore_tests
 @pytest.mark.sampled(10)
 class TestGymOntoAnotherNumber(Served, Conformance):
-    """R10: what is restored into fresh servers is restored onto another number of them."""
+    """Restores into fresh servers use a different number of replicas than the save did (R10)."""
 
     async def make(self) -> ServedGym:
         self.made = getattr(self, "made", 0) + 1

@@ -1,4 +1,4 @@
-"""The participant in memory, on virtual time: every rule applies to it."""
+"""Conformance of `MemoryParticipant` in virtual time. Every rule applies to it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class TestMemory(Conformance):
         return list(participant.items)
 
     async def in_another_process(self, participant: MemoryParticipant) -> MemoryParticipant:
-        return participant  # it is the server: both processes reach it
+        return participant  # It acts as the server, which both processes reach.
 
     async def is_held(self, participant: MemoryParticipant) -> bool:
         return participant.is_held

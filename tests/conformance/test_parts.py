@@ -1,5 +1,5 @@
-"""The protocols that a trainer may implement itself, each with its suite, on our own parts and on
-the controller of `examples/own_controller.py`."""
+"""The suites for the protocols that a trainer may implement itself, run against the built-in
+implementations and the controller in `examples/own_controller.py`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class TestMemorySink(CaptureSinkConformance):
 
 
 class TestRlController(RlStateConformance):
-    """Prompts that are drawn and not sent: what Gym knows is the join's own matter."""
+    """Prompts are drawn but not sent, because reconciling with Gym's state is a separate matter."""
 
     async def make(self) -> RlController:
         self.world = world(8, opened=False)
@@ -81,13 +81,13 @@ class TestOwnController(RlStateConformance):
 
 
 class Leaky(MemoryDataPlane):
-    """Says yes and writes nothing."""
+    """A sink that reports success without writing anything."""
 
     async def put(self, key: str, row: Row) -> None:
         pass
 
 
-def test_a_sink_that_answers_too_early_is_noticed() -> None:
+def test_the_suite_detects_a_sink_that_returns_without_writing() -> None:
     class Suite(TestMemorySink):
         async def make(self) -> MemoryDataPlane:
             return Leaky()
@@ -96,7 +96,7 @@ def test_a_sink_that_answers_too_early_is_noticed() -> None:
         Suite().test_a_row_is_there_when_put_returns()
 
 
-def test_a_barrier_that_lets_everybody_in_is_noticed() -> None:
+def test_the_suite_detects_a_barrier_that_does_not_block() -> None:
     class Open(AsyncBarrier):
         cut = AsyncBarrier.mutation  # type: ignore[assignment]
 
@@ -110,7 +110,7 @@ def test_a_barrier_that_lets_everybody_in_is_noticed() -> None:
         Suite().test_a_cut_waits_for_mutations_and_later_ones_wait_for_it()
 
 
-def test_records_that_change_with_the_books_are_noticed() -> None:
+def test_the_suite_detects_saved_records_that_alias_live_state() -> None:
     class Shared(TestOwnController):
         async def make(self) -> Any:
             rl = await super().make()

@@ -1,4 +1,4 @@
-"""Our own servers, and one on another stack, against the suite for servers."""
+"""The server conformance suite, run against the built-in servers and one written for Node.js."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def idle(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
 
 
 class Every(ServerConformance):
-    """Of what we write ourselves the suite asks all that the table of the hold says."""
+    """Servers in this repository are checked against every entry of the hold's state table."""
 
     every_message = True
 
@@ -86,7 +86,7 @@ needs_node = pytest.mark.skipif(shutil.which("node") is None, reason="there is n
 @needs_node
 @pytest.mark.sampled(10)
 class TestServerOnNode(Every):
-    """One that shares no code with ours."""
+    """A Node.js server that shares no code with quiesce."""
 
     kind, name = "resource", "number"
     source = HERE / "server.mjs"
@@ -102,7 +102,7 @@ class TestServerOnNode(Every):
                 process.terminate()
 
 
-# What a server gets wrong, and the test of the suite that says so.
+# Each entry plants a bug in the server: (correct code, buggy code, the test that detects it).
 WRONG = {
     "the token is not looked at": (
         "if (given.length !== secret.length",
@@ -150,7 +150,7 @@ ARGUMENTS = {"test_a_hold_ends_with_its_lease": ("committed",)}
 
 @needs_node
 @pytest.mark.parametrize("wrong", WRONG)
-def test_the_suite_names_what_is_wrong(
+def test_each_planted_server_bug_fails_the_expected_test(
     wrong: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     right, instead, test = WRONG[wrong]
@@ -166,8 +166,10 @@ def test_the_suite_names_what_is_wrong(
 
 @needs_node
 @pytest.mark.parametrize("every_message", [False, True])
-def test_a_server_of_the_first_release_passes(tmp_path: Path, every_message: bool) -> None:
-    """Nobody had been told in which state `discard` is refused."""
+def test_a_first_release_server_passes_unless_every_message_is_checked(
+    tmp_path: Path, every_message: bool
+) -> None:
+    """The first release did not specify in which states `discard` is refused."""
     source = (HERE / "server.mjs").read_text()
     refuses = 'if (phase !== "staged") throw wrong("discard");'
     assert source.count(refuses) == 1

@@ -1,4 +1,4 @@
-"""The real TransferQueue on a real Ray."""
+"""Conformance of the real TransferQueue on a real Ray cluster."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ def running() -> Iterator[TransferQueueCluster]:
 
 
 class TestTransferQueue(DataPlaneConformance):
-    """A start takes many seconds. So one is emptied instead, but for the round trip, where the
-    actors of the old one really end."""
+    """Starting a queue takes many seconds, so the tests empty the running one instead. Only the
+    round trip really ends the old queue's actors."""
 
     kind: type[TransferQueue | TransferQueueRows] = TransferQueue
-    units = 2  # after the old ones have ended
+    units = 2  # The number of storage units in the replacement queue.
     ends = False
     limit_s = 400.0  # A new queue takes a minute to start on a busy machine.
     cluster: TransferQueueCluster
@@ -66,6 +66,6 @@ class TestTransferQueue(DataPlaneConformance):
 
 
 class TestTransferQueueRows(TestTransferQueue):
-    """Into another number of storage units, where the old ones really end."""
+    """When the old queue really ends, rows are restored into a different number of units."""
 
     kind, units = TransferQueueRows, 3

@@ -1,4 +1,4 @@
-"""For each rule a participant that breaks it: the suite must say so, and what to change."""
+"""For each rule, a participant that breaks it. The suite must report the rule and the fix."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ elsewhere: dict[str, list[str]] = {}
 
 
 class TestPlain(PlainSuite):
-    """What the wrong ones are derived from is right."""
+    """The base class of the faulty participants passes the suite."""
 
 
 # -- saving ------------------------------------------------------------------------------------
@@ -92,9 +92,9 @@ class NeverLetsGo(Plain):
 
 
 class ClosesInCommit(Plain):
-    """It is not told by `commit`, so a failure after it never releases it."""
+    """Starts its hold in `commit`, which does not register it for release after a failure."""
 
-    prepare = Participant.prepare  # not overridden
+    prepare = Participant.prepare  # Undo the override in `Plain`.
 
     async def commit(self, attempt: Attempt) -> None:
         self.open.clear()
@@ -108,7 +108,7 @@ class LetsGoWithAnError(Plain):
 
 
 class WritesOn(Plain):
-    """A writer that no release stops."""
+    """Keeps writing to the save's folder after it has been released."""
 
     path: Path | None = None
 
@@ -137,11 +137,11 @@ class StaysShut(Plain):
 
 class Blocking(Plain):
     def commit(self, attempt: Attempt) -> None:  # type: ignore[override]
-        """Somebody forgot the `async`."""
+        """This method lacks `async` on purpose."""
 
 
 class RaisesAnything(MemoryParticipant):
-    """As its client does, for an answer of 409."""
+    """Raises a generic error instead of `Refused`, as an HTTP client might for a 409 response."""
 
     async def prepare(self, attempt: Attempt) -> None:
         try:
@@ -151,7 +151,7 @@ class RaisesAnything(MemoryParticipant):
 
 
 class HearsNoError(Plain):
-    """The log says it."""
+    """Swallows write errors, as if logging them were enough."""
 
     async def commit(self, attempt: Attempt) -> None:
         with contextlib.suppress(Exception):
@@ -159,7 +159,7 @@ class HearsNoError(Plain):
 
 
 class HearsNoCancellation(Plain):
-    """It retries whatever comes."""
+    """Retries after any exception, including cancellation."""
 
     async def drain(self, attempt: Attempt) -> None:
         for _ in range(10):
@@ -186,7 +186,7 @@ class HeldAlready(MemoryParticipant):
 
 class NeverHolds(Plain):
     async def prepare(self, attempt: Attempt) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
 class WorksOn(Plain):
@@ -204,7 +204,7 @@ class CopiesTooEarly(WorksOn):
 
 
 class CopiesAsItCloses(Plain):
-    """What is under way is let in, and is not in the copy."""
+    """Copies its state before it pauses, so in-flight work is accepted but not saved."""
 
     async def prepare(self, attempt: Attempt) -> None:
         self.copy = list(self.items)
@@ -218,7 +218,7 @@ class CopiesAsItCloses(Plain):
 
 class WakesNobody(Plain):
     async def resume(self, attempt: Attempt | Restore) -> None:
-        self.open = asyncio.Event()  # those who wait, wait for the old one
+        self.open = asyncio.Event()  # Existing waiters are still waiting for the old event.
         await super().resume(attempt)
 
 
@@ -253,7 +253,7 @@ class KeepsItsHold(MemoryParticipant):
 
 class NoLease(MemoryParticipant):
     def _restart_lease(self, lease_s: float) -> None:
-        """Held until somebody says otherwise."""
+        """Start no lease, so the hold lasts until it is explicitly released."""
 
 
 class CannotRenew(MemoryParticipant):
@@ -262,7 +262,7 @@ class CannotRenew(MemoryParticipant):
 
 class AnswersAfterItsLease(MemoryParticipant):
     def _expect(self, fence: Any, *phases: str) -> None:
-        """Whatever comes is fine."""
+        """Accept any message in any phase."""
 
 
 class KeepsWhatItStaged(AnswersAfterItsLease):
@@ -293,7 +293,7 @@ class ActivatesAtOnce(Plain):
 
 class NoRollback(Plain):
     async def rollback(self, restore: Restore) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
 class Adds(Plain):
@@ -326,7 +326,7 @@ class SavesWhatIsNew(Plain):
 
 
 class Client(Participant):
-    """Reaches a server, and remembers whether a restore holds it."""
+    """A client of a server, which remembers whether a restore holds that server."""
 
     name = "client"
 
@@ -384,12 +384,12 @@ class ClientSuite(Conformance):
 
 
 class TestClient(ClientSuite):
-    """What the wrong one is derived from is right."""
+    """The base class of the faulty client passes the suite."""
 
 
 class TakesNothingOver(Client):
     async def take_over(self, restore: Restore) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
 # -- folder ------------------------------------------------------------------------------------
@@ -421,7 +421,7 @@ class WrongDigest(Plain):
 
 
 class WritesOnWhatItLinked(Plain):
-    """Its live file is in every snapshot."""
+    """Hard-links its live file into every snapshot, and keeps writing to it."""
 
     async def commit(self, attempt: Attempt) -> None:
         async with attempt.part() as part:
@@ -540,7 +540,7 @@ CASES: list[Case] = [
     CASES,
     ids=[f"{suite.__name__}-{test}" for _, suite, test, _ in CASES],
 )
-def test_the_suite_says_what_is_wrong_and_what_to_change(
+def test_the_suite_reports_the_broken_rule_and_its_fix(
     rule: ConformanceRule,
     suite: type[Conformance],
     test: str,
@@ -556,7 +556,7 @@ def test_the_suite_says_what_is_wrong_and_what_to_change(
     assert message.endswith(f"fix: {rule.fix}")
 
 
-def test_every_rule_is_broken_by_somebody() -> None:
+def test_every_rule_has_a_participant_that_breaks_it() -> None:
     known = {name: rule for name, rule in vars(rules).items() if isinstance(rule, ConformanceRule)}
     assert {rule.broken for rule in known.values()} == {rule.broken for rule, *_ in CASES}
 
@@ -566,14 +566,14 @@ def test_a_rule_that_does_not_apply_is_skipped_with_its_reason() -> None:
         WithoutHold().test_held_from_prepare_to_resume()
 
 
-def test_stand_ins_are_made_for_whom_it_calls_and_who_calls_it() -> None:
+def test_stand_ins_are_created_for_a_participants_callees_and_callers() -> None:
     class Called(Plain):
         called_by, calls = frozenset({"gym"}), frozenset({"data_plane"})
 
     assert [other.name for other in PlainSuite().others(Called())] == ["data_plane", "gym"]
 
 
-def test_of_large_states_the_first_difference_is_shown() -> None:
+def test_the_first_difference_between_large_states_is_shown() -> None:
     state = {"random": list(range(600)), "weights": [1.0, 2.0]}
     other = {**state, "weights": [1.0, 3.0]}
     assert rules.describe_difference(state, other) == "['weights'][1] is 2.0, not 3.0"

@@ -1,9 +1,10 @@
-"""A disk that remembers every write and every flush, in order: `python -m tests.crashes.block_log
-IMAGE LOG DISK`.
+"""A disk that logs every write and flush in order.
 
-DISK, an existing file, becomes a view of IMAGE (FUSE): mount it by a loop device. Each block that
-is written, and each flush, is in LOG before the file system hears that it was done. So whoever has
-seen something happen finds all that led to it in front of the log's end at that moment.
+Usage: `python -m tests.crashes.block_log IMAGE LOG DISK`.
+
+DISK, an existing file, becomes a FUSE view of IMAGE. Mount it through a loop device. Each write and
+flush is appended to LOG before it is acknowledged to the file system. So once a caller has observed
+an effect, every write that led to it is already in the log.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ from attrs import frozen
 
 from quiesce.demo.forkserver import end_with
 
-_HEAD = struct.Struct("<QQ")  # offset and length; a flush has length 0
+_HEAD = struct.Struct("<QQ")  # Offset and length. A flush has length 0.
 
 
 @frozen
 class Write:
-    """end: of its entry in the log. data: empty for a flush."""
+    """A log entry. `end` is the log offset at which it ends, and `data` is empty for a flush."""
 
     end: int
     offset: int
@@ -34,7 +35,7 @@ class Write:
 
 
 def written(log: Path) -> Iterator[Write]:
-    """The entries of a log, oldest first."""
+    """Yield the entries of a log, oldest first."""
     content, at = log.read_bytes(), 0
     while at < len(content):
         offset, length = _HEAD.unpack_from(content, at)
@@ -43,7 +44,7 @@ def written(log: Path) -> Iterator[Write]:
 
 
 def serve(image: str, log: str, disk: str) -> None:
-    """Until DISK is unmounted. Says "ready" when it can be used."""
+    """Serve the disk until it is unmounted. Print "ready" once it can be used."""
     import mfusepy
 
     class Disk(mfusepy.Operations):

@@ -1,4 +1,4 @@
-"""Crashes and damage, of which each run tries a sample."""
+"""Fixtures for the crash and damage tests. Each run tries a sample of their cases."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture
 def quickly() -> Iterator[None]:
-    logging.disable()  # pytest keeps each record, with its error, with all that was open then
+    logging.disable()  # pytest retains each record, its exception, and all that was open then.
     yield
     logging.disable(logging.NOTSET)
 
 
 @pytest.fixture
 def sample(request: pytest.FixtureRequest) -> Callable[[Sequence[T], int], list[T]]:
-    """`sample(all_of_them, count)`: so many of them, in their order."""
+    """Return `sample(cases, count)`, which picks `count` cases and keeps their order."""
     return partial(sampling.some, of=request.node.nodeid)

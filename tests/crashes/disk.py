@@ -1,8 +1,8 @@
-"""A disk whose power is cut: the writes of a file system are kept, and whatever a cut could have
-left can be mounted.
+"""A disk for simulating power cuts. It logs a file system's writes, and can mount the states that a
+power cut could have left.
 
-What was written before the last flush is on it. Of what came after that a disk may have any part:
-here every prefix, and random subsets of the blocks.
+Everything written before the last flush survives. A real disk may keep any part of the later
+writes, so this one tries every prefix and random subsets of their blocks.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ BLOCK_BYTES = 4096
 
 @frozen
 class FileSystem:
-    """size: about the least that its mkfs takes."""
+    """A file system type. `size` is roughly the smallest that its mkfs accepts."""
 
     name: str
     size: str
@@ -42,8 +42,8 @@ FILE_SYSTEMS = {
 
 @frozen
 class State:
-    """After a cut when the log ended at `at`. On the disk are its first `flushed` entries, and of
-    those that follow up to the `until`-th all blocks, or those with the numbers in `kept`."""
+    """The disk after a power cut at log offset `at`. It has the first `flushed` entries. Of the
+    later entries up to number `until`, it has all blocks, or only those listed in `kept`."""
 
     at: int
     flushed: int
@@ -59,7 +59,7 @@ def run(*command: object) -> None:
 
 
 def skip_without(file_system: str) -> None:
-    """Skips the test where such a disk cannot be had, with what is missing."""
+    """Skip the test, naming what is missing, if this machine cannot create such a disk."""
     if os.geteuid() != 0:
         pytest.skip("needs root, to mount file systems")
     for device in ("/dev/fuse", "/dev/loop-control"):
@@ -69,14 +69,15 @@ def skip_without(file_system: str) -> None:
         pytest.skip(f"needs mkfs.{file_system}")
     try:
         import mfusepy  # noqa: F401
-    except (ImportError, OSError) as error:  # OSError: there is no libfuse
+    except (ImportError, OSError) as error:  # OSError means that libfuse is missing.
         pytest.skip(f"needs FUSE: {error}")
 
 
 class Disk:
-    """`with Disk(folder, file_system) as disk:` a new file system is mounted at `disk.live`.
+    """A context manager that mounts a new file system at `live`.
 
-    After `unplug`, `states` has what a cut could have left, and `after` mounts one of them there.
+    After `unplug`, `states` yields the states that a power cut could have left, and `after` mounts
+    one of them at `live`.
     """
 
     def __init__(self, folder: Path, file_system: FileSystem) -> None:
@@ -99,7 +100,7 @@ class Disk:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """After an error something may still be in use."""
+        """Unmount lazily, because a mount may still be in use after an error."""
         while self._mounted:
             run("umount", "--lazy", self._mounted.pop())
         if self._server is not None and self._server.poll() is None:
@@ -133,7 +134,7 @@ class Disk:
         self._mounted.pop()
 
     def now(self) -> int:
-        """The log's end: whatever has happened is in front of it."""
+        """Return the log's size. Every write so far lies before this offset."""
         return self._log.stat().st_size
 
     def unplug(self) -> None:
@@ -144,18 +145,18 @@ class Disk:
         self._entries = list(written(self._log))
 
     def forget_flushes(self) -> None:
-        """As a disk that answers a flush, and does nothing."""
+        """Simulate a disk that acknowledges flushes without performing them."""
         self._entries = [entry for entry in self._entries if entry.data]
 
     def states(self, chance: random.Random) -> Iterator[State]:
-        """For each write, everything up to it, and some blocks of what was not flushed then."""
+        """For each write, yield a state with all writes so far and one missing unflushed blocks."""
         flushed, entries = 0, self._entries
         for until, entry in enumerate(entries, start=1):
             if not entry.data:
                 flushed = until
             if entry.end <= self._mounted_at:
                 continue
-            # With all of it the disk is as after the flush that follows, when more is promised.
+            # Skip a full prefix just before a flush. The flush has the same data and promises more.
             if not entry.data or until == len(entries) or entries[until].data:
                 yield State(entry.end, flushed, until)
             if (blocks := len(_blocks(entries[flushed:until]))) > 1:
@@ -164,7 +165,7 @@ class Disk:
 
     @contextlib.contextmanager
     def after(self, state: State) -> Iterator[Path]:
-        """The file system, mounted again after that cut. Changes are lost."""
+        """Mount the file system as it is after that power cut. Changes to it are discarded."""
         run("cp", "--sparse=always", self._new, self._copy)
         rest = _blocks(self._entries[state.flushed : state.until])
         if state.kept is not None:

@@ -1,4 +1,4 @@
-"""Changes to a snapshot by somebody who makes sizes, digests and counts right again."""
+"""Helpers that alter a snapshot and then recompute its sizes, digests and counts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Place = tuple[str, int, tuple[str | int, ...]]  # file, line, keys
 
 
 def places(content: dict[str, bytes]) -> Iterator[Place]:
-    """Every value in every file."""
+    """Yield the location of every value in every file."""
     for file, data in content.items():
         for line, value in enumerate(_values(file, data)):
             yield from ((file, line, keys) for keys in _below(value))
@@ -35,7 +35,7 @@ def _values(file: str, data: bytes) -> list[Any]:
 
 
 def put(snapshot: Path, place: Place, value: Any) -> None:
-    """Another value in this place."""
+    """Replace the value at `place`."""
     file, line, keys = place
 
     def edit(values: list[Any]) -> None:
@@ -48,7 +48,7 @@ def put(snapshot: Path, place: Place, value: Any) -> None:
 
 
 def rewrite(snapshot: Path, file: str, edit: Callable[[list[Any]], object]) -> None:
-    """Change the records of a file; sizes, digests and counts are right again."""
+    """Edit the records of a file, then recompute the sizes, digests and counts."""
     values = _values(file, (snapshot / file).read_bytes())
     edit(values)
     if file == MANIFEST:
@@ -56,7 +56,7 @@ def rewrite(snapshot: Path, file: str, edit: Callable[[list[Any]], object]) -> N
         return
     (snapshot / file).write_bytes(
         b"".join(map(trusted_json_line, values))
-    )  # an index names places (F8)
+    )  # Keep the exact encoding, because an index refers to positions in the file (F8).
     manifest = json.loads((snapshot / MANIFEST).read_bytes())
     for entry in manifest["files"]:
         data = (snapshot / entry["path"]).read_bytes()

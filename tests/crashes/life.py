@@ -1,4 +1,4 @@
-"""What a controller does with its root, step by step; what must be there after a crash."""
+"""A controller's operations on its root, step by step, and checks of what survives a crash."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from tests.folders import FORMATS, TOPOLOGY, body, folders, newest, save
 
 @frozen
 class Facts:
-    """Of a root. incarnation: the last number given out. newest: what a restore would take."""
+    """The state of a root. `incarnation` is the last number issued, and `newest` is the snapshot
+    that a restore would choose."""
 
     incarnation: int = 0
     snapshots: frozenset[str] = frozenset()
@@ -28,8 +29,8 @@ class Facts:
 
 @frozen
 class Step:
-    """begin, end: of the disk's log. before, after: what was so when it began, and when it had
-    returned. In between, each is possible."""
+    """One step of a workload. `begin` and `end` are offsets in the disk's log. `before` and `after`
+    are the root's state when the step began and returned. In between, either is possible."""
 
     name: str
     begin: int
@@ -39,7 +40,7 @@ class Step:
 
 
 class StoreWorkload:
-    """Of one root. now: the end of the disk's log."""
+    """Runs store operations on one root. `now` returns the current end of the disk's log."""
 
     def __init__(self, root: Path, now: Callable[[], int]) -> None:
         self.root, self._now = root, now
@@ -48,7 +49,7 @@ class StoreWorkload:
         self._saves = 0
 
     async def live(self, names: str) -> None:
-        """names: of steps, as "open restore save prune"."""
+        """Run the steps listed in `names`, such as "open restore save prune"."""
         before, begin = Facts(), 0
         try:
             for name in names.split():
@@ -78,20 +79,20 @@ class StoreWorkload:
         await self.store.discard(await self.written())
 
     async def die(self) -> None:
-        """With a folder that is not published, and while it prunes the oldest snapshot."""
+        """Simulate a crash that leaves an unpublished draft and a half-pruned oldest snapshot."""
         await self.written()
         oldest = read_catalog(self.root).eligible[-1]
         (self.root / oldest).rename(self.root / trash_name(oldest))
 
     async def go_back(self) -> None:
-        """To the oldest snapshot, on purpose."""
+        """Explicitly restore the oldest snapshot."""
         wanted = SnapshotSelector(snapshot=read_catalog(self.root).eligible[-1])
         oldest = await self.store.newest(TOPOLOGY, FORMATS, if_bad="raise", wanted=wanted)
         await self.store.begin_restore(oldest)
         await self.store.restored(oldest)
 
     async def hand_over(self) -> None:
-        """A restore that changes its process: another store goes on in the same incarnation."""
+        """Run a split restore, in which a second store continues in the same incarnation."""
         chosen = await newest(self.store)
         assert chosen is not None
         fence = await self.store.begin_restore(None)
@@ -100,8 +101,8 @@ class StoreWorkload:
         await self.store.restored(await self.store.take_over(fence, chosen.id))
 
     async def written(self) -> Draft:
-        """A sealed draft with files of every kind: small ones, one that foreign code wrote, and
-        records that snapshots share, of which some are new."""
+        """Return a sealed draft with every kind of file: small ones, one written by third-party
+        code, and records that snapshots share, some of them new."""
         self._saves += 1
         draft = await self.store.begin(await self.store.fence())
         async with draft.part("foreign") as part:
@@ -131,7 +132,7 @@ STEPS: Mapping[str, Callable[[StoreWorkload], Awaitable[None]]] = {
 
 
 def seen(root: Path) -> Facts:
-    """What is so, for whoever looks without changing anything. Every snapshot must be whole."""
+    """Return the root's state without changing it, and verify that every snapshot is intact."""
     if not (root / "lineage").exists():
         return Facts()
     found = read_catalog(root)
@@ -142,8 +143,8 @@ def seen(root: Path) -> Facts:
 
 
 async def check(root: Path, steps: Sequence[Step], at: int) -> None:
-    """Raises if something is torn, lost or given twice where the power was cut at `at`, or if the
-    next controller cannot go on."""
+    """Raise if a power cut at `at` tore or lost a snapshot, caused a number to be issued twice, or
+    keeps the next controller from continuing."""
     step = [step for step in steps if step.begin <= at][-1]
     possible = [step.after] if step.end <= at else [step.before, step.after]
     found = seen(root)

@@ -1,4 +1,4 @@
-"""Snapshots in a bucket behind a network that fails: whole or absent, and told as it is."""
+"""Over a faulty network, a snapshot in a bucket is complete or absent, and is reported as such."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.faults.network import Fault, FaultyNetwork
 from tests.folders import folders, newest, save, sealed
 
 FIRST = "snapshot_000001-000001"
-MOST_REQUESTS = 200  # a controller that starts, restores, saves and prunes has about 40
+MOST_REQUESTS = 200  # A controller that starts, restores, saves and prunes sends about 40.
 
 
 @pytest.fixture(autouse=True)
@@ -32,7 +32,7 @@ def _look_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def controller(objects: Objects, disk: Path) -> BucketStore:
-    """One that starts on a machine with this disk, and goes on from the newest snapshot."""
+    """Open a store on a machine with this disk, and continue from the newest snapshot."""
     store = BucketStore(objects, disk, keep_latest=1)
     try:
         await store.open()
@@ -44,7 +44,7 @@ async def controller(objects: Objects, disk: Path) -> BucketStore:
 
 
 async def life(objects: Objects, disk: Path) -> tuple[str, Publication] | None:
-    """A controller from its start to its first snapshot; None if it never came to publish one."""
+    """Run a controller up to its first snapshot. Return None if it fails before publishing."""
     with contextlib.suppress(OSError):
         store = await controller(objects, disk)
         try:
@@ -59,8 +59,8 @@ async def life(objects: Objects, disk: Path) -> tuple[str, Publication] | None:
 
 
 async def check_bucket(objects: Objects, disk: Path, done: tuple[str, Publication] | None) -> None:
-    """On an empty disk, with a network that is well: the label is true, every snapshot is whole,
-    the next one is saved."""
+    """With an empty disk and a healthy network, check that the publication was reported correctly,
+    that every snapshot is intact, and that the next save works."""
     store = BucketStore(objects, disk)
     await store.open()
     there = folders(disk, "snapshot")
@@ -89,8 +89,8 @@ def test_every_request_may_fail(
     monkeypatch: pytest.MonkeyPatch,
     tried: Callable[[], None],
 ) -> None:
-    """Request 1, 2, 3... until a whole life of a controller does not reach it."""
-    monkeypatch.setattr(os, "fsync", lambda fd: None)  # nobody pulls the plug here: be quick
+    """Fail request 1, 2, 3 and so on, until a controller finishes without reaching that number."""
+    monkeypatch.setattr(os, "fsync", lambda fd: None)  # There are no power cuts here, so skip it.
 
     async def attempt(fail_at: int) -> FaultyNetwork:
         disks, objects = tmp_path / str(fail_at), Objects()
@@ -103,7 +103,7 @@ def test_every_request_may_fail(
         with pytest.MonkeyPatch.context() as patch:
             network.install(patch)
             done = await life(objects, disks / "second")
-        if fault == "sent twice" or not network.reached:  # then it costs nothing
+        if fault == "sent twice" or not network.reached:  # The save must then succeed.
             assert done is not None
             assert done[1] == Publication(True, True)
         await check_bucket(objects, disks / "third", done)
@@ -126,8 +126,10 @@ AFTER_COMMIT = ["renamed", "claimed", "pruned_to_trash"]
 
 @pytest.mark.tries("controller with a bucket killed")
 @pytest.mark.parametrize("point", BEFORE_COMMIT + AFTER_COMMIT)
-def test_killed_at_every_point(tmp_path: Path, point: str, tried: Callable[[], None]) -> None:
-    """The next controller goes on from the same snapshot, on the same disk and on an empty one."""
+def test_a_kill_at_any_point_leaves_a_restorable_snapshot(
+    tmp_path: Path, point: str, tried: Callable[[], None]
+) -> None:
+    """The next controller restores the same snapshot, on the same disk or on an empty one."""
     bucket, disk = tmp_path / "bucket", tmp_path / "disk"
     objects = LocalStore(bucket, mkdir=True)
 

@@ -1,7 +1,7 @@
-"""Damage with a right digest: somebody changed a record, and signed the manifest without a key.
+"""Damage with valid digests: a record is changed, and the manifest is re-signed without a key.
 
-What contradicts itself is refused, and `verify` finds all of it without a server. What does not is
-another snapshot, which only a key can tell (F3.2).
+A snapshot that contradicts itself is refused, and `verify` finds every such case without a server.
+A consistent one is just a different snapshot, which only a key can detect (F3.2).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.crashes.whole import ThreeSpeeds, Whole, with_whole
 from tests.harness.job import InProcessTrainer
 from tests.http_faults.scenarios import finish
 
-# What another program, or somebody's script, could have put there.
+# Values that another program or a user's script could have written.
 OTHERS: tuple[Any, ...] = (None, True, -1, 10**6, 1.5, "", "call-9", "p0_g0", [], {}, [1], {"a": 1})
 
 
@@ -35,7 +35,7 @@ def _with(**changes: Any) -> Callable[[list[Any]], object]:
     return lambda values: values[0].update(changes)
 
 
-# What is wrong: files, by the beginning of their names; what happens to each; what is said of it.
+# For each contradiction: the prefixes of the files to change, the edit, and the expected message.
 NAMED: dict[str, tuple[tuple[str, ...], Callable[[list[Any]], object], str]] = {
     "a training row that the ledger names": (
         ("data_plane/train",),
@@ -73,7 +73,9 @@ NAMED: dict[str, tuple[tuple[str, ...], Callable[[list[Any]], object], str]] = {
 
 
 @pytest.mark.tries("contradictions: named")
-def test_each_contradiction_has_its_name(tmp_path: Path, tried: Callable[[], None]) -> None:
+def test_each_contradiction_is_reported_with_its_own_message(
+    tmp_path: Path, tried: Callable[[], None]
+) -> None:
     async def walk(whole: Whole) -> None:
         trainer = whole.job.start_trainer()
         for files, edit, said in NAMED.values():
@@ -91,10 +93,10 @@ def test_each_contradiction_has_its_name(tmp_path: Path, tried: Callable[[], Non
 
 
 @pytest.mark.tries("contradictions: a value changed, digests right")
-def test_whoever_reads_it_says_the_same(
+def test_verify_and_restore_agree_on_a_changed_value(
     tmp_path: Path, tried: Callable[[], None], sample: Callable[..., list[Any]]
 ) -> None:
-    """`verify` and a restore agree on each, and neither ends with an error of its own."""
+    """Both accept the snapshot or both reject it, and neither fails with an internal error."""
 
     async def walk(whole: Whole) -> None:
         job, trainer = whole.job, None
@@ -105,7 +107,7 @@ def test_whoever_reads_it_says_the_same(
                 job = ThreeSpeeds(whole.root)
                 trainer = job.start_trainer()
             found, refused = _verdict(whole), await _outcome(trainer)
-            # What is in a loader's place only that loader knows.
+            # Only the loader itself can validate its saved position.
             if not (refused and place[0] == "controller/loader.jsonl"):
                 assert bool(found) == bool(refused), (place, other, found, refused)
             if refused is None:
@@ -118,7 +120,7 @@ def test_whoever_reads_it_says_the_same(
 
 
 def _verdict(whole: Whole) -> str | None:
-    """Why nobody can restore it, as it says without a server."""
+    """Return the reason why `verify`, which needs no server, rejects the snapshot, or None."""
     refused = None
     try:
         inspection.verify(whole.snapshot)
@@ -129,7 +131,7 @@ def _verdict(whole: Whole) -> str | None:
 
 
 async def _outcome(trainer: InProcessTrainer) -> str | None:
-    """Why the restore was refused. Nothing else is an answer."""
+    """Return why the restore was refused, or None if it worked. Other outcomes fail the test."""
     try:
         restored = await trainer.does(trainer.engine.restore(if_none="start"))
     except SnapshotRejected as error:

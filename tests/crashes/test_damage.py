@@ -1,5 +1,5 @@
-"""Whatever one damages in a snapshot, nobody restores it: whoever reads it says which file is wrong
-and what to do, no server is told anything, and the job goes on once the damage is undone."""
+"""A damaged snapshot is never restored. Every reader reports the bad file and what to do, no server
+is changed, and the job continues once the damage is undone."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.harness.job import InProcessTrainer
 from tests.http_faults.scenarios import finish
 
 REGION_BYTES = 64
-Damage = tuple[str, Callable[[Path], object]]  # the file, and what happens to it
+Damage = tuple[str, Callable[[Path], object]]  # A file, and the function that damages it.
 
 
 def flipped(content: dict[str, bytes]) -> Iterator[Damage]:
@@ -54,7 +54,7 @@ def swapped(content: dict[str, bytes]) -> Iterator[Damage]:
 
 
 def replaced(content: dict[str, bytes]) -> Iterator[Damage]:
-    """By what is no file. A link shows the same bytes: today."""
+    """Replace each file with a link, folder or FIFO. The link has the same bytes, for now."""
     for file in content:
         yield file, _linked
         yield file, lambda path: (path.unlink(), path.mkdir())
@@ -71,7 +71,7 @@ CASES = [
 
 
 @pytest.mark.parametrize("kind", CASES)
-def test_damage_is_refused_by_everybody(
+def test_damage_is_refused_by_restore_verify_and_show(
     kind: Callable[[dict[str, bytes]], Iterator[Damage]],
     tmp_path: Path,
     tried: Callable[[], None],
@@ -121,11 +121,11 @@ ROOT_DAMAGE: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.tries("damage: files of the root")
-def test_a_damaged_root_never_gives_another_state(
+def test_a_damaged_root_never_restores_a_different_state(
     tmp_path: Path, tried: Callable[[], None]
 ) -> None:
-    """Whatever is lost beside the snapshots: the newest one is restored, or it says why not. A
-    start from nothing was allowed, and is not what happens."""
+    """After damage to any file outside the snapshots, the restore either loads the newest snapshot
+    or raises. It never starts from nothing, although `if_none="start"` allows that."""
 
     async def walk(whole: Whole) -> None:
         kept = shutil.copytree(whole.root, tmp_path / "kept")

@@ -1,5 +1,5 @@
-"""The disk hangs from the Nth file operation of a save on, for longer than every deadline: the
-engine answers, the rollouts go on, and what was late does no harm when the disk is back."""
+"""The disk hangs past every deadline, starting at the Nth file operation of a save. The engine
+returns, the rollouts continue, and the delayed operations do no harm when the disk recovers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def hang(until_s: float, now_s: Callable[[], float]) -> None:
 
 
 @pytest.mark.tries("the disk hangs in a save")
-def test_a_save(
+def test_a_save_returns_and_releases_its_holds_when_the_disk_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sample: Sample, tried: Callable[[], None]
 ) -> None:
     async def main() -> None:

@@ -1,6 +1,6 @@
-"""SIGKILL of each kind of process on real Ray and TransferQueue, while the trainer stands at a
-labelled place: a sample. The places of Gym servers are in
-test_killed_processes.py: no data plane makes a difference to them."""
+"""Sends SIGKILL to each kind of process on real Ray and TransferQueue, while the trainer is stopped
+at a sample of labelled points. The points in Gym servers are covered by test_killed_processes.py,
+because the data plane makes no difference to them."""
 
 from __future__ import annotations
 
@@ -38,8 +38,10 @@ def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RayJob]:
 
 
 @pytest.mark.tries("process killed on Ray")
-def test_a_process_is_killed(job: RayJob, sample: Sample, tried: Tried) -> None:
-    """The newest snapshot is what the next trainer restores, into a TransferQueue that is empty."""
+def test_the_job_is_restored_after_a_process_is_killed(
+    job: RayJob, sample: Sample, tried: Tried
+) -> None:
+    """The next trainer restores the newest snapshot into an empty TransferQueue."""
     for place in sample(matrix.OF_A_TRAINER, 1):
         job.places["trainer"].wait_for(place)
         job.dies("trainer")

@@ -1,8 +1,8 @@
-"""SIGKILL of each process of a job, at each labelled place of a save, a restore and the work
-between them. Real processes over real sockets; the data plane is in the trainer's memory.
+"""Sends SIGKILL to each process of a job, at each labelled point of a save, a restore and the work
+in between. The processes and sockets are real, and the data plane is in the trainer's memory.
 
-Whoever was killed is started again. Then the newest snapshot that was published is what a restore
-takes, and in the end every rollout has ended as if nobody had ever been killed.
+The killed process is restarted. A restore must then choose the newest published snapshot, and every
+rollout must end as if nothing had been killed.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from tests.kills.processes import SERVERS
 Jobs = Callable[..., SubprocessJob]
 Sample = Callable[[Sequence[Any], int], list[Any]]
 Tried = Callable[[], None]
-# For all of it on a busy machine: no test waits for time to pass but for leases.
+# This allows for all cases on a busy machine. The only timers that tests wait for are leases.
 pytestmark = pytest.mark.timeout(300)
 
-# Short, for the one test that lets leases and deadlines pass.
+# Short timeouts for the one test that lets leases and deadlines expire.
 SHORT = {
     "prepare_timeout_s": 2.0,
     "commit_timeout_s": 2.0,
@@ -42,7 +42,7 @@ SHORT = {
 
 @pytest.fixture
 def jobs(tmp_path: Path) -> Iterator[Jobs]:
-    """Starts a job, with this configuration of its engine. There is a snapshot already."""
+    """Yield a function that starts a job with the given engine settings and saves a snapshot."""
     started: list[SubprocessJob] = []
 
     def start(**engine: Any) -> SubprocessJob:
@@ -57,8 +57,8 @@ def jobs(tmp_path: Path) -> Iterator[Jobs]:
         job.stop()
 
 
-def test_no_place_of_the_storage_is_forgotten() -> None:
-    """Whoever labels another one enters it in the matrix."""
+def test_the_matrix_covers_every_crash_point_in_storage() -> None:
+    """A newly labelled crash point must be added to the matrix."""
     sources = Path(storage.__file__).parent.rglob("*.py")
     labels = {
         label for path in sources for label in re.findall(r'point\("(\w+)"\)', path.read_text())
@@ -70,8 +70,10 @@ def test_no_place_of_the_storage_is_forgotten() -> None:
 
 
 @pytest.mark.tries("trainer killed")
-def test_the_trainer_is_killed(jobs: Jobs, sample: Sample, tried: Tried) -> None:
-    """Its controller and coordinator with it. The servers live on with their holds and runs."""
+def test_the_job_is_restored_after_the_trainer_is_killed(
+    jobs: Jobs, sample: Sample, tried: Tried
+) -> None:
+    """The controller and coordinator die with it. The servers keep their holds and runs."""
     job = jobs()
     for place in sample(matrix.OF_A_TRAINER, 5):
         job.places["trainer"].wait_for(place)
@@ -84,13 +86,15 @@ def test_the_trainer_is_killed(jobs: Jobs, sample: Sample, tried: Tried) -> None
 
 
 @pytest.mark.tries("trainer killed in a restore")
-def test_the_trainer_is_killed_in_a_restore(jobs: Jobs, sample: Sample, tried: Tried) -> None:
-    """R5: the snapshot stays what the next one restores. R9: going back is decided for good as soon
-    as it is on the disk."""
+def test_the_job_is_restored_after_the_trainer_is_killed_in_a_restore(
+    jobs: Jobs, sample: Sample, tried: Tried
+) -> None:
+    """The next trainer restores the same snapshot. A decision to go back is final as soon as it is
+    on disk (R5, R9)."""
     job = jobs()
     job.saves()
     trainer = job.places["trainer"]
-    trainer.wait_for("disk.sealed")  # leaves something to be swept
+    trainer.wait_for("disk.sealed")  # This leaves a draft for the next trainer to clean up.
     job.dies("trainer")
     newest, before, *_ = read_catalog(job.folder.root).eligible
     for place in (matrix.SWEEPING, *sample(matrix.RESTORING, 2), matrix.GOING_BACK):
@@ -109,9 +113,12 @@ def test_the_trainer_is_killed_in_a_restore(jobs: Jobs, sample: Sample, tried: T
 
 @pytest.mark.tries("Gym server killed")
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_server_is_killed(jobs: Jobs, server: str, sample: Sample, tried: Tried) -> None:
-    """It comes back empty. An attempt fails or is whole, and the next one is saved; a restore
-    fails aloud, and the next one works: what one server lost none activates (R1)."""
+def test_the_job_is_restored_after_a_server_is_killed(
+    jobs: Jobs, server: str, sample: Sample, tried: Tried
+) -> None:
+    """The server restarts empty. The interrupted save fails or is complete, and the next one works.
+    An interrupted restore fails with an error, and the next one works. No server activates a
+    restore that one of them has lost (R1)."""
     job = jobs()
     for place in sample(matrix.OF_A_SERVER[server], 2):
         job.places[server].wait_for(place)
@@ -133,11 +140,11 @@ def test_a_server_is_killed(jobs: Jobs, server: str, sample: Sample, tried: Trie
 
 
 @pytest.mark.tries("process stopped")
-def test_a_process_stands_still_until_the_leases_are_over(
+def test_a_process_stopped_until_the_leases_expire_aborts_the_save(
     jobs: Jobs, sample: Sample, tried: Tried
 ) -> None:
-    """That attempt is aborted, also when somebody wakes up for whom its messages still wait; and
-    everybody runs when the trainer does not come back (H3)."""
+    """The save is aborted, even if the stopped process wakes up and finds that save's messages
+    still queued. If the trainer never comes back, all servers resume (H3)."""
     job = jobs(**SHORT)
     asked = [
         (server, f"{hook}.asked") for server in SERVERS for hook in ("prepare", "drain", "commit")

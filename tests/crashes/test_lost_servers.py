@@ -1,5 +1,5 @@
-"""SIGKILL of one Gym server while the job goes on (specs/recover.md). Real processes over real
-sockets; `python -m tests.kills.lost` runs all of these drills and prints what they cost."""
+"""Sends SIGKILL to one Gym server while the job keeps running (specs/recover.md). The processes and
+sockets are real. `python -m tests.kills.lost` runs all of these drills and prints their cost."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkServer]:
 @pytest.mark.tries("Gym server lost")
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("loss", LOSSES, ids=str)
-def test_the_job_goes_on(
+def test_the_job_continues_after_losing_a_server(
     loss: Loss, forks: ForkServer, tmp_path: Path, tried: Callable[[], None]
 ) -> None:
     cost = Drill(loss, tmp_path, forks).run()
     tried()
     assert cost.problems == ()
     assert (cost.start_overs, cost.left_out) == (0, 0)
-    if not loss.replica:  # on a busy machine, a healthy replica may be given up too
+    if not loss.replica:  # On a busy machine, a healthy replica may be declared lost too.
         assert cost.turns <= (FIRST * GROUP if loss.kind == "policy" else 0)
         assert loss.kind in ("resource", "program") or cost.tool_calls == 0

@@ -1,5 +1,5 @@
-"""Saves on real file systems that are nearly full, and with hardly a descriptor left: a little more
-room each time, until there is enough."""
+"""Saves on real file systems that are nearly full, or with almost no file descriptors left. Each
+attempt gets a little more room, until the save succeeds."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.timeout(3600), pytest.mark.usefixtures("quickly")]
 
 @contextmanager
 def blocks(root: Path, left: int) -> Iterator[None]:
-    """So many blocks of the file system are free."""
+    """Fill the file system until only `left` blocks are free."""
     ballast, size_bytes = root / "ballast", os.statvfs(root).f_bsize
     with ballast.open("wb", buffering=0) as file:
         try:
@@ -51,7 +51,7 @@ def inodes(root: Path, left: int) -> Iterator[None]:
 
 @contextmanager
 def open_files(_: Path, left: int) -> Iterator[None]:
-    """The process may open so many more."""
+    """Limit the process to `left` more open files."""
     limit, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     taken = [os.open("/dev/null", os.O_RDONLY) for _ in range(left)]
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(taken, default=lowest_free() - 1) + 1, hard))
@@ -80,7 +80,7 @@ def ext4(folder: Path) -> None:
     administer("mount", "-o", "loop", str(image), str(folder))
 
 
-# Where, what is short, and how much more of it each time in a sample.
+# For each case: the file system, the scarce resource, and its increment in a sampled run.
 KINDS: dict[str, tuple[Callable[[Path], None], Room, int]] = {
     "a full tmpfs": (tmpfs, blocks, 5),
     "a full ext4": (ext4, blocks, 20),
@@ -96,13 +96,15 @@ def folder(tmp_path: Path, kind: str) -> Iterator[Path]:
     KINDS[kind][0](path)
     yield path
     if path.is_mount():
-        # A test that failed may keep files open; the mount goes with them.
+        # A failed test may leave files open. The mount disappears once they are closed.
         subprocess.run(["umount", "--lazy", str(path)], check=True)
 
 
 @pytest.mark.tries("a save without enough room")
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_save(folder: Path, kind: str, sample: Sample, tried: Callable[[], None]) -> None:
+def test_a_save_without_enough_room_reports_why_and_the_next_one_works(
+    folder: Path, kind: str, sample: Sample, tried: Callable[[], None]
+) -> None:
     _, room, stride = KINDS[kind]
 
     async def main() -> None:

@@ -1,5 +1,5 @@
-"""The Nth file operation of a whole save, a restore and a prune fails, for each N, in each way: the
-disk as storage/ sees it, real parts of real Gym servers, data plane and controller."""
+"""Fails the Nth file operation of a save, a restore and a prune, for each N and each kind of fault.
+Faults are injected below storage/. The Gym servers, data plane and controller are real."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ from tests.folders import folders, newest_id, root_with
 from tests.harness.processes import run
 from tests.sampling import numbers
 
-HEALS_AFTER_S = 200.0  # longer than every deadline
-STRIDE = 100  # of a sample; a save has about 560 operations
+HEALS_AFTER_S = 200.0  # This is longer than every deadline.
+STRIDE = 100  # The distance between sampled operations. A save has about 560.
 ERRORS = (
     errno.EIO,
     errno.ENOSPC,
@@ -56,13 +56,16 @@ FAULTS = {
 }
 Sample = Callable[[Sequence[int], int], list[int]]
 T = TypeVar("T")
-pytestmark = [pytest.mark.timeout(3600), pytest.mark.usefixtures("quickly")]  # of all cases
+# The timeout allows for running all cases.
+pytestmark = [pytest.mark.timeout(3600), pytest.mark.usefixtures("quickly")]
 
 
 @pytest.mark.tries("the Nth file operation of a save fails")
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("kind", FAULTS)
-def test_a_save(tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], None]) -> None:
+def test_a_save_handles_a_failure_of_any_file_operation(
+    tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], None]
+) -> None:
     async def main() -> None:
         trainer = DiskFaultTrainer(tmp_path / "root")
         await trainer.begin()
@@ -79,7 +82,7 @@ def test_a_save(tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], N
 
 
 async def disturbed_save(trainer: DiskFaultTrainer, disk: FaultyDisk) -> SaveOutcome:
-    """And all that must hold after it."""
+    """Save on the faulty disk, and check everything that must hold afterwards."""
     known = folders(trainer.root, "snapshot")
     outcome = await on(disk, trainer.cluster.engine.save())
     await trainer.check(outcome, known)
@@ -95,7 +98,7 @@ async def disturbed_save(trainer: DiskFaultTrainer, disk: FaultyDisk) -> SaveOut
 
 
 async def on(disk: FaultyDisk, work: Awaitable[T]) -> T:
-    """On this disk, which is well again in the end."""
+    """Await `work` with the faulty disk installed. The disk is healthy again afterwards."""
     healing = asyncio.get_running_loop().call_later(HEALS_AFTER_S, disk.heal)
     with pytest.MonkeyPatch.context() as patch:
         disk.install(patch)
@@ -106,9 +109,9 @@ async def on(disk: FaultyDisk, work: Awaitable[T]) -> T:
 
 
 def check_durable(disk: FaultyDisk, outcome: SaveOutcome, root: Path) -> None:
-    """Nothing counts that was fsynced again after that had failed: where a server failed, another
-    one may still fsync the folder above both. Of the root, the first fsync after the rename
-    decides."""
+    """Check that a snapshot relies on no fsync that was retried after a failure. After one server's
+    fsync fails, another may still fsync their shared parent folder. For the root, the first fsync
+    after the rename decides whether the snapshot is durable."""
     if isinstance(outcome, Saved):
         assert disk.synced_again() == []
         published = disk.log.index(("rename", str(root / outcome.snapshot), True))
@@ -117,16 +120,18 @@ def check_durable(disk: FaultyDisk, outcome: SaveOutcome, root: Path) -> None:
 
 
 def says_what_failed(text: str, disk: FaultyDisk) -> None:
-    """Whoever is on call reads what was tried, why it failed, and where."""
+    """Check that the message names the operation, the reason for its failure, and the path."""
     assert re.search(rf"\w[\w ]+: {os.strerror(disk.fault.code)}.*: '.+'", text), text
 
 
 @pytest.mark.tries("the Nth file operation of a restore fails")
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("kind", FAULTS)
-def test_a_restore(tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], None]) -> None:
-    """In a trainer that starts, with all there is to sweep. It never takes an error for "nothing
-    there": that would start from nothing."""
+def test_a_restore_handles_a_failure_of_any_file_operation(
+    tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], None]
+) -> None:
+    """The trainer is starting up, and has a draft and trash to clean up. It must never mistake an
+    error for an empty root, because it would then start from nothing."""
 
     async def main() -> None:
         saved, root = tmp_path / "saved", tmp_path / "root"
@@ -160,8 +165,11 @@ def test_a_restore(tmp_path: Path, kind: str, sample: Sample, tried: Callable[[]
 
 @pytest.mark.tries("the Nth file operation of a prune by hand fails")
 @pytest.mark.parametrize("kind", FAULTS)
-def test_a_prune(tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], None]) -> None:
-    """What is said to be gone is gone, the rest is whole or in the trash; the next one ends it."""
+def test_a_prune_handles_a_failure_of_any_file_operation(
+    tmp_path: Path, kind: str, sample: Sample, tried: Callable[[], None]
+) -> None:
+    """Snapshots reported as deleted are gone, and the rest are intact or in the trash. The next
+    prune finishes the work."""
     saved, root = tmp_path / "saved", tmp_path / "root"
     asyncio.run(close(root_with(saved, 3)))
     newest = folders(saved, "snapshot")[-1]

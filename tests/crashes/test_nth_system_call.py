@@ -1,4 +1,4 @@
-"""The Nth system call of a real process fails, or is its last, while it saves and restores."""
+"""A real process gets an error or SIGKILL at its Nth system call while it saves or restores."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from tests.folders import folders
 from tests.harness.processes import run
 
 ERRORS = ("EIO", "ENOSPC", "EDQUOT", "EMFILE", "EROFS", "ESTALE")
-SAMPLE = 4  # of each kind and work
+SAMPLE = 4  # The number of system calls tried for each kind of fault and operation.
 Sample = Callable[[Sequence[Any], int], list[Any]]
 pytestmark = [pytest.mark.timeout(3600), pytest.mark.xdist_group("system calls")]
 
 
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DiskFaultTrainer]:
-    """Two snapshots, and the trainer that took them: it has ended."""
+    """Save two snapshots, and yield the closed trainer that took them."""
     if not can_trace():
         pytest.skip("needs strace, and leave to trace other processes (ptrace)")
     logging.disable()
@@ -49,8 +49,8 @@ def can_trace() -> bool:
 
 
 class Root:
-    """Copies of the root, one after the other at the same place. reference: what a snapshot holds
-    that was taken in it."""
+    """Makes a fresh copy of the saved root for each run, always at the same path. `reference` is
+    the expected content of a snapshot taken in such a copy."""
 
     def __init__(self, saved: DiskFaultTrainer, folder: Path) -> None:
         self.saved, self.path, self._log = saved, folder / "root", folder / "strace"
@@ -68,7 +68,7 @@ class Root:
         return found
 
     def check(self) -> None:
-        """Every snapshot is whole; a new trainer restores the newest, saves, and cleans up."""
+        """Check each snapshot, and that a new trainer restores the newest, cleans up and saves."""
         there = folders(self.path, "snapshot")
         assert len(there) >= len(self.known), "retention keeps two"
         for snapshot in there:
@@ -93,8 +93,10 @@ def root(saved: DiskFaultTrainer, tmp_path: Path) -> Root:
 
 @pytest.mark.tries("the Nth system call fails")
 @pytest.mark.parametrize("work", WORKS)
-def test_it_fails(root: Root, work: str, sample: Sample, tried: Callable[[], None]) -> None:
-    """The label is true, and the next attempt of the same process succeeds."""
+def test_a_failed_system_call_leaves_the_root_usable(
+    root: Root, work: str, sample: Sample, tried: Callable[[], None]
+) -> None:
+    """The reported outcome is accurate, and the next attempt in the same process succeeds."""
     for call, error in sample([*zip(root.calls(work), cycle(ERRORS), strict=False)], SAMPLE):
         ended = root.traced(work, f"{call.name}:error={error}:when={call.number}")
         assert ended.reached, (call, error)
@@ -110,7 +112,9 @@ def test_it_fails(root: Root, work: str, sample: Sample, tried: Callable[[], Non
 
 @pytest.mark.tries("SIGKILL at the Nth system call")
 @pytest.mark.parametrize("work", WORKS)
-def test_it_is_the_last(root: Root, work: str, sample: Sample, tried: Callable[[], None]) -> None:
+def test_a_kill_at_a_system_call_leaves_the_root_usable(
+    root: Root, work: str, sample: Sample, tried: Callable[[], None]
+) -> None:
     for call in sample(root.calls(work), SAMPLE):
         ended = root.traced(work, f"{call.name}:signal=SIGKILL:when={call.number}")
         assert ended.label is None, call
@@ -119,8 +123,8 @@ def test_it_is_the_last(root: Root, work: str, sample: Sample, tried: Callable[[
         tried()
 
 
-def test_what_was_not_reached_does_not_count(root: Root) -> None:
-    """Or the two above would be green without ever disturbing anything."""
+def test_a_fault_that_never_fires_is_not_counted_as_reached(root: Root) -> None:
+    """Otherwise the two tests above could pass without ever injecting a fault."""
     fsyncs = sum(call.name == "fsync" for call in root.calls("restore"))
     assert not root.traced("restore", f"fsync:error=EIO:when={fsyncs + 1}").reached
     assert root.traced("restore", f"fsync:error=EIO:when={fsyncs}").reached

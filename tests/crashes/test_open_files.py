@@ -19,7 +19,7 @@ TURNS = {f"p{number}": 0 for number in range(500)}
 
 @pytest.fixture
 def root(tmp_path: Path) -> Iterator[Path]:
-    """On a real file system of that kind. It has neither O_TMPFILE nor RENAME_NOREPLACE."""
+    """Yield a root on a real FUSE file system, which lacks O_TMPFILE and RENAME_NOREPLACE."""
     if os.geteuid() != 0:
         pytest.skip("needs root, to mount file systems")
     if not (shutil.which("bindfs") and os.path.exists("/dev/fuse")):

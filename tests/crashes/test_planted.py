@@ -1,5 +1,5 @@
-"""Each check of a disturbed save can fail: here the product is broken on purpose, in the one way
-that the check is there for."""
+"""Shows that each check in `disturbed_save` can fail, by planting the bug that the check is meant
+to catch."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ pytestmark = pytest.mark.usefixtures("quickly")
 
 @frozen
 class Planted:
-    """owner, name, instead: what is broken. at: which operation fails then, of all of a save."""
+    """A planted bug that replaces `owner.name` with `instead`. Given the names of all operations in
+    a save, `at` returns the number of the one that fails."""
 
     owner: Any
     name: str
@@ -37,7 +38,7 @@ class Planted:
 
 
 def first(name: str, after: str = "mkdir") -> Callable[[Sequence[str]], int]:
-    """From 1, as a disk counts."""
+    """Select the first `name` operation after `after`. Like `FaultyDisk`, count from 1."""
     return lambda names: names.index(name, names.index(after)) + 1
 
 
@@ -94,7 +95,7 @@ PLANTED = {
 
 @pytest.mark.tries("a planted fault is found")
 @pytest.mark.parametrize("what", PLANTED)
-def test_it_is_found(tmp_path: Path, what: str, tried: Callable[[], None]) -> None:
+def test_a_planted_bug_is_detected(tmp_path: Path, what: str, tried: Callable[[], None]) -> None:
     planted = PLANTED[what]
 
     async def main() -> None:

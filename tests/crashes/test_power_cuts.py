@@ -1,7 +1,7 @@
-"""The power is cut at every write of a root's life: nothing is torn, nothing lost that was called
-durable, no number given twice, and the next controller goes on.
+"""Cuts the power at every write to a root. Nothing is torn, nothing reported as durable is lost, no
+number is issued twice, and the next controller can continue.
 
-The same search has to find what an fsync is for, once it is left out: else it would be blind.
+To show that it can fail, the same search must also detect an fsync that is left out.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests import sampling
 from tests.crashes.disk import FILE_SYSTEMS, Disk, State, skip_without
 from tests.crashes.life import Step, StoreWorkload, check
 
-pytestmark = pytest.mark.timeout(3600)  # of all cases
+pytestmark = pytest.mark.timeout(3600)  # This allows for running all cases.
 
 LIVES = {
     "saves": "open restore save save prune discard hand_over save",
@@ -34,7 +34,7 @@ LIVES = {
 
 
 def on_each(kind: str) -> pytest.MarkDecorator:
-    """One test for each file system, counted as "kind, ext4"..."""
+    """Parametrize a test by file system. Its attempts are counted as "kind, ext4" and so on."""
     cases = [
         pytest.param(name, marks=pytest.mark.tries(f"{kind}, {name}")) for name in FILE_SYSTEMS
     ]
@@ -48,8 +48,8 @@ def disk(tmp_path: Path, file_system: str) -> Disk:
 
 
 def neighbour(disk: Disk, chance: random.Random) -> Callable[[str], None]:
-    """Somebody else on the disk, whose fsync makes durable what the file system has by then. He
-    comes at half of the labelled points: without him more is unflushed at once."""
+    """Simulate another writer on the disk, whose fsync makes pending writes durable. It acts at
+    only half of the crash points, because more data is unflushed at once without it."""
 
     def come(_: str) -> None:
         if chance.random() < 0.5:
@@ -59,13 +59,13 @@ def neighbour(disk: Disk, chance: random.Random) -> Callable[[str], None]:
 
 
 def strictest(states: Sequence[State], steps: Sequence[Step]) -> list[State]:
-    """The least that the disk may have had when a step returned."""
+    """Return the states with the least data that the disk could have had as each step returned."""
     moments = {min(state.at for state in states if state.at >= step.end) for step in steps}
     return [state for state in states if state.at in moments]
 
 
 def wrong(disk: Disk, steps: Sequence[Step], state: State) -> str:
-    """What stops a controller after this cut, or is not as it was said; empty if all is well."""
+    """Describe what is broken after this power cut, or return "" if nothing is."""
     try:
         with disk.after(state) as live:
             asyncio.run(check(live / "root", steps, state.at))
@@ -76,7 +76,7 @@ def wrong(disk: Disk, steps: Sequence[Step], state: State) -> str:
 
 @on_each("power cuts")
 @pytest.mark.parametrize("life", LIVES)
-def test_whole_or_absent_and_durable_is_there(
+def test_snapshots_are_complete_or_absent_and_durable_ones_survive(
     disk: Disk,
     life: str,
     sample: Callable[[Sequence[State], int], list[State]],
@@ -152,7 +152,7 @@ LEFT_OUT: dict[Omission, str] = {
 
 @on_each("fsyncs left out")
 @pytest.mark.parametrize("left_out", LEFT_OUT)
-def test_the_search_finds_what_an_fsync_is_for(
+def test_the_search_detects_a_missing_fsync(
     disk: Disk, left_out: Omission, tried: Callable[[], None]
 ) -> None:
     with disk:

@@ -1,4 +1,4 @@
-"""The power is cut while a workspace is saved: what is restored is a save point, whole."""
+"""After a power cut while a workspace is being saved, a restore gets a complete save point."""
 
 import asyncio
 import gc
@@ -28,7 +28,7 @@ async def program(box):
 
 
 async def live(disk):  # noqa: F811
-    """Returns where the disk's log ended when each save had returned."""
+    """Run the saves, and return the end of the disk's log after each one."""
     root = disk.live / "root"
     async with ProgramServerHarness(
         root, DictSandbox(program), store=FolderStore(root, keep_latest=1)
@@ -37,7 +37,7 @@ async def live(disk):  # noqa: F811
 
 
 async def restored_turns(root, scratch):
-    """0 without a snapshot."""
+    """Restore, check the files, and return the number of replayed turns (0 without a snapshot)."""
     sandbox = DictSandbox(program)
     async with ProgramServerHarness(root, sandbox, turns=0, scratch=scratch) as world:
         if not world.server._rollouts.entries:
@@ -48,10 +48,10 @@ async def restored_turns(root, scratch):
 
 
 @on_each("power cuts while workspaces are saved")
-def test_a_workspace_is_that_of_its_save_point(disk, sample, tried, tmp_path):  # noqa: F811
+def test_a_restored_workspace_matches_its_save_point(disk, sample, tried, tmp_path):  # noqa: F811
     with disk:
         ends = asyncio.run(live(disk))
-        gc.collect()  # closes the servers' segments
+        gc.collect()  # This closes the servers' segment files.
         disk.unplug()
         states = list(disk.states(random.Random(sampling.name())))
         for state in {states[-1], *sample(states, 10)}:

@@ -1,8 +1,8 @@
-"""A real process with a whole trainer in it, under strace: one of its system calls fails, or is its
-last. Everything runs in one thread, so that the Nth call is the same one each time.
+"""Runs a complete trainer in a real process under strace, which fails one system call or kills the
+process there. Everything runs in one thread, so that the Nth call is the same in every run.
 
-The process is forked from a server that has imported everything, stands still where the work
-begins, and goes on when strace is there.
+The process is forked from a server that has imported everything. It stops itself just before the
+traced work, and continues once strace has attached.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ CALLS = (
     "newfstatat,fstat,lstat,stat,fchmod,linkat,renameat2,rename,unlink,unlinkat,rmdir,flock"
 )
 LABELS: Sequence[type] = (Saved, Aborted, Skipped, Restored, RestoreFailed)
-LATER_FAILED = 99  # exit code: the attempt after the disturbed one went wrong
-OVER = "/the disturbed attempt is over"  # the process looks for it then: strace sees that
+LATER_FAILED = 99  # The exit code if the attempt after the faulty one also failed.
+OVER = "/the disturbed attempt is over"  # Looking up this path leaves a marker in strace's log.
 LIMIT_S = 60.0
 
 
 @frozen
 class Call:
-    """The `number`-th call of its name since the work began."""
+    """The `number`-th system call with this name since the traced work began."""
 
     name: str
     number: int
@@ -57,7 +57,7 @@ class Call:
 
 @frozen
 class Ended:
-    """label: what the engine said; None: killed. log: of strace."""
+    """A run's strace log and the type of its outcome, which is None if the process was killed."""
 
     label: type | None
     log: Sequence[str]
@@ -68,7 +68,7 @@ class Ended:
 
 
 def calls_on(root: Path, log: Sequence[str]) -> list[Call]:
-    """Those of an undisturbed run that have to do with this folder."""
+    """Return the system calls in the log of a fault-free run that involve `root`."""
     seen, found = Counter[str](), list[Call]()
     for line in log:
         if OVER in line:
@@ -81,7 +81,7 @@ def calls_on(root: Path, log: Sequence[str]) -> list[Call]:
 
 
 def traced(work: str, root: Path, log: Path, inject: str = "") -> Ended:
-    """inject: as strace wants it; empty: nothing."""
+    """Run `work` under strace. `inject` is strace's injection expression, or empty for no fault."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([__name__])
     process = context.Process(target=_begin, args=(work, root))
@@ -95,7 +95,7 @@ def traced(work: str, root: Path, log: Path, inject: str = "") -> Ended:
         os.kill(process.pid, signal.SIGCONT)
         process.join(LIMIT_S)
         hangs = process.exitcode is None
-        process.kill()  # or strace would wait for it, too
+        process.kill()  # Otherwise strace would keep waiting for a hung process.
         tracer.wait(LIMIT_S)
     assert not hangs, log.read_text(errors="replace")[-2000:]
     process.join()
@@ -124,13 +124,13 @@ def _begin(work: str, root: Path) -> None:
 
     async def main() -> None:
         codes.append(await WORKS[work](root))
-        os._exit(codes[0])  # what is under way does not count any more
+        os._exit(codes[0])  # Work that is still in flight no longer matters.
 
     run(main(), seed=1)
 
 
 async def _save(root: Path) -> int:
-    """And a second time, undisturbed."""
+    """Save once with the fault, and once more without it."""
     cluster = JobAttempt(root, SERVERS, answers=0)
     await cluster.engine.restore()
     await cluster.play()

@@ -1,5 +1,5 @@
-"""A trainer with real Gym servers, data plane and controller, whose snapshots one fault after the
-other disturbs. What must hold after each (`check`) is the same for all kinds of them."""
+"""A trainer with real Gym servers, data plane and controller, whose saves meet one disk fault after
+another. `check` verifies the same conditions after every kind of fault."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from tests.faults.disk import FOR_EVER, descriptors
 from tests.folders import folders
 
 SERVERS = replicas(1, 1)
-ANSWERS = GROUPS * GROUP_SIZE + 2  # of the model, before it stands still: somebody's second turn
-BEGINNING = re.compile(r'"beginning": {[^}]*}')  # of a session: another one in each life
+ANSWERS = GROUPS * GROUP_SIZE + 2  # The model blocks after these replies, early in the second turn.
+BEGINNING = re.compile(r'"beginning": {[^}]*}')  # This session field differs in each attempt.
 
 
 class DiskFaultTrainer:
-    """Its rollouts wait for the model, so that every snapshot has the same content."""
+    """A trainer whose rollouts wait for the model, so that every snapshot has the same content."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -35,7 +35,7 @@ class DiskFaultTrainer:
         self._opened = FOR_EVER
 
     async def begin(self) -> None:
-        """Two snapshots: from now on each save prunes one."""
+        """Start the job and save two snapshots, so that each later save prunes one."""
         await self.cluster.engine.restore(if_none="start")
         await self.cluster.play()
         for _ in range(2):
@@ -44,7 +44,7 @@ class DiskFaultTrainer:
         self._opened = len(descriptors(self.root))
 
     async def save_well(self) -> str:
-        """On a disk that is well. Nothing of earlier attempts is open then."""
+        """Save on a healthy disk, and check that earlier attempts left no file open."""
         outcome = await self.cluster.engine.save()
         assert isinstance(outcome, Saved), outcome
         assert outcome.durable
@@ -53,7 +53,7 @@ class DiskFaultTrainer:
         return outcome.snapshot
 
     async def check(self, outcome: SaveOutcome, known: list[str]) -> None:
-        """After a save that a fault disturbed; the disk is well again. known: ids before it."""
+        """Check a faulty save once the disk is healthy. `known` has the earlier snapshots' ids."""
         if isinstance(outcome, Unresolved):
             await asyncio.sleep(2 * POLL_EVERY_S)
         there = folders(self.root, "snapshot")
@@ -71,7 +71,7 @@ class DiskFaultTrainer:
         assert {server.gate.phase for server in self.cluster.servers.values()} == {hold.OPEN}
 
     async def check_start(self) -> None:
-        """What the next controller finds, in a copy of the root: the newest, and nothing else."""
+        """Check that opening a copy of the root finds the newest snapshot and leaves no debris."""
         scratch = self.root.with_name("copy")
         shutil.copytree(self.root, scratch, symlinks=True)
         store = FolderStore(scratch)
@@ -84,7 +84,7 @@ class DiskFaultTrainer:
 
 
 def content_of(root: Path, snapshot: str) -> dict[str, list[str]]:
-    """Every record of every part, however the files are cut; the snapshot verifies."""
+    """Verify the snapshot and return each part's records, however they are split into files."""
     manifest = verify_snapshot(root / snapshot)
     found: dict[str, list[str]] = {}
     for part in {entry.path.rpartition("/")[0] for entry in manifest.files}:
@@ -94,5 +94,5 @@ def content_of(root: Path, snapshot: str) -> dict[str, list[str]]:
             if entry.path.endswith("l"):
                 records = [json.dumps(record) for record in saved.records(name)]
                 found[f"{part}/{name}"] = sorted(BEGINNING.sub("", record) for record in records)
-    del found["controller/costs"]  # they count the attempts that failed, too
+    del found["controller/costs"]  # The costs include failed attempts, so they vary.
     return found

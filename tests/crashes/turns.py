@@ -1,5 +1,5 @@
-"""Threads on virtual time: the event loop and those who work on the disk take turns, so that a disk
-may stand still for an hour while everybody else goes on."""
+"""Threads in virtual time. The event loop and the threads that do disk I/O take turns, so that the
+disk can hang for an hour while everything else continues."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _own = threading.local()
 
 
 class Turn:
-    """One thread. It runs only inside `go_on`."""
+    """A thread that runs only during a call of `go_on`."""
 
     def __init__(self, work: Callable[[], None]) -> None:
         self._its, self._loops = threading.Semaphore(0), threading.Semaphore(0)
@@ -30,13 +30,13 @@ class Turn:
         threading.Thread(target=self._run, daemon=True).start()
 
     def go_on(self) -> float | None:
-        """Until it is done (None), or sleeps so long."""
+        """Run the thread until it ends or sleeps. Return the sleep's length, or None at the end."""
         self._its.release()
         self._loops.acquire()
         return self._sleeps_s
 
     def sleep(self, for_s: float) -> None:
-        """Of the thread itself."""
+        """Hand control back to the event loop. Only the thread itself may call this."""
         self._sleeps_s = for_s
         self._loops.release()
         self._its.acquire()
@@ -52,7 +52,7 @@ class Turn:
 
 
 def sleep(for_s: float) -> None:
-    """Nobody but a thread may wait for a disk: on the event loop no deadline would be seen."""
+    """Sleep in virtual time. Only a thread may, since a blocked event loop misses its deadlines."""
     turn = getattr(_own, "turn", None)
     assert turn is not None, "the event loop waits for the disk"
     turn.sleep(for_s)
@@ -82,7 +82,7 @@ class TurnsLoop(ProcessLoop):
 
 
 class _Lock:
-    """Whoever waits for it lets the others go on."""
+    """A lock that lets the event loop and other threads run while a thread waits for it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -107,7 +107,7 @@ class _Lock:
 
 
 class _Thread:
-    """One that the event loop waits for a moment, and no longer."""
+    """A stand-in for a thread that the event loop waits for only briefly."""
 
     def __init__(self, target: Callable[[], None], name: str, daemon: bool) -> None:
         self._turn, self._sleeps_s = Turn(target), None

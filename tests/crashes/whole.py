@@ -1,7 +1,7 @@
-"""A real snapshot with every kind of part, and a job that would restore it: simulated processes.
+"""A real snapshot with every kind of part, and a job of simulated processes that can restore it.
 
-Three prompts go at three speeds, so one has finished (training rows) while two are under way, and
-with `small_bytes=0` their records lie in segments that snapshots share by hard links (F8).
+Three prompts run at different speeds, so one has finished and has training rows while two are in
+flight. With `small_bytes=0`, their records are in segments that snapshots share by hard links (F8).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from tests.harness.processes import run
 from tests.http_faults import scenarios
 
 SPEEDS_S = {b"prompt 0": 1.0, b"prompt 1": 10.0, b"prompt 2": 12.0}
-SAVES, BETWEEN_S = 3, 3.7  # the last one after a turn of `prompt 1` only
+SAVES, BETWEEN_S = 3, 3.7  # Only `prompt 1` completes a turn just before the last save.
 
 
 class ThreeSpeeds(InProcessJob):
@@ -65,18 +65,18 @@ def _at_its_speed(model: Any) -> Any:
 
 @frozen
 class Whole:
-    """A job whose trainer is gone. Its servers live on, and `snapshot` is the newest."""
+    """A job whose trainer was killed but whose servers still run, and its newest snapshot."""
 
     job: InProcessJob
     snapshot: Path
-    content: dict[str, bytes]  # of the snapshot, by path
+    content: dict[str, bytes]  # The snapshot's files, by path.
 
     @property
     def root(self) -> Path:
         return self.job.root
 
     def put_back(self) -> None:
-        """Whatever was done to the snapshot is undone, in place: hard links stay."""
+        """Undo all changes to the snapshot in place, so that hard links are preserved."""
         for path in sorted(self.snapshot.rglob("*"), reverse=True):
             known = path.relative_to(self.snapshot).as_posix() in self.content
             if path.is_symlink() or not (path.is_dir() or (path.is_file() and known)):
@@ -93,7 +93,7 @@ class Whole:
 def with_whole(
     root: Path, test: Callable[[Whole], Awaitable[None]], kind: type[InProcessJob] = ThreeSpeeds
 ) -> None:
-    """Run a test on a snapshot of its own."""
+    """Run a test on a freshly saved snapshot."""
 
     async def on_it() -> None:
         await test(await _saved(kind(root)))
@@ -102,10 +102,10 @@ def with_whole(
 
 
 def simulated(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """Run a test of such jobs."""
+    """Run a test that uses this module's jobs in simulated time."""
     prompts = range(len(SPEEDS_S))
     results = {f"p{prompt}_g{n}": result_of(prompt) for prompt in prompts for n in range(GROUP)}
-    logging.disable()  # servers and stores have much to say about all this
+    logging.disable()  # Servers and stores log a lot in these tests.
     try:
         with (
             mock.patch.object(scenarios, "RESULTS", results),
@@ -135,7 +135,7 @@ async def _saved(job: InProcessJob) -> Whole:
 
 @contextmanager
 def calls_of(trainer: InProcessTrainer, job: InProcessJob) -> Iterator[list[str]]:
-    """What the trainer asks of servers meanwhile."""
+    """Yield a list that records the trainer's requests to servers inside the block."""
     asked: list[str] = []
     deliver = job.network._deliver
 
@@ -149,7 +149,7 @@ def calls_of(trainer: InProcessTrainer, job: InProcessJob) -> Iterator[list[str]
 
 
 def told(arguments: list[str]) -> tuple[int, str]:
-    """The exit code of `quiesce ...`, and all that it prints."""
+    """Run `quiesce` with these arguments, and return its exit code and all of its output."""
     out = io.StringIO()
     with redirect_stdout(out), redirect_stderr(out):
         code = main(arguments)

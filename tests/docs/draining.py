@@ -1,6 +1,7 @@
-"""Starts a Ray, runs the page's `drained.py` in it, and drains the node. Prints what that printed.
+"""Starts Ray, runs the page's `drained.py` on it, drains the node, and prints the script's output.
 
-A process of its own: Ray reads the variables that confine it to this machine when it is imported.
+This is a separate process, because Ray reads the variables that confine it to this machine when it
+is imported.
 """
 
 import os
@@ -20,7 +21,7 @@ local_ray.start(Path(sys.argv[1]))
 context = ray.get_runtime_context()
 address, node = context.gcs_address, context.get_node_id()
 ours, another = ray_drain(), ray_drain(["0" * len(node)])
-ray.get(ours.actor.__ray_ready__.remote())  # on a busy machine, ray_drain() stops waiting for it
+ray.get(ours.actor.__ray_ready__.remote())  # On a busy machine, ray_drain() returns before this.
 drain = (
     f"drain-node --address {address} --node-id {node} --reason-message spot "
     "--reason DRAIN_NODE_REASON_PREEMPTION --deadline-remaining-seconds 6000"

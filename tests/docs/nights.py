@@ -1,4 +1,4 @@
-"""Roots in the states that docs/reference/operations.md is about, made by real engines."""
+"""Uses real engines to put a root into each state that docs/reference/operations.md describes."""
 
 from __future__ import annotations
 
@@ -29,35 +29,35 @@ ENVIRONMENT = {
 
 
 def sections(page: Path) -> dict[str, str]:
-    """The text under each heading, padded so that it keeps its line numbers."""
+    """Return the text under each heading, padded so that it keeps its line numbers."""
     text = page.read_text(encoding="utf-8")
     found = re.finditer(r"^##? ([^\n]*).*?(?=^## |\Z)", text, re.MULTILINE | re.DOTALL)
     return {each[1]: "\n" * text.count("\n", 0, each.start()) + each[0] for each in found}
 
 
 def play_during(night: Night, page: Path, folder: Path) -> None:
-    """Run a page's commands against a root in this state."""
+    """Run a page's commands against a root in the state that `night` sets up."""
     with mock.patch.dict(os.environ, ENVIRONMENT), night(folder / ENVIRONMENT["ROOT"]):
         play(page, folder, environment=ENVIRONMENT)
 
 
 @contextlib.contextmanager
 def quiet(root: Path) -> Iterator[None]:
-    """A job that saved three snapshots, and has ended."""
+    """Set up the root of a job that saved three snapshots and ended."""
     asyncio.run(_saves(root, [None, None, None]))
     yield
 
 
 @contextlib.contextmanager
 def aborting(root: Path) -> Iterator[None]:
-    """Its last two saves failed."""
+    """Set up the root of a job whose last two saves failed."""
     asyncio.run(_saves(root, [None, None, Fault.refuse("tool_running"), Fault.fail()]))
     yield
 
 
 @contextlib.contextmanager
 def damaged(root: Path) -> Iterator[None]:
-    """One byte of the newest snapshot is flipped."""
+    """Set up a root whose newest snapshot has one flipped bit."""
     with quiet(root):
         part = next((root / folders(root, "snapshot")[-1] / "sandboxes").iterdir())
         data = bytearray(part.read_bytes())
@@ -68,7 +68,7 @@ def damaged(root: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def hanging(root: Path) -> Iterator[None]:
-    """A trainer at work, in a save in which somebody does not answer."""
+    """Run a trainer that is stuck in a save because a participant does not respond."""
     with quiet(root):
         trainer = subprocess.Popen([sys.executable, "-m", __name__, str(root)], cwd=REPOSITORY)
         try:
@@ -84,7 +84,7 @@ def hanging(root: Path) -> Iterator[None]:
 
 
 async def _saves(root: Path, faults: list[Fault | None]) -> None:
-    """A controller that takes a snapshot for each of `faults`: what goes wrong in it."""
+    """Run one save for each entry of `faults`, injecting that fault unless it is None."""
     sandboxes = MemoryParticipant("sandboxes")
     step = 0
     engine = Engine(Config(), FolderStore(root), [sandboxes], anchor=lambda: Anchor(step, "w"))

@@ -1,8 +1,8 @@
-"""Documents that are run: files and commands taken from Markdown, in their order.
+"""Runs Markdown documents by writing their files and executing their commands in order.
 
-A block after a line that ends with `name`: is the content of that file. In a block of language
-`console` a line that begins with "$ " is a command; the lines after it are what it prints, with
-... for anything. A command that shows no output must succeed.
+A block after a line that ends with `name`: is the content of that file. In a `console` block, a
+line that begins with "$ " is a command, and the lines after it are its expected output, in which
+... matches anything. A command that shows no output must succeed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ COMMAND_TIMEOUT_S = 300.0
 
 @frozen
 class Snippet:
-    """One fenced block. file: the name that the text before it gives. line: of its first line."""
+    """A fenced block, with the file name given just before it and the number of its first line."""
 
     language: str
     text: str
@@ -32,7 +32,7 @@ class Snippet:
 
 @frozen
 class Command:
-    """One command of a console block, and what the document says that it prints."""
+    """One command of a console block, and its documented output."""
 
     line: str
     prints: str
@@ -61,9 +61,14 @@ def play(
     environment: dict[str, str] | None = None,
     skip: Callable[[str], bool] = lambda _: False,
 ) -> None:
-    """Do all that the document says, in `folder`. skip: commands that are left out.
+    """Write the document's files and run its commands in `folder`.
 
-    environment: added to this process's. Raises AssertionError naming document, line and output.
+    Args:
+        environment: Variables added to those of this process.
+        skip: Returns true for commands that must not be run.
+
+    Raises:
+        AssertionError: A block failed. The message has the document, the line and the output.
     """
     for snippet in snippets(document):
         where = f"{document.name}:{snippet.line}"
@@ -98,6 +103,6 @@ def _run(command: Command, folder: Path, environment: dict[str, str], where: str
 
 def prints_as_said(output: str, said: str) -> bool:
     pattern = re.escape(said.strip()).replace(re.escape("..."), ".*")
-    if said.lstrip().startswith("...\n"):  # there may be no such lines
+    if said.lstrip().startswith("...\n"):  # A leading "..." may also match no lines at all.
         output = f"...\n{output.strip()}"
     return re.fullmatch(pattern, output.strip(), re.DOTALL) is not None

@@ -1,4 +1,4 @@
-"""docs/contributing/architecture.md says where things are."""
+"""The paths in docs/contributing/architecture.md match the repository."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from tests.fresh import REPOSITORY
 PAGE = REPOSITORY / "docs" / "contributing" / "architecture.md"
 
 
-def test_every_file_that_it_names_is_there() -> None:
-    """Below the folder that the line names, or from the top."""
+def test_every_file_that_the_page_names_exists() -> None:
+    """A name may be relative to a subfolder or to the top of the repository."""
     named = set(re.findall(r"`([\w/]+(?:\.py|\.md|/))`", PAGE.read_text()))
     tops = ("fsm", "storage", "participants", "quiesce", "tests", "specs", "docs")
     paths = [

@@ -12,12 +12,12 @@ from tests.mutants.safeguards import SAFEGUARDS
 
 STATED = [clause for found in clauses.by_spec().values() for clause in found]
 FOLDERS = ("fsm", "participants", "storage", "quiesce", "tests", "specs", "docs")
-# At most two digits, unlike a linter's codes (F401), and no URL escape (%A0).
+# Allow at most two digits to exclude linter codes (F401), and exclude URL escapes (%A0).
 CITATION = r"(?<![\w%])[ABCEFHLRSTUW][1-9][0-9]?(?:\.[0-9]+)?\b"
 
 
 def dangling(pattern: str, targets: set[str]) -> list[str]:
-    """Matches of `pattern` in code and pages that are not among `targets`."""
+    """Return the matches of `pattern` in code and pages that are not among `targets`."""
     return [
         f"{path.relative_to(REPOSITORY)}: {cited}"
         for folder in FOLDERS
@@ -48,8 +48,8 @@ def test_every_cited_decision_exists() -> None:
     assert dangling(r"adr/([0-9]{4})", numbers) == []
 
 
-def test_every_clause_has_a_number_of_its_own() -> None:
-    """Two branches that add one each would both take the next number."""
+def test_clause_numbers_are_unique() -> None:
+    """Two git branches that each add a clause would both take the next number."""
     assert len(STATED) > 100
     assert [number for number, times in Counter(STATED).items() if times > 1] == []
 

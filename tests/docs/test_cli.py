@@ -26,7 +26,7 @@ def options(text: str) -> set[str]:
 
 @pytest.mark.parametrize("name", [each.name for each in COMMANDS if each.name != "demo"])
 def test_a_command_has_a_section_with_exactly_its_options(name: str) -> None:
-    """The demo has a page of its own."""
+    """The demo is excluded because it has its own page."""
     assert options(SECTIONS[name]) == set(parsers(COMMANDS)[1][name].options()) - options(COMMON)
 
 
@@ -36,7 +36,7 @@ def test_the_exit_codes_are_listed() -> None:
     assert listed == [OK, *failures, Preempted(None).code]
 
 
-def test_the_durations_are_understood() -> None:
+def test_the_documented_durations_parse() -> None:
     examples = re.findall(r"`(\d[^`]*)`", COMMON.partition("### Durations")[2])
     assert min(map(command.age_s, examples)) > 0
 

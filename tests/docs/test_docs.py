@@ -1,4 +1,4 @@
-"""The documents do what they say."""
+"""Tests of the participant tutorial, and of the helper that runs documents."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ PARTICIPANT = DOCS / "reference" / "write-a-participant.md"
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.sampled(1, among="plugins in a fresh environment")
-def test_write_a_participant(tmp_path: Path) -> None:
-    """Every command as printed, in a fresh environment that has only the `testing` extra."""
+def test_the_participant_tutorial_runs_as_documented(tmp_path: Path) -> None:
+    """Every command runs as printed, in a fresh environment that has only the `testing` extra."""
     fresh = Fresh(tmp_path / "fresh")
     fresh.install("pip", f"{fresh.source}[testing]")
     folder = tmp_path / "author"
@@ -44,7 +44,7 @@ def test_a_file_is_named_by_the_line_before_it(tmp_path: Path) -> None:
     ]
 
 
-def test_commands_and_what_they_print() -> None:
+def test_a_console_block_is_split_into_commands_and_output() -> None:
     block = Snippet("console", "$ echo a\na\n$ true\n", None, 1)
     assert [(command.line, command.prints) for command in commands(block)] == [
         ("echo a", "a\n"),
@@ -52,7 +52,7 @@ def test_commands_and_what_they_print() -> None:
     ]
 
 
-def test_three_dots_stand_for_anything() -> None:
+def test_an_ellipsis_matches_any_output() -> None:
     assert prints_as_said("1 passed in 0.3s\n", "1 passed in ...\n")
     assert prints_as_said("a\nb\nc\n", "...\nc")
     assert not prints_as_said("a\nb\n", "a\n")
@@ -67,12 +67,14 @@ def test_three_dots_stand_for_anything() -> None:
         ("```python\nx = 1\n```\n", "neither a file nor commands"),
     ],
 )
-def test_a_document_that_lies_is_named(tmp_path: Path, text: str, said: str) -> None:
+def test_an_incorrect_document_fails_with_a_clear_message(
+    tmp_path: Path, text: str, said: str
+) -> None:
     with pytest.raises(AssertionError, match=said):
         play(document(tmp_path, text), tmp_path)
 
 
-def test_files_are_there_for_the_commands(tmp_path: Path) -> None:
+def test_commands_can_read_the_documents_files(tmp_path: Path) -> None:
     text = "Into `a.txt`:\n\n```text\nhello\n```\n\n```console\n$ cat a.txt\nhello\n$ exit 3\n```\n"
     page = document(tmp_path, text)
     with pytest.raises(AssertionError, match="exit 3"):

@@ -68,10 +68,10 @@ OF_SERVERS = {
 
 
 @pytest.mark.parametrize(("row", "limit"), [*ROWS, *OF_SERVERS.values()])
-def test_a_limit_is_the_one_of_the_source(row: str, limit: int | str) -> None:
+def test_a_documented_limit_matches_the_source(row: str, limit: int | str) -> None:
     (line,) = [line for line in PAGE.splitlines() if line.startswith(f"| {row}")]
     assert (f"{limit:,}" if isinstance(limit, int) else limit) in line.split("|")[2]
 
 
-def test_every_limit_of_servers_is_on_the_page() -> None:
+def test_every_server_limit_is_documented() -> None:
     assert {name for name in vars(limits) if name.isupper()} == {*OF_SERVERS, "MIB", "MAX_NESTING"}

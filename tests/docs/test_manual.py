@@ -1,4 +1,4 @@
-"""The manual agrees with the code, and its links lead somewhere."""
+"""The manual agrees with the code, and its links resolve."""
 
 import json
 import re
@@ -23,7 +23,7 @@ def prose(page):
 
 
 def links(page):
-    """The file and the heading of each relative link."""
+    """Return the target file and heading of each relative link."""
     found = re.findall(r"\]\(([\w./-]*)(?:#([\w-]+))?\)", re.sub("`[^`\n]*`", "", prose(page)))
     return [((page.parent / (path or page.name)).resolve(), heading) for path, heading in found]
 
@@ -34,7 +34,7 @@ def headings(page):
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(REPOSITORY)))
-def test_every_link_leads_somewhere(page):
+def test_every_relative_link_resolves(page):
     for target, heading in links(page):
         assert target.exists()
         assert not heading or heading in headings(target)

@@ -46,7 +46,7 @@ LINES = {
 
 
 @pytest.mark.parametrize("name", TROUBLES)
-def test_a_trouble_is_named_in_the_line_that_the_page_has_and_its_cure_works(
+def test_each_problem_gives_the_documented_message_and_its_fix_works(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     trouble = TROUBLES[name]
@@ -62,10 +62,10 @@ def test_a_trouble_is_named_in_the_line_that_the_page_has_and_its_cure_works(
     run(main(), seed=1)
 
 
-def test_every_line_of_the_page_was_planted() -> None:
+def test_every_documented_message_has_a_planted_problem() -> None:
     assert LINES.keys() == TROUBLES.keys()
 
 
-def test_whatever_a_save_came_to_is_explained() -> None:
+def test_every_abort_and_skip_reason_is_documented() -> None:
     named = set(re.findall(r"`([a-z_]+)`", OPERATIONS.read_text(encoding="utf-8")))
     assert {reason.name.lower() for reason in (*AbortReason, *SkipReason)} <= named

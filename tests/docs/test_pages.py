@@ -1,4 +1,4 @@
-"""The pages of docs/, as a new user would try them."""
+"""Runs the pages of docs/ as a new user would."""
 
 import re
 
@@ -24,13 +24,13 @@ PAGES = [
 @pytest.mark.parametrize(
     "page", [*PAGES, pytest.param("guide/environments", marks=pytest.mark.slow)]
 )
-def test_a_page_does_what_it_says(page, tmp_path):
+def test_a_page_runs_as_documented(page, tmp_path):
     environment = ACTIVATED | {"HOME": str(tmp_path)}
     play(DOCS / f"{page}.md", tmp_path, environment=environment, skip=lambda line: "pip" in line)
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/guide/quickstart.md"])
-def test_a_page_on_the_scripted_model_does_what_it_says(page, tmp_path):
+def test_a_page_that_uses_the_scripted_model_runs_as_documented(page, tmp_path):
     with served(Scripted(delay_s=0.05).app) as url:
         text = (REPOSITORY / page).read_text().replace("http://127.0.0.1:8000", url)
         (tmp_path / "page.md").write_text(re.sub(r"(?s)```sh\n.*?```", "", text))

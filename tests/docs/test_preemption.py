@@ -16,7 +16,7 @@ from tests.fresh import REPOSITORY
 PAGE = REPOSITORY / "docs" / "reference" / "preemption.md"
 
 
-def test_the_page_does_what_it_says(tmp_path):
+def test_the_page_runs_as_documented(tmp_path):
     play(PAGE, tmp_path, environment=ACTIVATED)
 
 
@@ -24,7 +24,8 @@ def test_the_page_does_what_it_says(tmp_path):
 @pytest.mark.xdist_group("ray")
 def test_a_node_that_ray_drains_leaves_a_snapshot_behind(tmp_path):
     play(PAGE, tmp_path, skip=lambda _: True)
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as short:  # for Ray's sockets
+    # Ray's sockets need a short path.
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as short:
         printed = subprocess.check_output(
             [sys.executable, Path(__file__).with_name("draining.py"), short],
             cwd=tmp_path,

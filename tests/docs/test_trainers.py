@@ -1,4 +1,4 @@
-"""The table of docs/guide/trainers.md says what the examples have."""
+"""The table in docs/guide/trainers.md matches the examples."""
 
 import re
 

@@ -1,5 +1,5 @@
-"""The troubles of docs/reference/operations.md, planted in a whole job of simulated processes, and
-what that page has people do about them."""
+"""Plants each problem from docs/reference/operations.md in a job of simulated processes, and
+applies the fix that the page recommends."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ ATTEMPTS = 30
 
 
 class Night(jobs.InProcessJob):
-    """A job that saves all the time. ended_with: what its last trainer ended with, if one did.
-    full: processes whose disk is full."""
+    """A job that saves continuously. `ended_with` is the error that ended its last trainer, if any.
+    `full` names the processes whose disk is full."""
 
     config = evolve(jobs.CONFIG, drain="none")
 
@@ -48,21 +48,21 @@ class Night(jobs.InProcessJob):
         log.set_level("INFO", "quiesce")
         for module in (durable, tree, watch):
             patch.setattr(module, "os", _Os(self.full))
-        patch.setattr(tree, "DAEMONS", NoThreads())  # a thread would not say whose it is
+        patch.setattr(tree, "DAEMONS", NoThreads())  # A thread has no simulated process.
         patch.setattr(shutil, "disk_usage", self._disk_usage)
 
     def _disk_usage(self, _: Path) -> Any:
         return SimpleNamespace(free=0 if jobs.TRAINER in self.full else 1 << 40)
 
     async def begin(self) -> None:
-        """Two snapshots are there."""
+        """Start the job, save two snapshots, and keep saving in the background."""
         await busy(self)
         for _ in range(2):
             assert isinstance(await self._save(), Saved)
         self._go_on_saving()
 
     async def says(self, where: str, line: str, within_s: int) -> None:
-        """line: with ... for anything."""
+        """Wait until `line` appears in `where`. In `line`, ... matches anything."""
         for _ in range(within_s):
             said = PLACES[where](self)
             if any(prints_as_said(one, line) for one in said.splitlines()):
@@ -71,7 +71,7 @@ class Night(jobs.InProcessJob):
         raise AssertionError(f"after {within_s} s {where} says\n{said}\nand not\n{line}")
 
     async def goes_on(self) -> None:
-        """Snapshots are saved again, and every rollout comes to its end."""
+        """Check that saves work again and that every rollout finishes."""
         self._saving.cancel()
         for _ in range(ATTEMPTS):
             outcome = await self._save()
@@ -113,7 +113,7 @@ class _Os:
         self._full = full
 
     def __getattr__(self, name: str) -> Any:
-        process = OWN.get(None)  # none in the thread in which the trainer writes its status
+        process = OWN.get(None)  # This is None in the thread that writes the trainer's status.
         who = jobs.TRAINER if process is None else process.name
         return _no_room if name in WRITING and who in self._full else getattr(os, name)
 
@@ -149,7 +149,7 @@ async def kill(name: str, night: Night) -> None:
 
 
 async def start(name: str, night: Night) -> None:
-    """Anew, whether it lives or not."""
+    """Restart the server, whether or not it is still running."""
     await kill(name, night)
     night.start_server(name)
 
@@ -164,7 +164,7 @@ async def stop(name: str, night: Night) -> None:
 
 
 async def hang(night: Night) -> None:
-    """The tool's next answers never come."""
+    """Make the tool stop responding."""
     night.servers["tools"]._codec.open.clear()
 
 
@@ -195,7 +195,7 @@ async def damage(night: Night) -> None:
     part = next(path for path in sorted(newest.glob("gym/**/*.jsonl")) if path.stat().st_size)
     data = bytearray(part.read_bytes())
     data[-3] ^= 1
-    part.unlink()  # the snapshot before may share it
+    part.unlink()  # The previous snapshot may share this file.
     part.write_bytes(data)
 
 
@@ -224,7 +224,7 @@ async def slow_down(night: Night) -> None:
 
 
 async def nothing(_: Night) -> None:
-    """It is over by itself."""
+    """Do nothing, because the problem resolves itself."""
 
 
 Do = Callable[[Night], Awaitable[None]]
@@ -232,14 +232,14 @@ Do = Callable[[Night], Awaitable[None]]
 
 @frozen
 class Trouble:
-    """within_s: so long after it was planted it is named, at most."""
+    """A problem and its fix. It must be reported within `within_s` seconds of being planted."""
 
     plant: Do
     cure: Do
     within_s: int
 
 
-TROUBLES = {  # by what the page calls them
+TROUBLES = {  # The keys are the names that the page uses.
     "a tool server died": Trouble(partial(kill, "tools"), partial(start, "tools"), 10),
     "an agent server died": Trouble(partial(kill, "agent.0"), partial(start, "agent.0"), 10),
     "a server is frozen": Trouble(partial(stop, "tools"), partial(start, "tools"), 20),

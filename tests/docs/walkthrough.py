@@ -1,4 +1,4 @@
-"""For pages that start servers: a copy that uses free ports, and an activated environment."""
+"""Helpers for pages that start servers: a copy with free ports, and an activated environment."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ EXAMPLES = REPOSITORY / "examples"
 
 
 class TurnModel:
-    """Replies by the number of earlier replies in a conversation, and can hold one turn back."""
+    """A model that picks its reply by the conversation's turn number, and can block at one turn."""
 
     def __init__(self, replies):
         self.replies, self.held_turn, self.held, self.answered = replies, None, 0, Counter()
@@ -38,7 +38,7 @@ class TurnModel:
         turn = sum(message["role"] == "assistant" for message in body["messages"])
         if turn == self.held_turn:
             self.held += 1
-            await request.receive()  # until its caller is killed
+            await request.receive()  # Block until the caller is killed.
             return Response(status_code=499)
         self.answered[json.dumps(body, sort_keys=True)] += 1
         reply = response_to(request.url.path, body, self.replies[turn], turn + 1)

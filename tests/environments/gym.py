@@ -1,11 +1,10 @@
-"""A process with everything of a Gym but the environment: agent server, policy server, and a model
-that says what is written down.
+"""A process with an agent server, a policy server and a scripted model, but no environment.
 
     python -m tests.environments.gym ROOT LOOP ANSWERS HOLD_FROM ENVIRONMENT=URL PORT
 
-LOOP is one of examples/environments/loops.py. ANSWERS, a list as JSON, are the model's. From call
-HOLD_FROM of the rollout on it keeps them to itself; GET /reached answers when it is asked that one.
-The servers are below /agent and /policy.
+LOOP names a loop in examples/environments/loops.py. ANSWERS is a JSON list of the model's replies.
+The model withholds its replies from the rollout's call number HOLD_FROM on, and GET /reached
+returns once that call has arrived. The servers are mounted at /agent and /policy.
 """
 
 from __future__ import annotations

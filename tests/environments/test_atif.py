@@ -42,7 +42,7 @@ async def echo(task, http):
             messages.append({"role": "tool", "tool_call_id": call["id"], "content": text})
 
 
-def test_drill(tmp_path, capsys):
+def test_a_killed_job_exports_the_same_steps_as_an_undisturbed_one(tmp_path, capsys):
     job = {"agent": f"{__name__}:echo", "tasks": [{"number": 1}]}
     drill(tmp_path, REPLIES, kills=[2], kind="run", path=tmp_path, **job)
     steps = {}
@@ -56,7 +56,7 @@ def test_drill(tmp_path, capsys):
 
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize(("route", "key"), [("responses", "input"), ("messages", "messages")])
-def test_other_apis_give_tool_calls_too(tmp_path, route, key, stream):
+def test_tool_calls_of_other_apis_are_exported_too(tmp_path, route, key, stream):
     async def loop(task, http):
         request = {key: [{"role": "user", "content": "Echo."}], "stream": stream}
         await http.post(f"http://policy/v1/{route}", json=request)

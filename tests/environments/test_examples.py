@@ -1,5 +1,5 @@
-"""The environments of examples/environments, each a process as its user starts it, with an agent's
-loop. At every turn there is a snapshot and a SIGKILL for everybody, and new processes go on."""
+"""Runs each environment in examples/environments as a process, as a user would, with an agent loop.
+At every turn a snapshot is saved, all processes are killed, and new processes continue."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(240)]
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "environments"
 START_S, REACH_S = 60.0, 60.0
-NEVER = 1000  # a model call that does not come
+NEVER = 1000  # The number of a model call that is never reached.
 
 
 @frozen
 class Case:
-    """name: of the environment and its module. loop: of loops.py. answers: of the model."""
+    """An environment's module name, its loop in loops.py, a task, and the model's replies."""
 
     name: str
     loop: str
@@ -55,7 +55,7 @@ CASES = [
 
 
 class Gym(protocol.Protocol):
-    """The servers of one life, in two processes, and the protocol to them."""
+    """The servers of one attempt, in two processes, and a protocol client for them."""
 
     def __init__(self, case: Case, folder: Path) -> None:
         self.case, self.root = case, folder / "snapshots"
@@ -69,7 +69,7 @@ class Gym(protocol.Protocol):
 
     @contextlib.asynccontextmanager
     async def life(self, hold_from: int) -> AsyncIterator[None]:
-        """From a start to a SIGKILL."""
+        """Start the processes, and kill them with SIGKILL when the block ends."""
         gym, port = map(str, self.ports)
         case, url = self.case, self.urls[self.case.name]
         loop = [case.loop, json.dumps(case.answers), str(hold_from), f"{case.name}={url}", gym]
@@ -94,7 +94,7 @@ class Gym(protocol.Protocol):
             self.processes.kill()
 
     async def reached(self, running: asyncio.Task[Any]) -> bool:
-        """The model keeps an answer to itself; False if the loop came to its end."""
+        """Return True once the model withholds a reply, or False if the loop ends first."""
         url = self.urls["agent"].replace("/agent", "/reached")
         asked = asyncio.create_task(self.clients["agent"].get(url))
         async with asyncio.timeout(REACH_S):
@@ -112,7 +112,7 @@ async def listening(client: httpx.AsyncClient) -> None:
 
 
 async def killed_at_every_turn(gym: Gym, task: dict[str, Any]) -> tuple[wire.RunReply, int]:
-    """The reply of the last life, and how many there were before."""
+    """Return the last attempt's reply and the number of attempts before it."""
     request: dict[str, Any] = {"expect": "fresh"}
     saved: tuple[str, dict[str, wire.Report]] | None = None
     for life in range(NEVER):
@@ -134,7 +134,7 @@ async def killed_at_every_turn(gym: Gym, task: dict[str, Any]) -> tuple[wire.Run
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_killed_at_every_turn_it_ends_as_if_nothing_had_been(case: Case, tmp_path: Path) -> None:
+def test_a_rollout_killed_at_every_turn_has_the_same_result(case: Case, tmp_path: Path) -> None:
     async def main() -> None:
         whole, killed = Gym(case, tmp_path / "whole"), Gym(case, tmp_path / "killed")
         async with whole.life(NEVER):
@@ -143,7 +143,7 @@ def test_killed_at_every_turn_it_ends_as_if_nothing_had_been(case: Case, tmp_pat
         assert (reply.result, reply.error) == (expected.result, None)
         assert lives == reply.turns == expected.turns > 2
         assert reply.replayed == reply.turns - 1
-        if case.name == "mail":  # effects in the world, each once
+        if case.name == "mail":  # Each external side effect must happen exactly once.
             assert expected.result == ["Ada", "Bo"]
             assert killed.outbox.read_text() == whole.outbox.read_text()
             assert len(killed.outbox.read_text().splitlines()) == 2
@@ -188,8 +188,10 @@ def test_sessions_survive(
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_cut_at_every_turn(case: Case, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As an author would test a loop and its environment together."""
+def test_a_loop_and_its_environment_continue_at_every_turn(
+    case: Case, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This is how an author would test a loop and its environment together."""
     monkeypatch.syspath_prepend(EXAMPLES)
     monkeypatch.setenv("OUTBOX", str(tmp_path / "outbox.txt"))
     make = getattr(importlib.import_module(case.name), case.name)
@@ -197,7 +199,7 @@ def test_cut_at_every_turn(case: Case, tmp_path: Path, monkeypatch: pytest.Monke
     check_loop(loop, case.task, model=case.answers, servers=[make])
 
 
-def test_every_example_is_here() -> None:
+def test_every_example_is_covered() -> None:
     assert {path.stem for path in EXAMPLES.glob("*.py")} == {case.name for case in CASES} | {
         "loops"
     }

@@ -35,7 +35,7 @@ def check(mail, mode, loop=None, **options):
     )
 
 
-def test_drill(tmp_path):
+def test_a_killed_job_gives_the_same_result(tmp_path):
     """The kill comes while the model is answering the tool's second question."""
     (tmp_path / "mail_app.py").write_text("import mail\napp = mail.make_app()\n")
     job = {"agent": "loops:write", "tools": {"mail": "mail_app:app"}, "tasks": [TASK]}
@@ -48,7 +48,7 @@ def test_an_open_question_survives_a_restore(mail, mode):
     assert len(check(mail, mode).cuts) == len(REPLIES)
 
 
-def test_the_state_of_a_question_fits_no_other_call(mail):
+def test_the_request_state_of_a_question_is_rejected_for_another_call(mail):
     from mcp import Client
 
     async def loop(task, http):

@@ -1,4 +1,4 @@
-"""Running an example as its reader would: as a program, in a folder of its own."""
+"""Runs an example as a reader would: as a program, in its own folder."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LIMIT_S = 300
 
 
 def run(name: str, folder: Path, *arguments: str) -> list[str]:
-    """To its end; the lines that it printed."""
+    """Run the example to its end, and return the lines that it printed."""
     done = subprocess.run(
         [*_command(name, folder), *arguments],
         capture_output=True,
@@ -26,7 +26,7 @@ def run(name: str, folder: Path, *arguments: str) -> list[str]:
 
 
 def stop_at(name: str, folder: Path, line: str, how: signal.Signals) -> list[str]:
-    """Send it a signal when it prints `line`; all lines that it printed."""
+    """Run the example, signal it when it prints `line`, and return all lines that it printed."""
     with subprocess.Popen(_command(name, folder), stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         lines = []

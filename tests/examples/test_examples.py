@@ -1,4 +1,4 @@
-"""Every example runs; killed and run again it comes to the same end as without."""
+"""Every example runs, and gives the same result if it is killed and run again."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ KILLED = [
 ]
 
 
-def test_own_controller_goes_back_on_purpose(tmp_path: Path) -> None:
-    """To a checkpoint before the last one, and the next plain run goes on from there."""
+def test_own_controller_can_restore_an_earlier_checkpoint(tmp_path: Path) -> None:
+    """It goes back to a checkpoint before the last, and the next plain run continues from there."""
     whole = run("own_controller.py", tmp_path / "folder")
     back = run("own_controller.py", tmp_path / "folder", "2")
     assert re.fullmatch(r"from snapshot_\d+-\d+, step 2", back[0])
@@ -32,7 +32,7 @@ def test_own_controller_goes_back_on_purpose(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("name", "line"), KILLED)
-def test_killed_and_run_again_it_comes_to_the_same_end(
+def test_a_killed_example_resumes_and_gives_the_same_result(
     name: str, line: str, tmp_path: Path
 ) -> None:
     whole = run(name, tmp_path / "whole")
@@ -44,7 +44,7 @@ def test_killed_and_run_again_it_comes_to_the_same_end(
     assert second[-1] == whole[-1]
 
 
-def test_the_shortest_one_goes_on_too(tmp_path: Path) -> None:
+def test_the_embed_example_gives_the_same_result_when_run_again(tmp_path: Path) -> None:
     whole = run("embed.py", tmp_path / "root")
     assert whole[0].startswith("from nothing")
     assert run("embed.py", tmp_path / "root")[-1] == whole[-1]
@@ -61,7 +61,9 @@ def test_a_preemption_leaves_a_snapshot_behind(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.xdist_group("ray")
-def test_a_restore_that_driver_and_actor_share(tmp_path: Path) -> None:
+def test_the_ray_example_resumes_with_a_restore_split_between_driver_and_actor(
+    tmp_path: Path,
+) -> None:
     first, second = (run("ray_trainer.py", tmp_path / "root") for _ in range(2))
     assert first[0] == "from nothing"
     assert first[-1].endswith("{'p0': [0, 1, 2]}")
@@ -80,13 +82,13 @@ def imported(path: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("path", sorted(EXAMPLES.glob("agents/*.py")), ids=lambda path: path.name)
-def test_agents_import_nothing_of_ours_but_its_public_names(path: Path) -> None:
+def test_example_agents_import_only_the_public_gym_module_of_quiesce(path: Path) -> None:
     ours = {name for name in imported(path) if name.partition(".")[0] == "quiesce"}
     assert ours <= {"quiesce.gym"}
 
 
 @pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.py")), ids=lambda path: path.name)
-def test_examples_import_nothing_of_ours_but_quiesce(path: Path) -> None:
+def test_examples_import_only_the_standard_library_and_allowed_modules(path: Path) -> None:
     roots = imported(path)
     ours = {name for name in roots if name.partition(".")[0] not in sys.stdlib_module_names}
     allowed = {"quiesce", "quiesce.controller"} | (
@@ -95,7 +97,7 @@ def test_examples_import_nothing_of_ours_but_quiesce(path: Path) -> None:
     assert ours <= allowed
 
 
-def test_the_tree_search_finds_the_way_that_its_page_says(tmp_path: Path) -> None:
+def test_the_tree_search_gives_the_documented_result(tmp_path: Path) -> None:
     command = [sys.executable, str(EXAMPLES / "forks/tree_search.py"), "1", "--keep", "tree"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""A controller with a bucket, for tests that kill it: one more snapshot, and the old one goes."""
+"""A controller for tests to kill. It saves one more snapshot to a bucket and prunes the old one."""
 
 from __future__ import annotations
 

@@ -28,11 +28,14 @@ FOR_EVER = 10**9
 
 @frozen
 class Fault:
-    """What becomes of an operation, and of how many that follow it.
+    """A fault that affects one or more consecutive file operations.
 
-    code: the errno; 0: it is done, but a write writes half of what it should. A failing close
-    closes (as Linux does). lying: a failing rename has happened. stall: what an operation waits
-    for; then it is done.
+    Attributes:
+        code: The errno to raise. With 0, operations succeed but a write stores only half its data.
+            As on Linux, a failing close still closes the file.
+        lasting: The number of operations that are affected.
+        lying: Whether a rename that reports failure takes effect anyway.
+        stall: A function that the operation waits for before it runs normally.
     """
 
     code: int = 0
@@ -42,10 +45,11 @@ class Fault:
 
 
 class FaultyDisk:
-    """Counts file operations; `fault` begins with the `fail_at`-th one, and ends with `heal`.
+    """Counts file operations, and starts `fault` at operation number `fail_at`. `heal` ends it.
 
-    names: the operations so far. log: what each fsync and each rename answered, as (operation,
-    path, was it fine).
+    Attributes:
+        names: The operations so far.
+        log: The result of each fsync and rename, as (operation, path, succeeded).
     """
 
     def __init__(self, fail_at: int, fault: Fault) -> None:
@@ -64,7 +68,7 @@ class FaultyDisk:
         return self.count >= self.fail_at
 
     def synced_again(self) -> list[str]:
-        """What was fsynced again after that had failed: nothing may be (F1)."""
+        """Return the paths that were fsynced again after a failure. There must be none (F1)."""
         synced = [(path, fine) for what, path, fine in self.log if what == "fsync"]
         failed = [(place, path) for place, (path, fine) in enumerate(synced, 1) if not fine]
         return [path for place, path in failed if path in dict(synced[place:])]
@@ -73,7 +77,7 @@ class FaultyDisk:
         self._healed = True
 
     def install(self, patch: pytest.MonkeyPatch) -> None:
-        """In one thread, so that the same operation is the Nth each time."""
+        """Install the shim, and use a single thread so that the Nth operation is deterministic."""
         shim = _Os(self)
         for module in (durable, tree, watch, shutil):
             patch.setattr(module, "os", shim)
@@ -144,7 +148,7 @@ class _Fcntl:
 
 
 class NoThreads(Executor):
-    """Does at once what it is given."""
+    """An executor that runs each function immediately in the calling thread."""
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         done: Future[Any] = Future()
@@ -156,13 +160,13 @@ class NoThreads(Executor):
 
 
 def descriptors(root: Path) -> list[str]:
-    """What this process has open below a folder, which may be deleted. What nobody can reach any
-    more is closed first."""
+    """Return the paths that this process has open below `root`, including deleted ones. Collect
+    garbage first, so that unreachable files are closed."""
     gc.collect()
     found = []
     for fd in Path("/proc/self/fd").iterdir():
         try:
             found.append(os.readlink(fd))
-        except FileNotFoundError:  # that of the listing itself
+        except FileNotFoundError:  # This was the descriptor of the listing itself.
             continue
     return sorted(path for path in found if path.startswith(f"{root}/"))

@@ -10,13 +10,13 @@ from obstore.exceptions import GenericError
 
 from quiesce.storage.bucket import requests as bucket
 
-# What becomes of a request: it never arrives; its answer does not; or the first answer does not and
-# the client sends it again, as obstore does by itself.
+# How a request fails: it never arrives, its response is lost, or its first response is lost and
+# the client sends it again, as obstore does automatically.
 Fault = Literal["not sent", "no answer", "sent twice"]
 
 
 class FaultyNetwork:
-    """Counts requests; the `fail_at`-th one fails, with `lasting - 1` that follow it."""
+    """Counts requests, and fails `lasting` of them in a row, starting at number `fail_at`."""
 
     def __init__(self, fail_at: int, fault: Fault = "not sent", lasting: int = 1) -> None:
         self.fail_at, self.fault, self.lasting = fail_at, fault, lasting

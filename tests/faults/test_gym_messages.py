@@ -1,5 +1,5 @@
-"""Every message to every Gym server goes wrong once, in every way: the engine over Gym on
-virtual time. Whatever happens, everyone who lives runs again at the end (S1, S6)."""
+"""Fails each message from the engine to each Gym server in every way, in virtual time. In every
+case, all surviving servers are running again at the end (S1, S6)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.gym_support import actor_of, continuation, five_servers
 from tests.scripted_gym import Fault, ScriptedGym
 
 NAMES = ("p0", "p1", "a0", "a1", "tools")
-FAULTS = {  # how it goes wrong: does the client's own retry cure it?
+FAULTS = {  # The ways in which a message fails. The client's own retry may or may not recover.
     "refuse": Fault("", "refuse"),
     "late": Fault("", "late"),
     "lose": Fault("", "lose", times=3),
@@ -28,7 +28,7 @@ FAULTS = {  # how it goes wrong: does the client's own retry cure it?
 
 
 def engine_of(gym: ScriptedGym, disk: MemoryDisk, **config: Any) -> SnapshotEngine:
-    """A controller that starts; the one before it has died without closing anything."""
+    """Return the engine of a new controller. The previous one died without closing anything."""
     disk.holder = None
     return SnapshotEngine(EngineConfig(**config), MemoryStore(disk), [Gym([actor_of(gym)])])
 
@@ -48,7 +48,7 @@ def all_run(gym: ScriptedGym) -> bool:
     return all(server.phase == hold.OPEN for server in gym if server.alive)
 
 
-def test_a_snapshot_that_nothing_disturbs() -> None:
+def test_save_and_restore_work_without_faults() -> None:
     async def main() -> None:
         gym, disk = with_a_rollout(five_servers()), MemoryDisk()
         outcome = await engine_of(gym, disk).save()
@@ -71,7 +71,7 @@ def test_a_snapshot_that_nothing_disturbs() -> None:
 @pytest.mark.parametrize("what", FAULTS)
 @pytest.mark.parametrize("operation", ["prepare", "drain", "commit"])
 @pytest.mark.parametrize("name", NAMES)
-def test_a_failure_before_publish_ends_with_everyone_running(
+def test_a_failure_before_publish_aborts_and_releases_all_servers(
     name: str, operation: str, what: str
 ) -> None:
     async def main() -> None:
@@ -87,7 +87,7 @@ def test_a_failure_before_publish_ends_with_everyone_running(
         silent = frozenset({name}) if what == "crash" else frozenset()
         assert outcome.unreleased.get("gym", frozenset()) == silent
 
-        gym[name].go_on.set()  # what was late arrives after all, and changes nothing
+        gym[name].go_on.set()  # The delayed message finally arrives, and must change nothing.
         if what == "crash":
             gym[name].restart()
         again = await engine.save()
@@ -99,7 +99,7 @@ def test_a_failure_before_publish_ends_with_everyone_running(
 
 @pytest.mark.parametrize("operation", ["drain", "commit", "resume"])
 @pytest.mark.parametrize("name", NAMES)
-def test_a_lease_that_ends_under_a_save(name: str, operation: str) -> None:
+def test_an_expired_lease_aborts_a_save_only_before_the_cut(name: str, operation: str) -> None:
     async def main() -> None:
         gym = with_a_rollout(five_servers())
         gym[name].faults.append(Fault(operation, "lapse"))
@@ -115,7 +115,7 @@ def test_a_lease_that_ends_under_a_save(name: str, operation: str) -> None:
 @pytest.mark.sampled(6)
 @pytest.mark.parametrize("what", FAULTS)
 @pytest.mark.parametrize("name", NAMES)
-def test_a_release_that_fails_after_publish(name: str, what: str) -> None:
+def test_a_failed_release_after_publish_still_counts_as_saved(name: str, what: str) -> None:
     async def main() -> None:
         gym = with_a_rollout(five_servers())
         break_it(gym, name, "resume", what)
@@ -155,7 +155,7 @@ def test_a_restore_that_fails_activates_nothing(name: str, operation: str, what:
     run(main(), seed=4)
 
 
-def test_a_straggler_costs_nobody_else_the_snapshot() -> None:
+def test_a_straggler_does_not_prevent_the_snapshot() -> None:
     async def main() -> None:
         gym = five_servers()
         gym["a0"].part.moving = ("p7_g2",)
@@ -181,7 +181,7 @@ def test_a_straggler_that_may_not_be_left_out_is_named_in_the_outcome() -> None:
     run(main())
 
 
-def test_a_start_from_nothing_through_the_engine() -> None:
+def test_a_start_without_a_snapshot_activates_every_server() -> None:
     async def main() -> None:
         gym = five_servers()
         restored = await engine_of(gym, MemoryDisk()).restore(if_none="start")

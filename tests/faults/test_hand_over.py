@@ -1,5 +1,5 @@
-"""R8 over the whole stack: Gym's wire, a data plane, the controller's join. Two processes, each
-with participants of its own; the token crosses the border as JSON."""
+"""A split restore over the full stack: Gym's wire protocol, a data plane and the controller. Each
+of the two processes has its own participants, and the token passes between them as JSON (R8)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ CONFIG = EngineConfig(lease_s=30, renew_every_s=5)
 
 
 class Stack:
-    """What both processes reach: Gym's servers, a data plane, a disk."""
+    """The resources that both processes share: Gym's servers, a data plane and a disk."""
 
     def __init__(self) -> None:
         self.gym, self.plane, self.disk = five_servers(), MemoryDataPlane(), MemoryDisk()
@@ -61,8 +61,8 @@ class Stack:
 
 @define
 class Dying(httpx.AsyncBaseTransport):
-    """Of a process that dies with one of its messages, numbered from 1: just before it is sent, or
-    when it has arrived. Nothing comes back, and nothing more is sent."""
+    """The transport of a process that dies at its `message`-th message, counted from 1, either just
+    before sending it or once it has arrived. No response comes back, and nothing more is sent."""
 
     gym: ScriptedGym
     message: int
@@ -80,7 +80,7 @@ class Dying(httpx.AsyncBaseTransport):
 
 
 async def saved() -> Stack:
-    """A snapshot with two complete groups; then everything but Gym's servers dies."""
+    """Save two complete groups, then simulate the death of every process except Gym's servers."""
     old = Stack()
     engine, made = old.controller()
     made.rl.open_dispatch(frozenset())
@@ -99,7 +99,7 @@ async def handed_over(stack: Stack) -> tuple[SnapshotEngine, RestoreToken]:
     return driver, RestoreToken.from_json(token.to_json())
 
 
-def test_the_controller_joins_what_the_driver_restored() -> None:
+def test_the_controller_completes_the_restore_that_the_driver_began() -> None:
     async def main() -> None:
         stack = await saved()
         driver, token = await handed_over(stack)
@@ -122,7 +122,7 @@ def test_the_controller_joins_what_the_driver_restored() -> None:
 
 
 @pytest.mark.parametrize("operation", ["discard", "renew"])
-def test_a_server_that_fails_the_controller_rolls_everything_back(operation: str) -> None:
+def test_a_server_error_in_the_controllers_half_rolls_everything_back(operation: str) -> None:
     async def main() -> None:
         stack = await saved()
         _, token = await handed_over(stack)
@@ -148,7 +148,7 @@ def test_a_server_that_fails_the_controller_rolls_everything_back(operation: str
 
 
 def test_a_server_that_restarts_during_the_hand_over_is_noticed() -> None:
-    """S4, R1: what it had staged is gone."""
+    """The restart loses the state that the server had staged (S4, R1)."""
 
     async def main() -> None:
         stack = await saved()
@@ -163,14 +163,16 @@ def test_a_server_that_restarts_during_the_hand_over_is_noticed() -> None:
     run(main())
 
 
-RENEWALS = 10  # by the second process: two of each of five servers, before anything is activated
+RENEWALS = 10  # The second process renews each of five servers twice before it activates any.
 
 
 @pytest.mark.sampled(6)
 @pytest.mark.parametrize("arrives", [False, True], ids=["unsent", "arrived"])
 @pytest.mark.parametrize("message", range(1, RENEWALS + 6))
-def test_a_second_process_dies_with_each_of_its_messages(message: int, arrives: bool) -> None:
-    """R8: the same token works while nothing is activated, and names the call that does after."""
+def test_a_restore_can_be_retried_after_the_second_process_dies_at_any_message(
+    message: int, arrives: bool
+) -> None:
+    """The token works until activation begins. After that, the error names the call to use (R8)."""
 
     async def main() -> None:
         stack = await saved()
@@ -186,7 +188,7 @@ def test_a_second_process_dies_with_each_of_its_messages(message: int, arrives: 
         else:
             with pytest.raises(ValueError, match=r"call restore\(\) without the token"):
                 await third.restore(token)
-            stack.plane = MemoryDataPlane()  # rows are only put into an empty one
+            stack.plane = MemoryDataPlane()  # Rows can only be restored into an empty data plane.
             third, made = stack.controller()
             await third.restore()
         assert stack.phases() == {hold.OPEN}
@@ -198,12 +200,12 @@ def test_a_second_process_dies_with_each_of_its_messages(message: int, arrives: 
 
 
 def test_rows_that_are_lost_during_the_hand_over_are_noticed() -> None:
-    """R1: not a restore that gives back less than was saved."""
+    """A restore must fail rather than return less than was saved (R1)."""
 
     async def main() -> None:
         stack = await saved()
         _, token = await handed_over(stack)
-        stack.plane = MemoryDataPlane()  # it died, and a new one is empty
+        stack.plane = MemoryDataPlane()  # The data plane died, and its replacement is empty.
         engine, made = stack.controller()
         with pytest.raises(RestoreFailed, match=r"row_missing.*without the token"):
             await engine.restore(token)

@@ -1,4 +1,4 @@
-"""Publishing on a disk that fails, and in a process that is killed: whole, or absent."""
+"""A snapshot is complete or absent, even if the disk fails or the publishing process is killed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _look_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_no_operation_escapes_the_shim() -> None:
-    """A call that nobody counts would never fail here."""
+    """Fault injection would miss any call that the shim does not count."""
     text = "".join(Path(module.__file__).read_text() for module in (durable, tree))
     called = set(re.findall(r"\bos\.([a-z_0-9]+)\(", text))
     assert "fsync" in called
@@ -51,7 +51,7 @@ def test_no_operation_escapes_the_shim() -> None:
 
 
 def test_a_failed_fsync_of_data_ends_the_draft(tmp_path: Path) -> None:
-    """F1.4: NOT PUBLISHED; the file is not synced again, the folder not used again."""
+    """The draft is not published, its file not fsynced again, its folder not reused (F1.4)."""
 
     async def main() -> None:
         store = await root_with(tmp_path, 1)
@@ -72,7 +72,7 @@ def test_a_failed_fsync_of_data_ends_the_draft(tmp_path: Path) -> None:
 
 
 def test_a_failed_seal_is_not_tried_again(tmp_path: Path) -> None:
-    """F1: the second fsync would succeed, and the data may be gone."""
+    """A second fsync would succeed even though the data may be lost (F1)."""
 
     async def main() -> None:
         store = await root_with(tmp_path, 1)
@@ -96,7 +96,7 @@ def _raise(*_: object) -> None:
 
 
 def test_a_failed_fsync_of_the_parent_is_published_but_not_durable(tmp_path: Path) -> None:
-    """F1.6: the name is there, so it is published; nothing is pruned for it (F4)."""
+    """The name exists, so it is published, but it cannot replace a durable snapshot (F1.6, F4)."""
 
     async def main() -> None:
         store = await root_with(tmp_path, 2, keep_latest=1)
@@ -114,7 +114,7 @@ def test_a_failed_fsync_of_the_parent_is_published_but_not_durable(tmp_path: Pat
         assert parent_synced == [tmp_path]
         await store.prune()
         there = folders(tmp_path, "snapshot")
-        assert there == ["snapshot_000001-000002", draft.id]  # the newest durable one stays
+        assert there == ["snapshot_000001-000002", draft.id]  # The newest durable one is retained.
         await save(store)
         await store.prune()
         assert folders(tmp_path, "snapshot") == ["snapshot_000001-000004"]
@@ -134,7 +134,7 @@ THINGS: dict[str, Callable[[Path], object]] = {
 
 @pytest.mark.parametrize("thing", THINGS)
 def test_a_name_that_is_taken_is_left_alone(tmp_path: Path, thing: str) -> None:
-    """F1.3: NOT PUBLISHED; what is there is untouched."""
+    """The draft is not published, and the existing entry is untouched (F1.3)."""
 
     async def main() -> None:
         store = await root_with(tmp_path, 1)
@@ -151,7 +151,8 @@ def test_a_name_that_is_taken_is_left_alone(tmp_path: Path, thing: str) -> None:
 
 
 def test_a_rename_that_lands_late_is_seen(tmp_path: Path) -> None:
-    """S2: a network file system reports an error, and renames between our look and our claim."""
+    """A network file system reports an error, but completes the rename between our check and our
+    attempt to move the draft to the trash (S2)."""
 
     async def main() -> None:
         store = await root_with(tmp_path, 1)
@@ -176,8 +177,8 @@ def test_a_rename_that_lands_late_is_seen(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_publish_looks_until_it_knows(tmp_path: Path) -> None:
-    """S2: while the disk cannot be seen there is no answer; closing does not wait for one."""
+def test_publish_polls_until_the_outcome_is_known(tmp_path: Path) -> None:
+    """`publish` does not return while the disk is unreadable, but `close` does not wait (S2)."""
 
     async def main() -> None:
         store = await root_with(tmp_path, 1)
@@ -203,7 +204,7 @@ def test_publish_looks_until_it_knows(tmp_path: Path) -> None:
         assert await newest_id(tmp_path) is not None
 
     asyncio.run(main())
-    assert asyncio.run(newest_id(tmp_path)) == "snapshot_000001-000002"  # the rename was done
+    assert asyncio.run(newest_id(tmp_path)) == "snapshot_000001-000002"  # The rename did happen.
 
 
 BEFORE_RENAME = ["begun", "file_written", "sealed_file", "manifest_written", "sealed"]
@@ -213,8 +214,8 @@ AFTER_RENAME = ["renamed", "parent_synced", "claimed", "pruned_to_trash"]
 @pytest.mark.integration
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("point", BEFORE_RENAME + AFTER_RENAME)
-def test_killed_at_every_point(tmp_path: Path, point: str) -> None:
-    """F1: at most one unpublished folder, no torn name; the next start goes on."""
+def test_a_kill_at_any_point_leaves_only_intact_snapshots(tmp_path: Path, point: str) -> None:
+    """At most one draft is left, no snapshot is torn, and the next start can continue (F1)."""
     asyncio.run(one_saved(tmp_path))
     child = subprocess.run(
         [sys.executable, "-m", "tests.faults.publisher", str(tmp_path)],
@@ -238,7 +239,7 @@ async def _goes_on(root: Path) -> None:
     assert await newest_id(root) == new
 
 
-def test_the_publisher_ends_well_when_nobody_kills_it(tmp_path: Path) -> None:
+def test_the_publisher_succeeds_when_it_is_not_killed(tmp_path: Path) -> None:
     """The tests above would also pass with a child that fails for another reason."""
     asyncio.run(one_saved(tmp_path))
     subprocess.run([sys.executable, "-m", "tests.faults.publisher", str(tmp_path)], check=True)
@@ -246,13 +247,13 @@ def test_the_publisher_ends_well_when_nobody_kills_it(tmp_path: Path) -> None:
 
 
 def test_two_controllers_race_for_one_folder(tmp_path: Path) -> None:
-    """F6: the old one's rename and the new one's sweep want the same folder; one of them wins,
-    and both know which."""
+    """The old controller's rename races with the new one's cleanup of the same folder. One of them
+    wins, and both know which (F6)."""
 
     async def main() -> None:
         old = await root_with(tmp_path, 1)
         draft = await sealed(old)
-        old._root.release()  # its lock does not reach the other host
+        old._root.release()  # Simulate a lock that the other host does not see.
         new = FolderStore(tmp_path)
         publication, _ = await asyncio.gather(old.publish(draft), new.open())
         assert publication.published == (draft.id in folders(tmp_path, "snapshot"))

@@ -1,6 +1,6 @@
-"""The snapshot root of a running job fills up, or takes no more folders, and recovers.
+"""The snapshot root of a running job fills up or rejects new folders, and later recovers.
 
-Attempts fail as data, rollouts go on meanwhile, later attempts succeed.
+Saves report failure instead of raising, rollouts continue meanwhile, and later saves succeed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ NEEDS_ROOT = "needs root, to mount a file system and to forbid new folders"
 
 
 def administer(*command: str) -> None:
-    """Skips the test where this is not allowed."""
+    """Run a command that needs root, and skip the test if it is unavailable or fails."""
     if os.geteuid() != 0 or shutil.which(command[0]) is None:
         pytest.skip(NEEDS_ROOT)
     ran = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -34,11 +34,11 @@ def administer(*command: str) -> None:
 
 @pytest.fixture
 def job(tmp_path: Path) -> Iterator[SubprocessJob]:
-    """Its snapshots are on a file system of 4 MB. There is one already, and the trainer stands
-    still at the beginning of the next."""
+    """Yield a job whose root is on a 4 MB file system. It has one snapshot already, and the trainer
+    is stopped at the start of the next save."""
     job = SubprocessJob(
         tmp_path, hold_after_seal_s=1.0
-    )  # nobody waits longer for a disk that says nothing
+    )  # This limits how long servers are held for an unresponsive disk.
     root = job.folder.root
     root.mkdir()
     try:
@@ -60,7 +60,7 @@ def fill(path: Path) -> None:
 
 
 def goes_on(job: SubprocessJob) -> None:
-    """The trainer trains on rollouts that end from now on."""
+    """Wait until the trainer has trained on rollouts that finish after this call."""
 
     def steps() -> int:
         return len(list(job.folder.anchors.glob("step_*")))
@@ -69,7 +69,7 @@ def goes_on(job: SubprocessJob) -> None:
     job.until(lambda: steps() >= wanted, "more rollouts")
 
 
-def test_a_full_disk_costs_attempts_and_nothing_else(job: SubprocessJob) -> None:
+def test_a_full_disk_fails_saves_but_the_job_continues(job: SubprocessJob) -> None:
     snapshots, ballast = sorted(job.folder.root.glob("snapshot_*")), job.folder.root / "ballast"
     fill(ballast)
     job.processes.send("trainer", signal.SIGCONT)
@@ -81,7 +81,9 @@ def test_a_full_disk_costs_attempts_and_nothing_else(job: SubprocessJob) -> None
     job.finish()
 
 
-def test_a_root_that_takes_no_more_folders(job: SubprocessJob) -> None:
+def test_a_root_that_rejects_new_folders_fails_saves_but_the_job_continues(
+    job: SubprocessJob,
+) -> None:
     administer("chattr", "+i", str(job.folder.root))
     try:
         known = len(job.outcomes())

@@ -1,6 +1,6 @@
 """One agent in three forms. Each turn it asks the model for a number and adds that to a total.
 
-`bonus` is a change of its code: from the second turn on, it adds that much more.
+`bonus` simulates a code change: from the second turn on, the agent adds that much more.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Every feature on every kind of rollout: it works, or its recorder says why it does not.
+"""Each feature works on each kind of rollout, unless that kind's recorder declares that it cannot.
 
 The manual's table comes from the same declarations, so it is true while this test passes.
 """

@@ -1,1 +1,2 @@
-"""Work in proportion: what ten times as much costs, counted and not timed."""
+"""Tests that costs grow at most linearly with size. They count work instead of timing it, where
+possible."""

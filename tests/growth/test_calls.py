@@ -1,4 +1,4 @@
-"""The guards of calls cost next to nothing: nearly all calls have the same headers and routes."""
+"""The checks on each call are cheap, because nearly all calls have the same headers and routes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.growth.cpu_time import assert_linear
         (segments, b"/v1/chat/completions"),
     ],
 )
-def test_what_every_call_has_is_looked_at_once(guard: Any, asked: Any) -> None:
+def test_checks_of_common_headers_and_routes_are_cached(guard: Any, asked: Any) -> None:
     guard.cache_clear()
     assert len({guard(asked) for _ in range(1000)}) == 1
     assert guard.cache_info().misses == 1

@@ -1,4 +1,4 @@
-"""What a save writes for a rollout is up to what is new of it, not to how long it has lived."""
+"""The bytes that a save writes for a rollout depend on its new turns, not on its total length."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from quiesce.storage.disk import durable
 from tests.gym_world import TIMED, GymHarness, Upstream, fence, until
 
 TURN_BYTES = 20_000
-SAVES = 10  # of some a segment is written anew
+SAVES = 10  # Average over this many saves, because some of them rewrite a segment.
 SHORT, LONG = 20, 200
 REPLAYED = {"codec": None, "mode": "replay"}
 
 
 class Model(Upstream):
-    """Answers as often as it may."""
+    """A model that replies once for each release of its `turns` semaphore."""
 
     def __init__(self, said: str) -> None:
         super().__init__()
@@ -37,7 +37,7 @@ class Model(Upstream):
 
 
 async def talk(task: dict[str, Any], http: Any) -> Any:
-    """Each turn hears something from the model and tells the tool something."""
+    """In each turn, call the model, then send `task["tells"]` bytes to the tool if that is set."""
     heard = 0
     for turn in range(task["turns"]):
         message = {"role": "user", "content": f"turn {turn}"}
@@ -50,7 +50,7 @@ async def talk(task: dict[str, Any], http: Any) -> Any:
 
 
 class GrowingRollout:
-    """One rollout that is saved while it goes on, by servers that write no small part anew."""
+    """One rollout that is saved as it runs, by servers that do not rewrite even small parts."""
 
     def __init__(self, root: Path, said: str, **tools: Any) -> None:
         self.model, self.saved = Model(said), 0
@@ -59,7 +59,7 @@ class GrowingRollout:
             server.gate._writer._small_bytes = 0
 
     async def play_to(self, turn: int) -> None:
-        """It stands at the model call after that turn."""
+        """Run the rollout until it waits in the model call after `turn`."""
         for _ in range(turn + 1 - len(self.model.asked)):
             self.model.turns.release()
         await until(lambda: len(self.model.asked) > turn)
@@ -78,7 +78,7 @@ class GrowingRollout:
 
 @pytest.fixture
 def written(monkeypatch) -> list[int]:
-    """The bytes of each write to the disk."""
+    """Return a list that records the size of each write to the disk."""
     sizes, write_all = list[int](), durable.write_all
 
     def noted(fd: int, data: Any, path: Any) -> None:
@@ -114,7 +114,7 @@ async def test_a_late_turn_is_saved_in_as_few_bytes_as_an_early_one(
 
 
 @pytest.mark.parametrize("tools", [{}, REPLAYED], ids=["codec", "replay"])
-async def test_what_was_saved_in_parts_continues_as_one(tmp_path, tools):
+async def test_a_rollout_saved_in_increments_resumes_with_the_same_result(tmp_path, tools):
     said, task = "x" * 5000, {"turns": SHORT, "tells": 5000}
     job = GrowingRollout(tmp_path, said, **tools)
     whole = job.world.start(task=task)
@@ -141,4 +141,4 @@ async def test_what_was_saved_in_parts_continues_as_one(tmp_path, tools):
         expect_call=line.last_committed_model_call_id,
     )
     assert (reply.result, reply.error) == (result, None)
-    assert len(again.model.asked) < 4  # the others were heard from the journal
+    assert len(again.model.asked) < 4  # The other replies came from the journal.

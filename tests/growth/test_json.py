@@ -1,4 +1,4 @@
-"""Reading and refusing JSON takes as long as it is long, wherever in it the trouble is."""
+"""Parsing and rejecting JSON takes linear time, wherever the error is."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def nan_at_the_end(size: int) -> None:
 
 
 @pytest.mark.parametrize("refuse", [key_twice, nan_at_the_end])
-def test_a_refusal_takes_time_in_proportion(refuse: Callable[[int], None]) -> None:
+def test_rejecting_json_takes_linear_time(refuse: Callable[[int], None]) -> None:
     assert_linear(refuse)
 
 
@@ -58,8 +58,8 @@ WRONG: dict[str, Callable[[int], tuple[type, dict[str, Any]]]] = {
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-def test_a_message_full_of_mistakes_is_read_as_fast_as_a_right_one(wrong: str) -> None:
-    """Counted in lines of Python, ours and cattrs'. Each mistake that is named costs hundreds."""
+def test_a_message_full_of_errors_is_rejected_with_little_work_per_item(wrong: str) -> None:
+    """Work is counted in lines run, including cattrs'. Describing one error takes hundreds."""
 
     def lines(size: int) -> int:
         kind, message = WRONG[wrong](size)

@@ -1,7 +1,7 @@
-"""The reference job's bytes and CPU time grow with its tokens and its rollouts, and no faster.
+"""The reference job's bytes and CPU time grow at most linearly with its tokens and its rollouts.
 
-The servers are real processes, as in `make bench`. Bytes are compared with the floor, which has
-each token once. CPU times are compared with each other, with wide margins.
+The servers are real processes, as in `make bench`. Bytes are compared with the floor, which is the
+size of storing each token once. CPU times are compared with each other, with wide margins.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from benchmarks.workload import Shape
 SHORT = Shape(rollouts=1, turns=20, group_size=1, waiting_groups=0, observed_tokens=300)
 LONG = evolve(SHORT, turns=200)  # 100,000 tokens
 TIMED_TURNS = 10
-OVERHEAD_BYTES = 50_000  # manifests, traces and ledgers, which every snapshot writes
+OVERHEAD_BYTES = 50_000  # Every snapshot writes manifests, traces and ledgers.
 
 
 def journal_bytes(job: Driver) -> int:
@@ -62,7 +62,7 @@ async def test_ten_times_the_rollouts_cost_ten_times_as_much() -> None:
 
     size, playing, saving = (many / few for few, many in zip(*costs, strict=True))
     assert size < 11
-    assert max(playing, saving) < 30  # it would be 100 for the square
+    assert max(playing, saving) < 30  # Quadratic growth would give 100.
 
 
 async def test_unchanged_rollouts_and_training_rows_are_not_written_again() -> None:
@@ -91,4 +91,5 @@ async def test_forks_share_the_prompts_of_their_parent() -> None:
         await job.fork("p0_g0", 8)
         forked = await job.save()
 
-    assert forked.part_bytes["data_plane"] < 3 * parent.part_bytes["data_plane"]  # copies: 9
+    # Copying the prompts would take 9 times the space.
+    assert forked.part_bytes["data_plane"] < 3 * parent.part_bytes["data_plane"]

@@ -1,4 +1,4 @@
-"""A long reply costs in proportion to its length, and a turn what the first one did."""
+"""The cost of a reply is linear in its length, and a late turn costs as much as an early one."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ from tests.gym_world import GymHarness
 from tests.streaming import BODY, DONE, Model, chunk, stripped
 
 URL = "http://policy/v1/chat/completions"
-SOURCE = str(Path(sse.__file__).parents[3])  # participants
+SOURCE = str(Path(sse.__file__).parents[3])  # The `participants` package.
 
 
 def read_events(count: int) -> None:
-    """As the loop does, live and at each replay."""
+    """Read a streamed reply as an agent loop does, both live and in each replay."""
     body = chunk("word", 7) * count
     reply = Reply(200, (("content-type", "text/event-stream"),), body)
     assert asyncio.run(response_of(reply).aread()) == body
 
 
 def cut_small_pieces(count: int) -> None:
-    """One event, such as the whole response that ends a stream."""
+    """Split one large event that arrives in small pieces, like the final response of a stream."""
     cutter = sse.EventSplitter()
     for _ in range(count):
         assert not list(cutter.feed(b"x" * 50))
@@ -69,8 +69,8 @@ async def by_aiohttp(_: httpx.AsyncClient, hear: Callable[[bytes], None]) -> Non
 
 
 @pytest.mark.parametrize("ask", [by_http, by_a_client_of_its_own, by_aiohttp])
-async def test_others_go_on_while_a_loop_reads_a_long_reply(ask: Any, tmp_path: Path) -> None:
-    """But nothing else of its run, whose order stays as with a short one."""
+async def test_other_tasks_run_while_a_loop_reads_a_long_reply(ask: Any, tmp_path: Path) -> None:
+    """Other tasks of the same run still wait, so their order is the same as with a short reply."""
     heard, order, rounds = bytearray(), list[str](), 0
 
     async def other() -> None:
@@ -112,10 +112,10 @@ async def test_others_go_on_while_a_loop_reads_a_long_reply(ask: Any, tmp_path: 
     assert order == ["read", "beside"]
 
 
-async def test_the_row_of_a_long_reply_is_made_aside(
+async def test_the_row_of_a_long_reply_is_built_in_a_worker_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By the policy server, which serves thousands of others."""
+    """The policy server serves thousands of other calls, so it must not block its event loop."""
     threads, real = list[bool](), capture.build_row
 
     def row_of(*args: Any, **options: Any) -> Any:
@@ -152,7 +152,7 @@ class Lines:
 
 
 async def test_a_turn_costs_the_same_after_20_and_after_200(tmp_path: Path) -> None:
-    """Of the agent, the policy and the resource server: none looks at all that was before."""
+    """The agent, policy and resource servers must not scan all earlier turns."""
     lines = {20: Lines(), 200: Lines()}
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> None:
@@ -163,7 +163,7 @@ async def test_a_turn_costs_the_same_after_20_and_after_200(tmp_path: Path) -> N
             (await http.post(URL, json=body)).raise_for_status()
             await http.post("http://tools/add", json={"n": 1})
             assert await asyncio.to_thread(json.dumps, turn) == str(turn)
-            assert not current_run().jobs.working_jobs()  # as each drain asks
+            assert not current_run().jobs.working_jobs()  # Every drain makes this query.
             if turn - 4 in lines:
                 sys.settrace(None)
 

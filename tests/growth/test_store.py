@@ -1,5 +1,5 @@
-"""A root lives through thousands of saves and starts, and a part may have thousands of files: what
-a store does for them grows in proportion, or not at all."""
+"""A root sees thousands of saves and starts, and a part may have thousands of files. A store's work
+for them must be constant or linear."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.growth.cpu_time import assert_linear
 
 
 def calls(work: Callable[[], Any]) -> int:
-    """How many functions it calls, Python's and C's: the same on a busy machine."""
+    """Count the Python and C calls that `work` makes. Unlike time, this does not vary with load."""
     count = 0
 
     def called(_frame: object, event: str, _function: object) -> None:
@@ -42,13 +42,13 @@ def snapshot(incarnation: int) -> str:
 
 
 def started(times: int) -> list[LineageRecord]:
-    """Each start went on from what the one before had saved; the last one went back."""
+    """Return a lineage where each start continues from the one before, but the last goes back."""
     records = [LineageRecord((1, 0), None)]
     records += [LineageRecord((n, 1), snapshot(n - 1)) for n in range(2, times)]
     return [*records, LineageRecord((times, 1), snapshot(1), on_purpose=True)]
 
 
-def test_what_was_left_behind_is_found_in_one_pass_over_the_starts() -> None:
+def test_abandoned_snapshots_are_found_in_one_pass_over_the_lineage() -> None:
     def looking(starts: int) -> int:
         there, records = list(map(snapshot, range(1, starts + 1))), started(starts)
         return calls(lambda: abandoned_snapshots(there, records))
@@ -56,10 +56,10 @@ def test_what_was_left_behind_is_found_in_one_pass_over_the_starts() -> None:
     assert looking(2000) < 15 * looking(200)
 
 
-async def test_a_save_reads_what_a_start_said_once(
+async def test_lineage_records_are_read_only_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each save asks which snapshots are on the line in force."""
+    """Every save needs them to find the snapshots on the current line."""
     await went_back(tmp_path, None)
     for number in range(2, 100):
         (tmp_path / f"lineage/restored_{number:06}-000001_000001-000002").touch()
@@ -70,7 +70,7 @@ async def test_a_save_reads_what_a_start_said_once(
     root.left()
 
 
-def test_the_last_thing_that_happened_is_read_from_the_end(tmp_path: Path) -> None:
+def test_the_latest_history_entry_is_read_from_the_end_of_the_file(tmp_path: Path) -> None:
     (tmp_path / "root.json").touch()
 
     def looking(saves: int) -> int:
@@ -86,8 +86,8 @@ def test_the_last_thing_that_happened_is_read_from_the_end(tmp_path: Path) -> No
     assert looking(3000) == looking(300)
 
 
-def test_a_long_record_is_put_together_once() -> None:
-    """Of many pieces: adding each to what is there would copy that each time."""
+def test_a_long_record_is_joined_in_linear_time() -> None:
+    """The record arrives in many pieces, and appending them one by one would copy it each time."""
 
     def read(pieces: int) -> None:
         assert [len(line) for line in part._lines([b"x" * 50] * pieces)] == [pieces * 50]
@@ -95,8 +95,8 @@ def test_a_long_record_is_put_together_once() -> None:
     assert_linear(read)
 
 
-async def test_records_that_are_saved_no_more_hold_no_file_open(tmp_path: Path) -> None:
-    """A participant that names its records after its rollouts has other names in each snapshot."""
+async def test_records_that_are_no_longer_saved_keep_no_file_open(tmp_path: Path) -> None:
+    """A participant that names its records after rollouts uses new names in each snapshot."""
     store, open_files = FolderStore(tmp_path), []
     await store.open()
     for number in range(12):

@@ -36,9 +36,9 @@ from tests.harness.network import Host, Network, url_of
 from tests.harness.processes import Process
 
 TURNS, PROMPTS, GROUP = 3, 1, 2
-MODEL_S = 10.0  # how long the model thinks: the rollouts outlast two attempts
+MODEL_S = 10.0  # The model's response time. It makes rollouts outlast two save attempts.
 TRAINER, MODEL = "trainer", "model"
-# Time is virtual: short ones only keep the number of polls and renewals small.
+# Time is virtual. The timeouts are short only to limit the number of polls and renewals.
 CONFIG = Config(
     prepare_timeout_s=1.5 * MODEL_S,
     commit_timeout_s=8,
@@ -51,7 +51,7 @@ CONFIG = Config(
     lease_s=6,
     renew_every_s=2,
 )
-Servers = Mapping[str, wire.Kind]  # those of one coordinator, by name
+Servers = Mapping[str, wire.Kind]  # The kinds of one coordinator's servers, by name.
 ONE_ACTOR: tuple[Servers, ...] = (
     {"agent.0": "agent", "agent.1": "agent", "policy": "policy", "tools": "resource"},
 )
@@ -64,8 +64,7 @@ TWO_ACTORS: tuple[Servers, ...] = (
 async def play(
     task: dict[str, Any], http: httpx.AsyncClient, policy: str = "policy", tools: str = "tools"
 ) -> dict[str, Any]:
-    """Somebody's loop. Its result shows each effect: one that was applied twice, or not at all,
-    makes another one."""
+    """A typical user's agent loop. Its result changes if a tool effect is repeated or lost."""
     said: list[str] = []
     for turn in range(TURNS):
         asked = {"messages": [{"role": "user", "content": f"{task['say']} {turn} {said[-1:]}"}]}
@@ -76,7 +75,7 @@ async def play(
 
 
 def result_of(prompt: int) -> dict[str, Any]:
-    """What `play` returns when every effect was applied once."""
+    """Return the result of `play` when every effect is applied exactly once."""
     said: list[str] = []
     for turn in range(TURNS):
         count = (turn + 1) * (turn + 2) // 2
@@ -117,7 +116,7 @@ class InProcessJob:
             self.start_server(name)
 
     def start_server(self, name: str) -> None:
-        """A fresh one, which knows nothing."""
+        """Start a fresh server with no state."""
         process = Process(name)
         app = process.context().run(self._app, name)
         self.network.hosts[name] = Host(process, app)
@@ -143,7 +142,7 @@ class InProcessJob:
         return agent_server(name, loop, targets, root, network, policy=policy)
 
     async def put(self, key: str, row: Any) -> None:
-        """The capture sink: rows go to the trainer of the moment."""
+        """Act as the capture sink, sending rows to the current trainer."""
         while self.trainer.process.state == "stopped":  # noqa: ASYNC110  its connection waits
             await asyncio.sleep(0.1)
         if self.trainer.process.state == "dead":
@@ -151,7 +150,7 @@ class InProcessJob:
         await self.trainer.plane.put(key, row)
 
     def start_trainer(self, root: Path | None = None) -> InProcessTrainer:
-        """root: another one than that of the servers."""
+        """Start a trainer. Pass `root` to give it a different root from the servers'."""
         process = Process(TRAINER)
         self.trainer = process.context().run(self._trainer, process, root or self.root)
         return self.trainer
@@ -160,11 +159,11 @@ class InProcessJob:
         return InProcessTrainer(self, process, root)
 
     def phase(self, name: str) -> str:
-        """Of a Gym server's hold; "" for everybody else."""
+        """Return the phase of a Gym server's hold, or "" for any other process."""
         return self.servers[name].gate.phase if name in self.servers else ""
 
     def held(self) -> list[str]:
-        """Servers that are not open, of those that run."""
+        """Return the names of the running servers that are held."""
         return [
             name
             for name in self.servers
@@ -181,7 +180,7 @@ class InProcessTrainer:
         actors = [coordinator(servers, job.network) for servers in job.actors]
         self.rl = self._controller(job, barrier, Actors(actors) if actors[1:] else actors[0])
         self.store = FolderStore(root)
-        process.at_death.append(self.store._root.release)  # as the kernel does
+        process.at_death.append(self.store._root.release)  # The kernel would release the lock.
         participants = all_participants(actors, self.plane, self.rl)
         self.engine = Engine(
             job.config, self.store, participants, barrier=barrier, anchor=self.anchor
@@ -189,7 +188,7 @@ class InProcessTrainer:
         self.working: asyncio.Task[None] | None = None
 
     def _controller(self, job: InProcessJob, barrier: AsyncBarrier, gym: Any) -> RlController:
-        """And what sends its rollouts."""
+        """Create the controller and the pump that sends its rollouts."""
         rl = RlController(
             self.plane, barrier, gym, ListLoader(job.tasks), group_size=job.group_size,
             keep_rollouts=job.root / "rollouts" if job.keeps else None,
@@ -202,7 +201,7 @@ class InProcessTrainer:
         return Anchor(self.job.step, "weights")
 
     async def does(self, work: Any) -> Any:
-        """Its outcome; None if the trainer died of it."""
+        """Run `work` in the trainer's process. Return its result, or None if the trainer dies."""
         task = work if isinstance(work, asyncio.Task) else self.process.start(work)
         died = asyncio.get_running_loop().create_future()
         self.process.at_death.append(lambda: died.done() or died.set_result(None))
@@ -210,23 +209,23 @@ class InProcessTrainer:
         return task.result() if task.done() else None
 
     async def restore(self) -> Restored | None:
-        """None if it died meanwhile. Raises what the engine raises."""
+        """Restore and start working. Return None if the trainer dies. Engine errors propagate."""
         restored = await self.does(self.engine.restore(if_none="start"))
         if restored is not None:
             self.working = self.process.start(self.work(restored))
         return restored
 
     async def work(self, _: Restored) -> None:
-        """What it does once it is restored, to the end of the job."""
+        """Run the job from the restore to its end."""
         await self.pump.run()
 
     async def rows(self) -> dict[str, dict[str, Any]]:
-        """The training rows, by rollout."""
+        """Return the training rows, by rollout."""
         return await self.plane.get_rows(TRAIN, await self.plane.keys(TRAIN))
 
 
 class Actors:
-    """What the controller asks of several coordinators: each has agent servers of its own."""
+    """Routes the controller's calls to several coordinators, each with its own agent servers."""
 
     def __init__(self, actors: Sequence[GymCoordinator]) -> None:
         self._actors = actors

@@ -1,4 +1,4 @@
-"""HTTP between simulated processes. Every call has a number, and one of them goes wrong."""
+"""HTTP between simulated processes. Calls are numbered, so that a test can fail a chosen one."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.harness.processes import OWN, Process, this_loop
 
 @frozen
 class Call:
-    """One HTTP call. caller, callee: names of processes."""
+    """One HTTP call. `caller` and `callee` are process names."""
 
     number: int
     caller: str
@@ -29,7 +29,7 @@ class Call:
 
 @define(eq=False)
 class Host:
-    """A server on its port."""
+    """A simulated server: its process, its app and its pending responses."""
 
     process: Process
     app: Any
@@ -44,22 +44,23 @@ class Host:
 
 
 def url_of(name: str) -> str:
-    """Of a server; replicas (`tools/0`) are hosts of their own."""
+    """Return a server's URL. Each replica, such as `tools/0`, has its own host."""
     return f"http://{name.replace('/', '--')}"
 
 
-Deliver = Callable[[], Awaitable[httpx.Response]]  # brings a call to its server, and its answer
+Deliver = Callable[[], Awaitable[httpx.Response]]  # Delivers a call and returns the response.
 
 
 class Network(httpx.AsyncBaseTransport):
-    """fault: what happens to call `at`, counted while `armed`."""
+    """A simulated network. While `armed`, it counts calls and passes number `at` to `fault`."""
 
     def __init__(self) -> None:
         self.hosts: dict[str, Host] = {}
         self.armed, self.at = False, 0
         self.fault: Callable[[Call, Deliver], Awaitable[httpx.Response]]
         self.calls = 0
-        self._cut: dict[tuple[str, str], asyncio.Event] = {}  # one way; set when it is whole again
+        # One-way partitions. Each event is set when its partition heals.
+        self._cut: dict[tuple[str, str], asyncio.Event] = {}
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         body, caller, name = await request.aread(), OWN.get().name, _name_at(request.url)
@@ -92,7 +93,7 @@ class Network(httpx.AsyncBaseTransport):
         return response
 
     async def _pass(self, sender: str, receiver: str) -> None:
-        """What is sent into a partition arrives when it is over: TCP sends it again."""
+        """Delay a message by the latency, and until any partition heals, since TCP retransmits."""
         await asyncio.sleep(this_loop().latency_s())
         while (whole := self._cut.get((sender, receiver))) is not None:
             await whole.wait()

@@ -1,8 +1,8 @@
-"""Processes inside one event loop on virtual time, so that a kill -9 costs nothing.
+"""Simulated processes in one event loop in virtual time, so that a kill -9 is cheap.
 
-Whatever runs belongs to a process, by a context variable that tasks, timers and callbacks inherit.
-`kill` puts all that a process would still do aside, as SIGKILL: nothing in it is cleaned up. `stop`
-does so until `go_on`, as SIGSTOP and SIGCONT.
+All running code belongs to a process, through a context variable that tasks, timers and callbacks
+inherit. Like SIGKILL, `kill` unschedules a process's pending work without running any cleanup.
+Like SIGSTOP and SIGCONT, `stop` unschedules it until `go_on` is called.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from attrs import define, field
 
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 
-DISK_S = 0.0005  # what a thread is asked to do takes so long
-LATENCY_S = (0.0005, 0.002)  # of a message, one way
+DISK_S = 0.0005  # The duration of any work that is handed to a thread.
+LATENCY_S = (0.0005, 0.002)  # The range of a message's one-way latency.
 IN_MEMORY = Path("/dev/shm")
 
 
 @define(eq=False)
 class Process:
-    """at_death: what the kernel does for it then: it closes connections and locks."""
+    """A simulated process. Like the kernel, `at_death` closes its connections and locks."""
 
     name: str
     state: Literal["runs", "stopped", "dead"] = "runs"
@@ -39,7 +39,7 @@ class Process:
     killed: bool = False
 
     def context(self) -> Context:
-        """To begin something in this process."""
+        """Return a context in which to start work in this process."""
         context = copy_context()
         context.run(OWN.set, self)
         return context
@@ -72,8 +72,11 @@ OWN: ContextVar[Process] = ContextVar("process")
 
 
 class ProcessLoop(VirtualTimeLoop):
-    """Disk work has no threads here: it happens at one instant, a little later. seed: of what takes
-    how long (`latency_s`). What is ready runs in order, as asyncio promises: replays rely on it."""
+    """An event loop without threads, in which disk work runs instantly after a short delay.
+
+    `seed` determines the latencies (`latency_s`). Ready callbacks run in order, as asyncio
+    guarantees, because replays rely on that.
+    """
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -84,9 +87,10 @@ class ProcessLoop(VirtualTimeLoop):
         return self._random.uniform(*LATENCY_S)
 
     def take_away(self, process: Process) -> list[asyncio.Handle]:
-        """All that it was about to do."""
+        """Unschedule and return all pending callbacks and timers of a process."""
         ready, timers = list(self._ready), list(self._scheduled)
-        nothing = asyncio.Handle(lambda: None, (), self)  # this turn counts on so many
+        # Use a placeholder, because the current loop iteration has already counted its handles.
+        nothing = asyncio.Handle(lambda: None, (), self)
         self._ready.clear()
         self._ready.extend(nothing if _owner(handle) is process else handle for handle in ready)
         self._scheduled[:] = [handle for handle in timers if _owner(handle) is not process]
@@ -103,7 +107,7 @@ class ProcessLoop(VirtualTimeLoop):
         self.halted.discard(process)
 
     def end(self) -> None:
-        """The test is over: what was put aside is there again, to be cancelled."""
+        """Reschedule the work of halted processes after a test, so that it can be cancelled."""
         for process in list(self.halted):
             process.state = "runs"
             self.give_back(process)
@@ -113,7 +117,7 @@ class ProcessLoop(VirtualTimeLoop):
         handle = super().call_soon(callback, *args, context=context)
         owner = _owner(handle)
         if owner is not None and owner.state != "runs":
-            self._ready.pop()  # it was put at the end
+            self._ready.pop()  # call_soon has just appended this handle.
             owner.put_aside.append(handle)
         return handle
 
@@ -137,12 +141,12 @@ class ProcessLoop(VirtualTimeLoop):
 
 
 def run(main: Coroutine[Any, Any, Any], seed: int, kind: type[ProcessLoop] = ProcessLoop) -> None:
-    """A test: a process too, which nobody kills."""
+    """Run a test in a simulated process of its own, which is never killed."""
     runner = asyncio.Runner(loop_factory=lambda: kind(seed))
     try:
         runner.run(main, context=Process("test").context())
     finally:
-        with warnings.catch_warnings():  # of what never began before it was cancelled
+        with warnings.catch_warnings():  # Ignore coroutines that were cancelled before they began.
             warnings.simplefilter("ignore", RuntimeWarning)
             runner.get_loop().end()
             runner.close()
@@ -150,21 +154,21 @@ def run(main: Coroutine[Any, Any, Any], seed: int, kind: type[ProcessLoop] = Pro
 
 @contextmanager
 def disk() -> Iterator[Path]:
-    """A new folder, in memory where that is possible: disks have tests of their own."""
+    """Yield a new folder, in memory if possible. Real disks have their own tests."""
     folder = IN_MEMORY if os.access(IN_MEMORY, os.W_OK) else None
     with tempfile.TemporaryDirectory(prefix="quiesce-", dir=folder) as path:
         yield Path(path)
 
 
 def _inherit(context: Context | None) -> None:
-    """Some work is begun in an empty context, which says nothing of its process."""
+    """Assign the current process to work that starts in an empty context."""
     owner = OWN.get(None)
     if context is not None and owner is not None and OWN not in context:
         context.run(OWN.set, owner)
 
 
 def was_killed() -> bool:
-    """Whoever asks is there only because the test is over, and is cancelled like all the rest."""
+    """Return whether the caller's process was killed, and now runs only to be cancelled."""
     owner = OWN.get(None)
     return owner is not None and owner.killed
 

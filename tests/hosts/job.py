@@ -27,8 +27,8 @@ class HostedJob(PacedJob):
     """A job whose hosts are named like its processes.
 
     Attributes:
-        wrappers: By host, the command that starts its process.
-        env: By host, what it adds to the environment.
+        wrappers: For each host, the command that wraps its process.
+        env: For each host, additional environment variables.
     """
 
     def __init__(self, path: Path, network: Network, forks: ForkServer, **settings) -> None:
@@ -44,7 +44,7 @@ class HostedJob(PacedJob):
         for name in names:
             host, env = self.network.hosts[name], self.env.get(name, {})
             arguments = name, str(self.folder.path)
-            if name not in self.wrappers:  # A fork saves the time of the imports.
+            if name not in self.wrappers:  # Forking skips the import time.
                 self.processes.fork(name, self._forks, str(host.pid), *arguments, env=env)
                 continue
             command = [*DIES_WITH_US, *host.prefix, *self.wrappers[name], sys.executable]

@@ -43,7 +43,7 @@ class Namespace:
         subprocess.run([*self.prefix, "ip", "-batch", "-"], input=batch, text=True, check=True)
 
     def start(self, *command: object) -> None:
-        """Start a daemon. Its input stays open, because some exit at its end."""
+        """Start a daemon. Its stdin stays open, because some daemons exit at end of input."""
         words = [*DIES_WITH_US, *self.prefix, *map(str, command)]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL}
         self._processes.append(subprocess.Popen(words, **pipes))
@@ -79,7 +79,7 @@ class Host(Namespace):
         self._filters = 0
 
     def unplug(self) -> None:
-        """Afterwards nobody learns that its connections have closed."""
+        """Disconnect the host, so that no peer is notified when its connections close."""
         self._switch.ip(f"link del {self._port}")
 
     def delay(self, folder: Path, *, delay_ms: int, jitter_ms: int) -> None:
@@ -96,7 +96,7 @@ class Host(Namespace):
         switch.start("wirefilter", "-v", f"{hub}:tap://tap0", "-d", f"{delay_ms}+{jitter_ms}")
 
     def mount_cached(self, folder: Path, view: Path) -> None:
-        """Show a folder as a network file system does, which caches even that a name is missing."""
+        """Mount `folder` at `view` with a network file system's caching, even of missing names."""
         view.mkdir()
         options = ",".join(f"{it}_timeout={CACHE_S}" for it in ("entry", "negative", "attr"))
         self.start("bindfs", "-f", "-o", options, folder, view)

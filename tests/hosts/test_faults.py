@@ -1,5 +1,5 @@
-"""Faults of real networks and shared folders. Each job must end with the rows of an undisturbed
-one, and then do so again from its last snapshot, without a rollout that starts over."""
+"""Faults in real networks and shared folders. Each job must end with the rows of an undisturbed
+job, and do so again when restored from its last snapshot. No rollout may start over."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class TestHosts:
         finish(job)
 
     @pytest.mark.parametrize("route", ["precopy", "prepare", "drain", "commit", "resume"])
-    def test_a_host_that_vanishes_in_a_save_stops_nobody(self, job_of, route):
+    def test_the_job_continues_when_a_host_vanishes_in_a_save(self, job_of, route):
         (job := job_of()).begin()
         job.vanish_in_a_save("agent/0", route)
         job.play_turn()
@@ -94,7 +94,7 @@ class TestHosts:
         job.network.heal()
         finish(job)
 
-    def test_a_data_plane_that_cannot_be_reached_is_named(self, job_of):
+    def test_an_unreachable_data_plane_is_logged(self, job_of):
         (job := job_of("1x1x1")).begin()
         job.network.hosts["trainer"].drop_from(job.network.hosts["policy"], port=PORT)
         job.folder.allow(1)
@@ -116,7 +116,7 @@ class TestHosts:
         finish(job)
 
     @pytest.mark.skipif(not Path("/dev/net/tun").exists(), reason="no /dev/net/tun here")
-    def test_a_slow_link_costs_no_work(self, job_of, tmp_path_factory):
+    def test_a_slow_link_causes_no_repeated_calls(self, job_of, tmp_path_factory):
         job = job_of("1x1x1")
         job.network.hosts["trainer"].delay(tmp_path_factory.mktemp("w"), delay_ms=20, jitter_ms=10)
         job.begin()
@@ -151,10 +151,10 @@ class TestHosts:
         for name in ("events.jsonl", "allowed"):
             (tmp_path / name).touch()
             (tmp_path / name).chmod(0o660)
-        # As over a network, there is time between making a folder and setting its mode.
+        # Add a delay between creating a folder and setting its mode, as a network would.
         slow = ["strace", "-f", "--seccomp-bpf", "-o", os.devnull, "-e", "trace=mkdirat,fchmod"]
         slow += ["-e", "inject=mkdirat,fchmod:delay_enter=2000"]
-        # Python and this checkout may be in a private folder, so everybody may read everything.
+        # Python and this checkout may be in a private folder, so let every user read everything.
         reading = [f"--{kind}-caps=+dac_read_search" for kind in ("inh", "ambient")]
         for number, name in enumerate((*job.folder.servers, "trainer"), start=GROUP_ID + 1):
             user = [f"--reuid={number}", f"--regid={number}", f"--groups={GROUP_ID}"]

@@ -1,11 +1,12 @@
-"""`make test-http-faults`: HTTP calls of a save and of a restore go wrong, in every way.
+"""`make test-http-faults` injects every kind of fault into the HTTP calls of a save and a restore.
 
-    python -m tests.http_faults [words]     words: only kinds that have one of them
+    python -m tests.http_faults [words]     Run only the kinds whose name has one of the words.
 
-Each commit tries a fifth of the calls, SAMPLE=all each of them. Prints what was tried, by kind, and
-how the saves ended: whole, without some rollouts, or aborted.
-Exit code 1 for a violation, a kind that was never tried, or, of all calls, a phase of the hold in
-which no server was killed.
+Each commit samples a fifth of the calls, and SAMPLE=all tries all of them. The output lists the
+runs of each kind and how the saves ended: complete, without some rollouts, or aborted.
+
+The exit code is 1 if there was a violation or a kind was never tried. With SAMPLE=all, it is also 1
+if there is a phase of the hold in which no server was killed.
 """
 
 from __future__ import annotations
@@ -28,15 +29,15 @@ from tests.http_faults.faults import FAULTS
 from tests.http_faults.scenarios import SAVES, SCENARIOS, Hit
 
 AT_A_TIME = 2
-STRIDE = 5  # of a sample
-MAX_CALLS = 200  # a save has about 40
-SHOWN = 600  # letters of a violation
+STRIDE = 5  # The distance between sampled calls.
+MAX_CALLS = 200  # A save has about 40 calls.
+SHOWN = 600  # The number of characters shown for each violation.
 
 
 @frozen
 class Tried:
-    """One kind of fault at every call of one scenario. runs: those in which it happened. became:
-    how the saves ended."""
+    """The results of one kind of fault at each call of one scenario. `runs` counts the runs in
+    which the fault was injected, and `became` counts how their saves ended."""
 
     kind: str
     scenario: str
@@ -48,7 +49,7 @@ class Tried:
 
 
 def once(scenario: str, kind: str, at: int) -> Hit | None:
-    """None: there are fewer calls. Raises what went wrong."""
+    """Run a scenario with a fault at call `at`. Return None if it has fewer calls than that."""
     hits: list[Hit | None] = []
     with disk() as folder:
 
@@ -61,7 +62,7 @@ def once(scenario: str, kind: str, at: int) -> Hit | None:
 
 def try_all(job: tuple[str, str]) -> Tried:
     scenario, kind = job
-    logging.disable()  # the servers have much to say about all this
+    logging.disable()  # The servers log a lot about these faults.
     begun, hits, violations = time.monotonic(), list[Hit](), list[str]()
     sample = partial(sampling.some, of=f"{scenario} {kind}")
     for at in itertools.islice(sampling.numbers(sample, STRIDE), MAX_CALLS):
@@ -81,7 +82,7 @@ def try_all(job: tuple[str, str]) -> Tried:
 
 
 def phases(hits: Iterable[Hit]) -> frozenset[str]:
-    """Of the holds under which a Gym server died."""
+    """Return the phases of the hold in which a Gym server was killed."""
     return frozenset(hit.phase for hit in hits if hit.kind.startswith("server killed")) - {""}
 
 
@@ -94,7 +95,7 @@ def main(words: Sequence[str] = ()) -> int:
 
 
 def report(kinds: Sequence[str], tried: Sequence[Tried], took_s: float) -> int:
-    """Prints the table; 1 if it is red."""
+    """Print the table of results. Return 1 if anything failed, or else 0."""
     wrong = [text for result in tried for text in result.violations]
     runs = {kind: [result.runs for result in tried if result.kind == kind] for kind in kinds}
     print(f"{'':44}" + "".join(f"{name:>9}" for name in (*SCENARIOS, *SAVES)))

@@ -1,4 +1,4 @@
-"""What can become of one HTTP call, and of those at its ends."""
+"""Faults that can hit one HTTP call or the processes at either end of it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.harness.job import CONFIG, TRAINER, InProcessJob
 from tests.harness.network import Call, Deliver
 from tests.harness.processes import Process
 
-SHORT_S, LONG_S = CONFIG.lease_s / 3, CONFIG.lease_s * 1.5  # shorter and longer than a lease
-NEXT_S = LONG_S + CONFIG.lease_s  # the next attempt begins so long after the end of this one
+SHORT_S, LONG_S = CONFIG.lease_s / 3, CONFIG.lease_s * 1.5  # Shorter and longer than a lease.
+NEXT_S = LONG_S + CONFIG.lease_s  # The delay between the end of one attempt and the next.
 RESTART_S = 0.5
 Fault = Callable[[InProcessJob, Call, Deliver], Awaitable[httpx.Response]]
 
@@ -29,7 +29,7 @@ async def reply_lost(_: InProcessJob, call: Call, deliver: Deliver) -> httpx.Res
 
 
 async def late(after_s: float, _: InProcessJob, call: Call, deliver: Deliver) -> httpx.Response:
-    """Its caller takes it for lost, and it arrives all the same."""
+    """Report the call as lost to its caller, but deliver it after `after_s` seconds."""
 
     async def arrive() -> None:
         await asyncio.sleep(after_s)
@@ -63,13 +63,13 @@ async def garbled(_: InProcessJob, __: Call, deliver: Deliver) -> httpx.Response
 
 
 async def server_killed(job: InProcessJob, call: Call, deliver: Deliver) -> httpx.Response:
-    """Before the call reaches it. It is started again, empty."""
+    """Kill the server before the call reaches it. It restarts with no state."""
     _kill(job, call.callee)
     return await deliver()
 
 
 async def server_killed_after(job: InProcessJob, call: Call, deliver: Deliver) -> httpx.Response:
-    """It has done what it was asked to, and nobody hears of it."""
+    """Kill the server after it has handled the call, but before the caller gets the response."""
     await deliver()
     _kill(job, call.callee)
     raise httpx.ReadError("the connection was reset")
@@ -78,7 +78,7 @@ async def server_killed_after(job: InProcessJob, call: Call, deliver: Deliver) -
 async def server_stopped(
     for_s: float, job: InProcessJob, call: Call, deliver: Deliver
 ) -> httpx.Response:
-    """SIGSTOP; the call waits in its socket."""
+    """Stop the server as SIGSTOP does, so that the call waits in its socket."""
     _stop(job.network.hosts[call.callee].process, for_s)
     return await deliver()
 
@@ -104,7 +104,7 @@ async def trainer_stopped(
 async def parted(
     ways: str, for_s: float, job: InProcessJob, call: Call, deliver: Deliver
 ) -> httpx.Response:
-    """The trainer and the server at the other end: what one sends does not reach the other."""
+    """Partition the trainer from the call's server for `for_s` seconds, in one or both ways."""
     server = call.callee if call.caller == TRAINER else call.caller
     if "to" in ways:
         job.network.part(TRAINER, server)
@@ -140,13 +140,13 @@ def _stop(process: Process, for_s: float) -> None:
 
 
 def _outside(work: Awaitable[None]) -> None:
-    """What goes on whoever dies."""
+    """Run `work` in a separate simulated process, so that it survives any kill."""
     _KEPT.append(Process("outside").start(work))
 
 
 _KEPT: list[asyncio.Task[None]] = []
 
-CONNECTIONS: dict[str, Fault] = {  # whoever calls asks again, and nobody hears of it
+CONNECTIONS: dict[str, Fault] = {  # The caller retries, so these faults stay invisible.
     "refused": refused,
     "reply lost": reply_lost,
     "late": partial(late, SHORT_S),

@@ -1,4 +1,4 @@
-"""A save or a restore in which one call goes wrong, and what must hold afterwards."""
+"""Save and restore scenarios in which one call fails, and the checks that must pass afterwards."""
 
 from __future__ import annotations
 
@@ -29,20 +29,21 @@ from tests.harness.network import Call, Deliver
 from tests.http_faults.faults import ANSWERS, FAULTS, NEXT_S
 
 RESULTS = {f"p{prompt}_g{n}": result_of(prompt) for prompt in range(PROMPTS) for n in range(GROUP)}
-BUSY_S = MODEL_S - 1.5  # an attempt that begins then waits a little for the model
+BUSY_S = MODEL_S - 1.5  # A save that begins at this time waits briefly for the model.
 
 
-SAVED, WITHOUT, ABORTED = SAVES = ("saved", "without", "aborted")  # without: some rollouts (S13)
+# "without" means that the snapshot left some rollouts out (S13).
+SAVED, WITHOUT, ABORTED = SAVES = ("saved", "without", "aborted")
 
 
 class Violation(AssertionError):
-    """Something that must hold does not."""
+    """An invariant was violated."""
 
 
 @frozen
 class Hit:
-    """The call that went wrong. phase: of the hold of the server that it was for. became: of the
-    save, one of SAVES."""
+    """The call that a fault hit. `phase` is the phase of the target server's hold, and `became` is
+    the outcome of the save, one of SAVES."""
 
     kind: str
     call: Call
@@ -51,7 +52,7 @@ class Hit:
 
     @property
     def loses_nothing(self) -> bool:
-        """No server lost its memory, and no loop heard of it."""
+        """Whether no server lost its state and no agent loop saw the fault."""
         if self.kind in ANSWERS or self.call.callee == MODEL:
             return self.call.path.startswith(wire.PREFIX)
         return not self.kind.startswith("server killed")
@@ -61,8 +62,8 @@ Scenario = Callable[[Path, str, int], Awaitable[Hit | None]]
 
 
 async def save(root: Path, kind: str, at: int, actors: Sequence[Servers] = ONE_ACTOR) -> Hit | None:
-    """Call `at` of a save goes wrong. None: the save has fewer calls. Every other one begins in the
-    second turn: rollouts have sessions then, and something to lose."""
+    """Inject a fault at call `at` of a save, or return None if the save has fewer calls. For odd
+    `at`, the save begins in the second turn, when rollouts have sessions that they could lose."""
     job = InProcessJob(root, actors)
     trainer = await busy(job)
     await asyncio.sleep(MODEL_S * (at % 2))
@@ -87,26 +88,26 @@ async def save(root: Path, kind: str, at: int, actors: Sequence[Servers] = ONE_A
 
 
 def _became(outcome: SaveOutcome | None) -> str:
-    """ "": its trainer died."""
+    """Classify a save's outcome. Return "" if its trainer died."""
     if isinstance(outcome, Saved):
         return WITHOUT if outcome.left_out else SAVED
     return ABORTED if isinstance(outcome, Aborted) else ""
 
 
 async def restore(root: Path, kind: str, at: int) -> Hit | None:
-    """As `save`, for a restore into servers that live on."""
+    """Like `save`, but inject the fault into a restore into servers that are still running."""
     job = InProcessJob(root)
     trainer = await busy(job)
     saved = await trainer.does(trainer.engine.save())
     _must(isinstance(saved, Saved), str(saved))
-    await asyncio.sleep(BUSY_S)  # the next turn is nearly over, too
+    await asyncio.sleep(BUSY_S)  # Wait until the next turn is nearly over too.
     trainer.process.kill()
     trainer = job.start_trainer()
     hits = _arm(job, kind, at)
     try:
         await trainer.restore()
     except RestoreFailed:
-        trainer.process.kill()  # it ends, and another one is started
+        trainer.process.kill()  # The trainer exits, and `finish` starts another one.
     job.network.armed = False
     if not hits:
         return None
@@ -120,7 +121,7 @@ SCENARIOS: dict[str, Scenario] = {"save": save, "restore": restore}
 
 
 async def busy(job: InProcessJob) -> InProcessTrainer:
-    """A trainer whose rollouts are all in flight."""
+    """Start a trainer, and return it once all its rollouts are in flight."""
     trainer = job.start_trainer()
     await trainer.restore()
     await asyncio.sleep(BUSY_S)
@@ -128,7 +129,7 @@ async def busy(job: InProcessJob) -> InProcessTrainer:
 
 
 def _arm(job: InProcessJob, kind: str, at: int) -> list[Hit]:
-    """The list has what went wrong, once it did."""
+    """Schedule a fault for call `at`, and return a list that records the hit when it happens."""
     hits: list[Hit] = []
 
     async def goes_wrong(call: Call, deliver: Deliver) -> httpx.Response:
@@ -140,13 +141,13 @@ def _arm(job: InProcessJob, kind: str, at: int) -> list[Hit]:
 
 
 async def _free(job: InProcessJob) -> None:
-    """H3: whatever happened, nobody is held when the leases are over."""
+    """Check that no server is still held once the leases have expired (H3)."""
     await asyncio.sleep(NEXT_S)
     _must(not job.held(), f"still held: {job.held()}")
 
 
 async def finish(job: InProcessJob, hit: Hit | None = None) -> None:
-    """A trainer takes the job to its end: each rollout has one row, with each effect once."""
+    """Run the job to its end. Each rollout must have one row, with each effect applied once."""
     trainer = job.trainer
     if trainer.process.state == "dead":
         trainer = job.start_trainer()

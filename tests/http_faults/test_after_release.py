@@ -20,7 +20,7 @@ from tests.harness.job import MODEL_S, InProcessJob
 from tests.harness.processes import OWN, run
 from tests.http_faults import scenarios
 
-DISK_S = 2 * MODEL_S  # rollouts take turns meanwhile
+DISK_S = 2 * MODEL_S  # This is long enough for rollouts to play turns meanwhile.
 
 
 class ReleasingJob(InProcessJob):
@@ -77,7 +77,7 @@ def test_a_slow_disk_holds_no_rollout(tmp_path: Path, monkeypatch, offered):
 
 
 @pytest.mark.parametrize("fault", ["server's disk", "server's death", "trainer's disk", "cut"])
-def test_a_failure_before_the_seal_costs_only_that_snapshot(tmp_path: Path, monkeypatch, fault):
+def test_a_failure_before_the_seal_loses_only_that_snapshot(tmp_path: Path, monkeypatch, fault):
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 

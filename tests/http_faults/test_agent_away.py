@@ -1,4 +1,4 @@
-"""An agent server that gives no result for long: its rollouts begin anew on the other one."""
+"""When an agent server returns no result for a long time, its rollouts restart on the other one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.http_faults import scenarios
 ASKED = Call(0, "trainer", "agent.0", "/run")
 
 
-def test_one_that_never_comes_back_costs_no_group(tmp_path: Path) -> None:
+def test_no_group_is_lost_when_an_agent_server_never_comes_back(tmp_path: Path) -> None:
     async def main() -> None:
         job = InProcessJob(tmp_path / "root")
         trainer = await scenarios.busy(job)
@@ -28,8 +28,10 @@ def test_one_that_never_comes_back_costs_no_group(tmp_path: Path) -> None:
     run(main(), seed=1)
 
 
-def test_one_behind_an_ingress_that_lost_it_is_saved_with_the_others(tmp_path: Path) -> None:
-    """Its old run plays on there: each effect is applied once all the same."""
+def test_rollouts_move_and_saves_work_after_an_ingress_loses_an_agent_server(
+    tmp_path: Path,
+) -> None:
+    """The old run continues on that server, but each effect is still applied only once."""
 
     async def main() -> None:
         job = InProcessJob(tmp_path / "root")

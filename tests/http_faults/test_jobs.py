@@ -1,5 +1,5 @@
-"""Whole jobs in simulated processes, with what `make test-http-faults` does at every call: one call
-of each kind here, and what it does not try."""
+"""Complete jobs in simulated processes. Each fault that `make test-http-faults` injects at every
+call is injected here at one call. The other tests cover cases that it does not try."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ from tests.http_faults.faults import FAULTS
 
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize(("number", "kind"), [*enumerate(FAULTS)])
-def test_a_call_goes_wrong(number: int, kind: str) -> None:
+def test_the_job_survives_each_kind_of_http_fault(number: int, kind: str) -> None:
     scenario = ("save", "restore")[number % 2]
     assert once(scenario, kind, at=number // 2 + 5) is not None
 
 
-def test_a_restore_waits_for_no_model_call(tmp_path: Path) -> None:
+def test_a_restore_does_not_wait_for_model_calls(tmp_path: Path) -> None:
     async def main() -> None:
         job = InProcessJob(tmp_path / "root")
         first = await scenarios.busy(job)
         assert isinstance(await first.does(first.engine.save()), Saved)
         await asyncio.sleep(1.0)
-        first.process.kill()  # the model has just been asked
+        first.process.kill()  # A request has just been sent to the model.
         began_s = asyncio.get_running_loop().time()
         await job.start_trainer().restore()
         assert asyncio.get_running_loop().time() - began_s < MODEL_S / 2
@@ -45,8 +45,8 @@ def test_a_restore_waits_for_no_model_call(tmp_path: Path) -> None:
     run(main(), seed=1)
 
 
-def test_an_agent_server_comes_back_empty_in_the_second_turn(tmp_path: Path) -> None:
-    """It asks for a reply that the policy server no longer has: those rollouts start over."""
+def test_the_job_finishes_when_an_agent_server_restarts_in_the_second_turn(tmp_path: Path) -> None:
+    """It requests a reply that the policy server no longer has, so its rollouts may start over."""
 
     async def main() -> None:
         job = InProcessJob(tmp_path / "root")
@@ -63,8 +63,8 @@ def test_an_agent_server_comes_back_empty_in_the_second_turn(tmp_path: Path) -> 
 
 
 class Talking(InProcessJob):
-    """Of its four rollouts those of prompt 0 use the tool once, and then talk to their model only;
-    the others never use it."""
+    """A job with four rollouts. Those of prompt 0 use the tool once and then only call the model.
+    The others never use the tool."""
 
     tasks, ahead = ({"say": "0", "tool": True}, {"say": "1"}), 2
 
@@ -81,15 +81,15 @@ class Talking(InProcessJob):
 
 
 @pytest.mark.parametrize("server", ["tools", "policy"])
-def test_a_server_that_was_started_anew_costs_nobody_the_snapshot(
+def test_a_restarted_server_leaves_no_rollout_out_of_the_snapshot(
     tmp_path: Path, server: str
 ) -> None:
-    """L13: their sessions are gone, and they may never ask for them again."""
+    """The rollouts' sessions are gone, and the rollouts might never use them again (L13)."""
 
     async def main() -> None:
         job = Talking(tmp_path / "root")
         first = await scenarios.busy(job)
-        await asyncio.sleep(3.0)  # the first turn is over, the second is under way
+        await asyncio.sleep(3.0)  # The first turn is over, and the second is in flight.
         job.network.hosts[server].process.kill()
         job.start_server(server)
         outcome = await first.does(first.engine.save())
@@ -109,17 +109,17 @@ def test_a_server_that_was_started_anew_costs_nobody_the_snapshot(
 
 
 @pytest.mark.parametrize("call", [3, 5], ids=["tools", "policy"])
-def test_a_server_that_dies_before_it_is_held_costs_nobody_else_the_snapshot(call: int) -> None:
-    """The call that finds it dead is repeated until it is back, and knows nothing."""
+def test_a_save_succeeds_when_a_server_dies_before_it_is_held(call: int) -> None:
+    """The call that finds the server dead is retried until the server is back, with no state."""
     hit = once("save", "server killed", at=call)
     assert hit is not None
     assert (hit.phase, hit.became) == (hold.OPEN, scenarios.SAVED)
 
 
-def test_a_rollout_whose_capture_row_is_gone_costs_nobody_else_the_snapshot(
+def test_only_the_rollout_with_a_missing_capture_row_is_left_out(
     tmp_path: Path,
 ) -> None:
-    """S13: what the data plane says of it reaches every server at the restore."""
+    """The data plane's report of the missing row reaches every server in the restore (S13)."""
 
     async def main() -> None:
         job = InProcessJob(tmp_path / "root")
@@ -142,7 +142,7 @@ def test_a_rollout_whose_capture_row_is_gone_costs_nobody_else_the_snapshot(
 
 
 @pytest.mark.parametrize("server", ["agent.0", "tools"])
-def test_it_is_said_which_server_was_started_anew(
+def test_the_log_names_the_server_that_restarted(
     server: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -159,7 +159,7 @@ def test_it_is_said_which_server_was_started_anew(
     assert "p0_g0 is resubmitted to agent.0" in caplog.text
 
 
-def test_two_controllers_on_one_root(tmp_path: Path) -> None:
+def test_a_second_controller_on_the_same_root_is_refused(tmp_path: Path) -> None:
     async def main() -> None:
         job = InProcessJob(tmp_path / "root")
         first = await scenarios.busy(job)
@@ -172,8 +172,8 @@ def test_two_controllers_on_one_root(tmp_path: Path) -> None:
     run(main(), seed=1)
 
 
-def test_two_controllers_on_a_root_and_its_copy(tmp_path: Path) -> None:
-    """W41: the trainer on the copy is stopped at its start, and the other one is undisturbed."""
+def test_a_second_controller_on_a_copy_of_the_root_is_refused(tmp_path: Path) -> None:
+    """The trainer on the copy is stopped at startup, and the other one is undisturbed (W41)."""
 
     async def main() -> None:
         job = InProcessJob(tmp_path / "root")
@@ -193,7 +193,9 @@ def test_two_controllers_on_a_root_and_its_copy(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["reply lost", "server killed", "trainer stopped", "garbled"])
-def test_several_actors(tmp_path: Path, kind: str) -> None:
+def test_a_job_with_several_coordinators_survives_a_fault_in_a_save(
+    tmp_path: Path, kind: str
+) -> None:
     async def main() -> None:
         hit = await scenarios.save(tmp_path / "root", kind, 17, TWO_ACTORS)
         assert hit is not None

@@ -1,4 +1,4 @@
-"""A notice of 30 s meets a whole job in trouble. The timeouts are the defaults."""
+"""`save_before` with 30 s of notice and default timeouts, in a job in which something hangs."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class DefaultTimeoutsJob(InProcessJob):
 
 @pytest.fixture
 def tool_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first call of one rollout never returns."""
+    """Make the first tool call of one rollout hang forever."""
     add, victims = Counter.add, {HANGS}
 
     async def hanging(self: Counter, request: Request) -> Any:
@@ -55,7 +55,7 @@ async def last_save(trainer: InProcessTrainer) -> SaveOutcome:
 
 
 async def finish_elsewhere(job: InProcessJob, snapshot: str, *starting_over: str) -> None:
-    """The machine goes, and the job ends on another one with each effect applied once."""
+    """Kill every process, then restore and finish the job, with each effect applied once."""
     job.trainer.process.kill()
     for host in job.network.hosts.values():
         host.process.kill()
@@ -70,7 +70,9 @@ async def finish_elsewhere(job: InProcessJob, snapshot: str, *starting_over: str
 
 @pytest.mark.usefixtures("tool_hangs")
 @pytest.mark.parametrize("periodic", [False, True], ids=["alone", "behind a periodic save"])
-def test_a_hanging_tool_costs_only_its_own_rollout(tmp_path: Path, periodic: bool) -> None:
+def test_a_hanging_tool_call_leaves_out_only_its_own_rollout(
+    tmp_path: Path, periodic: bool
+) -> None:
     async def main() -> None:
         job = DefaultTimeoutsJob(tmp_path / "root")
         trainer = await in_second_turn(job)
@@ -89,7 +91,7 @@ def test_a_hanging_tool_costs_only_its_own_rollout(tmp_path: Path, periodic: boo
     run(main(), seed=1)
 
 
-def test_a_long_generation_costs_no_rollout(tmp_path: Path) -> None:
+def test_a_long_generation_leaves_out_no_rollout(tmp_path: Path) -> None:
     async def main() -> None:
         job = DefaultTimeoutsJob(tmp_path / "root")
         trainer = await in_second_turn(job)
@@ -103,7 +105,9 @@ def test_a_long_generation_costs_no_rollout(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("periodic", [False, True], ids=["alone", "behind a periodic save"])
-def test_a_silent_server_without_a_replica_is_named_in_time(tmp_path: Path, periodic: bool) -> None:
+def test_an_unresponsive_server_without_a_replica_is_reported_in_time(
+    tmp_path: Path, periodic: bool
+) -> None:
     async def main() -> None:
         job = DefaultTimeoutsJob(tmp_path / "root")
         trainer = await in_second_turn(job)

@@ -1,4 +1,4 @@
-"""After a restore, servers continue from the lines of the restored snapshot (F8.7)."""
+"""After a restore, servers reuse the record files of the restored snapshot in new saves (F8.7)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.http_faults import scenarios
 
 
 class SharingJob(InProcessJob):
-    """Its servers share even the smallest files."""
+    """A job whose servers share even the smallest files between snapshots."""
 
     config, replays_sessions = Config(drain="none"), False
 
@@ -52,14 +52,14 @@ class SharingJob(InProcessJob):
         await self.start_trainer().restore()
 
     def gym_files(self, saved: Saved) -> dict[int, Path]:
-        """Return the snapshot's files with records, by inode."""
+        """Return the snapshot's record files, by inode."""
         paths = (self.root / saved.snapshot).glob("gym/*/*/*.jsonl")
         listings = ("continuations.jsonl", "finished.jsonl", ".index.jsonl")
         return {path.stat().st_ino: path for path in paths if not path.name.endswith(listings)}
 
 
 @pytest.mark.parametrize("precopy", [True, False])
-def test_the_first_save_after_a_restore_writes_no_call_again(tmp_path, precopy):
+def test_the_first_save_after_a_restore_does_not_rewrite_saved_calls(tmp_path, precopy):
     async def main() -> None:
         job = SharingJob(tmp_path / "root")
         await scenarios.busy(job)

@@ -1,4 +1,4 @@
-"""The trainer's receiver of capture rows as a process, for tests."""
+"""Runs the trainer's receiver of capture rows as a separate process, for tests."""
 
 from __future__ import annotations
 

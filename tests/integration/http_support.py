@@ -21,7 +21,7 @@ PARSERS = {
 
 
 class Ports:
-    """One listening socket for each name. A request that comes before its server runs waits."""
+    """One listening socket for each name. Requests that arrive before their server runs wait."""
 
     def __init__(self, names: Mapping[str, Any]) -> None:
         self.sockets = {name: _listening() for name in names}
@@ -31,7 +31,7 @@ class Ports:
 
 
 class Servers:
-    """uvicorn servers for apps, on ports that listen already. parser: of HTTP."""
+    """uvicorn servers for `apps`, on sockets that already listen. `parser` is the HTTP parser."""
 
     def __init__(self, apps: Mapping[str, Any], ports: Ports, parser: str = "auto") -> None:
         self._sockets = [ports.sockets[name] for name in apps]
@@ -41,7 +41,7 @@ class Servers:
                     app,
                     http=PARSERS[parser],
                     lifespan="off",
-                    interface="asgi3",  # uvicorn takes a method for an app of version 2
+                    interface="asgi3",  # uvicorn would mistake a method for an ASGI 2 app.
                     log_level="error",
                     timeout_graceful_shutdown=1,
                 )
@@ -53,11 +53,12 @@ class Servers:
         pairs = zip(self._servers, self._sockets, strict=True)
         await asyncio.gather(*(server.serve([sock]) for server, sock in pairs))
         for server in self._servers:
-            for listener in server.servers:  # uvicorn 0.34 leaves them open if stopped as it starts
+            # uvicorn 0.34 leaves its listeners open if it is stopped while it starts.
+            for listener in server.servers:
                 listener.close()
-            for connection in list(server.server_state.connections):  # requests that are late
+            for connection in list(server.server_state.connections):  # Abort late requests.
                 connection.transport.abort()
-        await asyncio.sleep(0)  # they are closed here, and not by somebody else's garbage collector
+        await asyncio.sleep(0)  # Let them close now, not in a later test's garbage collection.
 
     def stop(self) -> None:
         for server in self._servers:
@@ -66,7 +67,7 @@ class Servers:
 
 @contextlib.asynccontextmanager
 async def served(apps: Mapping[str, Any], ports: Ports) -> AsyncIterator[None]:
-    """Serve in this event loop, so that a test shares events with what it serves."""
+    """Serve in this event loop, so that a test can share asyncio events with the apps."""
     servers = Servers(apps, ports)
     task = asyncio.create_task(servers.serve())
     try:
@@ -78,7 +79,7 @@ async def served(apps: Mapping[str, Any], ports: Ports) -> AsyncIterator[None]:
 
 @contextlib.contextmanager
 def serving(apps: Mapping[str, Any], parser: str = "auto") -> Iterator[dict[str, str]]:
-    """Serve in a thread; gives {name: url}. All have ended on leaving."""
+    """Serve in a thread and yield `{name: url}`. All servers have stopped when the block exits."""
     ports = Ports(apps)
     servers = Servers(apps, ports, parser)
     thread = threading.Thread(target=asyncio.run, args=(servers.serve(),), daemon=True)
@@ -92,7 +93,7 @@ def serving(apps: Mapping[str, Any], parser: str = "auto") -> Iterator[dict[str,
 
 
 def _listening() -> socket.socket:
-    # proto: asyncio sets TCP_NODELAY only where it is named; without it each call takes 40 ms more
+    # asyncio sets TCP_NODELAY only if `proto` is given. Without it, each call takes 40 ms longer.
     sock = socket.socket(proto=socket.IPPROTO_TCP)
     sock.bind(("127.0.0.1", 0))
     sock.listen(128)

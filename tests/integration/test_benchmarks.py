@@ -1,4 +1,4 @@
-"""The benchmarks run at tiny sizes, and count what they say. No test judges a time."""
+"""The benchmarks run at tiny sizes and report correct counts. No test asserts on a timing."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ SMALL = {
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", SMALL)
-async def test_another_section_fills_its_tables(name: str) -> None:
+async def test_the_other_sections_fill_their_tables(name: str) -> None:
     report = await measured({name: SMALL[name]})
     assert all(table.records() for table in report.tables)
     assert f"`{name}`" in report.text()
@@ -61,7 +61,7 @@ def test_a_turn_counts_as_redone_only_if_it_was_finished() -> None:
     assert redone(before, after) == ((0 + 2) / 2, (0 + 3.0) / 2)
 
 
-def test_rows_must_be_those_of_all_rollouts() -> None:
+def test_check_rows_requires_exactly_one_row_for_each_rollout() -> None:
     shape = Shape(rollouts=2, turns=2, group_size=2, waiting_groups=0)
     first, second = (script.expected_checksum() for script in shape.members())
     check_rows([second, first], shape.members())

@@ -1,5 +1,5 @@
-"""The demo as a test: real processes, SIGKILL, restore, audit. Its data plane is in memory here, as
-in `make look`; `make demo` has Ray and TransferQueue."""
+"""Runs the demo with real processes, SIGKILL, restores and the audit. The data plane is in memory,
+as in `make look`, whereas `make demo` uses Ray and TransferQueue."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def assert_whole(ran: subprocess.CompletedProcess[str], folder: Path, crashes: i
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
 @pytest.mark.sampled(2, among="whole demos")
-def test_restored_onto_another_number_of_servers_and_back(tmp_path: Path) -> None:
+def test_the_demo_restores_onto_a_different_number_of_servers_and_back(tmp_path: Path) -> None:
     several = ("--servers", "2x3", "--restore-onto", "1x2x2", "--rollouts", "8")
     ran = demo(tmp_path, "--data-plane", "memory", *several)
     assert_whole(ran, tmp_path, 2)
@@ -53,7 +53,7 @@ def test_restored_onto_another_number_of_servers_and_back(tmp_path: Path) -> Non
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
 @pytest.mark.sampled(2, among="whole demos")
-def test_going_back_on_purpose_after_the_second_kill(tmp_path: Path) -> None:
+def test_rewind_restores_an_earlier_snapshot_after_the_second_kill(tmp_path: Path) -> None:
     ran = demo(tmp_path, "--data-plane", "memory", "--rewind", "--verbose")
     assert_whole(ran, tmp_path, 2)
     (went,) = re.findall(r"Going back on purpose from (\S+) to (\S+)\.", ran.stdout)
@@ -67,7 +67,7 @@ def test_going_back_on_purpose_after_the_second_kill(tmp_path: Path) -> None:
 @pytest.mark.timeout(LIMIT_S)
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_sabotage_is_noticed_by_name(kind: str, tmp_path: Path) -> None:
+def test_every_kind_of_sabotage_is_detected_and_reported(kind: str, tmp_path: Path) -> None:
     ran = demo(
         tmp_path,
         *("--data-plane", "memory", "--rollouts", "8", "--delay-s", "0.1"),

@@ -1,4 +1,4 @@
-"""The real language model, as a process: legal answers, token ids, logprobs; clear errors."""
+"""The demo's real language model as a process: its moves, token ids, logprobs and errors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.jobs.model_drill import drill
 LACKING = [name for name in MODULES["llm"] if find_spec(name) is None]
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(600),  # for hangs; the first test may download the model
+    pytest.mark.timeout(600),  # This only catches hangs. The first test may download the model.
     pytest.mark.skipif(bool(LACKING), reason=f"not installed: {LACKING}"),
 ]
 
@@ -52,7 +52,7 @@ def url() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_it_answers_with_a_legal_move_token_ids_and_logprobs(url: str, seed: int) -> None:
+def test_the_model_returns_a_legal_move_token_ids_and_logprobs(url: str, seed: int) -> None:
     reply = httpx.post(f"{url}/v1/chat/completions", json={**BODY, "seed": seed}, timeout=60)
     choice = reply.raise_for_status().json()["choices"][0]
     content = choice["message"]["content"]
@@ -63,12 +63,12 @@ def test_it_answers_with_a_legal_move_token_ids_and_logprobs(url: str, seed: int
     assert all(math.isfinite(token["logprob"]) and token["logprob"] <= 0 for token in tokens)
 
 
-def test_it_listens_on_loopback_and_is_healthy(url: str) -> None:
+def test_the_server_listens_on_loopback_and_is_healthy(url: str) -> None:
     assert url.startswith("http://127.0.0.1:")
     assert httpx.get(f"{url}/health").json() == {"status": "ok"}
 
 
-def test_a_port_in_use_is_one_clear_message(url: str) -> None:
+def test_a_port_in_use_gives_a_clear_message(url: str) -> None:
     port = url.rpartition(":")[2]
     command = [sys.executable, "-m", "quiesce.demo.llm", "--port", port]
     second = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -77,8 +77,9 @@ def test_a_port_in_use_is_one_clear_message(url: str) -> None:
     assert "Traceback" not in second.stderr
 
 
-def test_drill(url: str, tmp_path: Path) -> None:
-    """A job that is killed gives the samples of an undisturbed one."""
+def test_a_killed_job_gives_the_same_samples_as_an_undisturbed_one(
+    url: str, tmp_path: Path
+) -> None:
     assert drill(url, "chat", tmp_path)["token_ids"]
 
 
@@ -93,7 +94,7 @@ def test_the_converted_model_answers_as_the_original_does(url: str) -> None:
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder with links to the model's files. Conversions go to `tmp_path`."""
+    """Return a folder with links to the model's files. Conversions go to `tmp_path`."""
     from quiesce.demo import llm_weights
 
     (folder := tmp_path / "my model").mkdir()

@@ -1,4 +1,4 @@
-"""The demo of coding agents as a test: real sandboxes, SIGKILL, restore, audit."""
+"""Runs the coding-agent demo with real sandboxes, SIGKILL, restores and the audit."""
 
 from __future__ import annotations
 

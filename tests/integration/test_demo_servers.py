@@ -1,4 +1,4 @@
-"""The entry points as real processes: they listen, they play a rollout, they say what is wrong."""
+"""The demo's server entry points run as real processes, play a rollout, and report errors."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SECRET = {"Authorization": "Bearer secret"}
 
 @contextmanager
 def process(module: str, port: int, *arguments: str) -> Iterator[str]:
-    """A server that answers (anything) at its port; ended by SIGTERM."""
+    """Start a server, yield its URL once it gives any response, and end it with SIGTERM."""
     command = [sys.executable, "-m", module, *(arguments or ("--port", str(port)))]
     url = f"http://127.0.0.1:{port}"
     with subprocess.Popen(command, env=os.environ | {TOKEN: "secret"}) as server:
@@ -62,7 +62,7 @@ def spec_of(folder: Path, **ports: int) -> Spec:
     return spec
 
 
-def test_a_rollout_through_four_processes(tmp_path: Path) -> None:
+def test_a_rollout_runs_through_separate_server_processes(tmp_path: Path) -> None:
     names = ("upstream", "sink", "policy", "tools", "agent")
     spec = spec_of(tmp_path, **dict(zip(names, free_ports(len(names)), strict=True)))
     ports, module = spec.ports, "quiesce.demo.servers"
@@ -88,7 +88,7 @@ def test_a_rollout_through_four_processes(tmp_path: Path) -> None:
         assert httpx.get(f"{model}/calls").json() == {"calls": reply.turns}
 
 
-def test_a_port_in_use_is_one_clear_message(tmp_path: Path) -> None:
+def test_a_port_in_use_gives_a_clear_message(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         spec = spec_of(tmp_path, tools=port)

@@ -1,7 +1,7 @@
 """A save and a restore of real Gym servers over HTTP: engine, Gym, actor, folder store.
 
-Two rollouts of three turns each; both are caught in their second turn. Every process is then
-replaced by a fresh one, and each rollout goes on after its second turn.
+Two rollouts of three turns each are saved during their second turn. Every process is then
+replaced by a fresh one, and each rollout continues after its second turn.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ NAMES: dict[str, wire.Kind] = {"agent0": "agent", "policy": "policy", "tools": "
 
 
 class Upstream:
-    """A model that answers each call at once, but the second of every rollout when it may."""
+    """A model that answers at once, except that second turns wait for `may_answer`."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, int]] = []
@@ -63,8 +63,10 @@ class Upstream:
 
 
 class Counter:
-    """The environment: one number for each rollout, and its codec. Calls of the rollout `slow`
-    wait for `go_on`."""
+    """An environment with one counter for each rollout, and its codec.
+
+    Calls from the rollout named in `slow` wait for `go_on`.
+    """
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
@@ -90,7 +92,7 @@ class Counter:
 
 
 async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
-    """Somebody's turn loop: ask the model, use the tool, again. It knows nothing of snapshots."""
+    """A user's agent loop that calls the model and the tool in turn, unaware of snapshots."""
     messages, counts = [{"role": "user", "content": task["rollout"]}], []
     for _ in range(TURNS):
         url = "http://policy/v1/chat/completions"
@@ -109,7 +111,7 @@ class HttpGymHarness:
         self.ports = Ports(dict.fromkeys([*NAMES, "upstream"]))
         urls = self.ports.urls
         targets = {"policy": urls["policy"], "tools": urls["tools"]}
-        self.network = httpx.AsyncHTTPTransport()  # between servers; closed with the world
+        self.network = httpx.AsyncHTTPTransport()  # Shared by the servers, and closed in `up`.
         self.agent = AgentServer("agent0", loop, targets, root, TOKEN, inner=self.network)
         self.apps = {
             "upstream": self.upstream.app,
@@ -125,7 +127,7 @@ class HttpGymHarness:
         self.start_trainer(**config)
 
     def start_trainer(self, **config: Any) -> None:
-        """A fresh trainer process; the servers live on."""
+        """Simulate a new trainer process. The servers keep running."""
         urls = self.ports.urls
         servers = [GymServer(kind, name, urls[name]) for name, kind in NAMES.items()]
         self.actor = GymCoordinator(servers, TOKEN)
@@ -163,7 +165,7 @@ class HttpGymHarness:
         return runs
 
     async def saved_and_busy(self) -> asyncio.Task[wire.RunReply]:
-        """A snapshot is there, every rollout of it has finished, and another one is in a tool."""
+        """Save, let the saved rollouts finish, and return a new one that is blocked in a tool."""
         runs = await self.until_all_wait()
         assert isinstance(await self.engine.save(), Saved)
         await asyncio.gather(*runs)
@@ -174,7 +176,10 @@ class HttpGymHarness:
 
 
 class LastToDrain(Participant):
-    """In the controller's place: the model may answer once Gym is closed, and a join."""
+    """A stand-in controller that unblocks the model once Gym is paused.
+
+    On a restore, it tells the other participants to drop the rollouts in `discard`.
+    """
 
     name, calls, restore_step = "controller", frozenset({"gym"}), "load_controller"
 
@@ -196,7 +201,7 @@ class LastToDrain(Participant):
         return {"discard": self.discard}
 
     async def resume(self, attempt: Attempt | Restore) -> None:
-        """Dispatch opens."""
+        """Do nothing. A real controller would resume sending prompts here."""
 
 
 def expected(rollout: str) -> dict[str, Any]:
@@ -205,12 +210,12 @@ def expected(rollout: str) -> dict[str, Any]:
 
 
 def rows_of(rollout: str, *runs: int) -> tuple[str, ...]:
-    """Row keys of a history whose call N was made by run runs[N - 1]."""
+    """Return the row keys of a history whose call N was made by run `runs[N - 1]`."""
     keys = (wire.capture_key(rollout, attempt) for attempt in runs)
     return tuple(f"{key}/call-{number}" for number, key in enumerate(keys, start=1))
 
 
-def test_rollouts_go_on_after_their_last_turn(tmp_path: Path) -> None:
+def test_restored_rollouts_continue_after_their_last_saved_turn(tmp_path: Path) -> None:
     async def main() -> None:
         sink = MemoryDataPlane()
         first = HttpGymHarness(tmp_path / "root", sink)
@@ -226,11 +231,11 @@ def test_rollouts_go_on_after_their_last_turn(tmp_path: Path) -> None:
                 "restarts": {},
                 "servers": ["agent0", "policy", "tools"],
             }
-            # Nobody noticed: released, the rollouts end as if nothing had been.
+            # The rollouts resume, and end as if there had been no save.
             replies = await asyncio.gather(*runs)
             assert [reply.result for reply in replies] == [expected(name) for name in ROLLOUTS]
 
-        # All of that work is lost but the snapshot: fresh processes everywhere.
+        # Replace every process, so that only the snapshot remains.
         second = HttpGymHarness(tmp_path / "root", sink)
         second.controller.discard = ["p8_g0"]
         second.upstream.may_answer.set()
@@ -253,14 +258,14 @@ def test_rollouts_go_on_after_their_last_turn(tmp_path: Path) -> None:
             assert second.upstream.calls == [("p7_g2", 3)]
             assert second.counter.counts == {"p7_g2": 3}
 
-            # The join dropped the other one everywhere: it may only start over.
+            # The controller discarded the other rollout, so it can only start over.
             with pytest.raises(Refused, match=wire.NO_CONTINUATION):
                 await second.start("p8_g0", 1, expect="continuation", expect_call="call-2")
 
     run(main)
 
 
-def test_what_show_reads_from_the_folder(tmp_path: Path) -> None:
+def test_inspect_lists_the_saved_sessions_and_rollouts(tmp_path: Path) -> None:
     async def main() -> None:
         world = HttpGymHarness(tmp_path / "root", MemoryDataPlane())
         async with world.up():
@@ -290,7 +295,7 @@ def test_what_show_reads_from_the_folder(tmp_path: Path) -> None:
     run(main)
 
 
-def test_a_model_that_does_not_answer_aborts_and_everyone_goes_on(tmp_path: Path) -> None:
+def test_an_unresponsive_model_aborts_the_save_and_the_rollouts_continue(tmp_path: Path) -> None:
     async def main() -> None:
         world = HttpGymHarness(
             tmp_path / "root", MemoryDataPlane(), prepare_timeout_s=2.0, straggler="abort"
@@ -300,8 +305,8 @@ def test_a_model_that_does_not_answer_aborts_and_everyone_goes_on(tmp_path: Path
             runs = await world.until_all_wait()
             outcome = await world.engine.save()
             assert isinstance(outcome, Aborted), outcome
-            # On a busy machine the deadline is here before the servers' words. Whom they name is
-            # tested on virtual time.
+            # On a busy machine, the deadline can pass before the servers' refusals arrive. Tests
+            # on virtual time check which rollouts the refusals name.
             assert outcome.reason in (AbortReason.REFUSED, AbortReason.TIMEOUT)
             world.upstream.may_answer.set()
             replies = await asyncio.gather(*runs)
@@ -311,7 +316,7 @@ def test_a_model_that_does_not_answer_aborts_and_everyone_goes_on(tmp_path: Path
 
 
 def test_drain_none_does_not_wait_for_the_model(tmp_path: Path) -> None:
-    """The rollout stands at its last finished turn; once restored, it asks the model again."""
+    """The rollout is saved at its last finished turn, and repeats the model call once restored."""
 
     async def main() -> None:
         sink = MemoryDataPlane()
@@ -342,7 +347,7 @@ def test_drain_none_does_not_wait_for_the_model(tmp_path: Path) -> None:
 def test_a_straggler_in_a_tool_is_left_out_and_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gate, "STRAGGLER_SHARE", 0.01)  # the rest is for messages
+    monkeypatch.setattr(gate, "STRAGGLER_SHARE", 0.01)  # The remaining time is for messages.
 
     async def main() -> None:
         world = HttpGymHarness(tmp_path / "root", MemoryDataPlane(), prepare_timeout_s=60.0)
@@ -363,8 +368,8 @@ def test_a_straggler_in_a_tool_is_left_out_and_named(
     run(main)
 
 
-def test_servers_that_lived_on_close_the_old_runs(tmp_path: Path) -> None:
-    """Only the trainer died: its runs go on in the servers until the restore ends them (R4)."""
+def test_a_restore_ends_the_old_runs_on_surviving_servers(tmp_path: Path) -> None:
+    """Only the trainer died, so its runs continue until the restore ends them (R4)."""
 
     async def main() -> None:
         world = HttpGymHarness(tmp_path / "root", MemoryDataPlane())
@@ -376,7 +381,7 @@ def test_servers_that_lived_on_close_the_old_runs(tmp_path: Path) -> None:
             world.start_trainer()
             restoring = asyncio.create_task(world.engine.restore())
             await until(lambda: world.agent.gate.closed)
-            world.counter.go_on.set()  # fencing waits for the tool, and lets no further call begin
+            world.counter.go_on.set()  # Fencing waits for this tool call, and blocks new ones.
             await restoring
             assert world.store.incarnation == old_incarnation + 1
             with pytest.raises(Refused) as caught:
@@ -384,7 +389,7 @@ def test_servers_that_lived_on_close_the_old_runs(tmp_path: Path) -> None:
             assert caught.value.code == wire.STALE_ATTEMPT
             await old_actor.close()
 
-            # The sessions are those of the snapshot again, not those of the work since then.
+            # The sessions are back in their saved state, without the work done since the save.
             reply = await world.start("p7_g2", 1, expect="continuation", expect_call="call-2")
             assert reply.result == expected("p7_g2")
             assert (reply.turns, reply.replayed) == (3, 2)
@@ -392,7 +397,7 @@ def test_servers_that_lived_on_close_the_old_runs(tmp_path: Path) -> None:
     run(main)
 
 
-def test_a_restore_gets_past_a_tool_that_hangs_since_the_trainer_died(
+def test_a_restore_succeeds_while_a_tool_call_from_before_the_crash_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And the rollout of that call waits for it, nobody else."""
@@ -403,7 +408,7 @@ def test_a_restore_gets_past_a_tool_that_hangs_since_the_trainer_died(
         async with world.up():
             runs = await world.until_all_wait()
             assert isinstance(await world.engine.save(then="stay_paused"), Saved)
-            world.counter.slow = "p7_g2"  # before anybody goes on
+            world.counter.slow = "p7_g2"  # Set this before the rollouts resume.
             await world.engine.let_go()
             await world.counter.waits.wait()
             await world.stop_trainer()
@@ -421,8 +426,8 @@ def test_a_restore_gets_past_a_tool_that_hangs_since_the_trainer_died(
     run(main)
 
 
-def test_servers_with_runs_of_another_job_are_taken_over_only_on_purpose(tmp_path: Path) -> None:
-    """H1: another root's uuid; a wrong address must not end somebody else's rollouts."""
+def test_servers_with_runs_of_another_job_are_taken_over_only_on_request(tmp_path: Path) -> None:
+    """The servers know another root's UUID. A wrong address must not end their rollouts (H1)."""
 
     async def main() -> None:
         world = HttpGymHarness(tmp_path / "root", MemoryDataPlane())

@@ -96,7 +96,7 @@ def test_a_save_and_a_restore_through_handles(ray: Any, gym: Served) -> None:
     ray.kill(handle)
 
 
-def test_refusals_come_across_as_they_were_raised(ray: Any, gym: Served) -> None:
+def test_refusals_keep_their_type_and_details_across_ray(ray: Any, gym: Served) -> None:
     scripted, servers = gym
     handle = start_actor(servers, TOKEN, run_token=RUN_TOKEN)
     participant = Gym([handle])
@@ -135,7 +135,7 @@ def test_a_rollout_runs_through_a_handle(ray: Any, gym: Served) -> None:
     ray.kill(handle)
 
 
-def test_a_cancelled_call_leaves_the_actor_in_order(ray: Any, gym: Served) -> None:
+def test_the_actor_still_works_after_a_cancelled_call(ray: Any, gym: Served) -> None:
     scripted, servers = gym
     handle = start_actor(servers, TOKEN, run_token=RUN_TOKEN)
     scripted["a0"].part.moving = ("p7_g2",)
@@ -155,7 +155,9 @@ def test_a_cancelled_call_leaves_the_actor_in_order(ray: Any, gym: Served) -> No
     ray.kill(handle)
 
 
-def test_a_dead_actor_is_unavailable_and_a_fresh_one_releases(ray: Any, gym: Served) -> None:
+def test_a_dead_actor_is_unavailable_and_a_new_one_can_resume_the_servers(
+    ray: Any, gym: Served
+) -> None:
     scripted, servers = gym
     handle = start_actor(servers, TOKEN, run_token=RUN_TOKEN)
 

@@ -1,4 +1,4 @@
-"""Each way of docs/guide/install.md, in an empty environment and outside the checkout."""
+"""Each method in docs/guide/install.md, run in an empty environment outside the checkout."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OWN = ("storage.py", "fsm/__init__.py", "participants/__init__.py")
 
 
 def record(wheel: Path) -> list[list[str]]:
-    """Every file of the wheel with its digest, but for the list itself."""
+    """Return every file of the wheel with its digest, except for RECORD itself."""
     with zipfile.ZipFile(wheel) as archive:
         name = next(name for name in archive.namelist() if name.endswith(".dist-info/RECORD"))
         rows = csv.reader(io.StringIO(archive.read(name).decode()))
@@ -31,7 +31,7 @@ def record(wheel: Path) -> list[list[str]]:
 
 @pytest.fixture
 def fresh(tmp_path: Path) -> Fresh:
-    return Fresh(tmp_path / "my work")  # the space tests the quoting of printed commands
+    return Fresh(tmp_path / "my work")  # The space tests the quoting of printed commands.
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def documented(words: str) -> str:
-    """The first command of docs/guide/install.md that contains `words`."""
+    """Return the first command of docs/guide/install.md that contains `words`."""
     blocks = snippets(REPOSITORY / "docs" / "guide" / "install.md")
     return next(one.line for block in blocks for one in commands(block) if words in one.line)
 
@@ -69,7 +69,7 @@ def test_from_a_checkout(fresh: Fresh, elsewhere: Path) -> None:
 
 def test_from_a_git_address(fresh: Fresh, elsewhere: Path) -> None:
     url = fresh.git_url()
-    fresh.shell("python -m ensurepip --default-pip", elsewhere)  # what a new environment has
+    fresh.shell("python -m ensurepip --default-pip", elsewhere)  # A new environment has pip.
     fresh.shell(f"REPOSITORY={url}; {documented('git+')}", elsewhere)
     assert_the_advice_makes_the_demo_run(fresh, elsewhere, "git+file://")
 
@@ -88,8 +88,8 @@ def test_from_a_wheel_in_an_environment_without_pip(fresh: Fresh, elsewhere: Pat
     fresh.shell(needs_an_extra, elsewhere)
 
 
-def test_a_trainer_with_modules_of_our_folders_names(fresh: Fresh, tmp_path: Path) -> None:
-    """The sdist builds the same wheel, and that leaves a trainer's own `storage` alone."""
+def test_the_package_does_not_clash_with_a_trainers_modules(fresh: Fresh, tmp_path: Path) -> None:
+    """The sdist builds the same wheel, which does not shadow a trainer's own `storage` module."""
     wheel = fresh.build("--wheel", fresh.source)
     sdist = fresh.build("--sdist", fresh.source)
     assert record(fresh.build("--wheel", sdist)) == record(wheel)

@@ -32,7 +32,7 @@ KILLS_IN_FLIGHT = 8 if sampling.name() == sampling.ALL else 3
 
 
 class LimitedModel(Scripted):
-    """Holds all calls beyond `limit`, so that an example cannot end before it is killed."""
+    """Blocks all calls beyond `limit`, so that an example cannot end before it is killed."""
 
     limit = math.inf
 
@@ -105,7 +105,7 @@ class Readme:
 
     @contextlib.contextmanager
     def _started(self, command: Command, folder: Path) -> Iterator[subprocess.Popen[bytes]]:
-        """Start a command. At the end of the block, all that it has started must exit unaided."""
+        """Start a command. After the block, every process that it started must exit by itself."""
         mark = uuid.uuid4().hex
         with subprocess.Popen(
             ["bash", "-c", f"exec {command.line} >>stdout 2>>stderr"],
@@ -138,7 +138,7 @@ def readme(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Readme]:
 
 
 def play_undisturbed_and_killed(readme: Readme, command: Command, out: str) -> tuple[Path, Path]:
-    """Return the working directories of the two."""
+    """Run the command once undisturbed and once with kills. Return both working directories."""
     undisturbed, killed = readme.new_folder(f"{out}-undisturbed"), readme.new_folder(out)
     readme.model.calls = 0
     output = readme.run(command, undisturbed)
@@ -159,7 +159,8 @@ def test_a_killed_trainer_gets_the_rewards_of_an_undisturbed_one(readme: Readme)
     steps = train.prints.splitlines()
     assert checkpoints(killed) == checkpoints(undisturbed)
     assert len(checkpoints(killed)) == len(steps)
-    # A kill between a checkpoint and its line loses the line, but no step is trained twice.
+    # A kill between saving a checkpoint and printing its line loses the line, but no step is
+    # trained twice.
     printed = (killed / "stdout").read_text().splitlines()
     assert printed == [line for line in steps if line in printed]
     assert printed[-1] == steps[-1]
@@ -171,7 +172,7 @@ def test_a_killed_run_gets_the_results_of_an_undisturbed_one(readme: Readme) -> 
     undisturbed, killed = play_undisturbed_and_killed(readme, run, "run8")
 
     def results(folder: Path) -> list[str]:
-        """They are sorted, because tasks finish in any order."""
+        """Return the result lines sorted, because tasks finish in any order."""
         return sorted((folder / "run8" / "results.jsonl").read_text().splitlines())
 
     output = (killed / "stdout").read_text()

@@ -1,4 +1,4 @@
-"""The plugin from outside, where nothing is installed but quiesce[testing] and itself."""
+"""The example plugin, in an environment that has only quiesce[testing] and the plugin."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`quiesce replay` with those agents of a `Job` that are not plain functions."""
+"""`quiesce replay` with `Job` agents that are not plain functions."""
 
 import asyncio
 import json
@@ -22,12 +22,12 @@ def score(reward, task):
 
 
 SAME, CHANGED, PARTIAL = TerminalAgent(follow), TerminalAgent(list_files), partial(score, 1.0)
-VERIFIERS = VerifiersAgent.__new__(VerifiersAgent)  # its constructor needs verifiers
+VERIFIERS = VerifiersAgent.__new__(VerifiersAgent)  # The constructor needs the verifiers package.
 
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory):
-    """A terminal's rollout that was saved in its second turn."""
+    """Return a root that holds a `TerminalAgent` rollout saved in its second turn."""
     folder, image = tmp_path_factory.mktemp("job") / "root", tmp_path_factory.mktemp("image")
 
     async def save(model):

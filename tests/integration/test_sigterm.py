@@ -91,7 +91,7 @@ class ServedJob:
             await until(lambda name=name: self.probe(name, "watched"))
 
     async def terminate(self, *names):
-        """Send SIGTERM, and wait until the trainer knows."""
+        """Send SIGTERM, and wait until the coordinator reports the shutdowns."""
 
         async def reported():
             return (await self.gym.shutdowns()).left_s.keys() == set(names)
@@ -119,7 +119,7 @@ async def test_sigterm_to_all_servers_is_a_preemption(job):
     async with job.engine.until_preempted(no_notice) as preemption:
         await job.until_watched()
         await job.play_two_turns()
-        async with job.engine.exclusive("signals"):  # so that they may be any time apart
+        async with job.engine.exclusive("signals"):  # So the gap between signals does not matter.
             await job.terminate(*NAMES)
         await asyncio.sleep(HANG_S)
     assert preemption.noticed
@@ -149,7 +149,7 @@ async def test_restarting_each_server_in_turn_saves_and_the_job_continues(job):
     assert job.model.repeated <= {("go", 2)}, "only the call in flight"
 
 
-async def test_servers_exit_at_once_outside_the_block(job):
+async def test_servers_exit_at_once_outside_until_preempted(job):
     await job.start()
     async with job.engine.until_preempted(no_notice):
         await job.until_watched()

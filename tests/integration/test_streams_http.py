@@ -1,4 +1,4 @@
-"""Streams through real sockets: pieces arrive one by one, and a broken one does not look whole."""
+"""Streams over real sockets: chunks arrive one by one, and a broken stream is not complete."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.streaming import BODY, DONE, MARKS, Model, chunk, stripped, words_of
 
 NAMES = ("agent", "policy", "upstream")
 KEY = "the key of /run"
-BOUND_S = 60.0  # of a test that hangs
+BOUND_S = 60.0  # The timeout for a test that hangs.
 
 
 async def listen(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
@@ -50,7 +50,7 @@ def play(root: Path, main: Any) -> None:
     asyncio.run(all_of_it())
 
 
-def test_a_rollout_whose_model_streams_and_breaks(tmp_path):
+def test_a_broken_model_stream_is_retried_and_its_output_is_discarded(tmp_path):
     async def main(http: Any, urls: Any, model: Any, rows: Any) -> None:
         model.will_say("a", "b")
         model.will_say("c", end=["break"])
@@ -68,7 +68,7 @@ def test_a_rollout_whose_model_streams_and_breaks(tmp_path):
     play(tmp_path, main)
 
 
-def test_pieces_arrive_before_the_end(tmp_path):
+def test_chunks_arrive_before_the_stream_ends(tmp_path):
     async def main(http: Any, urls: Any, model: Any, rows: Any) -> None:
         asking = http.stream(
             "POST", f"{urls['policy']}/v1/chat/completions", json=BODY, headers=MARKS
@@ -85,9 +85,11 @@ def test_pieces_arrive_before_the_end(tmp_path):
     play(tmp_path, main)
 
 
-def test_requests_in_pieces_are_passed_on_whole(tmp_path):
-    """As clients send what they are still making. No server takes a body of which two headers say
-    how long it is."""
+def test_chunked_requests_are_forwarded_intact(tmp_path):
+    """Clients use chunked encoding for a body that they are still producing.
+
+    Servers reject a request that has both Content-Length and Transfer-Encoding.
+    """
 
     async def upload() -> AsyncIterator[bytes]:
         yield b'{"messages"'

@@ -1,5 +1,7 @@
-"""A tool asks the model, or another tool, while a save waits for the turn to end (H7). Tools are
-somebody else's code: nothing marks what they ask."""
+"""A tool calls the model, or another tool, while a save waits for the turn to end.
+
+Tools are third-party code, so their requests carry no quiesce headers (H7).
+"""
 
 from __future__ import annotations
 
@@ -79,8 +81,7 @@ async def in_a_program(url: str) -> Any:
 
 
 class Asking:
-    """A tool that keeps nothing of its own, and asks `url` before it answers; not before a save has
-    begun."""
+    """A stateless tool that waits for a save to begin, and then calls `url` for its answer."""
 
     def __init__(self, url: str, ask: Callable[[str], Awaitable[Any]]) -> None:
         self._url, self._ask = url, ask
@@ -94,7 +95,7 @@ class Asking:
 
 
 class Controller(Participant):
-    """Lets the tool go on once everybody is closed."""
+    """Unblocks the tool once all participants are paused."""
 
     name, calls = "controller", frozenset({"gym"})
 
@@ -118,7 +119,7 @@ WAYS = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_save_begins_while_a_tool_asks(tmp_path: Path, way: str) -> None:
+def test_a_tool_can_call_another_server_while_a_save_drains(tmp_path: Path, way: str) -> None:
     async def main() -> None:
         root, network = tmp_path / "root", httpx.AsyncHTTPTransport()
         upstream = Upstream()

@@ -40,7 +40,7 @@ GYM = {"gym": {"_rows": {"p1_g0": ["p1_g0/call-1"]}}}
 
 
 class TransferQueueCluster:
-    """One TransferQueue for the module; `empty` between tests, `fresh` where that is the point."""
+    """One TransferQueue for the whole module. `empty` clears it, and `fresh` restarts it."""
 
     def __init__(self) -> None:
         self.plane = cluster.start(2, timeout_s=20)
@@ -58,7 +58,7 @@ class TransferQueueCluster:
         for of_partition in (listing.tags, listing.half_born):
             for partition, keys in of_partition.items():
                 await self.plane.clear(partition, keys)
-        self.plane._kinds.clear()  # what a column held in another test does not matter
+        self.plane._kinds.clear()  # Forget the column types of earlier tests.
         return self.plane
 
 
@@ -93,7 +93,7 @@ async def open_store(tmp_path: Path) -> FolderStore:
 
 
 async def leave_half_born(key: str, partition: str) -> None:
-    """As a writer that died after its first call."""
+    """Create a key without a tag, like a writer that died after its first call."""
     client = tq.get_client()
     await client.async_kv_retrieve_meta(keys=[key], partition_id=partition, create=True)
 
@@ -111,7 +111,7 @@ class TestTransferQueuePlane(DataPlaneConformance):
     def run(self, main: Callable[[Any], Awaitable[None]]) -> None:
         run(self.cluster, main)
 
-    def test_keys_without_tag_are_half_born_and_not_readable(self) -> None:
+    def test_keys_without_a_tag_count_as_partly_written_and_cannot_be_read(self) -> None:
         async def main(plane: TransferQueuePlane) -> None:
             await fill(plane)
             await leave_half_born("half", TRAIN)
@@ -124,7 +124,7 @@ class TestTransferQueuePlane(DataPlaneConformance):
 
         self.run(main)
 
-    def test_a_column_of_another_type_is_refused_by_name(self) -> None:
+    def test_a_column_of_another_type_is_refused_and_named_in_the_error(self) -> None:
         async def main(plane: TransferQueuePlane) -> None:
             await plane.put_rows(TRAIN, {"a": {"x": [1, 2]}}, {})
             with pytest.raises(ValueError, match=r"'b', column 'x': float64.*int64"):
@@ -133,7 +133,7 @@ class TestTransferQueuePlane(DataPlaneConformance):
 
         self.run(main)
 
-    def test_rows_that_others_put_are_read_as_they_are(self) -> None:
+    def test_rows_written_by_other_clients_are_read_unchanged(self) -> None:
         async def main(plane: TransferQueuePlane) -> None:
             ids = torch.nested.as_nested_tensor([torch.tensor([1, 2])], layout=torch.jagged)
             fields = TensorDict({"ids": ids}, batch_size=1)
@@ -153,7 +153,7 @@ class TestTransferQueuePlane(DataPlaneConformance):
 
         self.run(main)
 
-    def test_a_call_without_answer_ends_at_its_deadline(self) -> None:
+    def test_an_unanswered_call_times_out(self) -> None:
         async def main(plane: TransferQueuePlane) -> None:
             deaf = TransferQueuePlane(plane.topology, timeout_s=1e-6)
             try:
@@ -161,12 +161,12 @@ class TestTransferQueuePlane(DataPlaneConformance):
                     await deaf.keys(TRAIN)
             finally:
                 deaf.close()
-            assert await plane.keys(TRAIN) == {}  # the connection is none the worse
+            assert await plane.keys(TRAIN) == {}  # The connection still works.
 
         self.run(main)
 
 
-def test_a_dense_batch_becomes_a_checkpoint_of_its_own_size(
+def test_a_saved_dense_batch_takes_at_most_three_times_its_size(
     running: TransferQueueCluster, tmp_path: Path
 ) -> None:
     rows, numbers = 1000, 128
@@ -188,7 +188,7 @@ def test_a_dense_batch_becomes_a_checkpoint_of_its_own_size(
     run(running, main)
 
 
-def test_everything_comes_back_in_a_fresh_transfer_queue(
+def test_a_snapshot_is_restored_into_a_fresh_transfer_queue(
     running: TransferQueueCluster, tmp_path: Path
 ) -> None:
     async def before(plane: TransferQueuePlane) -> None:
@@ -223,7 +223,7 @@ def test_everything_comes_back_in_a_fresh_transfer_queue(
         assert await part.plane.get_rows("other", ["kept"]) == {"kept": {"x": [1]}}
         assert await part.plane.half_born(CAPTURE) == []
         assert TransferQueue.inspect(restore.saved())["half_born"] == 1
-        await part.plane.put("p2_g0/call-1", ROW)  # a new index collides with nothing
+        await part.plane.put("p2_g0/call-1", ROW)  # A new row must not reuse a restored index.
         assert (await part.plane.get_rows(CAPTURE, ["p1_g0/call-1"]))["p1_g0/call-1"] == ROW
         await store.close()
 
@@ -233,10 +233,10 @@ def test_everything_comes_back_in_a_fresh_transfer_queue(
 
 
 @pytest.mark.parametrize("rolled_back", [False, True])
-def test_a_restore_into_a_transfer_queue_that_lived_on(
+def test_a_snapshot_is_restored_into_a_surviving_transfer_queue(
     running: TransferQueueCluster, tmp_path: Path, rolled_back: bool
 ) -> None:
-    """Rows of the line that is left are put aside, and back again on a rollback (R9)."""
+    """A restore sets the rows written since the save aside, and a rollback returns them (R9)."""
 
     async def main(plane: TransferQueuePlane) -> None:
         await fill(plane)
@@ -284,7 +284,7 @@ def test_a_missing_row_leaves_its_rollout_out(
     run(running, main)
 
 
-def test_a_full_target_and_a_moving_row_end_the_cut(
+def test_the_cut_fails_if_the_disk_is_full_or_a_row_changes(
     running: TransferQueueCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
@@ -313,7 +313,7 @@ def test_a_full_target_and_a_moving_row_end_the_cut(
     run(running, main)
 
 
-def test_a_save_that_outlives_its_deadline_is_still_known_to_run(
+def test_a_save_thread_that_outlives_its_deadline_is_still_tracked(
     running: TransferQueueCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
@@ -321,7 +321,7 @@ def test_a_save_that_outlives_its_deadline_is_still_known_to_run(
         store = await open_store(tmp_path)
         part = TransferQueue(plane)
         client, loop = tq.get_client(), asyncio.get_running_loop()
-        real = client.save_controller_checkpoint  # the first thing that it does in its folder
+        real = client.save_controller_checkpoint  # This is the first write to the folder.
         begun, go_on = asyncio.Event(), asyncio.Event()
 
         def slow(path: str) -> None:
@@ -335,15 +335,15 @@ def test_a_save_that_outlives_its_deadline_is_still_known_to_run(
         operation.left_behind = lambda _, thread: threads.append(thread)
         cut = asyncio.create_task(part.cut(seen))
         await begun.wait()
-        cut.cancel()  # what the engine does at the deadline
+        cut.cancel()  # The engine does this at the deadline.
         with pytest.raises(asyncio.CancelledError):
             await cut
-        (left,) = threads  # the engine skips attempts until this has ended
-        await plane.put("p2/call-0", ROW)  # the loop, and the plane, go on meanwhile
+        (left,) = threads  # The engine skips saves until this thread has ended.
+        await plane.put("p2/call-0", ROW)  # The event loop and the plane still work meanwhile.
         await store.discard(draft)
         go_on.set()
         await asyncio.wait([left])
-        assert not (store.root / draft.name).exists()  # it did not bring the folder back
+        assert not (store.root / draft.name).exists()  # The thread did not recreate the folder.
         monkeypatch.undo()
         await save(store, part, GYM)
         await store.close()
@@ -351,7 +351,7 @@ def test_a_save_that_outlives_its_deadline_is_still_known_to_run(
     run(running, main)
 
 
-def test_a_save_that_begins_too_late_does_not_bring_its_folder_back(
+def test_a_save_that_begins_too_late_does_not_recreate_its_folder(
     running: TransferQueueCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
@@ -373,7 +373,7 @@ def test_a_save_that_begins_too_late_does_not_bring_its_folder_back(
     run(running, main)
 
 
-def test_what_is_not_alike_is_refused_and_nothing_is_touched(
+def test_a_different_topology_is_refused_and_nothing_changes(
     running: TransferQueueCluster, tmp_path: Path
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
@@ -389,7 +389,7 @@ def test_what_is_not_alike_is_refused_and_nothing_is_touched(
             with pytest.raises(Refused, match="units 2 saved, 3 here"):
                 await part.restore(restore)
             with pytest.raises(SnapshotRejected, match="units"):
-                await newest(store, part)  # the fingerprint says so before any file is read
+                await newest(store, part)  # The fingerprint differs, so no file needs to be read.
         finally:
             plane.topology = alike
         await part.rollback(restore)
@@ -401,7 +401,7 @@ def test_what_is_not_alike_is_refused_and_nothing_is_touched(
 
 
 @pytest.mark.parametrize("left", ["committed", "half_born"])
-def test_capture_rows_of_policy_servers_that_lived_on_make_way(
+def test_a_restore_removes_capture_rows_from_surviving_policy_servers(
     running: TransferQueueCluster, tmp_path: Path, left: str
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
@@ -467,7 +467,7 @@ def test_one_flipped_bit_in_any_file_is_refused_before_anything_is_unpickled(
 
 
 class Evil:
-    """Whoever loads its pickle makes this file."""
+    """An object that creates the file `sentinel` when it is unpickled."""
 
     def __init__(self, sentinel: Path) -> None:
         self.sentinel = sentinel
@@ -477,10 +477,10 @@ class Evil:
 
 
 @pytest.mark.parametrize("file", ["controller_state", "TQ_STORAGE_UNIT"])
-def test_a_pickle_that_was_put_there_after_the_verification_is_never_loaded(
+def test_a_pickle_swapped_in_after_verification_is_never_loaded(
     running: TransferQueueCluster, tmp_path: Path, file: str
 ) -> None:
-    """A fence may wait for minutes between the verification and the load. Sizes stay the same."""
+    """Fencing can take minutes between verification and loading. The files keep their sizes."""
     sentinel = tmp_path / "loaded"
 
     async def main(plane: TransferQueuePlane) -> None:
@@ -505,7 +505,7 @@ def test_a_pickle_that_was_put_there_after_the_verification_is_never_loaded(
     assert not sentinel.exists()
 
 
-def test_after_a_load_that_failed_only_a_fresh_start_will_do(
+def test_a_failed_load_requires_a_fresh_start(
     running: TransferQueueCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
@@ -584,7 +584,7 @@ stop(plane)
 """
 
 
-def test_a_new_trainer_restores_into_the_queue_of_the_old_one_and_can_end_it(
+def test_a_new_trainer_restores_into_the_old_trainers_queue_and_can_stop_it(
     running: TransferQueueCluster, tmp_path: Path
 ) -> None:
     async def main(plane: TransferQueuePlane) -> None:
@@ -631,7 +631,9 @@ def test_a_storage_unit_that_died_is_named(running: TransferQueueCluster) -> Non
         running.fresh()
 
 
-def test_too_few_cpus_and_a_second_start_say_what_to_do(running: TransferQueueCluster) -> None:
+def test_errors_for_too_few_cpus_and_a_second_start_give_the_remedy(
+    running: TransferQueueCluster,
+) -> None:
     with pytest.raises(ValueError, match=r"connect\(\)"):
         cluster.start(2)
     running.close()

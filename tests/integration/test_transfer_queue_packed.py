@@ -1,4 +1,4 @@
-"""Packed rows in the real TransferQueue, in threads. `MemoryDataPlane` is the oracle."""
+"""Packed rows in a real TransferQueue that runs in threads. `MemoryDataPlane` is the oracle."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-# The client is one per process, as that of the tests with Ray: never beside them.
+# A process has only one TransferQueue client, so these tests must not run alongside the Ray tests.
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.anyio,
@@ -62,7 +62,7 @@ NewPlane = Callable[..., TransferQueuePlane]
 
 @pytest.fixture
 def new_plane(running: TransferQueuePlane) -> Iterator[NewPlane]:  # noqa: F811
-    """Each plane stands for a process of its own."""
+    """Yield a factory for planes. Each plane simulates a separate process."""
     planes = []
 
     def new(*, pack_training_rows: bool = True) -> TransferQueuePlane:
@@ -121,7 +121,7 @@ async def stored_tokens() -> int:
 
 
 async def content(plane: Any) -> str:
-    """Every tag and row, with the types of their values."""
+    """Return every tag and row as text that also shows the types of their values."""
     found = []
     for partition in (CAPTURE, TRAIN):
         tags = await plane.keys(partition)
@@ -197,7 +197,7 @@ async def apply(plane: Any, kind: str, key: str, blocks: Any = (), base: str = "
 def test_any_history_reads_like_the_memory_plane(
     new_plane: NewPlane, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    planes = [new_plane(), new_plane()]  # What they remember of earlier examples must not matter.
+    planes = [new_plane(), new_plane()]  # State cached from earlier examples must not matter.
 
     async def main(steps: list[tuple[Any, ...]]) -> None:
         await reset(planes[0])
@@ -253,7 +253,7 @@ async def test_turns_siblings_forks_and_training_rows_share_tokens_across_a_rest
     assert await stored_tokens() == 9 * TURN
 
 
-async def test_the_rows_of_an_earlier_release_are_restored_packed(
+async def test_unpacked_rows_from_an_earlier_release_are_packed_on_restore(
     new_plane: NewPlane, store: FolderStore
 ) -> None:
     class Released(DataPlanePart):
@@ -311,7 +311,7 @@ async def test_unchanged_rows_are_written_once_also_across_a_restore(
             written.append(key)
             return super()._to_record(key, tag, row)
 
-    # The store shares only files of some size.
+    # The store shares a file between snapshots only if the file is large enough.
     large = {"logprobs": [random.random() for _ in range(40_000)]}
     plane = new_plane(pack_training_rows=pack)
     await plane.put_packed(TRAIN, {"t": large}, {"run": 0})
@@ -331,7 +331,7 @@ async def test_unchanged_rows_are_written_once_also_across_a_restore(
 
 @pytest.mark.parametrize("pack", [False, True])
 @pytest.mark.parametrize("partition", [TRAIN, CAPTURE])
-async def test_columns_that_others_write_after_the_precopy_are_saved(
+async def test_columns_that_other_clients_write_after_the_precopy_are_saved(
     new_plane: NewPlane, store: FolderStore, partition: str, pack: bool
 ) -> None:
     plane = new_plane(pack_training_rows=pack)
@@ -389,7 +389,7 @@ async def test_a_put_keeps_its_tokens_whenever_its_base_is_cleared_and_swept(
     assert await stored_tokens() == 2 * TURN
 
 
-async def test_a_put_that_fails_leaves_a_half_born_row_and_can_be_repeated(
+async def test_a_failed_put_leaves_a_partly_written_row_and_can_be_retried(
     new_plane: NewPlane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail() -> None:
@@ -454,14 +454,14 @@ async def test_only_one_process_sweeps_until_its_lock_expires(
     assert await chunk_keys() == []
 
 
-async def test_concurrent_puts_share_requests_and_a_long_history_is_read_in_few(
+async def test_concurrent_puts_are_batched_and_a_long_history_takes_few_reads(
     new_plane: NewPlane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plane, counts = new_plane(), Counter[str]()
     for name in ("write_cells", "read_cells"):
         real = getattr(calls, name)
         monkeypatch.setattr(calls, name, lambda *it, n=name, f=real: counts.update([n]) or f(*it))
-    # Its loop is busy until all puts have arrived.
+    # Block the plane's event loop until all puts have arrived.
     plane._loop.call_soon_threadsafe((arrived := threading.Event()).wait)
     puts = [asyncio.create_task(plane.put(f"a/{turn}", call(turn))) for turn in range(16)]
     await asyncio.sleep(0)

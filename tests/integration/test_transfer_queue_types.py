@@ -1,4 +1,7 @@
-"""What TransferQueue takes comes back equal, type included. The real one, in threads: no Ray."""
+"""Every value that TransferQueue accepts is restored with the same value and type.
+
+These tests run a real TransferQueue in threads, without Ray.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from typing import Any
 
 import pytest
 
-# The client is one per process, as that of the tests with Ray: never beside them.
+# A process has only one TransferQueue client, so these tests must not run alongside the Ray tests.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
 pytest.importorskip("ray")
 torch = pytest.importorskip("torch")
@@ -42,7 +45,7 @@ KINDS = (TransferQueueRows, TransferQueue)
 NUMBERS = ["bool", "uint8", "int8", "int16", "int32", "int64"]
 NUMBERS += ["float16", "bfloat16", "float32", "float64"]
 NUMBERS += ["complex64"]
-UNREADABLE = ["uint16", "uint64", "float8_e4m3fn"]  # by torch, when they are pickled
+UNREADABLE = ["uint16", "uint64", "float8_e4m3fn"]  # torch cannot unpickle these types.
 OBJECTS: dict[str, Any] = {
     "none": None,
     "text": "ä",
@@ -75,12 +78,12 @@ def jagged(*cells: Any) -> Any:
 
 
 def put(keys: list[str], tags: list[dict[str, Any]], **fields: Any) -> None:
-    """As a program that does not know of quiesce."""
+    """Write rows directly to TransferQueue, like a program that does not use quiesce."""
     tq.kv_batch_put(keys, TRAIN, TensorDict(fields, batch_size=len(keys)), tags)
 
 
 def everything() -> dict[str, Any]:
-    """Every cell and tag as TransferQueue gives it, each row by itself: together they are cast."""
+    """Return every cell and tag from TransferQueue, read row by row because a batch casts them."""
     found: dict[str, Any] = {}
     for key, tag in tq.kv_list(TRAIN).get(TRAIN, {}).items():
         batch = tq.kv_batch_get(key, TRAIN)
@@ -106,7 +109,7 @@ async def open_store(tmp_path: Path) -> FolderStore:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_type_comes_back(
+def test_every_type_survives_a_save_and_restore(
     running: TransferQueuePlane, tmp_path: Path, kind: type[DataPlanePart]
 ) -> None:
     async def main() -> None:
@@ -127,7 +130,8 @@ def test_every_type_comes_back(
         for name, value in objects.items():
             put([name], [{"its": "tag"}], **{f"object_{name}": NonTensorStack(value)})
         put(["mixed/0", "mixed/1"], [{"a": 1}] * 2, mixed=NonTensorStack(None, torch.ones(2)))
-        # Ours, with a column that somebody else adds, and one that an earlier row had.
+        # Write a row through quiesce, with a column left over from its earlier version and a
+        # column that another client adds.
         await running.put_rows(TRAIN, {"ours": {"x": [1, 2], "old": [0.5]}}, {"len": 2})
         await running.put_rows(TRAIN, {"ours": {"x": [3], "none": []}}, {"len": 1})
         put(["ours"], [{}], values=torch.ones(1, 2))
@@ -146,7 +150,7 @@ def test_every_type_comes_back(
     run(main)
 
 
-def test_a_column_that_transfer_queue_could_not_load_again_is_named(
+def test_a_column_that_could_not_be_loaded_skips_the_save_and_is_named(
     running: TransferQueuePlane, tmp_path: Path
 ) -> None:
     async def main() -> None:
@@ -162,7 +166,7 @@ def test_a_column_that_transfer_queue_could_not_load_again_is_named(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_rollback_puts_back_what_lived_with_its_types(
+def test_a_rollback_puts_back_the_previous_rows_with_their_types(
     running: TransferQueuePlane, tmp_path: Path, kind: type[DataPlanePart]
 ) -> None:
     async def main() -> None:
@@ -184,7 +188,7 @@ def test_a_rollback_puts_back_what_lived_with_its_types(
 
 
 class Evil:
-    """Whoever loads its pickle makes this file."""
+    """An object that creates the file `sentinel` when it is unpickled."""
 
     def __init__(self, sentinel: Path) -> None:
         self.sentinel = sentinel
@@ -193,7 +197,7 @@ class Evil:
         return Path.touch, (self.sentinel,)
 
 
-def test_a_pickle_that_was_put_there_after_the_verification_is_never_loaded(
+def test_a_pickle_swapped_in_after_verification_is_never_loaded(
     running: TransferQueuePlane, tmp_path: Path
 ) -> None:
     async def main() -> None:
@@ -219,7 +223,7 @@ def test_a_pickle_that_was_put_there_after_the_verification_is_never_loaded(
 
 
 @pytest.mark.parametrize("keep_cursors", [False, True])
-def test_rows_that_a_reader_took_since_the_checkpoint_come_back_to_it(
+def test_a_restore_makes_consumed_rows_readable_again_unless_cursors_are_kept(
     running: TransferQueuePlane, tmp_path: Path, keep_cursors: bool
 ) -> None:
     def take() -> int:
@@ -244,7 +248,7 @@ def test_rows_that_a_reader_took_since_the_checkpoint_come_back_to_it(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_dead_storage_unit_is_named_before_anybody_is_held(
+def test_a_dead_storage_unit_skips_the_save_and_is_named(
     tmp_path: Path, kind: type[DataPlanePart], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(participants, "HEALTH_CHECK_S", 0.01)
@@ -260,7 +264,7 @@ def test_a_dead_storage_unit_is_named_before_anybody_is_held(
         assert outcome.reason is SkipReason.DATA_PLANE
         assert f"storage unit {info.id} at {info.ip}" in outcome.detail
         assert "quiesce.transfer_queue.stop(plane)" in outcome.detail
-        if kind is TransferQueue:  # it dies when the save is under way
+        if kind is TransferQueue:  # Also cover a unit that dies while the save is in flight.
             with pytest.raises(OSError, match=f"storage unit {info.id}"):
                 await part.cut(seen)
         await engine.close()

@@ -13,7 +13,7 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-TOOL = "http://localhost:9"  # nothing listens there
+TOOL = "http://localhost:9"  # Nothing listens at this address.
 totals = {}
 client, blocking_client = httpx.AsyncClient(timeout=None), httpx.Client(timeout=None)
 
@@ -85,7 +85,7 @@ def _episode(task, model):
 
 
 async def add_up(task, *, model=None):
-    """Add the numbers that the model names, with a tool. The total is the reward."""
+    """Use a tool to add up the numbers that the model returns. The total is the reward."""
     episode, reply = _episode(task, model or os.environ["OPENAI_BASE_URL"]), None
     headers = {"authorization": f"Bearer {os.environ.get('OPENAI_API_KEY', 'unused')}"}
     while True:

@@ -1,6 +1,6 @@
 """Kills a job that calls a real model server, and compares its samples with an undisturbed run's.
 
-As a program, it is that job: python -m tests.jobs.model_drill URL API FOLDER.
+When run as a program, this module is that job: python -m tests.jobs.model_drill URL API FOLDER.
 """
 
 import asyncio

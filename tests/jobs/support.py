@@ -1,4 +1,4 @@
-"""What the tests of jobs and runs share."""
+"""Helpers shared by the tests of jobs and runs."""
 
 import contextlib
 import os
@@ -59,7 +59,7 @@ def processes():
 
 
 def descendants(*pids):
-    """Return their names by pid."""
+    """Return the names of all descendants of these processes, by pid."""
     everyone, found = processes(), {}
     parents = pids
     while parents:
@@ -88,6 +88,6 @@ def python(*arguments, cwd, env=()):
 
 
 def finish(process):
-    """Return its exit status and output. The pipes close when its servers have exited too."""
+    """Return the exit status and output, once the process and its servers have all exited."""
     out, err = process.communicate()
     return process.returncode, out, err

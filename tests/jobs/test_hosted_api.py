@@ -15,7 +15,7 @@ KEY = "sk-0123456789"
 
 @pytest.fixture
 def clock(monkeypatch):
-    """The seconds that have passed. Only sleeping advances them."""
+    """Return a fake clock, in seconds, that advances only when the code sleeps."""
     now = [0.0]
 
     async def sleep(seconds):
@@ -65,7 +65,7 @@ def test_retry_after_may_be_a_date():
     assert 4 * 3600 < retry_after_s(httpx.Headers({"retry-after": date})) <= 5 * 3600
 
 
-async def test_a_long_limit_reaches_the_agent_and_holds_back_the_next_call(clock):
+async def test_a_long_rate_limit_reaches_the_agent_and_delays_the_next_call(clock):
     times = []
 
     def answer(request):
@@ -78,7 +78,7 @@ async def test_a_long_limit_reaches_the_agent_and_holds_back_the_next_call(clock
 
 
 @pytest.mark.parametrize(("status", "is_repeated"), [(429, True), (503, False), (500, False)])
-async def test_without_retry_after_only_a_rate_limit_is_repeated(clock, status, is_repeated):
+async def test_without_retry_after_only_a_rate_limited_call_is_retried(clock, status, is_repeated):
     api = HostedApi(httpx.MockTransport(lambda request: httpx.Response(status)), None)
     assert (await asyncio.wait_for(post(api), 60)).status_code == status
     assert (clock[0] > servers.MAX_WAIT_S / 2) == is_repeated

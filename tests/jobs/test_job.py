@@ -60,7 +60,7 @@ async def test_a_step_returns_rewards_results_and_labelled_tokens(model, tmp_pat
 
 
 @pytest.mark.parametrize("agent", [agents.add_up, agents.add_up_blocking])
-async def test_an_error_of_the_trainer_is_raised_as_it_is_after_a_last_save(model, tmp_path, agent):
+async def test_a_trainer_error_is_raised_unchanged_after_a_final_save(model, tmp_path, agent):
     notes = MemoryParticipant("notes")
     given = options(model.url, agent=partial(agent, model=f"{model.url}/v1"), config={})
     if agent is agents.add_up:
@@ -82,7 +82,7 @@ async def test_an_error_of_the_trainer_is_raised_as_it_is_after_a_last_save(mode
     assert (model.repeated, notes.items) == (set(), ["a note"])
 
 
-async def test_a_server_that_is_told_to_stop_sends_no_error_to_an_agent(model, tmp_path):
+async def test_a_server_that_gets_the_stop_signal_sends_no_error_to_an_agent(model, tmp_path):
     model.holds = lambda prompt, turn: turn == 2
     async with Job(tmp_path, **options(model.url, config={})) as job:
         playing = asyncio.create_task(job.play(1, tasks_of(1)))
@@ -96,7 +96,7 @@ async def test_a_server_that_is_told_to_stop_sends_no_error_to_an_agent(model, t
 
 async def test_a_weight_update_waits_for_a_policy_server_that_restarts(model, tmp_path):
     def kill_policy_server():
-        """Keep it down for longer than a control request is retried."""
+        """Kill the server, and keep it down for longer than a control request is retried."""
         pid = pid_of("policy/0")
         os.kill(supervisor := processes()[pid][0], signal.SIGSTOP)
         os.kill(pid, signal.SIGKILL)
@@ -112,7 +112,7 @@ async def test_a_weight_update_waits_for_a_policy_server_that_restarts(model, tm
     assert {v for group in groups for one in group for v in one.row["policy_version"]} == {1}
 
 
-async def test_a_policy_server_that_missed_an_update_resets_its_cache_when_back(model, tmp_path):
+async def test_a_policy_server_that_missed_an_update_resets_its_cache_on_recovery(model, tmp_path):
     with Model().running() as other:
         given = options(
             model.url,
@@ -194,7 +194,7 @@ async def test_a_failing_agent_costs_only_its_own_group(model, tmp_path):
     assert not any(prompt.startswith("good") for prompt, _ in model.repeated)
 
 
-async def test_evaluations_and_forks_play_beside_training(model, tmp_path):
+async def test_evaluations_and_forks_run_alongside_training(model, tmp_path):
     async with Job(tmp_path, **options(model.url)) as job:
         outcomes = []
         job.engine.listen(outcomes.append)
@@ -218,7 +218,7 @@ async def test_evaluations_and_forks_play_beside_training(model, tmp_path):
     assert model.calls["s1t0/0", 0] == 1
 
 
-async def test_a_rollout_that_is_playing_can_be_forked(model, tmp_path):
+async def test_a_running_rollout_can_be_forked(model, tmp_path):
     model.holds = lambda prompt, turn: turn == 2
     async with Job(tmp_path, **options(model.url, group_size=1)) as job:
         playing = asyncio.create_task(job.play(1, tasks_of(1, 1)))
@@ -239,7 +239,7 @@ async def test_a_stream_waits_for_a_slow_group_when_it_is_due(model, tmp_path, m
         stream = job.stream(2, max_staleness=max_staleness)
 
         async def update():
-            # A generation that is held would keep the pause waiting.
+            # Set the version directly, because a pause would wait for the blocked model call.
             job._running.source.set_version(job.step)
 
         for _ in range(max_staleness):
@@ -298,7 +298,7 @@ def names(steps):
     ("per_step", "max_staleness", "changes"),
     [(2, 1, {}), (9, 1, {}), (4, 0, {}), (4, 1, {"group_size": 3}), (4, 1, {"step": 6})],
 )
-async def test_a_stream_keeps_its_promises_after_a_restart_with_other_settings(
+async def test_a_stream_restarted_with_other_settings_yields_each_task_once_and_not_stale(
     model, tmp_path, per_step, max_staleness, changes
 ):
     tasks = tasks_of("", 26, turns=1)
@@ -307,7 +307,7 @@ async def test_a_stream_keeps_its_promises_after_a_restart_with_other_settings(
         trained = await train_on(job, job.stream(4), until_step=1)
         await job.checkpoint(list)
         later = await train_on(job, job.stream(4), until_step=3)
-    if "step" in changes:  # that checkpoint has those steps, and three that the job never saw
+    if "step" in changes:  # That checkpoint has the later steps, and three that the job never saw.
         trained |= later
     async with Job(tmp_path, **given | changes) as job:
         steps = await train_on(job, job.stream(per_step, max_staleness=max_staleness))
@@ -318,7 +318,7 @@ async def test_a_stream_keeps_its_promises_after_a_restart_with_other_settings(
         assert oldest >= step - 1 - max_staleness
 
 
-async def test_another_group_size_or_kind_of_job_gets_no_old_groups(model, tmp_path):
+async def test_saved_groups_are_not_reused_for_another_group_size_or_kind_of_job(model, tmp_path):
     async with Job(tmp_path, **options(model.url)) as job:
         await job.play(1, tasks_of(1))
     with pytest.raises(SnapshotRejected, match=r"saved by job\.play"):
@@ -328,7 +328,7 @@ async def test_another_group_size_or_kind_of_job_gets_no_old_groups(model, tmp_p
         assert results(await job.play(1, tasks_of(1))) == undisturbed(tasks_of(1), 3)
 
 
-async def test_a_trainer_that_plays_ahead_has_to_name_its_step(model, tmp_path):
+async def test_a_trainer_that_plays_ahead_must_pass_its_step(model, tmp_path):
     async with Job(tmp_path, **options(model.url)) as job:
         await job.play(1, tasks_of(1))
         await asyncio.create_task(job.play(2, tasks_of(2)))
@@ -364,7 +364,7 @@ def test_a_blocking_job_streams_while_its_trainer_blocks(model, tmp_path):
         job.evaluate(tasks)
 
 
-async def test_models_below_a_path_and_running_tools_keep_their_urls(model, tmp_path):
+async def test_model_urls_with_a_path_and_urls_of_running_tools_are_preserved(model, tmp_path):
     with Model().running() as second, served(agents.counter) as tool:
         urls = [f"{model.url}/api/v1", f"{second.url}/api/v1/"]
         given = options(urls, agent=partial(agents.add_up, model=urls[0]), api_key="a-long-key")

@@ -36,7 +36,7 @@ def assert_finishes(model, folder, kind, first_step):
     wanted = [
         [[expected(task, 0), expected(task, 1)] for task in tasks_of(s)] for s in (1, 2, 3, 4)
     ]
-    if kind == "stream":  # groups come in the order in which they finish
+    if kind == "stream":  # Groups arrive in the order in which they finish.
         trained, wanted = (
             sorted(str(g) for step in all_ for g in step) for all_ in (trained, wanted)
         )
@@ -49,7 +49,7 @@ def in_the_middle_of_step_4(model):
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["play", "blocking"])
-def test_no_saved_turn_is_repeated_after_sigkill_and_nothing_is_left(model, tmp_path, kind):
+def test_after_sigkill_no_saved_turn_is_repeated_and_no_process_remains(model, tmp_path, kind):
     in_the_middle_of_step_4(model)
     with trainer(model, tmp_path, kind) as process:
         wait_until(lambda: len(model.held) == 4 and saved_turns(tmp_path / "run") == [2] * 4)
@@ -63,7 +63,7 @@ def test_no_saved_turn_is_repeated_after_sigkill_and_nothing_is_left(model, tmp_
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["play", "blocking"])
-def test_sigterm_to_every_process_saves_first_and_does_not_look_like_success(model, tmp_path, kind):
+def test_sigterm_to_every_process_saves_and_exits_with_status_143(model, tmp_path, kind):
     in_the_middle_of_step_4(model)
     with trainer(model, tmp_path, kind) as process:
         wait_until(lambda: len(model.held) == 4)
@@ -87,7 +87,7 @@ def test_ctrl_c_saves_a_blocking_job(model, tmp_path):
 @pytest.mark.parametrize("kind", ["play", "stream"])
 @pytest.mark.parametrize(("dies_at", "next_step"), [("save 2", 3), ("train 4", 3)])
 def test_each_group_is_trained_once(model, tmp_path, kind, dies_at, next_step):
-    """At `save 2` the checkpoint is written, and the snapshot that belongs to it is not."""
+    """At `save 2`, the trainer dies after it writes the checkpoint, but before the snapshot."""
     with trainer(model, tmp_path, kind, dies_at) as process:
         assert finish(process)[0] == -signal.SIGKILL
     assert_finishes(model, tmp_path, kind, next_step)

@@ -147,7 +147,7 @@ def test_results_that_are_newer_than_the_snapshot_are_not_written_again(folder, 
     assert [turn for _, turn in model.calls] == [2] * 4
 
 
-def test_appended_tasks_are_played_and_other_changes_are_named(folder, model):
+def test_appended_tasks_are_run_and_other_changes_are_reported(folder, model):
     folder.write(tasks_of("", 2))
     folder.run()
     folder.write(tasks := tasks_of("", 4))
@@ -187,7 +187,7 @@ def test_a_task_that_is_read_while_it_is_being_appended_is_played(folder, model)
 
 
 @pytest.mark.smoke
-def test_a_task_that_fails_is_recorded_once_and_the_others_go_on(folder, model):
+def test_a_failed_task_is_recorded_once_and_the_others_continue(folder, model):
     folder.write([{"name": "good"}, {"name": "bad", "fails": 1}])
     code, out, _ = folder.run("-n", 2)
     assert (code, "p1_g1: RuntimeError: this task is broken" in out) == (3, True)
@@ -212,7 +212,7 @@ def test_an_agent_that_exits_or_hangs_fails_only_its_own_task(folder):
     ]
 
 
-def test_rate_limits_are_waited_out_and_the_key_is_written_nowhere(folder, model):
+def test_rate_limits_are_waited_out_and_the_key_is_never_written(folder, model):
     times = []
 
     def refuse(request):
@@ -255,7 +255,7 @@ def test_a_wrong_model_name_stops_the_run_and_fails_no_task(folder, model, count
     folder.assert_complete(tasks)
 
 
-def test_tasks_that_alone_get_a_404_are_recorded_as_failed(folder, model):
+def test_tasks_that_get_a_404_are_recorded_as_failed_if_another_succeeds(folder, model):
     def refuse(request):
         is_bad = model.requests[-1][2]["messages"][0]["content"].startswith("bad")
         return JSONResponse({"error": "There is no such model"}, 404) if is_bad else None
@@ -286,7 +286,7 @@ def test_a_model_server_that_is_down_stops_the_run_and_fails_no_task(folder):
         ("{}", (*AGENT, "--out", "."), 1, "is not empty"),
     ],
 )
-def test_a_mistake_gets_one_line(folder, tasks, line, status, problem):
+def test_a_user_error_is_reported_in_one_line(folder, tasks, line, status, problem):
     (folder.path / "tasks.jsonl").write_text(tasks)
     code, out, err = folder.run(agent=line)
     assert (code, out, len(err.splitlines()), problem in err) == (status, "", 1, True), err

@@ -47,7 +47,7 @@ def test_a_script_runs_its_own_agent_and_tool(tmp_path, how):
     assert "no model call" in warning  # This agent calls only its tool.
 
 
-def test_a_client_in_a_script_without_a_guard_gets_advice(tmp_path):
+def test_a_script_with_a_global_client_is_told_to_add_a_main_guard(tmp_path):
     code, _, err = run(tmp_path, client=CLIENT)
     assert code == 1
     assert '`if __name__ == "__main__":`' in err.splitlines()[-1]

@@ -1,4 +1,4 @@
-"""`TerminalAgent` in a `Job`, on overlay sandboxes. tests/terminal has the container engines."""
+"""`TerminalAgent` in a `Job`, on overlay sandboxes. tests/terminal covers container engines."""
 
 import asyncio
 import contextlib
@@ -47,7 +47,7 @@ async def hold(model, turn):
 
 
 async def restored(job_of, model, task, turns, save=Job.save, **options):
-    """Save at each of these turns, end the job, and finish the rollout in another."""
+    """Save at each of these turns, end the job, and finish the rollout in a new job."""
     async with job_of(**options) as job:
         playing = asyncio.create_task(play(job, task))
         for turn in turns:
@@ -101,7 +101,7 @@ async def test_files_and_turns_survive_a_restore(job_of, model, tmp_path, save):
     ("value", "reexecute", "restores"),
     [("7", True, ["reexecution"]), (f"$({RANDOM})", True, []), ("7", False, [])],
 )
-async def test_a_live_shell_continues_only_after_an_equal_reexecution(
+async def test_a_live_shell_continues_only_if_reexecution_gives_the_same_output(
     job_of, model, value, reexecute, restores
 ):
     task = task_of(f"A={value}; echo $A", "echo once >> log", "echo $A; cat log", shell=True)

@@ -1,5 +1,4 @@
-"""The test's side of a small job (tests.kills.processes): starts it, kills it, looks at what is
-left."""
+"""Starts a small job (tests.kills.processes), kills its processes, and checks what remains."""
 
 from __future__ import annotations
 
@@ -26,8 +25,8 @@ from tests.kills.places import Places
 from tests.kills.processes import GROUP, SERVERS, TOKEN, JobFolder
 
 LOOK_EVERY_S = 0.01
-MANY = 50  # attempts: what has not happened by then never will
-# Nothing here ends an attempt because the machine is slow; a test that wants that says so.
+MANY = 50  # What has not happened after this many save attempts never will.
+# With these defaults, a slow machine does not abort a save. A test that needs that overrides them.
 PATIENT: dict[str, Any] = {
     "snapshot_attempt_interval_s": 0.1,
     "drain": "none",
@@ -36,7 +35,7 @@ PATIENT: dict[str, Any] = {
 
 
 class SubprocessJob:
-    """Its processes are started one by one; `stop` ends those that live."""
+    """A job whose processes are started one by one. `stop` kills those that are still running."""
 
     MODULE = "tests.kills.processes"
 
@@ -52,7 +51,7 @@ class SubprocessJob:
             self.MODULE, (), env={}, python=sys.executable
         )
         self._newest: str | None = None
-        self._known = 0  # of when the trainer was started
+        self._known = 0  # The number of outcomes when the trainer was started.
         self._before_stop = 0
         self._follow, self.history = LogTail(self.folder.root / HISTORY), list[dict[str, Any]]()
 
@@ -61,27 +60,27 @@ class SubprocessJob:
             self.processes.fork(name, self._forkserver, name, str(self.folder.path), env=env)
 
     def stop(self) -> None:
-        """What they said is shown if the test fails."""
+        """Kill all processes and print their logs, which pytest shows if the test fails."""
         self.processes.kill()
         for name in (*SERVERS, "trainer"):
             print(f"-- {name}", self.log(name)[-6000:], sep="\n")
 
     def log(self, name: str) -> str:
-        """Nothing, of one that was never started."""
+        """Return a process's log, or an empty string if it was never started."""
         path = self.folder.path / "logs" / f"{name}.log"
         return path.read_text(errors="replace") if path.is_file() else ""
 
     # -- waiting -------------------------------------------------------------------------------
 
     def until(self, reached: Callable[[], Any], what: str) -> None:
-        """Raises AssertionError when somebody has ended whom nobody killed."""
+        """Wait for `reached`. Raise AssertionError if a process exits unexpectedly."""
         while not reached():
             gone = list(self.processes.exited())
             assert not gone or reached(), f"{gone} ended before {what}"
             time.sleep(LOOK_EVERY_S)
 
     def comes(self, name: str) -> None:
-        """Until it is at the place that it is awaited at. Nobody needs many attempts for that."""
+        """Wait until the process reaches its awaited place. Fail after `MANY` save attempts."""
         awaited, known = self.places[name], len(self.outcomes())
 
         def there() -> bool:
@@ -91,12 +90,12 @@ class SubprocessJob:
         self.until(there, f"{name} was at {awaited.place}")
 
     def dies(self, name: str) -> None:
-        """Until it was killed at its place."""
+        """Wait until the process has been killed at its awaited place."""
         self.comes(name)
         self.processes.processes.pop(name).wait(timeout=60)
 
     def stops(self, name: str, place: str) -> None:
-        """Until it stands still there, by SIGSTOP."""
+        """Wait until the process has been stopped by SIGSTOP at `place`."""
         self._before_stop = len(self.outcomes())
         self.places[name].wait_for(place, signal.SIGSTOP)
         self.comes(name)
@@ -105,12 +104,12 @@ class SubprocessJob:
         self.processes.kill_one(name)
 
     def outcomes(self) -> list[str]:
-        """Of the saves and restores up to now."""
+        """Return the outcomes of all saves and restores so far."""
         self.history += self._follow.new()
         return [entry["outcome"] for entry in self.history]
 
     def aborts(self) -> None:
-        """The attempt in which somebody stood still."""
+        """Wait until the save during which a process was stopped is aborted."""
 
         def aborted() -> bool:
             since = self.outcomes()[self._before_stop :]
@@ -120,18 +119,20 @@ class SubprocessJob:
         self.until(aborted, "the attempt was aborted")
 
     def saves(self) -> None:
-        """One more snapshot, of an attempt that begins from now on."""
-        known = len(self.outcomes()) + 1  # the one under way may have begun before
+        """Wait for a snapshot from a save that begins after this call."""
+        known = len(self.outcomes()) + 1  # Skip the save that may already be in flight.
         self.until(lambda: "saved" in self.outcomes()[known:], "another snapshot")
 
     def start_trainer(self) -> None:
-        """Another one, after the first."""
+        """Start a replacement trainer, and record which snapshot it must restore."""
         self._newest, self._known = self.newest(), len(self.outcomes())
         self.start("trainer")
 
     def restores(self) -> None:
-        """The trainer, a new one if there is none, goes on from the snapshot that was the newest
-        when it was started. If it cannot it ends, as it should, and there is another one."""
+        """Wait until the trainer restores the snapshot that was the newest when it started.
+
+        Start a trainer if there is none. A trainer that exits with RestoreFailed is replaced.
+        """
         if "trainer" not in self.processes.processes:
             self.start_trainer()
         while "restored" not in self.outcomes()[self._known :]:
@@ -148,25 +149,25 @@ class SubprocessJob:
     # -- what must hold ------------------------------------------------------------------------
 
     def newest(self) -> str | None:
-        """What a restore has to choose. Everything that is published is whole."""
+        """Verify every published snapshot, and return the one that a restore must choose."""
         found = read_catalog(self.folder.root)
         for snapshot in found.snapshots:
             verify_snapshot(self.folder.root / snapshot.id)
         return found.newest
 
     def unpublished(self) -> list[str]:
-        """What a dead trainer was writing."""
+        """Return the unpublished snapshot folders, such as those that a dead trainer left."""
         return [path.name for path in self.folder.root.glob("tmp_*")]
 
     def leftovers(self) -> list[str]:
-        """Unpublished folders and trash of trainers before this one."""
+        """Return the unpublished and trash folders of earlier trainers."""
         root = self.folder.root
         now = max(path.name[-6:] for path in (root / "lineage").glob("incarnation_*"))
         found = [*root.glob("tmp_*"), *root.glob("trash_*")]
         return [path.name for path in found if f"_{now}-" not in path.name]
 
     def phases(self) -> dict[str, str]:
-        """Of the servers' holds."""
+        """Return the phase of each server's hold."""
         token = {"Authorization": f"Bearer {TOKEN}"}
         with httpx.Client(headers=token, timeout=60) as http:
             urls = {name: self.folder.url(name) + wire.CAPABILITIES for name in SERVERS}
@@ -176,8 +177,11 @@ class SubprocessJob:
         return self.phases() == dict.fromkeys(SERVERS, "open")
 
     def finish(self) -> None:
-        """To the end: each prompt's rollouts were trained once, and ended as if nobody had ever
-        been killed, which also shows that each effect was there once."""
+        """Run the job to its end, and check that each rollout was trained exactly once.
+
+        The results must match an undisturbed job's, which shows that each tool effect was applied
+        exactly once.
+        """
         self.folder.enough.touch()
         self.until(self.folder.ended.exists, "the end")
         anchors = Anchors(self.folder.anchors)

@@ -1,4 +1,4 @@
-"""Where each process is killed: the places that it comes to, in their order."""
+"""The places at which each process is killed, in the order in which it reaches them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ RESTORING = (
 
 
 def _routes(*names: str) -> tuple[str, ...]:
-    """A server is killed when it is asked, and when it has done it and not said so yet."""
+    """Return two places for each route: when the request arrives, and just before the response."""
     return tuple(f"{name}.{when}" for name in names for when in ("asked", "answered"))
 
 

@@ -1,5 +1,8 @@
-"""The same job on real Ray and TransferQueue. Ray's head, TransferQueue's owner and the trainer are
-processes of their own, so that each can be killed without the others."""
+"""The job of tests.kills.processes, on real Ray and TransferQueue.
+
+Ray's head, TransferQueue's owner and the trainer are separate processes, so that each can be killed
+without the others.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,13 @@ from tests.kills import processes
 from tests.kills.places import Places
 from tests.kills.processes import TOKEN, JobFolder
 
-ADDRESS, QUEUE = "ray.address", "queue.up"  # files that say that it can be used
+ADDRESS, QUEUE = "ray.address", "queue.up"  # These files appear when Ray and the queue are ready.
 QUIET: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
 
 
 def head(folder: Path) -> None:
     ray.init(
-        num_cpus=12,  # TransferQueue's actors take a whole CPU each, and wait silently for it
+        num_cpus=12,  # Each TransferQueue actor needs a full CPU, and silently waits for one.
         include_dashboard=False,
         object_store_memory=100 * 2**20,
         _temp_dir=str((folder / "ray").readlink()),
@@ -58,7 +61,7 @@ def trainer(job: JobFolder, places: Places) -> None:
 
 
 async def empty(plane: TransferQueuePlane) -> None:
-    """What the trainer before this one left: as if TransferQueue had been started anew."""
+    """Clear the previous trainer's rows, as if TransferQueue had been restarted."""
     for partition in (TRAIN, CAPTURE):
         await plane.clear(partition, await plane.keys(partition))
         await plane.clear(partition, await plane.half_born(partition))

@@ -1,5 +1,8 @@
-"""Labelled places in the processes of a job. Whoever comes to the one that the test has named gets
-a signal there, or another process does: no test has to be quick enough to meet an instant."""
+"""Labelled places in the processes of a job, at which a test can have a signal sent.
+
+A process that reaches the chosen place signals itself or another process, so no test depends on
+timing.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from quiesce.storage.disk import durable
 
 
 class Places:
-    """Of one process. Its two files are in the job's folder: what is awaited, and that it came."""
+    """The places of one process. Two files hold the awaited place and whether it was reached."""
 
     def __init__(self, folder: Path, process: str) -> None:
         self.place, process = "", process.replace("/", "-")
@@ -28,8 +31,11 @@ class Places:
     def wait_for(
         self, place: str, number: int = signal.SIGKILL, whom: tuple[str, str] | int | None = None
     ) -> None:
-        """whom: another process than this one, by its pid, or by its mark and a part of its command
-        line."""
+        """Arrange for the signal `number` to be sent when the process reaches `place`.
+
+        The process signals itself unless `whom` names another one, either by pid or by its mark and
+        a part of its command line.
+        """
         self.place = place
         self._reached.unlink(missing_ok=True)
         write_atomically(self._awaited, json.dumps([place, int(number), whom]))
@@ -45,11 +51,11 @@ class Places:
             awaited, number, whom = json.loads(self._awaited.read_text(encoding="utf-8"))
             if awaited == place:
                 pid = _pid(*whom) if isinstance(whom, list) else whom or os.getpid()
-                self._awaited.rename(self._reached)  # only once, from whatever thread
+                self._awaited.rename(self._reached)  # Only one thread's rename can succeed.
                 os.kill(pid, number)
 
     def install(self) -> None:
-        """The places that the storage has itself."""
+        """Make the storage layer's own crash points available as places."""
         point: Any = durable.crash_point
 
         def also(name: str) -> None:
@@ -59,7 +65,7 @@ class Places:
         durable.crash_point = also
 
     def around(self, app: Any) -> Any:
-        """Of a server: each route, when it is asked, and before it answers."""
+        """Wrap a server's app, adding a place before each request and before each response."""
 
         async def served(scope: Any, receive: Any, send: Any) -> None:
             route = scope.get("path", "").rpartition("/")[2]
@@ -77,8 +83,10 @@ class Places:
 
 
 def _pid(mark: str, command: str) -> int:
-    """The newest: that of the trainer before may not have ended yet. Raises ValueError: there is
-    none."""
+    """Return the newest matching pid, because the previous trainer's process may still be alive.
+
+    Raises ValueError if no process matches.
+    """
     return max(pid for pid in marked_pids(mark) if command in _command(pid))
 
 
@@ -98,7 +106,7 @@ def _hook(name: str) -> Any:
 
 
 class Hooks(Participant):
-    """A place in each hook; its neighbours in the order decide when that is."""
+    """Adds a place to each hook. The participant's position in the order decides its timing."""
 
     def __init__(self, places: Places) -> None:
         self.places = places

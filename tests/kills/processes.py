@@ -1,7 +1,8 @@
-"""The processes of a small job: a model, three Gym servers, a trainer. Rollouts have a few turns,
-and there are always more of them, until the test says that it is enough.
+"""The processes of a small job: a model, three Gym servers and a trainer.
 
-A fork server (quiesce.demo.forkserver) imports this once and forks each process off:
+Rollouts have a few turns, and new ones keep starting until the test stops them.
+
+A fork server (quiesce.demo.forkserver) imports this module once, and each forked process calls
 `main([name, job])`.
 """
 
@@ -43,14 +44,14 @@ from tests.kills.places import Early, Late, Places
 TOKEN = "secret"
 SERVERS: dict[str, wire.Kind] = {"agent": "agent", "tools": "resource", "policy": "policy"}
 GROUP, IN_FLIGHT = 2, 6
-MODEL_S = 0.1  # how long it thinks: only so that the job leaves room for others on the machine
-# More than are ever drawn.
+MODEL_S = 0.1  # The model's delay, which only keeps the job from using up the machine's CPU.
+# There are more tasks than any test draws.
 TASKS = [{"say": f"prompt {number}"} for number in range(100_000)]
 
 
 @frozen
 class JobFolder:
-    """What the processes of a job have to agree on. engine: its configuration."""
+    """The settings and paths that a job's processes share. `engine` is the engine's config."""
 
     path: Path
     ports: dict[str, int]
@@ -74,22 +75,22 @@ class JobFolder:
 
     @property
     def enough(self) -> Path:
-        """When it is there, no prompt is drawn any more."""
+        """Once this file exists, no more prompts are drawn."""
         return self.path / "enough"
 
     @property
     def chosen(self) -> Path:
-        """The snapshot that the next trainer goes back to on purpose, if there is such a file."""
+        """If this file exists, it names the snapshot that the next trainer must go back to."""
         return self.path / "chosen"
 
     @property
     def ended(self) -> Path:
-        """Left by a trainer that has come to the end: how many prompts were drawn."""
+        """A trainer that has finished writes the number of prompts drawn to this file."""
         return self.path / "ended"
 
 
 class Steps(Anchors):
-    """Checkpoints, with a place on both sides of the instant from which on a step counts."""
+    """Checkpoints, with a place just before and just after a step becomes durable."""
 
     def __init__(self, root: Path, places: Places) -> None:
         super().__init__(root)
@@ -146,7 +147,7 @@ class SubprocessTrainer:
             as_local_actor(actor),
             Prompts(job.enough),
             group_size=GROUP,
-            max_start_overs=1_000_000,  # as often as the test kills
+            max_start_overs=1_000_000,  # Allow one for every kill.
         )
         self.train = TrainPump(self.rl, Steps(job.anchors, places), groups_per_step=1)
         self.pump = RolloutPump(self.rl, concurrency=IN_FLIGHT, max_open_groups=IN_FLIGHT)
@@ -176,7 +177,7 @@ def servers(job: JobFolder) -> list[GymServer]:
 async def live(
     job: JobFolder, places: Places, plane: DataPlane, part: Participant, actor: Any
 ) -> None:
-    """One life of the trainer. part: the plane's participant. actor: NemoGym's."""
+    """Run one trainer process. `part` is the plane's participant, `actor` the Gym coordinator."""
     async with receiving(plane, TOKEN, job.ports["sink"]):
         await SubprocessTrainer(job, places, plane, part, actor).live()
 

@@ -1,4 +1,4 @@
-"""The test's side of the job on real Ray and TransferQueue (tests.kills.on_ray)."""
+"""Controls the job on real Ray and TransferQueue (tests.kills.on_ray) from a test."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quiesce.demo.processes import MARK, ProcessGroup
 from tests.kills.job import SubprocessJob
 from tests.kills.on_ray import ADDRESS, QUEUE
 
-# What is in each one's command line, and whom nobody can use any more without it.
+# For each victim: a part of its command line, and the processes that are unusable without it.
 VICTIMS: dict[str, tuple[str, tuple[str, ...]]] = {
     "coordinator": ("ray::GymCoordinator", ()),
     "TransferQueue's controller": ("ray::TransferQueueController", ("queue",)),
@@ -26,12 +26,12 @@ class RayJob(SubprocessJob):
 
     def __init__(self, path: Path, **engine: Any) -> None:
         super().__init__(path, **engine)
-        self._short = Path(tempfile.mkdtemp(prefix="quiesce-ray-"))  # sockets have short paths
+        self._short = Path(tempfile.mkdtemp(prefix="quiesce-ray-"))  # Socket paths must be short.
         (path / "ray").symlink_to(self._short)
-        self._rays = ProcessGroup(path / "logs")  # what Ray starts carries a mark of its own
+        self._rays = ProcessGroup(path / "logs")  # Ray's child processes get a separate mark.
 
     def start_cluster(self) -> None:
-        """What of it does not run."""
+        """Start Ray and TransferQueue, unless they are already running."""
         for name, up in (("ray", ADDRESS), ("queue", QUEUE)):
             if name not in self.processes.processes:
                 is_up = self.folder.path / up
@@ -40,8 +40,10 @@ class RayJob(SubprocessJob):
                 self.until(is_up.exists, f"{name} was up")
 
     def loses(self, victim: str, place: str) -> None:
-        """It is killed when the trainer comes to that place. What nobody can use any more ends,
-        and is started anew."""
+        """Kill the victim when the trainer reaches `place`.
+
+        Then kill the trainer and the processes that depend on the victim, and restart the cluster.
+        """
         command, useless = VICTIMS[victim]
         self.places["trainer"].wait_for(place, whom=(self._rays.mark, command))
         if "trainer" not in self.processes.processes:

@@ -22,7 +22,7 @@ from tests.latest.integrations import INTEGRATIONS, NPM, Integration, lock_file
 
 OUTPUT = REPOSITORY / "build" / "latest"
 PASSED = "passed"
-NEWEST_PYTHON = "3.13.99"  # the newest that quiesce supports, so that no release is passed over
+NEWEST_PYTHON = "3.13.99"  # The newest that quiesce supports, so that no release is skipped.
 
 
 def newest_release(integration: Integration, log: IO[str]) -> str:

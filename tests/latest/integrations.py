@@ -9,7 +9,7 @@ from attrs import frozen
 from tests.fresh import REPOSITORY
 
 NPM = "npm"
-PYTEST_OPTIONS = "-q --strict-skips="  # a drill that is skipped has not passed
+PYTEST_OPTIONS = "-q --strict-skips="  # A skipped drill counts as a failure.
 
 
 @frozen
@@ -51,11 +51,16 @@ def _library(title: str, package: str, group: str, test: str) -> Integration:
 
 
 def _framework(title: str, package: str, case: str) -> Integration:
-    return _library(title, package, "agents", f"agents/test_frameworks.py::test_examples[{case}]")
+    return _library(
+        title,
+        package,
+        "agents",
+        f"agents/test_frameworks.py::test_example_loop_continues_at_every_turn[{case}]",
+    )
 
 
 def _harness(title: str, package: str, example: str, group: str = NPM) -> Integration:
-    test = f"tests/programs/test_examples.py::test_an_example_goes_on_from_every_call[{example}]"
+    test = f"tests/programs/test_examples.py::test_an_example_resumes_from_every_call[{example}]"
     drill = f"HARNESSES=all .venv/bin/pytest {PYTEST_OPTIONS} '{test}'"
     return Integration(title, package, group, ".venv/test .venv-programs/all", drill)
 
@@ -90,7 +95,7 @@ INTEGRATIONS = (
         "gymnasium",
         "environments",
         "environments/test_examples.py::"
-        "test_killed_at_every_turn_it_ends_as_if_nothing_had_been[lake]",
+        "test_a_rollout_killed_at_every_turn_has_the_same_result[lake]",
     ),
     Integration(
         "NeMo Gym",
@@ -113,5 +118,10 @@ INTEGRATIONS = (
     _server("vllm-router", "vllm-router", "vllm", worker="vllm", router="vllm"),
     _server("SGLang", "sglang", "sglang", worker="sglang", router="vllm"),
     _server("sglang-router", "sglang-router", "sglang", worker="sglang", router="sglang"),
-    _library("xllamacpp", "xllamacpp", "model-servers", "integration/test_demo_llm.py::test_drill"),
+    _library(
+        "xllamacpp",
+        "xllamacpp",
+        "model-servers",
+        "integration/test_demo_llm.py::test_a_killed_job_gives_the_same_samples_as_an_undisturbed_one",
+    ),
 )

@@ -1,4 +1,4 @@
-"""The README names the pinned releases, and `make test-latest` reports what its drills do."""
+"""The README lists the pinned releases, and `make test-latest` reports each drill's result."""
 
 import re
 
@@ -26,7 +26,7 @@ def test_the_support_table_names_exactly_the_pinned_releases():
     assert named == pinned | {f"{title} {pin(package, group)}" for title, package, group in OLDER}
 
 
-def test_the_tests_that_drills_name_exist():
+def test_every_test_named_in_a_drill_exists():
     for one in INTEGRATIONS:
         for path, name in re.findall(r"(tests/\S+\.py)::(\w+)", one.drill):
             assert f"def {name}(" in (REPOSITORY / path).read_text(), one.title

@@ -1,4 +1,4 @@
-"""What the tests of examples/launchers share."""
+"""Helpers shared by the tests of examples/launchers."""
 
 from tests.fresh import REPOSITORY
 
@@ -7,7 +7,7 @@ ROLLOUTS_PER_STEP = 4
 
 
 def arguments(folder, model):
-    """Without periodic saves, only the last save can have the turns of an unfinished step."""
+    """Return arguments without periodic saves, so only the final save has unfinished turns."""
     return [str(folder), f"--model={model.url}/v1", "--grace-s=300", "--save-every=1h"]
 
 

@@ -29,7 +29,7 @@ def slurm():
 
 @pytest.fixture
 def job(model, slurm, tmp_path):
-    """The id of a job that is in the middle of step 2."""
+    """Yield the id of a job that is in the middle of step 2."""
     hold_last_turn(model, step=2)
     log = tmp_path / "log"
     script = "train.sbatch", *arguments(tmp_path, model)
@@ -58,7 +58,7 @@ def test_a_preempted_job_is_requeued_and_repeats_no_turn(model, slurm, job, tmp_
 
 
 def test_a_job_near_its_time_limit_saves_and_requeues_itself(slurm, job, tmp_path):
-    slurm.run("scontrol", "update", "PartitionName=low", "State=DOWN")  # so that it stays queued
+    slurm.run("scontrol", "update", "PartitionName=low", "State=DOWN")  # Keep the job queued.
     slurm.run("scontrol", "update", f"JobId={job}", "EndTime=now+150")
     assert slurm.wait_for_end(job) == "PENDING"
     assert saved_turns(tmp_path / "rollouts") == SAVED

@@ -1,8 +1,8 @@
-"""A model test that hangs says where, and the run ends.
+"""When a model test hangs, print where it is stuck and end the test run.
 
-The usual way, an exception that pytest-timeout raises in the test once, does not end such a test:
-Hypothesis takes it for a finding and plays the hanging example again, with no timer any more, and
-a task of asyncio may keep it as its own result. So here a timer's thread prints and ends it all.
+pytest-timeout normally raises one exception in the test, which does not end these tests. Hypothesis
+treats it as a failure and reruns the hanging example without a timer, and an asyncio task may store
+it as its result. So a timer thread prints the stacks and ends the process instead.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import pytest_timeout
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 
 HERE = Path(__file__).parent
-LIMIT_S = 420.0  # Hypothesis makes what it found smaller for up to 300 s, which is no hang
+LIMIT_S = 420.0  # Hypothesis may shrink a failing example for up to 300 s, which is not a hang.
 
 
 @pytest.fixture
@@ -37,8 +37,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool | None:
-    """pytest-timeout's own way with threads, but first it says what every task waits for. None: a
-    test from elsewhere, whose timer pytest-timeout sets."""
+    """Use pytest-timeout's thread method, but first print what every task is waiting for.
+
+    Returns None for a test outside this folder, so that pytest-timeout sets its timer as usual.
+    """
     if item.path.parent != HERE:
         return None
 
@@ -54,7 +56,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool | None:
 
 
 def tasks() -> str:
-    """Every unfinished task of every loop, with its coroutines from the outermost to the last."""
+    """Describe every unfinished task of every loop, with its coroutines from the outermost in."""
     found = [task for task in gc.get_objects() if issubclass(type(task), asyncio.Task)]
     unfinished = [f"{task.get_name()}: {_where(task)}" for task in found if not task.done()]
     return "\n".join(["asyncio tasks that have not ended:", *unfinished])

@@ -1,4 +1,4 @@
-"""No test of its own: `test_watchdog.py` runs it to see how a hanging example ends."""
+"""A deliberately hanging test, which only `test_watchdog.py` runs, to check how it is ended."""
 
 from __future__ import annotations
 

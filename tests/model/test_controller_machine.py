@@ -1,7 +1,7 @@
 """The controller under random turns, results, steps, cuts, crashes and restores.
 
-Whatever the order: every drawn prompt is in exactly one place, no row is lost, none is trained
-twice, and whatever was lost by a crash is done again.
+In any order, every drawn prompt is in exactly one state, no row is lost or trained twice, and work
+that a crash lost is redone.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ class ControllerMachine(RuleBasedStateMachine):
         super().__init__()
         self.loop = asyncio.new_event_loop()
         self.world: ControllerHarness = world(TASKS, group_size=GROUP, max_start_overs=3)
-        self.requests: dict[str, RunRequest] = {}  # runs that are out
-        self.stale: list[tuple[RunRequest, RunReply]] = []  # answers that may come once more
-        self.anchors: dict[int, tuple[str, ...]] = {}  # durable steps, outside of the process
+        self.requests: dict[str, RunRequest] = {}  # Runs in flight.
+        self.stale: list[tuple[RunRequest, RunReply]] = []  # Replies that may arrive again.
+        self.anchors: dict[int, tuple[str, ...]] = {}  # Durable steps, which survive a crash.
         self.saved: Saved | None = None
         self.incarnation = 1
 
@@ -75,7 +75,7 @@ class ControllerMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.ended())
     @rule(pick=picks, fails=st.integers(0, 4))
     def finish(self, pick: int, fails: int) -> None:
-        """fails: the nth call to the data plane fails (0: none)."""
+        """Finish a rollout. Data plane call number `fails` raises an error, or none if it is 0."""
         name = self.ended()[pick % len(self.ended())]
         request = self.requests[name]
         reply = self.world.gym.reply(request)
@@ -170,7 +170,7 @@ class ControllerMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.saved)
     @rule(agents=st.integers(1, 3))
     def crash_and_restore(self, agents: int) -> None:
-        """Onto so many agent servers (R10)."""
+        """Crash, and restore onto `agents` agent servers (R10)."""
         self.incarnation += 1
         options = {"tasks": TASKS, "group_size": GROUP, "max_start_overs": 3}
         options["servers"] = [f"agent/{number}" for number in range(agents)]
@@ -222,7 +222,7 @@ class ControllerMachine(RuleBasedStateMachine):
             self.loop.close()
 
     async def to_the_end(self) -> None:
-        """Whatever happened, the rest can be played and trained, and nothing is left over."""
+        """Check that the remaining prompts can be played and trained, leaving nothing over."""
         rl, gym = self.world.rl, self.world.gym
         rl.open_dispatch(frozenset())
         while await rl.draw() is not None:

@@ -1,4 +1,4 @@
-"""The real engine with participants in memory, on virtual time: what each failure leads to."""
+"""The outcome of each failure in the real engine, with in-memory participants on virtual time."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ HOOKS = ("prepare", "drain", "commit")
 
 
 class EngineHarness:
-    """A controller that calls Gym, Gym that calls the data plane; a disk that outlives them."""
+    """A controller that calls Gym, which calls the data plane, and a disk that outlives them."""
 
     def __init__(self, config: EngineConfig = CONFIG, disk: MemoryDisk | None = None) -> None:
         self.controller = MemoryParticipant("controller", calls={"gym"})
@@ -71,7 +71,7 @@ def order(everyone: Iterable[MemoryParticipant], hook: str) -> list[str]:
     return [name for _, _, name in sorted(calls)]
 
 
-async def test_a_save_publishes_what_everyone_held_and_lets_everyone_go() -> None:
+async def test_a_save_publishes_a_snapshot_and_releases_all_participants() -> None:
     world = EngineHarness()
     world.gym.work("turn 1")
     outcome = await world.engine.save()
@@ -106,8 +106,8 @@ async def test_a_precopy_that_ended_long_before_the_others_is_repeated(repeats, 
 
 
 @pytest.mark.parametrize("fault", [Fault.refuse(), Fault.fail(), Fault.hang()], ids=str)
-async def test_what_is_not_copied_ahead_is_written_in_the_pause(fault: Fault) -> None:
-    """H11: nobody waits for it, and it is not why a later failure ends the attempt."""
+async def test_a_failed_precopy_does_not_abort_the_save(fault: Fault) -> None:
+    """The save continues without it, and it is not blamed for a later failure (H11)."""
     participant = CopiesAhead("sandboxes")
     engine = SnapshotEngine(CONFIG, MemoryStore(), [participant])
     participant.fault("precopy", fault, fault)
@@ -134,7 +134,7 @@ async def test_what_is_not_copied_ahead_is_written_in_the_pause(fault: Fault) ->
 async def test_every_failure_before_publish_aborts(
     hook: str, who: str, fault: Fault, reason: AbortReason
 ) -> None:
-    """S1, S6: whoever fails, however, in whichever step: aborted, nothing published, all run."""
+    """Any failure in any step aborts, publishes nothing and releases all participants (S1, S6)."""
     world = EngineHarness()
     getattr(world, who).fault(hook, fault)
     outcome = await world.engine.save()
@@ -149,8 +149,8 @@ async def test_every_failure_before_publish_aborts(
 
 
 @pytest.mark.parametrize("hook", HOOKS)
-async def test_a_bug_is_raised_after_everyone_was_released(hook: str) -> None:
-    """S9."""
+async def test_a_bug_is_raised_after_all_participants_are_released(hook: str) -> None:
+    """An unexpected exception in a hook reaches the caller as an InvariantError (S9)."""
     world = EngineHarness()
     world.gym.fault(hook, Fault.bug())
     with pytest.raises(InvariantError, match="ZeroDivisionError"):
@@ -159,8 +159,8 @@ async def test_a_bug_is_raised_after_everyone_was_released(hook: str) -> None:
     world.assert_nothing_left()
 
 
-async def test_a_lapsed_hold_aborts() -> None:
-    """S4: the server restarted in between; its renewal says so."""
+async def test_a_lost_hold_aborts_the_save() -> None:
+    """The server restarts during the save, and the next lease renewal reveals that (S4)."""
     world = EngineHarness()
     world.data_plane.fault("drain", Fault.late(12))
     save = asyncio.create_task(world.engine.save())
@@ -173,8 +173,8 @@ async def test_a_lapsed_hold_aborts() -> None:
     world.assert_all_run()
 
 
-async def test_something_that_moves_after_its_commit_aborts() -> None:
-    """S4: the check after the cut."""
+async def test_a_participant_that_changes_after_its_commit_aborts_the_save() -> None:
+    """The check after the cut detects the change (S4)."""
     world = EngineHarness()
     world.data_plane.fault("commit", Fault.late(2))
     save = asyncio.create_task(world.engine.save())
@@ -186,8 +186,8 @@ async def test_something_that_moves_after_its_commit_aborts() -> None:
     assert world.snapshots() == []
 
 
-async def test_a_hold_that_is_lost_after_the_cut_makes_no_pause_longer() -> None:
-    """S4: it spoils nothing, and the time before it is counted once."""
+async def test_a_hold_lost_after_the_cut_does_not_lengthen_the_reported_pause() -> None:
+    """The save still succeeds, and the time before the loss is counted only once (S4)."""
     world = EngineHarness()
     publish = world.store.faults.next_publish(held=True)
     save = asyncio.create_task(world.engine.save())
@@ -200,8 +200,8 @@ async def test_a_hold_that_is_lost_after_the_cut_makes_no_pause_longer() -> None
     assert outcome.pause_s == pytest.approx(2 * CONFIG.renew_every_s)
 
 
-async def test_order_is_callers_first_to_stop_and_callees_first_to_open() -> None:
-    """S5."""
+async def test_callers_pause_first_and_callees_resume_first() -> None:
+    """Participants pause in call order, and resume in the reverse order (S5)."""
     world = EngineHarness()
     for participant in world.everyone:
         participant.fault("prepare", Fault.late(1))
@@ -212,10 +212,10 @@ async def test_order_is_callers_first_to_stop_and_callees_first_to_open() -> Non
 
 
 @pytest.mark.parametrize("release_at", ["publish", "cut"])
-async def test_silent_ranks_do_not_keep_dispatch_closed(
+async def test_unresponsive_participants_do_not_keep_the_controller_paused(
     release_at: Literal["publish", "cut"],
 ) -> None:
-    """S6: a round is shared by the ranks. The controller is the last one, and has no lease."""
+    """All ranks share the time of one release round. The controller is last, with no lease (S6)."""
     world = EngineHarness(evolve(CONFIG, resume_attempts=1, release_at=release_at))
     for participant in (world.gym, world.data_plane):
         participant.fault("resume", Fault.hang())
@@ -226,9 +226,11 @@ async def test_silent_ranks_do_not_keep_dispatch_closed(
     assert isinstance(await world.engine.save(), Saved), "preflight releases the others"
 
 
-async def test_a_release_knows_how_long_it_may_take() -> None:
-    """A hook that is cut off cannot say who of its own is silent, so it must see its own limit:
-    also in the release that preflight repeats, long after the step's own deadline."""
+async def test_every_resume_hook_sees_its_own_time_limit() -> None:
+    """A hook that is cancelled cannot report which servers are unresponsive, so it needs its limit.
+
+    This also applies when preflight retries the release, long after the step's own deadline.
+    """
     limits: list[float] = []
 
     class Slow(MemoryParticipant):
@@ -248,8 +250,8 @@ async def test_a_release_knows_how_long_it_may_take() -> None:
     assert limits == [pytest.approx(config.resume_timeout_s)] * 3
 
 
-async def test_publish_that_never_answers_releases_rollouts_and_later_resolves() -> None:
-    """S2: the hold has a deadline, the rename has not."""
+async def test_a_hanging_publish_releases_the_rollouts_and_resolves_later() -> None:
+    """The hold has a deadline, but the rename does not (S2)."""
     world = EngineHarness()
     publish = world.store.faults.next_publish(held=True)
     outcome = await world.engine.save()
@@ -262,7 +264,7 @@ async def test_publish_that_never_answers_releases_rollouts_and_later_resolves()
     assert isinstance(await world.engine.save(), Saved)
 
 
-async def test_a_release_that_reaches_nobody_is_pending_and_retried_first() -> None:
+async def test_a_failed_release_stays_pending_and_is_retried_before_the_next_save() -> None:
     world = EngineHarness()
     world.gym.fault("resume", *[Fault.refuse("away")] * (CONFIG.resume_attempts + 1))
     outcome = await world.engine.save()
@@ -273,8 +275,8 @@ async def test_a_release_that_reaches_nobody_is_pending_and_retried_first() -> N
     assert isinstance(await world.engine.save(), Saved), "the retry reached it"
 
 
-async def test_skips_are_decided_before_anybody_is_told() -> None:
-    """S7."""
+async def test_a_skipped_save_calls_no_participant() -> None:
+    """The engine decides to skip before it calls any hook (S7)."""
     world = EngineHarness()
     with world.engine.hold_off("optimizer_commit"):
         assert await world.engine.save() == Skipped(SkipReason.OPTIMIZER_COMMIT, "optimizer_commit")
@@ -288,7 +290,7 @@ async def test_skips_are_decided_before_anybody_is_told() -> None:
 
 
 async def test_a_snapshot_belongs_to_the_checkpoint_of_its_cut() -> None:
-    """R6: a trainer that writes them faster than others drain gets its snapshots all the same."""
+    """A trainer that writes checkpoints faster than a drain takes still gets snapshots (R6)."""
     world, seen = EngineHarness(), list[Anchor | None]()
 
     class Books(MemoryParticipant):
@@ -320,17 +322,17 @@ async def test_without_a_checkpoint_at_the_cut_the_attempt_aborts() -> None:
     world.assert_all_run()
 
 
-async def test_no_anchor_no_snapshot() -> None:
+async def test_a_save_without_an_anchor_is_skipped() -> None:
     world = EngineHarness()
     engine = SnapshotEngine(CONFIG, world.store, world.everyone, anchor=lambda: None)
     assert await engine.save() == Skipped(SkipReason.NO_TRAINER_ANCHOR)
 
 
-async def test_a_cut_that_outlives_its_deadline_keeps_later_attempts_away() -> None:
-    """S3: a thread cannot be stopped; the barrier is let go and attempts wait for its end."""
+async def test_saves_are_skipped_while_a_timed_out_cut_is_still_running() -> None:
+    """A thread cannot be stopped, so the barrier is released and saves wait for its end (S3)."""
     world = EngineHarness(EngineConfig(cut_timeout_s=5))
     loop = asyncio.get_running_loop()
-    ended = loop.create_future()  # a thread that goes on: nobody can cancel it
+    ended = loop.create_future()  # This simulates a running thread, which cannot be cancelled.
     loop.run_in_executor = lambda *_: ended  # type: ignore[method-assign]
 
     class Stuck(MemoryParticipant):
@@ -349,8 +351,8 @@ async def test_a_cut_that_outlives_its_deadline_keeps_later_attempts_away() -> N
     assert not isinstance(await engine.save(), Skipped)
 
 
-async def test_release_at_cut_lets_go_before_sealing() -> None:
-    """S10."""
+async def test_release_at_cut_releases_the_participants_before_sealing() -> None:
+    """Participants run again during the publish, and a failed seal still aborts the save (S10)."""
     world = EngineHarness(EngineConfig(release_at="cut"))
     publish = world.store.faults.next_publish(held=True)
     save = asyncio.create_task(world.engine.save())
@@ -380,7 +382,7 @@ async def saved_world(items: dict[str, list[str]]) -> EngineHarness:
     return world
 
 
-async def test_restore_gives_back_what_was_saved() -> None:
+async def test_a_restore_loads_the_saved_state() -> None:
     old = await saved_world({"gym": ["turn 1", "turn 2"], "data_plane": ["row"]})
     old.gym.work("turn 3, after the snapshot")
     old.store.crash()
@@ -399,7 +401,7 @@ async def test_restore_gives_back_what_was_saved() -> None:
     "fault", [Fault.refuse(), Fault.hang(), Fault.lost()], ids=lambda f: f.kind
 )
 async def test_a_restore_that_fails_activates_nothing(who: str, hook: str, fault: Fault) -> None:
-    """R1, R5: all or nothing, and the next restore gives the same state."""
+    """A restore is all or nothing, and the next restore still loads the saved state (R1, R5)."""
     old = await saved_world({"gym": ["turn 1"], "data_plane": ["row"]})
     old.store.crash()
     new = EngineHarness(disk=old.store.disk)

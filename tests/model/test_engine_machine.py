@@ -1,7 +1,8 @@
-"""Anything in any order on the real engine: what is on the disk and what servers did is judged.
+"""Random operations on the real engine, checked against the disk and the servers' behaviour.
 
-Hypothesis chooses the rules: work, faults, deaths, time. The oracle never asks the tables: it
-asks the bytes on the disk and the `Witness` of `tests/world.py`. One virtual-time loop a machine.
+Hypothesis chooses the rules: work, faults, crashes and passing time. The oracle never consults the
+engine's state tables. It reads the bytes on the disk and the `Witness` of `tests/world.py`. Each
+machine has its own virtual-time loop.
 """
 
 from __future__ import annotations
@@ -62,17 +63,17 @@ STORE_OPERATION = st.sampled_from(
         "withdraw",
     ]
 )
-# Ways in which an operation ends that need no bug in the engine.
+# Exceptions that an operation can raise even if the engine has no bug.
 EXPECTED = (asyncio.CancelledError, RestoreFailed, SnapshotRejected, InvariantError, ValueError)
 SAVES, RESTORES = ("save", "stay_paused"), ("restore", "take_over")
 
 
 @define(eq=False)
 class PendingOperation:
-    """A save or a restore under way, and where the records stood when it began.
+    """A save or a restore in flight, and the state of the records when it began.
 
-    token: what a restore goes on from, in the process that takes it over (R8). activated_before:
-    by those who used that token already, name by name.
+    `token` is what a restore continues from in the process that takes it over (R8).
+    `activated_before` is what earlier users of that token activated, for each participant.
     """
 
     kind: str
@@ -94,13 +95,13 @@ class PendingOperation:
 
     @property
     def called(self) -> list[str]:
-        """Hooks that it called. Renewals may be of what is held in the background."""
+        """The hooks that it called, without renewals, which may belong to a background hold."""
         called = self.controller.cable.called[self.calls_before :]
         return [hook for _, hook in called if hook != "renew"]
 
 
 class EngineMachine(RuleBasedStateMachine):
-    reached: ClassVar[set[str]] = set()  # rows that fired, over all examples
+    reached: ClassVar[set[str]] = set()  # The transitions taken, over all examples.
 
     @initialize(
         seed=st.integers(0, 7),
@@ -112,15 +113,15 @@ class EngineMachine(RuleBasedStateMachine):
         self.world = FaultyEngineHarness(evolve(CONFIG, release_at=release_at), latency_s)
         self.jobs: list[PendingOperation] = []
         self.published: dict[str, dict[str, bytes]] = {}
-        self.never: set[str] = set()  # snapshots of attempts that ended unpublished
-        self.head: str | None = None  # what a restore has to find
-        self.may_be_held: set[str] = set()  # named as unreleased, and not seen running since
+        self.never: set[str] = set()  # Snapshots of attempts that ended unpublished.
+        self.head: str | None = None  # The snapshot that a restore must choose.
+        self.may_be_held: set[str] = set()  # Reported as unreleased, and not seen running since.
         self.faulty_releases: set[str] = set()
-        self.quiet_after_s = 0.0  # until then what a dead controller held may still be held
+        self.quiet_after_s = 0.0  # A dead controller's holds may last until this time.
         self.bugs = self.items = 0
         self.publishes: list[PublishFault] = []
         self.token: RestoreToken | None = None
-        self.kept_up = False  # somebody was held in the background when we last looked
+        self.kept_up = False  # Whether there was a background hold at the last check.
 
     def run(self, main: Coroutine[Any, Any, Any]) -> Any:
         return self.loop.run_until_complete(main)
@@ -299,7 +300,7 @@ class EngineMachine(RuleBasedStateMachine):
     @precondition(lambda self: not self.busy and self.token)
     @rule(first_dies=st.booleans())
     def take_over(self, first_dies: bool) -> None:
-        """By another process. The one before may go on: it can only renew, or stop (R8)."""
+        """Take over in a new process. If the old one survives, it can only renew or stop (R8)."""
         if first_dies or not self.controller.engine.handed_over:
             self.controller.die()
         self.world.new_controller()
@@ -316,7 +317,7 @@ class EngineMachine(RuleBasedStateMachine):
     @precondition(lambda self: not self.busy)
     @rule()
     def controller_is_closed(self) -> None:
-        """Nobody is told anything: what it held in the background ends with the leases."""
+        """Close the engine. It notifies no participant, so its background holds simply expire."""
         self.run(self.world.engine.close())
         self.quiet_after_s = self.loop.time() + LONGEST_DELAY_S + CONFIG.lease_s + 1
         self.world.new_controller()
@@ -370,7 +371,7 @@ class EngineMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.world.disk.holder is self.controller.memory)
     @rule()
     def controller_loses_its_lock(self) -> None:
-        """It goes on as if nothing had happened, beside the new one."""
+        """The old controller keeps running alongside the new one, unaware of the loss."""
         self.controller.lose_lock()
         self.quiet_after_s = self.loop.time() + LONGEST_DELAY_S + CONFIG.lease_s + 1
         self.world.new_controller()
@@ -392,8 +393,10 @@ class EngineMachine(RuleBasedStateMachine):
 
     @invariant()
     def what_is_published_is_whole_and_stays(self) -> None:
-        """S4, R5: one instant, everybody's part, never changed afterwards; nothing that ended
-        unpublished ever appears (S2)."""
+        """A published snapshot describes one instant, has every part, and never changes.
+
+        A snapshot whose attempt ended unpublished never appears (S2, S4, R5).
+        """
         for snapshot, files in self.world.disk.snapshots.items():
             if snapshot not in self.published:
                 assert self.world.problems_of(snapshot) == []
@@ -404,7 +407,7 @@ class EngineMachine(RuleBasedStateMachine):
         assert self.never.isdisjoint(self.world.disk.snapshots)
 
     def is_on_the_living_history(self, snapshot: str) -> bool:
-        """When it appeared: it may have been restored since, within the same rule."""
+        """Judge this as of its publication, since the same rule may also have restored it."""
         last = max(record.at for record in self.world.disk.records if record.restored != snapshot)
         order = order_of(snapshot)
         return last[0] == order[0] and last < order
@@ -450,9 +453,9 @@ class EngineMachine(RuleBasedStateMachine):
             self.judge_release(job, outcome)
 
     def holds_on(self, job: PendingOperation, outcome: Any) -> bool:
-        """Others are still held, and that is right: their leases end it in any case."""
+        """Return whether participants may rightly still be held. Their leases expire anyway."""
         stays = job.kind == "stay_paused" and isinstance(outcome, Saved)
-        # A process that takes over holds nobody before its first call.
+        # A process that takes over holds no participant before its first call.
         not_yet = job.token is not None and not job.called
         return stays or not_yet or isinstance(outcome, RestoreToken)
 
@@ -465,7 +468,7 @@ class EngineMachine(RuleBasedStateMachine):
             raise AssertionError(f"a cancellation of {job.kind} was swallowed")
         if isinstance(error, ValueError):
             assert "restore" in str(error) or "let_go()" in str(error), error
-            # S6: a save first asks again whoever has not confirmed the last release.
+            # A save first resends the last release to participants that have not confirmed it (S6).
             assert set(job.called) <= ({"resume"} if job.kind in SAVES else set())
 
     def judge_save(self, job: PendingOperation, outcome: Any) -> None:
@@ -486,10 +489,10 @@ class EngineMachine(RuleBasedStateMachine):
     def judge_restore(
         self, job: PendingOperation, outcome: Any, error: BaseException | None
     ) -> None:
-        """R1: exactly what was saved, everywhere; or nothing, anywhere; or a loud failure."""
+        """A restore activates the saved state everywhere or nowhere, or reports a failure (R1)."""
         activated = self.activated_by(job.fence)
         if isinstance(outcome, Restored):
-            # An earlier publish of unknown outcome may have come through meanwhile.
+            # An earlier publish with an unknown outcome may have completed meanwhile.
             assert outcome.snapshot in (self.head, job.head_before)
             self.head = outcome.snapshot
             expected = self.world.saved_items(self.head) if self.head else [None] * len(NAMES)
@@ -500,7 +503,7 @@ class EngineMachine(RuleBasedStateMachine):
             assert nothing or activated == self.world.saved_items(self.head)
 
     def judge_hand_over(self, job: PendingOperation, outcome: Any) -> None:
-        """R8: nothing is activated by the process that only begins."""
+        """The process that only begins a restore activates nothing (R8)."""
         if isinstance(outcome, RestoreToken):
             self.token = outcome
             assert outcome.snapshot in (self.head, job.head_before)
@@ -508,7 +511,7 @@ class EngineMachine(RuleBasedStateMachine):
         assert job.fence not in fences
 
     def judge_release(self, job: PendingOperation, outcome: Any) -> None:
-        """S6: whoever is still held by this operation is named."""
+        """Every participant that this operation still holds is reported as unreleased (S6)."""
         unreleased = getattr(outcome, "unreleased", None)
         named = self.faulty_releases if unreleased is None else set().union(*unreleased.values())
         stations = self.world.stations.values()
@@ -518,7 +521,7 @@ class EngineMachine(RuleBasedStateMachine):
             if station.is_held and station.active_fence == job.fence
         }
         assert held <= named, f"{held - named} still held after {outcome!r}"
-        # An operation that ends early does not reach those whom an earlier one has named.
+        # An operation that ends early does not reach participants that an earlier one left held.
         self.may_be_held = set(named) | self.may_be_held.intersection(self.world.held())
 
     # -- the end ---------------------------------------------------------------------------------
@@ -535,7 +538,7 @@ class EngineMachine(RuleBasedStateMachine):
             self.loop.close()
 
     async def drained(self) -> None:
-        """Cancelled engines release everybody first: their tasks need some time."""
+        """Wait for all tasks, since a cancelled engine first releases its participants."""
         current = asyncio.current_task()
         for _ in range(100):
             others = asyncio.all_tasks(self.loop) - {current}
@@ -547,7 +550,7 @@ class EngineMachine(RuleBasedStateMachine):
         raise AssertionError(f"these tasks do not end: {others}")
 
     def everything_ends_well(self) -> None:
-        """Liveness: leases free everybody; without faults the next restore and save succeed."""
+        """Check liveness: all holds expire, and a restore and a save succeed without faults."""
         for publish in self.publishes:
             publish.release()
         if self.busy:
@@ -573,13 +576,13 @@ class EngineMachine(RuleBasedStateMachine):
 
 
 def _keeps_up(controller: Controller) -> bool:
-    """It holds somebody in the background: a save that stays paused, or a hand-over."""
+    """Return whether it has a background hold, from a save that stays paused or a hand-over."""
     held = controller.engine._held
     return held is not None and not held.over and not controller.cable.is_cut
 
 
 def immediately(main: Coroutine[Any, Any, Any]) -> Any:
-    """The answer of a coroutine that never waits, without a turn of the loop."""
+    """Return the result of a coroutine that never waits, without running the event loop."""
     try:
         main.send(None)
     except StopIteration as answer:
@@ -601,7 +604,7 @@ def test_a_restore_that_never_reached_the_store_withdraws_no_earlier_one() -> No
     assert machine.world.disk.records[-1].restored == saved
 
 
-def test_anything_in_any_order() -> None:
+def test_invariants_hold_for_operations_and_faults_in_any_order() -> None:
     EngineMachine.reached.clear()
     run_state_machine_as_test(EngineMachine)
     entered = {row.rsplit(" ", 1)[1] for row in EngineMachine.reached}

@@ -1,4 +1,4 @@
-"""What must be over, recorded or still standing before the engine does what follows (S1 to S6)."""
+"""The conditions that must hold before the engine takes its next step (S1 to S6)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.model.test_engine import CONFIG, EngineHarness, saved_world
 
 
 class StubbornStore(MemoryStore):
-    """Its seal goes on for a second after it was cancelled, and ends well."""
+    """A store whose seal continues for a second after it is cancelled, and then succeeds."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,9 +39,11 @@ class StubbornStore(MemoryStore):
         await super().discard(draft)
 
 
-async def test_a_late_answer_of_an_earlier_step_is_dropped() -> None:
-    """S1: the seal's `ok` arrives while the attempt is undone; taken for the abort's own, it would
-    end the abort before anybody was released."""
+async def test_a_late_result_from_an_earlier_step_is_dropped() -> None:
+    """The seal's `ok` arrives while the save is being aborted.
+
+    If it were mistaken for the abort's result, the abort would end before any release (S1).
+    """
     world = EngineHarness()
     engine = SnapshotEngine(CONFIG, StubbornStore(), world.everyone)
     outcome = await engine.save()
@@ -52,8 +54,8 @@ async def test_a_late_answer_of_an_earlier_step_is_dropped() -> None:
     assert [event.what for event in engine.last_trace.events if event.kind == "dropped"]
 
 
-async def test_the_next_step_begins_when_the_last_one_has_ended() -> None:
-    """S6: nothing is discarded beside a seal that still works in it."""
+async def test_a_step_begins_only_after_the_previous_one_has_ended() -> None:
+    """A draft is not discarded while a seal is still working in it (S6)."""
     store = StubbornStore()
     assert isinstance(await SnapshotEngine(CONFIG, store, EngineHarness().everyone).save(), Aborted)
     assert store.steps == ["sealed", "discarded"]
@@ -69,7 +71,7 @@ async def test_steps_with_one_deadline_share_its_time() -> None:
 
 
 async def test_no_cut_while_the_trainer_holds_off() -> None:
-    """S3: it began to hold off while the attempt drained, and still does."""
+    """The trainer calls `hold_off` during the drain, and is still inside it at the cut (S3)."""
     world = EngineHarness()
     world.gym.fault("drain", Fault.late(5))
     save = asyncio.create_task(world.engine.save())
@@ -82,7 +84,7 @@ async def test_no_cut_while_the_trainer_holds_off() -> None:
 
 
 async def test_no_renewal_follows_a_release() -> None:
-    """S6: it would re-arm a lease that was let go."""
+    """A renewal would re-arm a lease that was already released (S6)."""
     world = EngineHarness(evolve(CONFIG, resume_timeout_s=60))
     world.gym.fault("resume", Fault.late(4 * CONFIG.renew_every_s))
     assert isinstance(await world.engine.save(), Saved)
@@ -90,8 +92,8 @@ async def test_no_renewal_follows_a_release() -> None:
     assert "renew" not in hooks[hooks.index("resume") :]
 
 
-async def test_a_silent_server_is_lost_with_its_lease() -> None:
-    """S4: it may be slow, but not for longer than its lease could last."""
+async def test_an_unresponsive_server_loses_its_hold_when_its_lease_expires() -> None:
+    """A server may be slow to respond, but not for longer than its lease lasts (S4)."""
     world = EngineHarness()
     world.gym.fault("renew", *[Fault.hang()] * 20)
     world.data_plane.fault("drain", Fault.late(55))
@@ -102,7 +104,7 @@ async def test_a_silent_server_is_lost_with_its_lease() -> None:
 
 @pytest.mark.parametrize("durable", [True, False])
 async def test_pruning_waits_for_a_durable_snapshot(durable: bool) -> None:
-    """F4.1."""
+    """Old snapshots are pruned only if the new one is durable (F4.1)."""
     world = EngineHarness()
     world.store.faults.next_publish(durable=durable)
     outcome = await world.engine.save()
@@ -114,7 +116,7 @@ async def test_pruning_waits_for_a_durable_snapshot(durable: bool) -> None:
 
 
 class Deadly(MemoryParticipant):
-    """Loaded last, when `victim` has staged its part, and is its end."""
+    """A participant that is loaded last, and crashes `victim` after that has staged its part."""
 
     def __init__(self, victim: MemoryParticipant) -> None:
         super().__init__("controller", calls={"gym"}, restore_step="load_controller")
@@ -126,7 +128,7 @@ class Deadly(MemoryParticipant):
 
 
 async def test_a_hold_lost_before_the_activation_rolls_back() -> None:
-    """R1: it is the last moment at which nothing has happened yet."""
+    """Just before activation is the last moment at which a restore can be undone (R1)."""
     old = await saved_world({"gym": ["turn 1"], "data_plane": ["row"]})
     old.store.crash()
     gym, data_plane, store = old.gym, old.data_plane, MemoryStore(old.store.disk)
@@ -139,8 +141,8 @@ async def test_a_hold_lost_before_the_activation_rolls_back() -> None:
     assert data_plane.items == ["row", "a later row"]
 
 
-def test_what_is_activated_was_recorded_first() -> None:
-    """F6.3: a controller that dies during the activation must not go back behind it."""
+def test_a_restore_is_recorded_before_it_is_activated() -> None:
+    """If the controller dies during activation, the next must not undo the restore (F6.3)."""
     recorded: list[bool] = []
 
     class Watching(MemoryParticipant):
@@ -165,8 +167,10 @@ def test_what_is_activated_was_recorded_first() -> None:
 
 @pytest.mark.parametrize("renamed", [True, False])
 @pytest.mark.parametrize("saves_before", [0, 1])
-async def test_a_rollback_keeps_a_snapshot_whose_publish_has_not_answered(saves_before, renamed):
-    """F6.7: what counts is whether its rename came before the restore."""
+async def test_a_rollback_keeps_an_unresolved_snapshot_only_if_it_was_already_renamed(
+    saves_before, renamed
+):
+    """The outcome depends on whether the snapshot's rename happened before the restore (F6.7)."""
     world, before = EngineHarness(), None
     for _ in range(saves_before):
         before = (await world.engine.save()).snapshot

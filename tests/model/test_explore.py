@@ -1,4 +1,4 @@
-"""The explorer itself, and what it proves of the tables: every world, within stated bounds."""
+"""The state explorer, and what it proves about the tables for all states within given bounds."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from quiesce.fsm.tables.save import SAVE
 
 
 class Graph:
-    """Worlds are numbers; arrows as given."""
+    """A model whose states are numbers, with the given transitions."""
 
     name, participants, faults = "graph", 0, 0
 
@@ -52,12 +52,12 @@ class Graph:
         return world in self.ends
 
 
-def test_a_sound_graph_holds_and_is_counted() -> None:
+def test_a_sound_graph_passes_and_its_states_and_edges_are_counted() -> None:
     result = explore(Graph({0: [1, 2], 1: [2]}, {2}))
     assert (result.problem, result.worlds, result.edges) == ("", 3, 3)
 
 
-def test_a_counterexample_is_a_shortest_story() -> None:
+def test_a_counterexample_is_a_shortest_path() -> None:
     result = explore(Graph({0: [1, 3], 1: [2], 2: [4], 3: [4]}, {4}, bad=4))
     assert result.problem == "bad"
     assert result.path == ("0 to 3", "3 to 4")
@@ -65,17 +65,17 @@ def test_a_counterexample_is_a_shortest_story() -> None:
     assert "BROKEN: bad" in str(result)
 
 
-def test_a_world_in_which_nothing_can_happen_is_no_end() -> None:
+def test_a_non_final_state_without_moves_is_a_deadlock() -> None:
     result = explore(Graph({0: [1, 2]}, {2}))
     assert "deadlock" in result.problem
     assert result.path == ("0 to 1",)
 
 
-def test_a_world_that_only_stays_itself_is_stuck() -> None:
+def test_a_state_with_only_a_self_loop_is_a_deadlock() -> None:
     assert "deadlock" in explore(Graph({0: [1, 2], 1: [1]}, {2})).problem
 
 
-def test_a_circle_without_a_way_out_is_found() -> None:
+def test_a_cycle_without_an_exit_is_found() -> None:
     result = explore(Graph({0: [1, 3], 1: [2], 2: [1]}, {3}))
     assert result.problem == "no final state can be reached from here"
     assert result.path == ("0 to 1",)
@@ -84,13 +84,13 @@ def test_a_circle_without_a_way_out_is_found() -> None:
 # -- the tables ------------------------------------------------------------------------------------
 
 
-# One worker makes it, once, for both tests that need it.
+# Both tests that need the `everything` fixture run on one worker, so it is computed only once.
 with_everything = pytest.mark.xdist_group("everything")
 
 
 @pytest.fixture(scope="module")
 def everything() -> tuple[Check, list[ExplorationResult]]:
-    """What `quiesce check` runs, once."""
+    """Run the checks of `quiesce check` once for the module."""
     check = Check()
     return check, list(check.results())
 
@@ -98,7 +98,9 @@ def everything() -> tuple[Check, list[ExplorationResult]]:
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @with_everything
-def test_every_table_holds_in_every_size(everything: tuple[Check, list[ExplorationResult]]) -> None:
+def test_every_table_passes_the_check_at_every_size(
+    everything: tuple[Check, list[ExplorationResult]],
+) -> None:
     _, results = everything
     broken = [result.counterexample() for result in results if result.problem]
     assert not broken, "\n\n".join(broken)
@@ -139,7 +141,7 @@ FAULTS_WANTED = {
 }
 
 
-def test_every_kind_of_fault_happens() -> None:
+def test_the_save_model_covers_every_kind_of_fault() -> None:
     labels = _labels(ProtocolModel(SAVE, 2, 1))
     missing = [kind for kind, label in FAULTS_WANTED.items() if not re.search(label, labels)]
     assert missing == []
@@ -159,20 +161,20 @@ HAND_OVER_WANTED = {
 }
 
 
-def test_every_kind_of_fault_happens_to_a_hand_over() -> None:
+def test_the_split_restore_model_covers_every_kind_of_fault() -> None:
     labels = _labels(SplitRestoreModel(2, 1))
     missing = [kind for kind, label in HAND_OVER_WANTED.items() if not re.search(label, labels)]
     assert missing == []
 
 
 def test_a_late_message_arrives_after_the_release_that_overtook_it() -> None:
-    """The hardest one to get right: prepare is under way when its own abort is over (H1)."""
+    """The hardest case is a prepare that is still in flight when its abort has finished (H1)."""
     labels = _labels(ProtocolModel(SAVE, 2, 1))
     assert "agent-1 answers prepare: no" in labels
 
 
 def _labels(model: ProtocolModel) -> str:
-    """Everything that can happen in any world of the model, one a line."""
+    """Return the labels of all moves in all reachable states of the model, one per line."""
     labels, seen, todo = set(), {model.start()}, [model.start()]
     while todo:
         for label, raw in model.moves(todo.pop()):
@@ -185,7 +187,7 @@ def _labels(model: ProtocolModel) -> str:
 
 
 class AsTheyAre(ProtocolModel):
-    """Servers keep their places."""
+    """A model without symmetry reduction, in which servers keep their positions."""
 
     def canonical(self, world: ProtocolWorld) -> ProtocolWorld:
         return world
@@ -194,10 +196,10 @@ class AsTheyAre(ProtocolModel):
 @pytest.mark.integration
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("guards", [ALL_GUARDS, ALL_GUARDS - {ProtocolGuard.CHECK_PHASE}])
-def test_taking_alike_servers_for_one_another_hides_nothing(
+def test_symmetry_reduction_over_servers_hides_nothing(
     guards: frozenset[ProtocolGuard],
 ) -> None:
-    """Fewer worlds, the same verdict and the same rows."""
+    """The reduction visits fewer states, but reaches the same verdict and fires the same rows."""
     merged, plain = (kind(RESTORE, 3, 1, guards=guards) for kind in (ProtocolModel, AsTheyAre))
     fewer, all_of_them = explore(merged), explore(plain)
     assert fewer.problem == all_of_them.problem
@@ -206,8 +208,8 @@ def test_taking_alike_servers_for_one_another_hides_nothing(
         assert merged.rows_fired == plain.rows_fired
 
 
-def test_a_story_keeps_its_names_and_reads_as_one() -> None:
-    """Without the fence of an ended hold, a late prepare closes a server for ever after."""
+def test_a_counterexample_uses_consistent_server_names() -> None:
+    """Without the fence of an ended hold, a late prepare closes a server forever."""
     result = explore(ProtocolModel(SAVE, 4, 1, guards=ALL_GUARDS - {ProtocolGuard.ENDED_FENCE}))
     assert result.problem == "H1: a server is closed by a hold that has ended"
     story = "\n".join(result.path)
@@ -216,12 +218,12 @@ def test_a_story_keeps_its_names_and_reads_as_one() -> None:
     assert f"{late[-1]} answers prepare: yes" in result.path[-1]
 
 
-def test_worlds_are_counted_the_same_way_each_time() -> None:
+def test_state_and_edge_counts_are_deterministic() -> None:
     first, second = (explore(ProtocolModel(RESTORE, 2, 1)) for _ in range(2))
     assert (first.worlds, first.edges) == (second.worlds, second.edges)
 
 
-def test_one_server_is_a_size_too() -> None:
+def test_a_model_with_one_server_can_be_explored() -> None:
     assert explore(ProtocolModel(SAVE, 1, 1)).problem == ""
     assert ProtocolModel(SAVE, 1, 1).start().servers == (ServerState(callee=False),)
 

@@ -1,7 +1,7 @@
-"""Going back on purpose, in any order with saves, crashes and failures (R9, F6.7).
+"""Restores of older snapshots, in any order with saves, crashes and failures (R9, F6.7).
 
-The oracle keeps its own family tree: who came from whom. It never asks the store what is on the
-line in force; it asks what a new controller finds there.
+The oracle tracks each snapshot's parent itself. It never queries the store for the current line,
+but checks which snapshot a new controller restores.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from quiesce.storage.format.lineage import abandoned_snapshots
 from tests.world import CONFIG, NAMES, FaultyEngineHarness
 
 HOOK = st.sampled_from(["fence", "restore", "reconcile", "resume", "rollback"])
-INSTANTS_S = (0.0, 0.3, 0.6, 0.9, 1.2, 1.5, 1.8, 2.1, 2.4, 2.7, 3.0, 4.5)  # of a restore
+INSTANTS_S = (0.0, 0.3, 0.6, 0.9, 1.2, 1.5, 1.8, 2.1, 2.4, 2.7, 3.0, 4.5)  # Times into a restore.
 EVERYBODY_FREE_S = CONFIG.lease_s + 70.0
 
 
@@ -37,16 +37,16 @@ class GoingBack(RuleBasedStateMachine):
         self.loop = VirtualTimeLoop(seed)
         self.world = FaultyEngineHarness(CONFIG, latency_s=0.25)
         self.parents: dict[str, str | None] = {}
-        self.head: str | None = None  # what the next plain restore has to find
+        self.head: str | None = None  # The snapshot that the next plain restore must choose.
         self.ids: set[str] = set()
         self.items = 0
-        self.restored = False  # in this process: else saves are refused
+        self.restored = False  # Saves are refused until this process has restored.
 
     def run(self, main: Coroutine[Any, Any, Any]) -> Any:
         return self.loop.run_until_complete(main)
 
     def line(self) -> list[str]:
-        """The ancestors of the head, newest first."""
+        """Return the head and its ancestors, newest first."""
         found, snapshot = [], self.head
         while snapshot is not None:
             found.append(snapshot)
@@ -72,7 +72,7 @@ class GoingBack(RuleBasedStateMachine):
         self.head = outcome.snapshot
         self.parents = {k: v for k, v in self.parents.items() if k in self.world.disk.snapshots}
         self.parents = {k: v if v in self.parents else None for k, v in self.parents.items()}
-        # F4.4: what was left is not swept away by the first save that follows.
+        # The first save after going back does not prune the abandoned snapshots (F4.4).
         assert self.head in self.world.disk.snapshots
 
     @rule()
@@ -94,7 +94,7 @@ class GoingBack(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, 7), who=st.sampled_from(NAMES), hook=HOOK)
     def go_back_and_fail(self, number: int, who: str, hook: str) -> None:
-        """Rolled back: everything is as it was, and saves go on."""
+        """After a rollback, the state is unchanged and saves still work."""
         while len(self.parents) < 2:
             self.save()
         wanted = self.another(number)
@@ -104,14 +104,14 @@ class GoingBack(RuleBasedStateMachine):
             self.run(self.world.engine.restore(snapshot=wanted))
         except (RestoreFailed, SnapshotRejected):
             assert self.world.witness.items() == before
-        else:  # nobody asked that hook, or a later round reached it
+        else:  # The hook was never called, or a retry succeeded.
             self.head_after(wanted)
         for station in self.world.stations.values():
             station._faults.clear()
 
     @rule(number=st.integers(0, 7), seconds=st.sampled_from(INSTANTS_S))
     def go_back_and_be_cancelled(self, number: int, seconds: float) -> None:
-        """At any instant: everybody went back, or everything is as it was and saves go on."""
+        """Whenever it is cancelled, either all participants go back or none do, and saves work."""
         while len(self.parents) < 2:
             self.save()
         if not self.restored:
@@ -131,7 +131,7 @@ class GoingBack(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, 7), seconds=st.sampled_from(INSTANTS_S))
     def go_back_and_die(self, number: int, seconds: float) -> None:
-        """At any instant: what the next one finds is decided by whether anybody was told."""
+        """The next controller goes back if the choice was recorded or a participant was called."""
         while len(self.parents) < 2:
             self.save()
         wanted = self.another(number)
@@ -144,7 +144,7 @@ class GoingBack(RuleBasedStateMachine):
         self.die()
         task.cancel()
         if len(cable.called) == told and len(self.world.disk.records) > recorded:
-            self.head = wanted  # recorded, and nobody told yet: it holds already
+            self.head = wanted  # The choice counts once it is recorded, even before any call.
 
     @rule()
     def die(self) -> None:
@@ -166,7 +166,7 @@ class GoingBack(RuleBasedStateMachine):
         return wanted
 
     def another(self, number: int) -> str:
-        """A snapshot that is not the newest of the line in force."""
+        """Return a snapshot other than the newest of the current line."""
         there = sorted(self.parents.keys() - {self.head})
         return there[number % len(there)]
 

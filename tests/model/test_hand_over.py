@@ -1,4 +1,4 @@
-"""R8: a restore that is begun in one process and finished in another."""
+"""A split restore, which begins in one process and finishes in another (R8)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LONG_S = 5 * CONFIG.lease_s
 
 
 class Servers:
-    """A Gym and a data plane that both processes reach; a controller that lives in the second."""
+    """A Gym and a data plane that both processes reach, and a controller in the second process."""
 
     def __init__(self) -> None:
         self.disk = MemoryDisk()
@@ -50,7 +50,7 @@ class Servers:
 
 
 async def saved() -> tuple[Servers, str]:
-    """A snapshot with one item each, and servers that went on since."""
+    """Save one item in each participant, then add another. Return the servers and the snapshot."""
     servers = Servers()
     for participant in servers.everyone:
         participant.work("saved")
@@ -70,7 +70,7 @@ def items(servers: Servers) -> list[list[str]]:
 RESTORED, LIVED_ON = [["saved"]] * 3, [["saved", "since"]] * 3
 
 
-async def test_the_other_process_goes_on_and_activates() -> None:
+async def test_the_second_process_continues_the_restore_and_activates_it() -> None:
     servers, snapshot = await saved()
     token = await servers.driver.restore(until="gym_restored")
     assert servers.held() == ["gym", "data_plane"]
@@ -86,7 +86,7 @@ async def test_the_other_process_goes_on_and_activates() -> None:
 
 
 @pytest.mark.parametrize("by", ["pickle", "json"])
-async def test_the_token_crosses_a_process_border(by: str) -> None:
+async def test_the_token_survives_serialization(by: str) -> None:
     servers, _ = await saved()
     token = await servers.driver.restore(until="gym_restored")
     again = (
@@ -100,7 +100,7 @@ async def test_the_token_crosses_a_process_border(by: str) -> None:
 
 
 async def test_the_first_process_renews_while_the_second_starts() -> None:
-    """R7: the hand-over may take longer than a lease."""
+    """The second process may take longer than a lease to start (R7)."""
     servers, _ = await saved()
     token = await servers.driver.restore(until="gym_restored")
     await asyncio.sleep(LONG_S)
@@ -112,7 +112,7 @@ async def test_the_first_process_renews_while_the_second_starts() -> None:
     assert items(servers) == RESTORED, "a first process that was not told does no harm"
 
 
-async def test_a_first_process_that_dies_leaves_a_lease_of_time() -> None:
+async def test_the_token_works_until_the_lease_expires_if_the_first_process_dies() -> None:
     servers, _ = await saved()
     token = await servers.driver.restore(until="gym_restored")
     await servers.driver.close()
@@ -121,8 +121,8 @@ async def test_a_first_process_that_dies_leaves_a_lease_of_time() -> None:
     assert items(servers) == RESTORED
 
 
-async def test_nobody_who_takes_over_means_that_nothing_happened() -> None:
-    """R1: the leases end the holds, and what was staged is dropped; the snapshot is untouched."""
+async def test_nothing_changes_if_no_process_takes_over() -> None:
+    """The holds expire, the staged state is dropped, and the snapshot is untouched (R1)."""
     servers, snapshot = await saved()
     token = await servers.driver.restore(until="gym_restored")
     await servers.driver.let_go()
@@ -138,7 +138,7 @@ async def test_nobody_who_takes_over_means_that_nothing_happened() -> None:
     assert items(servers) == RESTORED
 
 
-async def test_a_first_process_stops_to_renew_when_it_is_too_late() -> None:
+async def test_the_first_process_stops_renewing_after_the_restore_timeout() -> None:
     servers, _ = await saved()
     await servers.driver.restore(until="gym_restored")
     await asyncio.sleep(CONFIG.restore_timeout_s + 2 * CONFIG.lease_s)
@@ -146,7 +146,7 @@ async def test_a_first_process_stops_to_renew_when_it_is_too_late() -> None:
     assert servers.driver.activity() is None
 
 
-async def test_a_failure_in_the_second_process_rolls_everybody_back() -> None:
+async def test_a_failure_in_the_second_process_rolls_back_all_participants() -> None:
     servers, _ = await saved()
     token = await servers.driver.restore(until="gym_restored")
     servers.controller.fault("restore", Fault.refuse("no_such_loader"))
@@ -165,7 +165,7 @@ async def test_a_failure_in_the_first_process_gives_no_token() -> None:
     assert servers.held() == []
 
 
-async def test_a_token_is_good_for_one_process() -> None:
+async def test_only_one_process_can_finish_a_restore_with_a_token() -> None:
     servers, _ = await saved()
     token = await servers.driver.restore(until="gym_restored")
     await servers.actor.restore(token)
@@ -178,7 +178,8 @@ async def test_a_token_is_good_for_one_process() -> None:
     assert servers.held() == []
 
 
-# When the second process dies, with a second for each answer, and what the third one then hears.
+# The advice that a third process gets, and the times at which the second one dies, given that each
+# response takes one second.
 CALL = r"call restore\(\) without the token, which is used up"
 BEFORE_ACTIVATION_S, DURING_ACTIVATION_S = [0.0, 1.5, 3.0, 4.5, 6.0, 7.0], [7.5, 8.5, 9.5, 10.5]
 
@@ -197,7 +198,7 @@ async def second_dies(
     first.die()
     second = servers.new_controller()
     going_on = asyncio.ensure_future(second.engine.restore(token))
-    going_on.add_done_callback(lambda task: task.cancelled() or task.exception())  # seen by nobody
+    going_on.add_done_callback(lambda task: task.cancelled() or task.exception())  # Never awaited.
     await asyncio.sleep(after_s)
     assert not going_on.done()
     second.die()
@@ -219,7 +220,7 @@ async def test_a_token_outlives_a_second_process_that_activated_nothing(after_s:
 
 
 @pytest.mark.parametrize("after_s", DURING_ACTIVATION_S)
-async def test_a_token_of_a_restore_that_began_to_activate_names_the_call(after_s: float) -> None:
+async def test_a_token_is_refused_with_advice_once_activation_has_begun(after_s: float) -> None:
     servers, token = await second_dies(after_s)
     with pytest.raises(ValueError, match=f"already finished.*{CALL}"):
         await servers.engine.restore(token)
@@ -228,7 +229,7 @@ async def test_a_token_of_a_restore_that_began_to_activate_names_the_call(after_
 
 
 @pytest.mark.parametrize("after_s", BEFORE_ACTIVATION_S)
-async def test_a_token_whose_holds_have_lapsed_names_the_call(after_s: float) -> None:
+async def test_a_token_is_refused_with_advice_once_its_holds_have_expired(after_s: float) -> None:
     servers, token = await second_dies(after_s, pause_s=2 * CONFIG.lease_s)
     with pytest.raises(RestoreFailed, match=f"rolled back.*{CALL}"):
         await servers.engine.restore(token)
@@ -236,20 +237,20 @@ async def test_a_token_whose_holds_have_lapsed_names_the_call(after_s: float) ->
     assert all_restored(servers)
 
 
-async def test_a_token_that_nobody_confirms_names_the_servers_and_the_call() -> None:
-    """Both: who must be started afresh, and that the token is no good for the restore after it."""
+async def test_an_unconfirmed_rollback_names_the_servers_and_says_to_drop_the_token() -> None:
+    """The error names the servers to restart, and says that the next restore needs no token."""
     servers, token = await second_dies(3.0)
     gym = servers.stations["gym"]
     gym.fault("renew", *[Fault.refuse("away")] * 9)
     gym.fault("rollback", *[Fault.refuse("away")] * CONFIG.resume_attempts)
     with pytest.raises(RestoreFailed, match=f"not confirmed by gym.*Restart.*{CALL}"):
         await servers.engine.restore(token)
-    servers.crash("gym")  # and a new one takes its place
+    servers.crash("gym")  # A new server takes its place.
     assert (await servers.engine.restore()).snapshot == token.snapshot
     assert all_restored(servers)
 
 
-async def test_a_controller_that_began_in_between_wins() -> None:
+async def test_a_controller_that_starts_in_between_invalidates_the_token() -> None:
     servers, _ = await saved()
     token = await servers.driver.restore(until="gym_restored")
     other = servers.new_actor()
@@ -261,7 +262,7 @@ async def test_a_controller_that_began_in_between_wins() -> None:
     assert servers.held() == []
 
 
-async def test_the_first_process_may_begin_anew_but_not_save() -> None:
+async def test_the_first_process_may_restart_the_restore_but_not_save() -> None:
     servers, _ = await saved()
     token = await servers.driver.restore(until="gym_restored")
     with pytest.raises(ValueError, match="another process"):
@@ -272,8 +273,8 @@ async def test_the_first_process_may_begin_anew_but_not_save() -> None:
     assert items(servers) == RESTORED
 
 
-async def test_taking_over_that_is_cancelled_does_not_lock_the_root() -> None:
-    """F6: the store's own work goes on when its caller is gone."""
+async def test_a_cancelled_take_over_does_not_leave_the_root_locked() -> None:
+    """The store's operation continues after its caller has been cancelled (F6)."""
 
     class Slow(MemoryStore):
         async def take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
@@ -292,8 +293,8 @@ async def test_taking_over_that_is_cancelled_does_not_lock_the_root() -> None:
     assert items(servers) == RESTORED
 
 
-async def test_a_hand_over_that_is_cancelled_keeps_nobody_held() -> None:
-    """Nobody has the token, so the leases end the holds, not the restore's deadline."""
+async def test_holds_expire_if_the_first_half_is_cancelled() -> None:
+    """No caller has the token, so the holds end with their leases, not at the restore deadline."""
 
     class Slow(MemoryStore):
         async def close(self) -> None:
@@ -312,7 +313,7 @@ async def test_a_hand_over_that_is_cancelled_keeps_nobody_held() -> None:
     assert items(servers) == LIVED_ON
 
 
-async def test_a_hand_over_that_raises_keeps_nobody_held(monkeypatch):
+async def test_holds_expire_if_the_first_half_raises(monkeypatch):
     servers, _ = await saved()
     monkeypatch.setattr(servers.driver.observer, "ended", lambda _: 1 / 0)
     with pytest.raises(ZeroDivisionError):
@@ -322,7 +323,7 @@ async def test_a_hand_over_that_raises_keeps_nobody_held(monkeypatch):
     assert items(servers) == LIVED_ON
 
 
-async def test_a_start_from_nothing_can_be_split_too() -> None:
+async def test_a_start_without_a_snapshot_can_be_split_too() -> None:
     servers = Servers()
     token = await servers.driver.restore(until="gym_restored", if_none="start")
     assert token.snapshot is None
@@ -331,7 +332,7 @@ async def test_a_start_from_nothing_can_be_split_too() -> None:
     assert isinstance(await servers.actor.save(), Saved)
 
 
-async def test_other_participants_are_refused_before_anybody_is_told() -> None:
+async def test_an_engine_with_different_participants_is_refused_and_the_token_stays_valid() -> None:
     servers, _ = await saved()
     token = await servers.driver.restore(until="gym_restored")
     other = SnapshotEngine(CONFIG, MemoryStore(servers.disk), [servers.gym])
@@ -347,6 +348,6 @@ async def test_a_stand_in_cannot_save() -> None:
         await engine.save()
 
 
-def test_a_damaged_token_is_refused_by_key() -> None:
+def test_a_damaged_token_is_refused_and_the_missing_key_is_named() -> None:
     with pytest.raises(BadInput, match="fence"):
         RestoreToken.from_json('{"schema_version": 1}')

@@ -1,4 +1,4 @@
-"""S12: what a participant hands over comes back as it is, or the save aborts and says where."""
+"""A participant's values are restored intact, or the save aborts and locates the bad one (S12)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ BAD = {"loader": {"cursor": [0, 1, 2, math.nan]}}
 
 
 class Careless(MemoryParticipant):
-    """Hands over `value` at the place called `at`, until it is taken back."""
+    """A participant that supplies `value` at the place named by `at`, until `at` is cleared."""
 
     def __init__(self, at: str, value: Any) -> None:
         super().__init__("loader")
@@ -74,7 +74,7 @@ PLACES = [
 
 @pytest.mark.parametrize("store", [lambda _: MemoryStore(), FolderStore], ids=["memory", "folder"])
 @pytest.mark.parametrize(("at", "step", "said"), PLACES, ids=[at for at, *_ in PLACES])
-async def test_the_save_aborts_and_the_trainer_goes_on(
+async def test_a_bad_value_aborts_the_save_and_the_trainer_continues(
     at: str, step: str, said: str, store: Callable[[Path], Store], tmp_path: Path
 ) -> None:
     loader = Careless(at, BAD)
@@ -97,10 +97,10 @@ async def test_the_save_aborts_and_the_trainer_goes_on(
     [
         (5000, "commit", "commit", "facts: 5022 bytes; the limit"),
         (5000, "describe", "seal", "describe: 5011 bytes; the limit"),
-        (3000, "cut", "seal", "most of it is loader's facts"),  # together with everything else
+        (3000, "cut", "seal", "most of it is loader's facts"),  # Only the total is too large.
     ],
 )
-async def test_facts_that_no_manifest_can_hold_are_named(
+async def test_facts_too_large_for_the_manifest_abort_the_save_and_are_named(
     letters: int, at: str, step: str, said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(operation, "MANIFEST_BYTES", 4000)
@@ -118,7 +118,9 @@ async def test_facts_that_no_manifest_can_hold_are_named(
 
 
 @pytest.mark.parametrize("at", ["document", "record", "commit", "cut", "describe"])
-async def test_tuples_and_number_keys_come_back_as_json_has_them(at: str, tmp_path: Path) -> None:
+async def test_tuples_are_restored_as_lists_and_number_keys_as_strings(
+    at: str, tmp_path: Path
+) -> None:
     read = {"turns": {"7": [1, [2, 3]]}}
 
     class Reads(Careless):
@@ -142,7 +144,7 @@ async def test_tuples_and_number_keys_come_back_as_json_has_them(at: str, tmp_pa
     await engine.close()
 
 
-async def test_facts_for_this_operation_alone_may_be_anything() -> None:
+async def test_private_facts_may_have_any_type_and_are_not_saved() -> None:
     class Private(MemoryParticipant):
         async def commit(self, attempt: Attempt) -> Mapping[str, Any]:
             return {**await super().commit(attempt), "_keys": frozenset({1})}
@@ -153,7 +155,7 @@ async def test_facts_for_this_operation_alone_may_be_anything() -> None:
     assert outcome.facts["loader"] == {"items": 0}
 
 
-async def test_facts_are_kept_as_they_were_when_the_hook_returned() -> None:
+async def test_facts_are_copied_when_the_hook_returns() -> None:
     class Changes(MemoryParticipant):
         async def commit(self, attempt: Attempt) -> Mapping[str, Any]:
             self.said: dict[str, Any] = {**await super().commit(attempt), "turns": [1]}
@@ -170,7 +172,7 @@ async def test_facts_are_kept_as_they_were_when_the_hook_returned() -> None:
 
 
 @pytest.mark.parametrize("at", ["describe", "restore"])
-async def test_a_restore_is_rolled_back_and_says_where(at: str) -> None:
+async def test_a_bad_value_rolls_back_a_restore_and_its_location_is_reported(at: str) -> None:
     store, loader = MemoryStore(), Careless("", BAD)
     engine, other = engine_of(store, loader)
     assert isinstance(await engine.save(), Saved)

@@ -1,4 +1,4 @@
-"""S9: which exceptions of a hook are an answer, and which are a bug."""
+"""Which exceptions from a hook count as ordinary failures, and which as bugs (S9)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.model.test_engine import CONFIG
 
 
 class OutOfMemoryError(RuntimeError):
-    """As torch has it, and ray."""
+    """An exception with the same name as those of torch and Ray."""
 
 
 def too_deep() -> None:
@@ -65,7 +65,7 @@ class Raising(MemoryParticipant):
 
 ANSWERS = [
     (MemoryError(), AbortReason.EXHAUSTED),
-    (None, AbortReason.EXHAUSTED),  # a RecursionError as Python raises it
+    (None, AbortReason.EXHAUSTED),  # None causes a real RecursionError.
     (OutOfMemoryError("CUDA out of memory"), AbortReason.EXHAUSTED),
     (asyncio.IncompleteReadError(b"", 4), AbortReason.IO_ERROR),
     (subprocess.CalledProcessError(1, ["tar"]), AbortReason.IO_ERROR),
@@ -77,7 +77,7 @@ ANSWERS = [
 
 @pytest.mark.parametrize("hook", ["prepare", "cut"])
 @pytest.mark.parametrize(("error", "reason"), ANSWERS, ids=lambda value: type(value).__name__)
-async def test_what_befalls_a_hook_aborts_with_its_own_reason(
+async def test_an_operational_error_in_a_hook_aborts_with_the_matching_reason(
     error: BaseException | None, reason: AbortReason, hook: str
 ) -> None:
     gym, other = Raising(hook, error), MemoryParticipant("data_plane")
@@ -92,7 +92,7 @@ async def test_what_befalls_a_hook_aborts_with_its_own_reason(
     assert isinstance(await engine.save(), Saved)
 
 
-async def test_before_anybody_is_told_the_attempt_is_skipped() -> None:
+async def test_running_out_of_memory_in_preflight_skips_the_save() -> None:
     engine = SnapshotEngine(CONFIG, MemoryStore(), [Raising("preflight", MemoryError())])
     outcome = await engine.save()
     assert isinstance(outcome, Skipped)
@@ -119,7 +119,9 @@ async def test_a_restore_that_runs_out_of_memory_is_rolled_back() -> None:
     ],
     ids=lambda value: type(value).__name__,
 )
-async def test_what_nobody_raises_on_purpose_reaches_the_trainer(error: Exception) -> None:
+async def test_an_unexpected_exception_reaches_the_trainer_as_an_invariant_error(
+    error: Exception,
+) -> None:
     gym = Raising("prepare", error)
     engine = SnapshotEngine(CONFIG, MemoryStore(), [gym])
     with pytest.raises(InvariantError):
@@ -127,7 +129,7 @@ async def test_what_nobody_raises_on_purpose_reaches_the_trainer(error: Exceptio
     assert not gym.is_held
 
 
-def test_a_thread_that_cannot_be_started_is_nobodys_bug(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_thread_that_cannot_be_started_is_an_io_error(monkeypatch: pytest.MonkeyPatch) -> None:
     class Threaded(MemoryParticipant):
         async def cut(self, attempt: Attempt) -> None:
             await attempt.in_thread(lambda: None)

@@ -1,6 +1,8 @@
-"""Do the checks bite? Every row, guard and action is broken, one at a time, on small worlds (two
-servers, one fault); something must notice. `pytest -v` names who did: the import check of the
-table, or the rule that the explorer found broken. What may go unnoticed is listed with a reason.
+"""Mutation tests for the checks of the state tables.
+
+Every row, guard and action is broken in turn, in small models (two servers, one fault), and a check
+must detect it. `pytest -v` prints which one did: the table's import check, or the rule that the
+explorer found violated. Mutants that may go undetected are listed with a reason.
 """
 
 from __future__ import annotations
@@ -31,12 +33,12 @@ from quiesce.fsm.tables.run import RUN
 from quiesce.fsm.tables.save import SAVE
 from quiesce.fsm.tables.table import Row, StateTable, TableError, TableState, check
 
-# Servers and faults. Most mutants die in the small sizes already; the last one is the measure.
+# Pairs of (servers, faults). The small sizes kill most mutants, and the last size is decisive.
 SIZES = ((2, 0), (1, 1), (2, 1))
 T = TypeVar("T")
 Say = Callable[[str, str], None]
 
-# Actions that may be swapped without a rule being broken, and why.
+# Actions that can be dropped or swapped without violating a rule, and why.
 _TOLD_EARLY = "told earlier than needed: the release finds a server that never closed (STAY)"
 _NOBODY_YET = "a renewal asks those who are told, and nobody is yet"
 _FOUND_LATER = "the renewal that was just begun finds the lost hold a little later"
@@ -65,7 +67,7 @@ EQUIVALENT = {
 
 @pytest.fixture
 def say(request: pytest.FixtureRequest, capsys: pytest.CaptureFixture[str]) -> Say:
-    """Names a mutant and its killer when pytest is verbose."""
+    """Return a function that prints a mutant and its killer when pytest is verbose."""
 
     def print_line(mutant: str, killer: str) -> None:
         if request.config.get_verbosity() > 0:
@@ -79,7 +81,7 @@ def say(request: pytest.FixtureRequest, capsys: pytest.CaptureFixture[str]) -> S
 
 
 def _with_row(table: StateTable, row: Row, target: str | None) -> StateTable:
-    """The table with one row dropped or redirected, built past its own checks."""
+    """Return a copy of the table with one row dropped or redirected, skipping its validation."""
     mutant = copy.copy(table)
     lines = tuple(_changed(line, row, target) for line in table.lines)
     object.__setattr__(mutant, "lines", lines)
@@ -124,7 +126,7 @@ def _explorer(
 
 
 def _hand_over(table: StateTable) -> Callable[..., ProtocolModel] | None:
-    """A table of R8 is explored with its other half."""
+    """For one half of a split restore, return a model that includes the other half (R8)."""
     if table.name == RESTORE_HANDING_OVER.name:
         return partial(SplitRestoreModel, tables=(table, RESTORE_TAKING_OVER))
     if table.name == RESTORE_TAKING_OVER.name:
@@ -141,7 +143,7 @@ def _first(mutant: T, killers: Iterable[Callable[[T], str]]) -> str:
 
 
 def _own_rows() -> list[tuple[StateTable, Row]]:
-    """A line that a table takes over from an earlier one is mutated there."""
+    """Return the rows to mutate. A line that tables share is mutated only in the first of them."""
     own: list[tuple[StateTable, Row]] = []
     known: list[TableState] = []
     for table in [table for table in EVERY_TABLE if table not in (HOLD, RUN, RECOVER)]:
@@ -157,7 +159,7 @@ def _own_rows() -> list[tuple[StateTable, Row]]:
     ("table", "row"), [pytest.param(*own, id=f"{own[0].name}: {own[1]}") for own in _own_rows()]
 )
 def test_row_mutants_are_killed(table: StateTable, row: Row, say: Say) -> None:
-    """The cheap check goes first, but for dropped rows, which the explorer must miss itself."""
+    """The cheap import check runs first, except that a dropped row goes to the explorer first."""
     for name, mutant in row_mutants(table, row):
         order = (_explorer, _import_check)
         killer = _first(mutant, order if name.startswith("drop") else reversed(order))
@@ -168,7 +170,7 @@ def test_row_mutants_are_killed(table: StateTable, row: Row, say: Say) -> None:
 @pytest.mark.sampled(10)
 @pytest.mark.parametrize("row", list(HOLD.rows()), ids=str)
 def test_row_mutants_of_hold_are_killed(row: Row, say: Say) -> None:
-    """HOLD's rows of a restore are met in a restore, the others in a save."""
+    """HOLD's restore rows are explored in a restore first, and its other rows in a save first."""
     restoring = HOLD.states[row.source].name in ("fencing", "fenced", "staged")
     pairs = (RESTORE, SAVE) if restoring or row.event == "fence" else (SAVE, RESTORE)
     for name, mutant in row_mutants(HOLD, row):
@@ -178,8 +180,8 @@ def test_row_mutants_of_hold_are_killed(row: Row, say: Say) -> None:
         assert killer, f"hold: nobody notices: {name}"
 
 
-def test_the_trap_of_publish_is_told_as_a_story() -> None:
-    """S2: a plain deadline row aborts attempts whose folder is, or will be, published."""
+def test_aborting_at_the_publish_deadline_gives_a_readable_counterexample() -> None:
+    """An ordinary deadline row would abort saves whose folder is, or will be, published (S2)."""
     publish = SAVE.state_of("publish")
     trap = _with_row(SAVE, Row(publish.name, "late", publish.moves["late"]), "aborting")
     result = explore(ProtocolModel(trap, 2, 0))
@@ -197,8 +199,11 @@ def _programs(table: StateTable) -> Programs:
 
 
 def _steps() -> list[tuple[StateTable, str]]:
-    """The other steps of a restore that is taken over are those of RESTORE. The abort of a pause
-    is that of a save, without a folder to claim."""
+    """Return the steps to mutate, without duplicates.
+
+    A restore that is taken over shares its other steps with RESTORE. A pause aborts as a save does,
+    but has no folder to claim.
+    """
     return [
         (table, step)
         for table in TABLES
@@ -221,7 +226,7 @@ def _action_mutants(program: tuple[str, ...]) -> Iterator[tuple[str, tuple[str, 
     [pytest.param(table, step, id=f"{table.name}: {step}") for table, step in _steps()],
 )
 def test_step_mutants_are_killed(table: StateTable, step: str, say: Say) -> None:
-    """Each action dropped, and each two neighbours swapped."""
+    """Drop each action, and swap each pair of adjacent actions."""
     programs = _programs(table)
     for name, mutant in _action_mutants(programs[step]):
         killer = _explorer(table, programs={**programs, step: mutant})
@@ -231,7 +236,7 @@ def test_step_mutants_are_killed(table: StateTable, step: str, say: Say) -> None
 
 
 def test_equivalent_mutants_exist() -> None:
-    """The list names no action that is gone."""
+    """`EQUIVALENT` lists no action that has been removed."""
     for step, name in EQUIVALENT:
         programs = {**SAVE_PROGRAMS, **RESTORE_PROGRAMS}
         assert name in dict(_action_mutants(programs[step]))

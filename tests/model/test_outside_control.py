@@ -1,5 +1,8 @@
-"""Whatever is around a save or a restore may stop it, in any state: everyone runs afterwards,
-nothing is half published, and the cancellation is passed on (S1, S2, S6)."""
+"""The caller can cancel a save or a restore in any state.
+
+Afterwards all participants run, nothing is partly published, and the cancellation propagates
+(S1, S2, S6).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from quiesce.storage.memory.store import MemoryStore
 from tests.tables import way
 from tests.world import CONFIG, NAMES, FaultyEngineHarness
 
-LATENCY_S = 1.0  # of every answer, so that every state lasts a while
+LATENCY_S = 1.0  # Every response takes this long, so that every state lasts a while.
 Main = Callable[[], Coroutine[Any, Any, Any]]
 
 
@@ -120,14 +123,16 @@ def states(*tables: StateTable) -> list[Any]:
 
 
 def is_published(table: StateTable, state: str) -> bool:
-    """After a cancellation in `state`. Where nothing can be undone it is only remembered."""
+    """Return whether a save cancelled in `state` publishes. Irrevocable steps defer the cancel."""
     return state in [line.name for line in way(table) if line.step in IRREVOCABLE]
 
 
 @pytest.mark.sampled(20)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(("table", "state"), states(SAVE, SAVE_RELEASE_AT_CUT))
-async def test_a_save_stopped_in_any_state(table: StateTable, state: str, way: Any) -> None:
+async def test_a_save_cancelled_in_any_state_releases_all_and_publishes_all_or_nothing(
+    table: StateTable, state: str, way: Any
+) -> None:
     release_at = "publish" if table is SAVE else "cut"
     world = FaultyEngineHarness(evolve(CONFIG, release_at=release_at), LATENCY_S)
     world.work("gym", "turn 1")
@@ -147,8 +152,10 @@ async def test_a_save_stopped_in_any_state(table: StateTable, state: str, way: A
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(("table", "state"), states(RESTORE))
-async def test_a_restore_stopped_in_any_state(table: StateTable, state: str, way: Any) -> None:
-    """R1: all of it or nothing of it; R5: the next one gives what was saved."""
+async def test_a_restore_cancelled_in_any_state_is_all_or_nothing(
+    table: StateTable, state: str, way: Any
+) -> None:
+    """The next restore still loads the saved state (R1, R5)."""
     world = FaultyEngineHarness(latency_s=LATENCY_S)
     for name in NAMES:
         world.work(name, f"{name} before")
@@ -170,8 +177,7 @@ async def test_a_restore_stopped_in_any_state(table: StateTable, state: str, way
 
 
 @pytest.mark.parametrize("release_at", ["publish", "cut"])
-async def test_a_save_that_is_cancelled_again_and_again(release_at: Any) -> None:
-    """An impatient caller does not stop the release either."""
+async def test_a_repeatedly_cancelled_save_still_releases_all_participants(release_at: Any) -> None:
     world = FaultyEngineHarness(evolve(CONFIG, release_at=release_at), LATENCY_S)
     save = asyncio.ensure_future(world.engine.save())
     await until(world, SAVE.state_of("commit").name)()
@@ -187,8 +193,8 @@ async def test_a_save_that_is_cancelled_again_and_again(release_at: Any) -> None
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("release_at", ["publish", "cut"])
 @pytest.mark.integration
-def test_a_save_cancelled_at_any_turn_of_the_loop(release_at: Any) -> None:
-    """Not only in every state but at every point where the engine waits."""
+def test_a_save_can_be_cancelled_at_any_event_loop_iteration(release_at: Any) -> None:
+    """This covers every point at which the engine waits, not just every state."""
 
     async def cancelled_at(turn: int) -> bool:
         world = FaultyEngineHarness(evolve(CONFIG, release_at=release_at))
@@ -209,7 +215,7 @@ def test_a_save_cancelled_at_any_turn_of_the_loop(release_at: Any) -> None:
     assert turns > len(SAVE.states), "it was cancelled in every state on the way"
 
 
-def test_a_restore_cancelled_at_any_turn_of_the_loop() -> None:
+def test_a_restore_can_be_cancelled_at_any_event_loop_iteration() -> None:
     async def cancelled_at(turn: int) -> bool:
         world = FaultyEngineHarness()
         restore = asyncio.ensure_future(world.engine.restore(if_none="start"))
@@ -227,8 +233,8 @@ def test_a_restore_cancelled_at_any_turn_of_the_loop() -> None:
     assert turns > len(RESTORE.states)
 
 
-async def test_a_cancelled_opening_does_not_lock_the_engine_out() -> None:
-    """F6: the root that it took meanwhile is its own."""
+async def test_cancelling_while_the_store_opens_does_not_lock_the_engine_out() -> None:
+    """The engine still owns the lock on the root that it acquired meanwhile (F6)."""
     world = FaultyEngineHarness(latency_s=LATENCY_S)
     restore = asyncio.ensure_future(world.engine.restore(if_none="start"))
     await asyncio.sleep(0.5)
@@ -245,21 +251,21 @@ async def test_a_cancelled_opening_does_not_lock_the_engine_out() -> None:
 async def test_a_hook_that_raises_cancelled_error_has_failed(
     hook: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A task group takes such a child for ended: the part must not be taken for written."""
+    """A task group treats such a child as finished, but its part must not count as written."""
     world = FaultyEngineHarness()
 
     async def gives_up(_: object) -> None:
         raise asyncio.CancelledError
 
     monkeypatch.setattr(world.stations["gym"], hook, gives_up)
-    # Not through the wire, which says "died" for a call that was cancelled over there.
+    # Bypass the simulated network, which reports a remotely cancelled call as "died".
     outcome = await direct(world).save()
     assert (outcome.cause.step, outcome.cause.participant) == (hook, "gym")
     assert world.held() == []
     assert world.snapshots() == []
 
 
-async def test_a_release_that_raises_cancelled_error_keeps_nobody_else_held() -> None:
+async def test_a_release_that_raises_cancelled_error_still_releases_the_others() -> None:
     world = FaultyEngineHarness()
     engine = direct(world)
 
@@ -273,13 +279,13 @@ async def test_a_release_that_raises_cancelled_error_keeps_nobody_else_held() ->
 
 
 def direct(world: FaultyEngineHarness) -> Any:
-    """An engine that calls the stations without a wire."""
+    """Return an engine that calls the stations directly, without the simulated network."""
     engine = type(world.engine)
     return engine(world.config, MemoryStore(world.disk), world.stations.values())
 
 
-async def test_silent_servers_do_not_keep_dispatch_from_being_opened() -> None:
-    """S6: the release of a rank has its own time, however long the ranks before it took."""
+async def test_unresponsive_servers_do_not_keep_the_controller_from_resuming() -> None:
+    """Each rank gets its own time to resume, however long the earlier ranks took (S6)."""
     world = FaultyEngineHarness(evolve(CONFIG, resume_attempts=1))
     for name in ("gym", "data_plane"):
         world.stations[name].fault("resume", Fault.hang())
@@ -288,8 +294,8 @@ async def test_silent_servers_do_not_keep_dispatch_from_being_opened() -> None:
     assert "resume" in world.stations["controller"].hooks()
 
 
-async def test_a_publish_that_raises_is_unknown_and_releases_everyone() -> None:
-    """S2: an error says nothing about the rename."""
+async def test_a_publish_that_raises_is_unresolved_and_releases_all_participants() -> None:
+    """An error does not show whether the rename happened (S2)."""
     world = FaultyEngineHarness()
 
     async def raises(_: object) -> None:
@@ -301,8 +307,8 @@ async def test_a_publish_that_raises_is_unknown_and_releases_everyone() -> None:
     assert world.held() == []
 
 
-async def test_a_restore_that_is_cancelled_and_not_rolled_back_says_which_servers() -> None:
-    """The names matter more than the cancellation: these servers must be started afresh."""
+async def test_a_cancelled_restore_names_the_servers_that_did_not_roll_back() -> None:
+    """The error takes priority over the cancellation, because these servers must be restarted."""
     world = FaultyEngineHarness(latency_s=LATENCY_S)
     assert isinstance(await world.engine.save(), Saved)
     world.stations["gym"].fault("restore", Fault.hang())
@@ -314,8 +320,8 @@ async def test_a_restore_that_is_cancelled_and_not_rolled_back_says_which_server
         await restore
 
 
-async def test_a_preflight_that_hangs_is_left_out() -> None:
-    """S7: nobody is paused yet, but the lock is held."""
+async def test_a_hanging_preflight_skips_the_save() -> None:
+    """No participant is paused yet, but preflight holds the lock, so it must time out (S7)."""
     world = FaultyEngineHarness()
     world.controller.store.slow["begin"] = 10_000.0
     outcome = await world.engine.save()

@@ -1,4 +1,4 @@
-"""U1 to U5: `engine.paused`, with participants in memory, on virtual time."""
+"""`engine.paused`, with in-memory participants on virtual time (U1 to U5)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.model.test_stay_paused import LONG_S, held
 
 
 class Labelling(MemoryParticipant):
-    """Takes the versions of the weights, unless it is away."""
+    """A participant that records each new policy version, unless it is unreachable (`away`)."""
 
     def __init__(self, name: str, *, away: bool = False) -> None:
         super().__init__(name)
@@ -45,7 +45,7 @@ async def pausing(world: EngineHarness, for_s: float) -> None:
         await asyncio.sleep(for_s)
 
 
-async def test_everyone_is_held_for_the_block_and_nothing_is_written() -> None:
+async def test_all_participants_are_held_during_the_block_and_nothing_is_written() -> None:
     world = EngineHarness()
     async with world.engine.paused("weights") as pause:
         await asyncio.sleep(LONG_S)
@@ -64,7 +64,9 @@ async def test_everyone_is_held_for_the_block_and_nothing_is_written() -> None:
 
 @pytest.mark.parametrize("fault", [Fault.refuse(), Fault.fail(), Fault.hang(), Fault.lost()])
 @pytest.mark.parametrize("hook", ["prepare", "drain"])
-async def test_the_block_does_not_run_unless_everyone_is_held(hook: str, fault: Fault) -> None:
+async def test_the_block_does_not_run_unless_all_participants_are_held(
+    hook: str, fault: Fault
+) -> None:
     world = EngineHarness()
     world.gym.fault(hook, fault)
     with pytest.raises(PauseFailed, match=r"no pause for weights: .*gym") as failed:
@@ -83,7 +85,7 @@ async def test_a_pause_may_have_a_deadline_of_its_own() -> None:
             pytest.fail("the block ran")
 
 
-async def test_a_block_that_raises_releases_everyone() -> None:
+async def test_a_block_that_raises_releases_all_participants() -> None:
     world = EngineHarness()
     with pytest.raises(LookupError):
         async with world.engine.paused("weights") as pause:
@@ -112,7 +114,7 @@ async def test_one_lost_hold_neither_interrupts_the_block_nor_releases_the_other
     world = EngineHarness()
     async with world.engine.paused("weights") as pause:
         world.gym.crash()
-        world.data_plane.fault("renew", *[Fault.late(1)] * 100)  # slower than the refusal
+        world.data_plane.fault("renew", *[Fault.late(1)] * 100)  # Slower than gym's refusal.
         await asyncio.sleep(LONG_S)
         assert held(world) == [True, False, True]
         assert "gym" in pause.lost.detail
@@ -128,7 +130,7 @@ async def test_a_hold_that_is_lost_after_the_last_renewal_is_reported() -> None:
     world.assert_all_run()
 
 
-async def test_who_does_not_confirm_the_release_is_named_and_asked_again() -> None:
+async def test_an_unconfirmed_release_is_reported_and_retried() -> None:
     world = EngineHarness()
     async with world.engine.paused("weights") as pause:
         world.gym.fault("resume", *[Fault.refuse()] * CONFIG.resume_attempts)
@@ -177,7 +179,7 @@ async def test_a_save_that_is_due_follows_the_pause_before_the_next_one() -> Non
             assert len(world.snapshots()) == 1
 
 
-async def test_a_step_a_weight_update_and_their_snapshot_fit_into_one_place() -> None:
+async def test_a_step_a_weight_update_and_their_snapshot_fit_in_one_exclusive_block() -> None:
     world = EngineHarness()
     async with world.engine.exclusive("step 7") as outcomes:
         with world.engine.hold_off("optimizer_commit"):
@@ -196,7 +198,7 @@ async def test_the_snapshot_of_exclusive_waits_for_the_pause_of_another_task() -
 
 
 @pytest.mark.parametrize("what", ["exclusive", "paused", "restore", "close"])
-async def test_what_would_wait_for_the_block_is_refused_inside_it(what: str) -> None:
+async def test_calls_that_would_deadlock_are_refused_inside_the_block(what: str) -> None:
     world = EngineHarness()
     await world.engine.save()
 
@@ -222,7 +224,7 @@ async def test_a_pause_does_not_end_a_save_that_stays_paused() -> None:
     assert held(world) == [True] * 3
 
 
-async def test_a_pause_does_not_start_a_job_that_is_still_to_be_restored() -> None:
+async def test_a_pause_is_refused_until_an_existing_snapshot_is_restored() -> None:
     old = EngineHarness()
     await old.engine.save()
     await old.engine.close()
@@ -237,7 +239,7 @@ async def test_a_pause_does_not_start_a_job_that_is_still_to_be_restored() -> No
 
 
 @pytest.mark.parametrize("away", [False, True])
-async def test_the_new_version_reaches_everyone_who_is_there(away: bool) -> None:
+async def test_the_new_version_is_sent_to_every_reachable_participant(away: bool) -> None:
     first, second = Labelling("first", away=away), Labelling("second")
     async with Engine(Config(), MemoryStore(), [first, second]).paused("weights") as pause:
         with pytest.raises(Refused, match="first") if away else contextlib.nullcontext():
@@ -249,7 +251,7 @@ async def test_the_new_version_reaches_everyone_who_is_there(away: bool) -> None
 
 
 @pytest.mark.parametrize("version", [-1, 1.0, True, "7", 1 << 63])
-async def test_a_version_is_a_whole_number(version) -> None:
+async def test_a_version_must_be_a_non_negative_64_bit_integer(version) -> None:
     async with EngineHarness().engine.paused("weights") as pause:
         with pytest.raises(ValueError, match="must be an int >= 0"):
             await pause.set_policy_version(version)
@@ -266,7 +268,7 @@ async def test_a_version_is_a_whole_number(version) -> None:
         ({"why": "w", "timeout_s": "soon"}, "^timeout_s must be seconds"),
     ],
 )
-async def test_bad_arguments_are_refused_before_anybody_is_told(given, said: str) -> None:
+async def test_bad_arguments_are_refused_before_any_participant_is_called(given, said: str) -> None:
     world = EngineHarness()
     with pytest.raises(ValueError, match=said):
         async with world.engine.paused(**given):

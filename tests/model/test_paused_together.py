@@ -1,4 +1,4 @@
-"""U1 to U5, whatever a trainer's tasks do at once, and whatever goes wrong meanwhile."""
+"""The pause guarantees, under concurrent trainer tasks and random faults (U1 to U5)."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ async def played(tasks, faults, crashes) -> None:
     assert trainer.engine.activity() is None
     if any(hook == "resume" for _, hook, _ in faults):
         await asyncio.sleep(CONFIG.lease_s + 1)
-    trainer.assert_all_run()  # U2
+    trainer.assert_all_run()  # No participant is still held (U2).
     for participant in trainer.everyone:
         participant._faults.clear()
     assert isinstance(await trainer.engine.save(), Saved)

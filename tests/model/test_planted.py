@@ -1,8 +1,8 @@
-"""Do the tests bite? Ten bugs are planted one at a time; each is found by a named check.
+"""Ten bugs are planted in the engine, one at a time, and a named check must find each of them.
 
-A check is a small deterministic scenario: it passes on the healthy engine and fails on the planted
-one. Those plants that the machine of `test_engine_machine.py` finds within seconds are listed, and
-found by it again; it finds others too, with more examples.
+A check is a small deterministic scenario that passes on the healthy engine and fails with the bug.
+`FOUND_BY_THE_MACHINE` lists the bugs that the state machine of `test_engine_machine.py` finds
+within seconds, and it must find them here too. With more examples, it also finds others.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def abort_before_cancel_finished(patch: pytest.MonkeyPatch) -> None:
         if step in UNSTOPPABLE and not task.done():
             self.operation.left_behind(step, task)
         else:
-            task.cancel()  # and no waiting for it
+            task.cancel()  # The bug is that the task is not awaited.
 
     patch.setattr(Execution, "_end", end)
 
@@ -161,7 +161,7 @@ def late_prepare_accepted_after_its_abort(patch: pytest.MonkeyPatch) -> None:
 
 
 async def an_abort_waits_until_what_it_undoes_has_ended() -> None:
-    """S6."""
+    """An abort waits for the cancelled step to end before it releases any participant (S6)."""
     world = FaultyEngineHarness()
     world.stations["controller"].fault("commit", Fault.late(5))
     save = asyncio.ensure_future(world.engine.save())
@@ -172,7 +172,7 @@ async def an_abort_waits_until_what_it_undoes_has_ended() -> None:
 
 
 async def a_failing_cut_lets_the_barrier_go_before_it_releases() -> None:
-    """S3: a server that answers its release slowly does not stop the data plane."""
+    """A server that is slow to confirm its release does not block the data plane (S3)."""
     world = FaultyEngineHarness()
     world.stations["controller"].fault("cut", Fault.refuse())
     world.stations["gym"].fault("resume", Fault.late(5))
@@ -182,7 +182,7 @@ async def a_failing_cut_lets_the_barrier_go_before_it_releases() -> None:
 
 
 async def what_ended_aborted_is_never_published() -> None:
-    """S2: the rename was only late."""
+    """A rename that is merely late must not be reported as an abort (S2)."""
     world = FaultyEngineHarness()
     publish = world.controller.memory.faults.next_publish(held=True)
     world.stations["gym"].fault("resume", Fault.late(5))
@@ -195,7 +195,7 @@ async def what_ended_aborted_is_never_published() -> None:
 
 
 async def whoever_may_have_heard_is_released() -> None:
-    """S6: it is held although its answer was lost."""
+    """A server whose response was lost is still held, so it must be released (S6)."""
     server = MemoryParticipant("server")
     server.fault("prepare", Fault.lost())
     outcome = await SnapshotEngine(CONFIG, MemoryStore(), [server]).save()
@@ -204,7 +204,7 @@ async def whoever_may_have_heard_is_released() -> None:
 
 
 async def an_answer_that_comes_too_late_moves_nothing() -> None:
-    """A seal that succeeds although it was cancelled is not the success of the abort."""
+    """A seal that succeeds after its cancellation must not count as the abort's success."""
     world = FaultyEngineHarness()
     seal = world.controller.memory.seal
 
@@ -223,14 +223,14 @@ async def an_answer_that_comes_too_late_moves_nothing() -> None:
 
 
 async def callees_open_before_their_callers() -> None:
-    """S5."""
+    """A participant resumes before the participants that call it (S5)."""
     world = FaultyEngineHarness()
     assert isinstance(await world.engine.save(), Saved)
     assert world.witness.broken == []
 
 
 async def dispatch_waits_for_a_slow_gym() -> None:
-    """S5, S6: work that is sent to a server which still refuses it is lost."""
+    """Work that is sent to a server before it has resumed is refused and lost (S5, S6)."""
     world = FaultyEngineHarness()
     world.stations["gym"].fault("resume", Fault.late(5))
     assert isinstance(await world.engine.save(), Saved)
@@ -238,7 +238,7 @@ async def dispatch_waits_for_a_slow_gym() -> None:
 
 
 async def what_moves_between_two_commits_is_not_published() -> None:
-    """S4: the parts would not describe one instant."""
+    """The snapshot's parts would otherwise not describe the same instant (S4)."""
     world = FaultyEngineHarness()
     world.stations["data_plane"].fault("commit", Fault.late(2))
     save = asyncio.ensure_future(world.engine.save())
@@ -251,7 +251,7 @@ async def what_moves_between_two_commits_is_not_published() -> None:
 
 
 async def a_failed_restore_leaves_everything_as_it_was() -> None:
-    """R1."""
+    """A restore that is rolled back keeps the work done since the save (R1)."""
     world = FaultyEngineHarness()
     world.work("gym", "saved")
     assert isinstance(await world.engine.save(), Saved)
@@ -263,7 +263,7 @@ async def a_failed_restore_leaves_everything_as_it_was() -> None:
 
 
 async def a_prepare_that_its_abort_overtook_holds_nobody() -> None:
-    """H1: the abort has fenced it."""
+    """The abort's fence makes the server reject the late prepare (H1)."""
     world = FaultyEngineHarness()
     world.stations["gym"].fault("prepare", Fault.late(CONFIG.prepare_timeout_s + 5))
     outcome = await world.engine.save()
@@ -287,7 +287,7 @@ PLANTS: list[tuple[Plant, Callable[[], Awaitable[None]]]] = [
 
 
 def found_by(check: Callable[[], Awaitable[None]]) -> str | None:
-    """What the check says about the engine as it is now: None for nothing."""
+    """Run a check on the current engine. Return its failure message, or None if it passes."""
     try:
         run(check())  # type: ignore[arg-type]
     except (AssertionError, pytest.fail.Exception) as error:
@@ -306,7 +306,7 @@ def test_each_planted_bug_is_found(
     assert traces == []
     plant(monkeypatch)
     assert found_by(check) is not None, f"{plant.__name__} was not found by {check.__name__}"
-    traces.clear()  # what the planted engine did is not this test's concern
+    traces.clear()  # The traces of the buggy engine must not fail this test.
 
 
 FOUND_BY_THE_MACHINE = [
@@ -318,14 +318,14 @@ FOUND_BY_THE_MACHINE = [
 ]
 
 
-@seed(0)  # finds each of them soon
+@seed(0)  # This seed finds each of the bugs quickly.
 class FindingMachine(EngineMachine):
     pass
 
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("plant", FOUND_BY_THE_MACHINE, ids=lambda plant: plant.__name__)
-def test_the_machine_finds_it_too(
+def test_the_state_machine_also_finds_the_planted_bug(
     plant: Plant, monkeypatch: pytest.MonkeyPatch, traces: list[str]
 ) -> None:
     plant(monkeypatch)

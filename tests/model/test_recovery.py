@@ -1,4 +1,4 @@
-"""What the explorer proves of RECOVER, and that it finds a story when a rule is taken out."""
+"""The explorer verifies the RECOVER table, and finds a counterexample when a rule is removed."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from tests.model.test_mutants import row_mutants
 
 
 @pytest.mark.integration
-def test_a_rollout_gets_to_its_end_and_every_row_fires() -> None:
+def test_a_rollout_can_always_finish_and_every_row_fires() -> None:
     model = RecoveryModel(FAULTS)
     result = explore(model)
     assert not result.problem, result.counterexample()
     assert model.rows_fired == {(RECOVER.name, row) for row in RECOVER.rows()}
 
 
-WITHOUT = {  # the faults that it takes, and what breaks
+WITHOUT = {  # For each removed guard: the number of faults needed, and the resulting violation.
     RecoveryGuard.KEPT_REPLIES: (1, "L4: work is done twice"),
     RecoveryGuard.CHAIN: (2, "L5: a sealed response comes from another history"),
     RecoveryGuard.STALE_REFUSAL: (1, "L6: the run number goes back"),

@@ -1,4 +1,4 @@
-"""A hook that no cancellation ends keeps nobody else held, and nobody waiting (S6)."""
+"""A hook that ignores cancellation keeps no other participant held and no caller waiting (S6)."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.storage.memory.store import MemoryStore
 from tests.model.test_engine import CONFIG
 
-# One short round: whoever waits longer than the slack beside it releases nobody.
+# One short release round, so that waiting longer than its slack leaves no time to release anything.
 SHORT = evolve(CONFIG, resume_attempts=1, resume_timeout_s=0.5)
-LATE = Fault.late(SHORT.renew_every_s + 1)  # a renewal begins meanwhile
+LATE = Fault.late(SHORT.renew_every_s + 1)  # This is long enough for a renewal to begin.
 
 
 class Stubborn(MemoryParticipant):
-    """Its renewals end when `end` is set, whoever cancels them."""
+    """A participant whose renewals ignore cancellation, and end only when `end` is set."""
 
     def __init__(self) -> None:
         super().__init__("stubborn")
@@ -63,7 +63,7 @@ class Servers:
         assert isinstance(await self.engine.save(), Saved)
 
 
-async def test_an_abort_releases_everyone() -> None:
+async def test_an_abort_releases_all_participants_despite_a_stuck_renewal() -> None:
     servers = Servers()
     servers.gym.fault("drain", LATE)
     servers.gym.fault("commit", Fault.refuse())
@@ -74,7 +74,7 @@ async def test_an_abort_releases_everyone() -> None:
     await servers.assert_the_next_save_waits_for_the_renewal()
 
 
-async def test_a_restore_rolls_everyone_back() -> None:
+async def test_a_restore_rolls_back_all_participants_despite_a_stuck_renewal() -> None:
     servers = Servers()
     servers.gym.fault("fence", LATE)
     with pytest.raises(RestoreFailed, match="rolled back"):
@@ -83,8 +83,8 @@ async def test_a_restore_rolls_everyone_back() -> None:
     await servers.assert_the_next_save_waits_for_the_renewal()
 
 
-async def test_whoever_stays_paused_is_let_go() -> None:
-    """S11, and closing the engine ends too."""
+async def test_let_go_releases_all_participants_despite_a_stuck_renewal() -> None:
+    """The engine can also be closed afterwards (S11)."""
     servers = Servers()
     servers.stubborn.end.set()
     assert isinstance(await servers.engine.save(then="stay_paused"), Saved)
@@ -98,7 +98,7 @@ async def test_whoever_stays_paused_is_let_go() -> None:
 
 
 async def staying_with_a_stubborn_renewal() -> Servers:
-    """The first renewal of the stay is the stubborn one."""
+    """Save with `then="stay_paused"`, and make the first renewal after the save get stuck."""
     servers, store = Servers(), MemoryStore()
     servers.engine = SnapshotEngine(SHORT, store, servers.everyone)
     servers.stubborn.end.set()
@@ -112,7 +112,9 @@ async def staying_with_a_stubborn_renewal() -> Servers:
     return servers
 
 
-async def test_letting_go_at_once_does_not_wait_for_it(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_immediate_let_go_does_not_wait_for_a_stuck_renewal(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     servers = await staying_with_a_stubborn_renewal()
     async with asyncio.timeout(SHORT.release_timeout_s):
         assert await servers.engine.let_go() == {}
@@ -121,15 +123,15 @@ async def test_letting_go_at_once_does_not_wait_for_it(caplog: pytest.LogCapture
     await servers.assert_the_next_save_waits_for_the_renewal()
 
 
-async def test_closing_at_once_does_not_wait_for_it() -> None:
+async def test_an_immediate_close_does_not_wait_for_a_stuck_renewal() -> None:
     servers = await staying_with_a_stubborn_renewal()
     async with asyncio.timeout(SHORT.release_timeout_s):
         await servers.engine.close()
     servers.stubborn.end.set()
 
 
-async def test_nobody_stays_paused_when_a_round_does_not_end() -> None:
-    """The others are released when half a lease is over, whether anybody calls or not."""
+async def test_stay_paused_ends_when_a_renewal_is_stuck() -> None:
+    """The other participants are released after half a lease, even without a call to `let_go`."""
     servers = await staying_with_a_stubborn_renewal()
     await asyncio.sleep(SHORT.lease_s)
     servers.assert_all_run()
@@ -137,8 +139,8 @@ async def test_nobody_stays_paused_when_a_round_does_not_end() -> None:
     await servers.assert_the_next_save_waits_for_the_renewal()
 
 
-async def test_the_last_look_at_the_holds_does_not_wait_for_it() -> None:
-    """S4: after the cut; who did not answer is named."""
+async def test_the_final_hold_check_does_not_wait_for_a_stuck_renewal() -> None:
+    """The check after the cut names the participant that did not respond (S4)."""
     servers = Servers()
     outcome = await servers.engine.save()
     assert isinstance(outcome, Aborted)
@@ -149,7 +151,7 @@ async def test_the_last_look_at_the_holds_does_not_wait_for_it() -> None:
 
 
 @pytest.mark.parametrize("end", ["let_go", "close"])
-async def test_a_hand_over_ends(end: str) -> None:
+async def test_the_first_half_of_a_split_restore_ends_despite_a_stuck_renewal(end: str) -> None:
     servers = Servers()
     await servers.engine.restore(if_none="start", until="gym_restored")
     await asyncio.sleep(SHORT.renew_every_s + 1)
@@ -163,7 +165,7 @@ async def test_a_hand_over_ends(end: str) -> None:
 
 
 class StubbornIn(MemoryParticipant):
-    """One hook of it ends when `end` is set, whoever cancels it."""
+    """A participant with one hook that ignores cancellation, and ends only when `end` is set."""
 
     def __init__(self, hook: str) -> None:
         super().__init__("stubborn")
@@ -183,9 +185,9 @@ class StubbornIn(MemoryParticipant):
         await super().resume(attempt)
 
 
-async def test_a_release_that_does_not_end_keeps_nobody_else_held() -> None:
+async def test_a_stuck_release_does_not_keep_other_participants_held() -> None:
     stubborn = StubbornIn("resume")
-    caller = MemoryParticipant("caller", calls={"stubborn"})  # released after it
+    caller = MemoryParticipant("caller", calls={"stubborn"})  # It is released after `stubborn`.
     engine = SnapshotEngine(SHORT, MemoryStore(), [caller, stubborn])
     outcome = await engine.save()
     assert isinstance(outcome, Saved)
@@ -198,7 +200,7 @@ async def test_a_release_that_does_not_end_keeps_nobody_else_held() -> None:
     assert isinstance(await engine.save(), Saved)
 
 
-async def test_a_preflight_that_does_not_end_leaves_the_attempt_out() -> None:
+async def test_a_stuck_preflight_skips_the_save() -> None:
     stubborn = StubbornIn("preflight")
     engine = SnapshotEngine(SHORT, MemoryStore(), [stubborn])
     skipped = await engine.save()
@@ -210,8 +212,8 @@ async def test_a_preflight_that_does_not_end_leaves_the_attempt_out() -> None:
     assert isinstance(await engine.save(), Saved)
 
 
-async def test_a_call_that_fails_as_nobody_waits_any_more_is_seen() -> None:
-    """Or asyncio prints a traceback that says nothing of what went wrong."""
+async def test_the_exception_of_a_call_whose_caller_was_cancelled_is_retrieved() -> None:
+    """Otherwise asyncio prints a traceback that does not explain what went wrong."""
     failing, told = asyncio.Event(), list[object]()
     asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
 

@@ -1,4 +1,4 @@
-"""The table RUN, and what the explorer proves of it: each of its rows is needed as it is."""
+"""The explorer verifies the RUN table, and shows that no row can be dropped or redirected."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quiesce.fsm.tables.table import Row
 from tests.model.test_mutants import row_mutants
 
 
-def test_a_run_gets_to_its_end_and_every_row_fires() -> None:
+def test_a_run_can_always_finish_and_every_row_fires() -> None:
     model = RunModel(RUN_FAULTS)
     assert explore(model).problem == ""
     assert model.rows_fired == {(RUN.name, row) for row in RUN.rows()}

@@ -1,4 +1,4 @@
-"""S11: a save that keeps everyone paused, for a job that is about to be stopped."""
+"""A save that keeps all participants paused, for a job that is about to be stopped (S11)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def staying() -> tuple[EngineHarness, Saved]:
     return world, outcome
 
 
-async def test_leases_are_renewed_until_everyone_is_let_go() -> None:
+async def test_leases_are_renewed_until_let_go_is_called() -> None:
     world, outcome = await staying()
     assert world.snapshots() == [outcome.snapshot]
     assert outcome.unreleased == {}
@@ -61,7 +61,7 @@ async def test_attempts_are_skipped_and_a_restore_is_refused_meanwhile() -> None
     assert held(world) == [True] * 3
 
 
-async def test_status_says_so() -> None:
+async def test_activity_reports_that_the_engine_stays_paused() -> None:
     world, _ = await staying()
     await asyncio.sleep(1)
     activity = world.engine.activity()
@@ -80,7 +80,7 @@ async def test_a_hold_that_is_lost_releases_the_others() -> None:
 
 
 async def test_a_hold_that_was_lost_while_sealing_is_noticed() -> None:
-    """After the cut a lost hold spoils nothing, and the renewal has ended with it."""
+    """A hold lost after the cut does not spoil the snapshot, but it does end the renewals."""
     world = EngineHarness()
     publish = world.store.faults.next_publish(held=True)
     save = asyncio.create_task(world.engine.save(then="stay_paused"))
@@ -94,7 +94,7 @@ async def test_a_hold_that_was_lost_while_sealing_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("hook", ["prepare", "commit"])
-async def test_a_failure_before_publish_releases_everyone(hook: str) -> None:
+async def test_a_failure_before_publish_releases_all_participants(hook: str) -> None:
     world = EngineHarness()
     world.gym.fault(hook, Fault.refuse())
     assert isinstance(await world.engine.save(then="stay_paused"), Aborted)
@@ -102,7 +102,7 @@ async def test_a_failure_before_publish_releases_everyone(hook: str) -> None:
     assert world.engine.activity() is None
 
 
-async def test_a_caller_that_is_cancelled_keeps_nobody_paused() -> None:
+async def test_cancelling_the_caller_releases_all_participants() -> None:
     world = EngineHarness()
     publish = world.store.faults.next_publish(held=True)
     save = asyncio.create_task(world.engine.save(then="stay_paused"))
@@ -115,7 +115,7 @@ async def test_a_caller_that_is_cancelled_keeps_nobody_paused() -> None:
     world.assert_all_run()
 
 
-async def test_a_caller_that_is_cancelled_while_pruning_keeps_nobody_paused(monkeypatch):
+async def test_cancelling_the_caller_during_pruning_releases_all_participants(monkeypatch):
     world = EngineHarness()
     monkeypatch.setattr(world.store, "prune", lambda *_: asyncio.sleep(LONG_S))
     with pytest.raises(TimeoutError):
@@ -125,7 +125,7 @@ async def test_a_caller_that_is_cancelled_while_pruning_keeps_nobody_paused(monk
 
 
 @pytest.mark.parametrize("culprit", ["kept_anchors", "listener"])
-async def test_a_save_that_raises_after_publish_keeps_nobody_paused(culprit):
+async def test_a_save_that_raises_after_publish_releases_all_participants(culprit):
     world = EngineHarness()
     kept_anchors = broken if culprit == "kept_anchors" else None
     engine = Engine(CONFIG, world.store, world.everyone, kept_anchors=kept_anchors)
@@ -145,8 +145,8 @@ async def test_a_later_save_that_raises_does_not_end_the_pause(monkeypatch):
     assert held(world) == [True] * 3
 
 
-async def test_closing_leaves_the_end_of_the_holds_to_their_leases() -> None:
-    """What ran now would run without a controller."""
+async def test_closing_the_engine_lets_the_holds_expire_instead_of_releasing_them() -> None:
+    """Rollouts that resumed now would run without a controller."""
     world, _ = await staying()
     await world.engine.close()
     assert held(world) == [True] * 3
@@ -155,7 +155,7 @@ async def test_closing_leaves_the_end_of_the_holds_to_their_leases() -> None:
     world.assert_all_run()
 
 
-async def test_who_does_not_confirm_is_named_and_asked_again_by_the_next_attempt() -> None:
+async def test_an_unconfirmed_release_is_reported_and_retried_by_the_next_save() -> None:
     world, _ = await staying()
     world.gym.fault("resume", *[Fault.refuse("away")] * CONFIG.resume_attempts)
     silent: Mapping[str, frozenset[str]] = await world.engine.let_go()
@@ -164,7 +164,7 @@ async def test_who_does_not_confirm_is_named_and_asked_again_by_the_next_attempt
 
 
 async def test_a_bug_in_the_background_reaches_the_trainer() -> None:
-    """S9."""
+    """`let_go` raises it, after releasing all participants (S9)."""
     world, _ = await staying()
     world.gym.fault("resume", Fault.bug())
     with pytest.raises(InvariantError, match="ZeroDivisionError"):
@@ -172,7 +172,7 @@ async def test_a_bug_in_the_background_reaches_the_trainer() -> None:
     world.assert_all_run()
 
 
-async def test_a_bug_of_a_hold_that_ended_by_itself_is_raised_by_the_next_attempt() -> None:
+async def test_a_bug_in_an_automatic_release_is_raised_by_the_next_save() -> None:
     world, _ = await staying()
     world.data_plane.fault("resume", Fault.bug())
     world.gym.crash()
@@ -182,6 +182,6 @@ async def test_a_bug_of_a_hold_that_ended_by_itself_is_raised_by_the_next_attemp
     world.assert_all_run()
 
 
-async def test_another_word_is_refused() -> None:
+async def test_an_unknown_value_of_then_is_refused() -> None:
     with pytest.raises(ValueError, match="'resume' or 'stay_paused'"):
         await EngineHarness().engine.save(then="stay")  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Tables check themselves; each broken one is refused with the row and the rule."""
+"""Tables validate themselves. The error for a broken table names the row and the rule."""
 
 from __future__ import annotations
 
@@ -136,15 +136,15 @@ def _with(base: StateTable, step: str, **moves: str) -> tuple[TableState, ...]:
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_a_broken_table_is_refused_by_name(name: str) -> None:
+def test_a_broken_table_is_refused_with_a_specific_message(name: str) -> None:
     build, message = BROKEN[name]
     with pytest.raises(TableError) as error:
         build()
     assert message in str(error.value)
 
 
-def test_the_point_of_no_return_is_where_the_publishing_step_is() -> None:
-    """A state that is put before publish has to answer failures, wherever that is done."""
+def test_the_publish_step_is_the_point_of_no_return() -> None:
+    """A state that is inserted before publish must abort on failure, like all earlier states."""
     publish = SAVE.state_of("publish")
     before = SAVE.before(publish)
     weighing = evolve(
@@ -155,7 +155,7 @@ def test_the_point_of_no_return_is_where_the_publishing_step_is() -> None:
 
 
 def _with_ok(lines: tuple[TableState, ...], target: str) -> tuple[TableState, ...]:
-    """The last one of them leads to `target`."""
+    """Return the lines, with the last one's `ok` move redirected to `target`."""
     *others, last = lines
     return (*others, evolve(last, moves={**last.moves, "ok": target}))
 
@@ -163,25 +163,25 @@ def _with_ok(lines: tuple[TableState, ...], target: str) -> tuple[TableState, ..
 WORKING = table(TableState("a", {"ok": "z"}, "work"), end())
 
 
-def test_a_step_that_the_engine_does_not_have_is_refused_by_name() -> None:
+def test_a_step_that_the_engine_lacks_is_refused_and_named() -> None:
     with pytest.raises(TableError, match=r"'t': step 'work'.*async def work"):
         type("Other", (SaveSteps,), {}, tables=[WORKING])
 
 
-def test_a_deadline_that_the_configuration_lacks_is_refused_by_name() -> None:
+def test_a_deadline_that_the_configuration_lacks_is_refused_and_its_step_named() -> None:
     mistyped = evolve(SAVE, deadlines={**SAVE.deadlines, "seal": "seal_time_s"})
     with pytest.raises(TableError, match="'save': step 'seal' has a deadline that EngineConfig"):
         type("Other", (SaveSteps,), {}, tables=[mistyped])
 
 
-def test_a_step_that_the_model_does_not_know_is_refused_by_name() -> None:
+def test_a_step_that_the_model_lacks_is_refused_and_named() -> None:
     with pytest.raises(TableError, match="'t': state 'a' runs step 'work', which the model does"):
         _check_programs(SAVE_PROGRAMS, [WORKING])
 
 
 @pytest.mark.parametrize("fsm_table", TABLES, ids=lambda t: t.name)
-def test_every_state_and_event_has_the_documented_answer(fsm_table: StateTable) -> None:
-    """The full product: the row of the table, or the one named error with nothing changed."""
+def test_the_machine_follows_the_table_for_every_state_and_event(fsm_table: StateTable) -> None:
+    """Each pair either follows the table's row, or raises IllegalEvent and changes nothing."""
     for state, event in itertools.product(fsm_table.states, fsm_table.events):
         machine = Machine(evolve(fsm_table, initial=fsm_table.initial))
         _bring(machine, state)
@@ -216,7 +216,7 @@ def test_terminal_states_list_every_late_event(fsm_table: StateTable) -> None:
         assert dict(fsm_table.states[name].moves) == dict.fromkeys(fsm_table.events, STAY)
 
 
-def test_an_unknown_event_is_the_same_named_error() -> None:
+def test_an_unknown_event_raises_illegal_event() -> None:
     machine = Machine(SAVE)
     with pytest.raises(IllegalEvent, match="'nonsense' in state"):
         machine.fire("nonsense")
@@ -224,7 +224,7 @@ def test_an_unknown_event_is_the_same_named_error() -> None:
 
 
 def test_release_at_cut_never_parks_again() -> None:
-    """S10: after its release no row leads back to a parked state."""
+    """After the release, no row leads back to a parked state (S10)."""
     from quiesce.fsm.tables.table import reachable
 
     table = SAVE_RELEASE_AT_CUT
@@ -232,7 +232,7 @@ def test_release_at_cut_never_parks_again() -> None:
     assert {table.states[name].rollouts for name in after} == {"run"}
 
 
-def test_a_machine_has_no_back_door() -> None:
+def test_a_machine_has_no_automatic_transitions() -> None:
     """`transitions` adds `to_<state>` triggers by default, which would skip every rule."""
     machine = Machine(SAVE)
     assert not any(name.startswith("to_") for name in dir(machine._model))

@@ -1,4 +1,4 @@
-"""A hanging model test ends the run and names the task, its place, and what the test waited in."""
+"""A hanging model test ends the run, and prints the stuck task and the test's own stack."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 HANGS = Path(__file__).with_name("hanging.py")
 
 
-def test_a_hanging_example_is_named_and_ends() -> None:
+def test_a_hanging_example_is_reported_and_ends_the_run() -> None:
     command = [sys.executable, "-m", "pytest", "-q", "--timeout", "2", str(HANGS)]
     ran = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ran.returncode == 1

@@ -1,4 +1,4 @@
-"""What is asked: each API, streamed or not, in each variant; and calls that generate nothing."""
+"""The test requests: each variant of each API, streamed or not, and calls that generate nothing."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ SCHEMA = {
     "properties": {"where": {"type": "string", "enum": ["left"]}},
     "required": ["where"],
     "additionalProperties": False,
-    "const": {"where": "left"},  # random weights would fill any gap with white space
+    "const": {"where": "left"},  # Random weights would fill any gap with white space.
 }
 TOOL = {"name": "look", "description": "Look."}
 
 
 @frozen
 class Call:
-    """body: None for a GET."""
+    """One request to a model server. `body` is None for a GET."""
 
     api: str
     variant: str
@@ -44,7 +44,7 @@ class Call:
 def variants_of(
     api: str, path: str, plain: dict[str, Any], variants: dict[str, Any], stream_path: str = ""
 ) -> Iterator[Call]:
-    """variants: what each changes in the plain request."""
+    """Yield each variant, streamed and not. `variants` maps a name to its changes to `plain`."""
     for variant, changes in {"plain": {}, **variants}.items():
         body = plain | changes
         yield Call(api, variant, path, body)
@@ -71,7 +71,7 @@ COMMON = (
         "own logprobs": {"logprobs": True, "top_logprobs": 1},
         "own ids": {"return_token_ids": True},
         "echo": {"echo": True},
-        # In the words of vLLM and of llama.cpp; SGLang's script says one anyway.
+        # Force an emoji in vLLM's and llama.cpp's syntax. SGLang's script returns one anyway.
         "emoji": {"structured_outputs": {"choice": ["a🦀"]}, "grammar": 'root ::= "a🦀"'},
         "top_logprobs alone": {"top_logprobs": 1},
         "routed experts": {"return_routed_experts": True},

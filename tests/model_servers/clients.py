@@ -1,4 +1,4 @@
-"""Makes a call, and says what its client shows of the answer, in a form that can be compared."""
+"""Clients that make a call, and return what they receive in a form that can be compared."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import openai
 from tests.model_servers.calls import Call
 from tests.model_servers.servers import KEY
 
-# Their values differ between any two calls. A token's `id` is a number, and is compared.
+# These fields differ between any two calls. A token's `id` is a number, and is still compared.
 IDS = frozenset({"id", "item_id", "call_id", "request_id"})
 TIMES = frozenset(
     {
@@ -26,7 +26,7 @@ TIMES = frozenset(
         "response_sent_to_client_ts",
     }
 )
-# By path: the library, its method, and the arguments that this must be given by name.
+# For each path: the SDK, its method, and the arguments that the method requires by name.
 SDK_CALLS = {
     "/v1/chat/completions": (openai, lambda sdk: sdk.chat.completions.create, "model messages"),
     "/v1/completions": (openai, lambda sdk: sdk.completions.create, "model prompt"),
@@ -47,7 +47,7 @@ def clients_of(call: Call) -> list[Any]:
 
 
 async def with_httpx(url: str, call: Call, headers: Mapping[str, str]) -> dict[str, Any]:
-    """Every line of the body, the empty ones too."""
+    """Return the status, the content type and every line of the body, including empty ones."""
     method, headers = "POST" if call.body else "GET", {"authorization": f"Bearer {KEY}", **headers}
     # No TLS on loopback, and loading certificates takes longer than most calls.
     async with httpx.AsyncClient(timeout=None, verify=False) as http:
@@ -57,7 +57,7 @@ async def with_httpx(url: str, call: Call, headers: Mapping[str, str]) -> dict[s
 
 
 async def with_sdk(url: str, call: Call, headers: Mapping[str, str]) -> dict[str, Any]:
-    """The objects that it returns, and the exception that it raises."""
+    """Return the objects that the SDK returns, and any exception that it raises."""
     library, method, named = SDK_CALLS[call.path]
     rest, said = dict(call.body or {}), list[Any]()
     given = {name: rest.pop(name) for name in (*named.split(), "stream") if name in rest}

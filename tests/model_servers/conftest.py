@@ -1,4 +1,4 @@
-"""Starts the servers, and prints a line for the calls of one server and API that ended alike."""
+"""Starts the servers, and prints a summary that groups the calls by server, API and outcome."""
 
 from __future__ import annotations
 

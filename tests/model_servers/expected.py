@@ -1,4 +1,4 @@
-"""What is captured of each call. docs/reference/model-servers.md says why some lack tokens."""
+"""The expected capture for each call. docs/reference/model-servers.md says why some lack tokens."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.model_servers.calls import NOTHING, Call
 ALL, NO_PROMPT = "ids logprobs prompt", "ids logprobs"
 MARKED, NO_ROW = "none, row marked", "no row"
 
-# Servers, calls, and what their row has; the first line that fits.
+# Each entry lists servers, a pattern of calls, and what their row contains. The first match wins.
 CAPTURED = (
     ("", f"{NOTHING}: *", NO_ROW),
     # The server refuses the loop's own request.
@@ -22,15 +22,15 @@ CAPTURED = (
     ("sglang", "responses, streamed: own logprobs", NO_ROW),
     ("sglang", "chat, streamed: own ids", NO_ROW),
     ("llama.cpp", "chat: two choices", NO_ROW),
-    # To ask for more would change the answer.
+    # Requesting more token data would change the response.
     ("vllm", "completions, streamed: echo", "prompt"),
     ("", "completions*: echo", MARKED),
     ("sglang", "*: top_logprobs alone", "ids prompt"),
-    # The server gives some of the tokens only.
+    # The server returns only some of the tokens.
     ("litellm", "chat, streamed: tools", MARKED),
     ("litellm", "chat, streamed: emoji", MARKED),
     ("llama.cpp", "*: emoji", MARKED),
-    # The server gives no more.
+    # The server provides no more token data than this.
     ("", "messages*", MARKED),
     ("vllm", "responses*: tools", "ids prompt"),
     ("litellm sglang", "responses*: tools", MARKED),
@@ -40,7 +40,7 @@ CAPTURED = (
     ("litellm", "chat, streamed: *", NO_PROMPT),
     ("llama.cpp", "chat, streamed: tools", MARKED),
     ("llama.cpp", "responses*", MARKED),
-    ("llama.cpp", "generate*", MARKED),  # a path that no format knows
+    ("llama.cpp", "generate*", MARKED),  # No known format uses this path.
     ("llama.cpp tgi", "*", NO_PROMPT),
     ("sglang", "generate*", NO_PROMPT),
     ("", "*", ALL),

@@ -21,19 +21,19 @@ from tests.fresh import REPOSITORY
 HOST, MODEL, KEY, CONTEXT_TOKENS = "127.0.0.1", "demo", "sk-of-this-test", 2048
 PROGRAMS = "tests.model_servers.programs"
 TEMPLATE = Path(__file__).parent / "programs" / "chat_template.jinja"
-# The Makefile makes them. SGLang's HTTP layer needs little that vLLM does not.
+# The Makefile creates these environments. SGLang's HTTP layer needs little beyond vLLM's packages.
 WITH_TORCH, WITH_LITELLM = REPOSITORY / ".venv-vllm", REPOSITORY / ".venv-litellm"
 ENVIRONMENT = {
     "DO_NOT_TRACK": "1",
     "HF_HUB_OFFLINE": "1",
     "OMP_NUM_THREADS": "1",
     "PYTHONPATH": str(REPOSITORY),
-    "TORCHDYNAMO_DISABLE": "1",  # it would compile C++ for the first logprobs
+    "TORCHDYNAMO_DISABLE": "1",  # Dynamo would compile C++ on the first request for logprobs.
 }
 
 
 def chosen() -> list[str]:
-    """The servers that the Makefile has installed for this run."""
+    """Return the servers that the Makefile has installed for this run."""
     return os.environ.get("QUIESCE_MODEL_SERVERS", "").split()
 
 
@@ -46,8 +46,10 @@ class Program:
 
 
 class Servers(contextlib.ExitStack):
-    """Each is started when it is first asked for, and runs until the end of the block.
-    max_tokens: of one reply of vLLM."""
+    """Model servers that start on first use, and run until the end of the `with` block.
+
+    `max_tokens` limits the length of each vLLM reply.
+    """
 
     def __init__(self, folder: Path, max_tokens: int) -> None:
         super().__init__()
@@ -96,10 +98,10 @@ class Servers(contextlib.ExitStack):
                 time.sleep(0.5)
             yield
         finally:
-            process.terminate()  # killed, vLLM would leave its shared memory behind
+            process.terminate()  # After SIGKILL, vLLM would leave its shared memory behind.
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(30)
-            # vLLM's engine writes its name over its environment, where we would look for our mark.
+            # vLLM's engine overwrites its environment with its name, which erases our process mark.
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             group.kill()
@@ -130,14 +132,14 @@ def _vllm(port: int, max_tokens: int) -> Program:
         "--max-num-seqs=16",
         "--dtype=float32",
         "--enforce-eager",
-        "--no-enable-prefix-caching",  # a reply says how much of its prompt was cached
-        "--enable-scale-out",  # its own /generate
+        "--no-enable-prefix-caching",  # Replies would differ, as they report the cached length.
+        "--enable-scale-out",  # This enables vLLM's own /generate route.
         "--enable-auto-tool-choice",
         "--tool-call-parser=hermes",
-        "--tool-strict-level=parameter",  # by a grammar: random weights call no tool otherwise
-        # Random weights would talk on until the context is full.
+        "--tool-strict-level=parameter",  # Random weights call a tool only if a grammar forces it.
+        # Random weights would keep generating until the context is full.
         f'--override-generation-config={{"max_new_tokens": {max_tokens}}}',
-        # vLLM's attention on a CPU wants heads of 32; the matrices stay as they are.
+        # vLLM's CPU attention needs a head size of 32. The weight matrices are unchanged.
         '--hf-overrides={"num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 32}',
     ]
     env = {
@@ -151,7 +153,7 @@ def _vllm(port: int, max_tokens: int) -> Program:
 
 
 def _vllm_for_training(port: int) -> Program:
-    """With its prefix cache, and the routes for weight updates."""
+    """Return vLLM with its prefix cache and the routes for weight updates enabled."""
     plain = _vllm(port, CONTEXT_TOKENS)
     arguments = [*plain.arguments, "--enable-prefix-caching", "--enable-prompt-tokens-details"]
     return evolve(plain, arguments=arguments, env={**plain.env, "VLLM_SERVER_DEV_MODE": "1"})
@@ -193,7 +195,7 @@ def _sglang(port: int, folder: Path) -> Program:
         "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": "0",
         "SGLANG_HOST_IP": HOST,
         "SGLANG_USE_CPU_ENGINE": "1",
-        "TMPDIR": str(folder),  # it leaves its sockets behind
+        "TMPDIR": str(folder),  # SGLang leaves its sockets behind.
     }
     return Program(f"{PROGRAMS}.sglang_server", arguments, env, WITH_TORCH)
 
@@ -229,7 +231,7 @@ def _litellm(port: int, vllm: str, config: Path) -> Program:
     config.write_text(json.dumps(settings))
     fetched = "MODEL_COST_MAP ANTHROPIC_BETA_HEADERS AUTOROUTER_PRESETS BLOG_POSTS POLICY_TEMPLATES"
     env = {f"LITELLM_LOCAL_{name}": "True" for name in fetched.split()}
-    # Where it would turn for a model that it does not know.
+    # Keep LiteLLM's fallback addresses for unknown models on the local vLLM.
     env |= {"OPENAI_BASE_URL": f"{vllm}/v1", "ANTHROPIC_API_BASE": vllm}
     arguments = [f"--host={HOST}", f"--port={port}", f"--config={config}"]
     return Program("litellm.proxy.proxy_cli", arguments, env, WITH_LITELLM)

@@ -1,6 +1,6 @@
-"""A client hears through the policy server what it hears without it, while tokens are captured.
+"""A client receives the same responses with and without the policy server that captures tokens.
 
-`make test-model-servers` runs it; docs/reference/model-servers.md has the method.
+`make test-model-servers` runs these tests. docs/reference/model-servers.md describes the method.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ assert set(chosen()) <= CALLS.keys(), f"SERVERS takes some of: {' '.join(CALLS)}
 from tests.model_servers.clients import clients_of, with_httpx  # noqa: E402
 
 pytestmark = [
-    pytest.mark.timeout(900),  # for hangs; the first test starts the servers
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),  # openai's, of completions
+    pytest.mark.timeout(900),  # This only catches hangs. The first test starts the servers.
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),  # openai warns about completions.
 ]
 IN_A_LOOP = ("health", "models", "plain", "too long")
 
@@ -60,7 +60,9 @@ def each_call(wanted=lambda server, call: True):
 
 @pytest.mark.sampled(50)
 @each_call()
-async def test_a_client_hears_the_same(ways, server, call, record_property):
+async def test_a_client_receives_the_same_response_through_the_policy_server(
+    ways, server, call, record_property
+):
     status = None
     for client in clients_of(call):
         direct = await client(ways.direct, call, {})
@@ -84,18 +86,21 @@ async def test_a_client_hears_the_same(ways, server, call, record_property):
         and NO_PROMPT in expected(server, call)
     )
 )
-async def test_a_stream_gives_the_tokens_of_the_whole_reply(ways, server, call):
+async def test_a_stream_captures_the_same_tokens_as_an_unstreamed_reply(ways, server, call):
     [at_once] = (one for one in CALLS[server] if one.name == evolve(call, streamed=False).name)
     _, streamed = await through(ways, with_httpx, call)
     _, whole = await through(ways, with_httpx, at_once)
-    told = slice(-1 if (server, call.api) == ("llama.cpp", "chat") else None)  # no end of text
+    # llama.cpp's chat stream omits the end-of-text token.
+    told = slice(-1 if (server, call.api) == ("llama.cpp", "chat") else None)
     assert streamed["token_ids"] == whole["token_ids"][told]
     assert streamed["logprobs"] == pytest.approx(whole["logprobs"][told], abs=1e-4)
 
 
 @pytest.mark.parametrize("server", chosen())
-async def test_a_loop_on_an_agent_server_hears_the_same(ways, server, tmp_path, record_property):
-    """One rollout, which begins with a call that generates nothing, and goes on after errors."""
+async def test_a_loop_on_an_agent_server_receives_the_same_responses(
+    ways, server, tmp_path, record_property
+):
+    """The rollout begins with a call that generates nothing, and continues after errors."""
     calls = [call for call in CALLS[server] if call.variant in IN_A_LOOP]
 
     async def ask_all(url):

@@ -26,7 +26,7 @@ if not chosen():
 
 from tests.model_servers.clients import clients_of
 
-pytestmark = pytest.mark.timeout(900)  # for hangs; the first test starts the servers
+pytestmark = pytest.mark.timeout(900)  # This only catches hangs. The first test starts the servers.
 APIS = ("chat", "messages", "responses")
 SGLANG = "sglang-tokens"
 CALLS = {

@@ -18,8 +18,11 @@ COLUMNS = {"ids": "token_ids", "logprobs": "logprobs", "prompt": "prompt_token_i
 
 @frozen
 class Ways:
-    """To one model server. One policy server hears all calls: what it learns from one of them
-    must not cost another its tokens."""
+    """The direct URL and the policy server's URL for one model server.
+
+    All calls share one policy server, because what it learns from one call must not prevent it
+    from capturing another call's tokens.
+    """
 
     direct: str
     policy: str
@@ -36,7 +39,7 @@ async def ways_to(direct, root, **options):
 
 
 async def through(ways, client, call):
-    """As the first call of a new rollout. Returns what was heard, and the row."""
+    """Send a call as the first of a new rollout. Return the response and the captured row."""
     rollout = uuid.uuid4().hex
     marks = {wire.ROLLOUT: rollout, wire.RUN: "1.0", wire.LINEAGE: "0", wire.CALL: "call-1"}
     return await client(ways.policy, call, marks), ways.rows.get(f"{rollout}/call-1")

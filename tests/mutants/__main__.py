@@ -1,12 +1,13 @@
-"""`make mutants`: a safeguard is taken out of a copy of the tree, and its test must fail.
+"""`make mutants` removes each safeguard from a copy of the tree, and checks that its test fails.
 
     python -m tests.mutants [words]     words: clauses (S5), or parts of a file or test name
 
-Without words up to 30 rows are tried whose file or test was changed in the last day of the
-history, and a sample of the others; SAMPLE=all tries each.
-First every named test runs on an unchanged copy,
-where all must pass. Then, two at a time, each safeguard is removed from a copy of its own and its
-test is run there. Exit code 1 if one survives, or if the list does not fit the tree.
+Without words, it tries up to 30 rows whose file or test changed in the last day of commits, and a
+sample of the others. SAMPLE=all tries every row.
+
+First, all the named tests must pass on an unchanged copy. Then, two at a time, each safeguard is
+removed from its own copy, and its test is run there. The exit code is 1 if a mutant survives, or if
+the list does not match the tree.
 """
 
 from __future__ import annotations
@@ -30,17 +31,17 @@ from tests.mutants.safeguards import SAFEGUARDS
 ROOT = Path(__file__).parents[2]
 AT_A_TIME = 2
 DAY_S = 24 * 3600
-OF_THE_CHANGED, OF_THE_OTHERS = 30, 10  # in each commit
-TEST_LIMIT_S = 30  # a safeguard whose absence makes its test hang is noticed, too,
-RUN_LIMIT_S = 300  # but a run whose threads never end is a fault of the test
-ALL_LIMIT_S = 3000  # of the tests together, with nothing taken out: a busy machine fails none
+OF_THE_CHANGED, OF_THE_OTHERS = 30, 10  # The sample sizes for each commit.
+TEST_LIMIT_S = 30  # A test that hangs without its safeguard counts as detecting the mutant.
+RUN_LIMIT_S = 300  # A run whose threads never end counts as a fault of the test.
+ALL_LIMIT_S = 3000  # For all tests on the unchanged copy. It is generous, for a busy machine.
 FAILED = 1  # pytest's exit code for "tests were collected and run, and some failed"
 PYTEST = ("-m", "pytest", "-q", "-x", "-p", "no:cacheprovider")
 
 
 @frozen
 class Verdict:
-    """problem: empty if the test failed without the safeguard, as it must."""
+    """The result for one safeguard. `problem` is empty if its test failed without it."""
 
     safeguard: Safeguard
     problem: str
@@ -76,7 +77,7 @@ def chosen() -> Sequence[Safeguard]:
 
 
 def changed() -> set[str]:
-    """Files that commits of the last day touched; a file that was only moved is not among them."""
+    """Return the files that the last day's commits added or modified, excluding pure moves."""
     last = _git("log", "-1", "--format=%ct").strip() or "0"
     since = f"--since={int(last) - DAY_S}"
     return set(_git("log", since, "--format=", "--name-only", "--diff-filter=AM", "-M").split())
@@ -88,7 +89,7 @@ def _git(*arguments: str) -> str:
 
 
 def judge(rows: Iterable[Safeguard], whole: Path) -> Iterable[Verdict]:
-    """The verdict on each row, in their order. whole: a tree that is copied and left as it is."""
+    """Yield each row's verdict in order. `whole` is the tree to copy, and is not modified."""
 
     def verdict(numbered: tuple[int, Safeguard]) -> Verdict:
         number, safeguard = numbered
@@ -108,8 +109,10 @@ def judge(rows: Iterable[Safeguard], whole: Path) -> Iterable[Verdict]:
 
 
 def report(verdicts: Iterable[Verdict]) -> int:
-    """Prints the table, a line as soon as it is known; 1 if a safeguard survived. Survivors are
-    explained at the end, which is all that may be kept of a long log."""
+    """Print each verdict as soon as it is known. Return 1 if any mutant survived.
+
+    Survivors are explained at the end, because only the tail of a long log may be retained.
+    """
     killed, survivors = 0, []
     for verdict in verdicts:
         row, mark = verdict.safeguard, "SURVIVED" if verdict.problem else "killed"
@@ -127,8 +130,10 @@ def _has(row: Safeguard, words: Sequence[str]) -> bool:
 
 
 def _copied(tree: Path, to: Path, copy: Callable[[str, str], object] = shutil.copy2) -> Path:
-    """Compiled files come along: their sources keep their times, so they are good there. Links stay
-    links: what is imported through them is what a safeguard is taken out of."""
+    """Copy the tree with its compiled files, which stay valid as their sources keep their times.
+
+    Symbolic links stay links, so that imports through them see the mutated file.
+    """
     leftovers = shutil.ignore_patterns(".?*", "build", "*.egg-info")
     return shutil.copytree(tree, to, symlinks=True, ignore=leftovers, copy_function=copy)
 
@@ -143,9 +148,9 @@ def _unchanged(tree: Path, rows: Iterable[Safeguard]) -> str:
 def _run_tests(
     tree: Path, arguments: Iterable[str], limit_s: float
 ) -> subprocess.CompletedProcess[str]:
-    """In `tree`, and from it: `-m` puts it before whatever is installed."""
+    """Run pytest in `tree`. `-m` puts that tree on the path ahead of any installed copy."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    environment["SAMPLE"] = sampling.ALL  # whichever case it is that fails
+    environment["SAMPLE"] = sampling.ALL  # Run every case, since only one of them may fail.
     command = [sys.executable, *PYTEST, *arguments]
     return subprocess.run(
         command,

@@ -6,55 +6,55 @@ from tests.mutants.safeguard import Safeguard
 
 SERVERS = "participants/gym/servers"
 FORKING = "participants/histories/forking.py"
-FORKS = "tests/branches/test_forks.py::test_"
-BACK = "tests/branches/test_going_back.py::test_"
-EXCERPTS = "tests/unit/participants/rollouts/test_deltas.py::test_"
-RECORDED = "tests/branches/test_recording.py::test_"
+FORKS = "tests/branches/test_forks.py"
+BACK = "tests/branches/test_going_back.py"
+EXCERPTS = "tests/unit/participants/rollouts/test_deltas.py"
+RECORDED = "tests/branches/test_recording.py"
 
 # fmt: off
 ROWS = (
     Safeguard("participants/rollouts/credentials.py", "_MEMBER.sub(_without_secret, text)",
               "text", "B1: credentials in a request body are never journaled",
-              f"{RECORDED}a_recorded_body_has_no_credentials"),
+              f"{RECORDED}::test_a_recorded_body_has_no_credentials"),
     Safeguard(f"{SERVERS}/agent/transport.py",
               "self._bodies.text(number, without_excerpts(patch))", "pass",
               "B1: a restored run keeps storing requests as patches to the replayed ones",
-              f"{RECORDED}a_conversation_is_stored_once_and_read_whole_across_a_restore"),
+              f"{RECORDED}::test_a_conversation_is_stored_once_and_read_in_full_across_a_restore"),
     Safeguard("participants/rollouts/journal.py", "ReplyPatcher(list(earlier))", "ReplyPatcher()",
               "B1: a restored run keeps storing its replies as patches",
-              f"{EXCERPTS}parallel_calls_and_calls_after_a_restore_store_only_new_ids"),
+              f"{EXCERPTS}::test_parallel_calls_and_calls_after_a_restore_store_only_new_ids"),
     Safeguard("participants/rollouts/records.py",
               " and entries[piece.number - 1].outcome is piece.reply", "",
               "B1: a truncated journal never refers to a dropped reply",
-              f"{EXCERPTS}a_reply_outlasts_the_one_that_it_quotes"),
+              f"{EXCERPTS}::test_a_reply_survives_the_replacement_of_the_reply_that_it_quotes"),
     Safeguard("participants/rollouts/resume.py", "self.go_backs_left - 1", "self.go_backs_left - 1 / 32",
               "B2: a rollout is rewound only a limited number of times",
-              f"{BACK}a_loop_that_never_agrees_with_itself_does_not_go_back_for_ever"),
+              f"{BACK}::test_a_loop_that_keeps_diverging_eventually_starts_over"),
     Safeguard(f"{SERVERS}/agent/rebuilding.py",
               'if chains.get(revision, "") in ("", chain_of(outcome)):', "if True:",
               "B3: a session from another history is not reused",
-              f"{FORKS}a_session_of_another_history_is_not_taken_for_the_parents"),
+              f"{FORKS}::test_a_session_of_another_rollout_is_not_mistaken_for_the_parents"),
     Safeguard(f"{SERVERS}/resource/server.py", "if seed and not session.revision:", "if False:",
               "B3: a session without a codec keeps its seed",
-              f"{BACK}a_session_without_a_codec_goes_back_with_what_it_drew"),
+              f"{BACK}::test_a_session_without_a_codec_goes_back_with_the_same_random_numbers"),
     Safeguard(f"{SERVERS}/resource/server.py", "if branching.FORK in headers:", "if False:",
               "B4: a server that is not forkable refuses every call of a fork",
-              f"{FORKS}a_server_refuses_a_fork_that_nobody_has_announced"),
+              f"{FORKS}::test_an_unforkable_server_refuses_a_fork_that_was_not_announced"),
     Safeguard("participants/gym/protocol/merge.py", "if losses or aligning", "if losses",
               "B3: a snapshot keeps a branch that is not aligned yet",
-              f"{BACK}a_save_does_not_wait_for_a_long_way_back_and_loses_nothing"),
+              f"{BACK}::test_a_save_does_not_wait_for_a_long_rewind_and_loses_nothing"),
     Safeguard(FORKING, "delivered + (issued < len(entries))", "delivered + 1",
               "B5: a fork's first own call has its own randomness",
-              f"{FORKS}forks_draw_the_parents_random_numbers_up_to_their_turn_and_their_own_after"),
+              f"{FORKS}::test_forks_draw_the_parents_random_numbers_up_to_their_turn_and_their_own_after"),
     Safeguard(f"{SERVERS}/agent/calls.py", "if self._run.journal.is_inherited(number):",
               "if False:", "B5: a recovered fork is not rewound past its fork point",
               "tests/branches/test_branches_in_trouble.py::"
-              "test_a_recovered_fork_does_not_go_back_behind_its_fork_point[marked]"),
+              "test_a_recovered_fork_never_rewinds_past_its_fork_point[marked]"),
     Safeguard("participants/rollouts/journal.py", "turns and not turns[-1].shared", "turns",
               "B6: no policy server is asked for a shared turn",
-              f"{FORKS}a_fork_can_be_given_its_next_action_and_has_no_tokens_for_it"),
+              f"{FORKS}::test_a_fork_can_be_given_its_next_action_and_has_no_tokens_for_it"),
     Safeguard("participants/controller/restoring.py", ", *saved.forks.shared_rows(after, capture)",
               ",", "B7: a restore keeps the rows of forks that were not sent yet",
-              f"{FORKS}forks_survive_a_crash_at_any_point[queued-0.0]"),
+              f"{FORKS}::test_forks_survive_a_crash_at_any_point[queued-0.0]"),
 )
 # fmt: on

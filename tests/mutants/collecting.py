@@ -25,7 +25,7 @@ ROWS = (
               "H19: freed memory does not raise the limit", NEVER_END),
     Safeguard(COLLECTOR, " and not gc_control.deferred_by_others(self)", "",
               "H12: a collection that is due waits for the save",
-              f"{OF_COLLECTOR}::test_a_collection_that_is_due_waits"),
+              f"{OF_COLLECTOR}::test_a_due_collection_is_deferred_during_a_save_or_while_gc_is_disabled"),
     Safeguard("participants/gym/servers/agent/runs.py", "self.scheduler.release()", "pass",
               "H20: a finished run is freed without the collector", FREED),
     Safeguard("participants/replay/patches/httpx_clients.py",

@@ -16,6 +16,6 @@ ROWS = (
               f"{OF_STATUS}::test_a_reused_pid_is_not_the_trainer"),
     Safeguard("quiesce/cli/command.py", "if extra:", "if False:",
               "F4.5: a misspelt --dry-run deletes nothing",
-              "tests/unit/quiesce/cli/test_parsing.py::test_nothing_is_deleted_on_a_guess"),
+              "tests/unit/quiesce/cli/test_parsing.py::test_a_mistyped_prune_command_deletes_nothing"),
 )
 # fmt: on

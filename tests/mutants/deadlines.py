@@ -7,8 +7,8 @@ from tests.mutants.safeguard import Safeguard
 ENGINE = "fsm/running/engine.py"
 OF_SAVE = "tests/unit/quiesce/_engine/test_save_before.py"
 OF_JOB = "tests/http_faults/test_save_before.py"
-IN_TIME = f"{OF_SAVE}::test_it_is_over_in_time_whatever_hangs"
-RESERVE = f"{OF_SAVE}::test_stragglers_leave_the_time_that_writing_needs"
+IN_TIME = f"{OF_SAVE}::test_save_before_meets_its_deadline_whichever_hook_hangs"
+RESERVE = f"{OF_SAVE}::test_waiting_for_stragglers_leaves_enough_time_to_write"
 OF_SIGTERM = "tests/integration/test_sigterm.py"
 OF_SHUTDOWNS = "tests/unit/quiesce/_engine/test_server_shutdowns.py"
 
@@ -24,10 +24,10 @@ ROWS = (
               "S14: the time reserved for writing follows the measured write time", RESERVE),
     Safeguard(ENGINE, "outcome.reason in TRANSIENT", "False",
               "S14: an optimizer step does not cost the last snapshot",
-              f"{OF_SAVE}::test_it_tries_again_after_an_optimizer_step"),
+              f"{OF_SAVE}::test_save_before_retries_after_an_optimizer_step"),
     Safeguard(ENGINE, "dict.fromkeys(STOPPING, 0.0)", "{}",
               "S15: a periodic save that waits for a tool yields to one with a deadline",
-              f"{OF_JOB}::test_a_hanging_tool_costs_only_its_own_rollout"),
+              f"{OF_JOB}::test_a_hanging_tool_call_leaves_out_only_its_own_rollout"),
     Safeguard(ENGINE, "dict.fromkeys(WRITING, budget.reserve_s)", "dict.fromkeys(WRITING, 0.0)",
               "S15: a snapshot that is being written is not thrown away at once",
               f"{OF_SAVE}::test_a_save_that_is_writing_may_finish"),
@@ -36,10 +36,10 @@ ROWS = (
               f"{OF_SAVE}::test_a_later_deadline_waits_for_an_earlier_one"),
     Safeguard("fsm/running/operation_steps.py", "wait.reschedule(begun_s + patience_s)", "pass",
               "S15: an unresponsive participant does not block the release of the others",
-              f"{OF_SAVE}::test_a_release_that_makes_way_still_reaches_everybody"),
+              f"{OF_SAVE}::test_an_interrupted_release_still_reaches_all_participants"),
     Safeguard(ENGINE, "found = await self._leave_out_silent(budget)", "found = ()",
               "S16: an unresponsive server that is required is reported early",
-              f"{OF_SAVE}::test_one_that_cannot_be_left_out_fails_early_and_disturbs_nobody"),
+              f"{OF_SAVE}::test_a_silent_server_that_cannot_be_left_out_skips_the_save_early"),
     Safeguard(ENGINE, "budget.response_timeout_s if wait else 0.0", "0.0",
               "S16: an unresponsive replica's rollouts move before their snapshot is replaced",
               f"{OF_SAVE}::test_silent_servers_are_left_out_and_named"),

@@ -1,4 +1,4 @@
-"""Safeguards against what model servers do when they are asked for tokens."""
+"""Safeguards against the quirks of model servers when token ids are requested from them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ TESTS = "tests/unit/participants/gym/servers/policy/test_dialects.py"
 ROWS = (
     Safeguard("participants/rollouts/model_apis/chat.py", "reply.clear()", "pass",
               "W12: an event requested only for token capture never reaches the loop",
-              f"{TESTS}::test_a_reply_has_the_nulls_and_events_of_a_direct_one"),
+              f"{TESTS}::test_a_proxied_reply_has_the_same_nulls_and_events_as_a_direct_one"),
     Safeguard("participants/rollouts/model_apis/api.py", "if name not in barred", "if True",
               "W12: parameters added for token capture do not change the response",
               f"{TESTS}::test_nothing_is_added_that_changes_what_a_request_means"),

@@ -1,4 +1,4 @@
-"""Safeguards where loops meet servers that others wrote."""
+"""Safeguards at the boundary between agent loops and third-party servers."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ ROWS = (
               f"{HEARD}::test_a_lost_call_is_sent_again_on_a_new_connection"),
     Safeguard("participants/rollouts/records.py", '"abandoned", "no_turn",', '"abandoned",',
               "W35: a call that was not a turn does not become one after a restore",
-              f"{HEARD}::test_a_loop_is_restored_after_calls_that_are_no_turns"),
+              f"{HEARD}::test_a_loop_is_restored_after_calls_that_are_not_turns"),
     Safeguard("participants/gym/servers/policy/upstream.py", "refused and not self._has_succeeded", "refused",
               "W12: one rejected call does not disable capture for similar calls",
-              f"{HEARD}::test_one_refusal_among_good_answers_is_not_learned"),
+              f"{HEARD}::test_one_refusal_among_successes_does_not_disable_capture"),
     Safeguard(f"{POLICY}/upstream.py", "level + retried", "level + 1",
               "W12: a transient error does not disable token capture",
-              f"{HEARD}::test_passing_trouble_costs_no_tokens"),
+              f"{HEARD}::test_a_transient_error_is_retried_with_the_capture_fields"),
     Safeguard("participants/gym/servers/agent/transport.py", "if _mentions_address(entry, url.netloc):", "if False:",
               "W38: an old link does not lead to the new owner of its port",
-              f"{ADDRESSES}::test_links_and_redirects_of_earlier_lives_lead_to_their_server"),
+              f"{ADDRESSES}::test_links_and_redirects_from_earlier_attempts_reach_their_server"),
 )
 # fmt: on

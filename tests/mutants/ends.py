@@ -1,4 +1,4 @@
-"""Safeguards of the difference between what broke and what the agent did (W50 to W52)."""
+"""Safeguards that distinguish an outage from the agent's own behaviour (W50 to W52)."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ ROWS = (
     Safeguard(f"{SERVERS}/agent/server.py",
               "outages.rollout_error(run.journal.record(), error)", "error",
               "W50: an outage that a loop swallowed yields no result",
-              f"{OF_ENDS}::test_a_failure_that_the_loop_swallowed_is_found"),
+              f"{OF_ENDS}::test_a_failure_that_the_loop_swallowed_is_detected"),
     Safeguard(f"{SERVERS}/runs/outages.py", "outcome.kind == Outage.__name__ and ", "",
               "W50: an agent cannot fake an outage",
-              f"{OF_ENDS}::test_what_the_agent_writes_makes_no_outage"),
+              f"{OF_ENDS}::test_an_error_message_that_looks_like_an_outage_is_an_agent_error"),
     Safeguard("participants/controller/recovery_steps.py", "counted = outages >= rl.max_outages", "counted = True",
               "W51: an outage uses up no start-overs",
-              f"{OF_OUTAGES}::test_an_outage_of_twenty_minutes_costs_no_group"),
+              f"{OF_OUTAGES}::test_no_group_is_lost_in_a_twenty_minute_outage"),
     Safeguard(f"{CONTROLLER}/results.py", "{MASKED: reply.end} if reply.is_outage else ", "",
               "W51: a masked rollout has no reward",
-              f"{OF_OUTAGES}::test_a_restored_group_knows_what_it_lacks"),
+              f"{OF_OUTAGES}::test_masked_rollouts_still_count_toward_max_masked_after_a_restore"),
     Safeguard(f"{CONTROLLER}/controller.py", "async with self._masking:", "if True:",
               "W51: siblings that fail together do not all get masked",
-              f"{OF_OUTAGES}::test_a_group_lacks_as_many_members_as_it_may_and_is_refilled_beyond"),
+              f"{OF_OUTAGES}::test_a_group_masks_up_to_max_masked_rollouts_and_reruns_the_rest"),
     Safeguard("quiesce/_monitoring/watch.py", "self._take_over_costs(self._root)", "pass",
               "W52: turns that no snapshot has are counted after a crash",
               f"{OF_COSTS}::test_each_crash_costs_the_turns_since_the_snapshot"),

@@ -2,8 +2,8 @@
 
     python -m tests.mutants.follow [REVISION]
 
-REVISION is a commit at which the rows fitted, by default HEAD. Each quoted line is found again by
-the code that surrounded it there. Review the changed rows, and run them.
+REVISION is a commit at which the rows matched the code, by default HEAD. Each quoted line is found
+again by the code that surrounded it there. Review the changed rows, and run them.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Sources:
                 self._places[shingle].append((file, at))
 
     def follow(self, row: Safeguard, old_text: str) -> Safeguard | None:
-        """Return the row as it fits these files, or None if its line is gone."""
+        """Return the row updated to match these files, or None if its line is gone."""
         if old_text.count(row.line) != 1:
             return None
         start = old_text.index(row.line)

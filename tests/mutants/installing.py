@@ -8,5 +8,5 @@ from tests.mutants.safeguard import Safeguard
 ROWS = (
     Safeguard("fsm/ports/importing.py", "redacted_url(anonymous) == anonymous", "True",
               "W29: an install command shows no password",
-              "tests/unit/fsm/ports/test_extras.py::test_an_unusable_source_gives_the_packages"),
+              "tests/unit/fsm/ports/test_extras.py::test_an_unusable_source_falls_back_to_installing_the_dependencies"),
 )

@@ -11,7 +11,7 @@ OF_SESSIONS = f"tests/unit/{NEMO}/test_sessions.py"
 ROWS = (
     Safeguard(f"{NEMO}/sessions.py", "if unowned := self.inventory.unowned_changes():", "if unowned := ():",
               "W40: no rollout continues without state that may be its own",
-              f"{OF_SESSIONS}::test_state_of_no_session_is_refused_by_name"),
+              f"{OF_SESSIONS}::test_state_that_is_not_keyed_by_session_is_refused_by_name"),
     Safeguard(f"{NEMO}/sessions.py", "scope[_REPORT] = report", "pass",
               "W40: a session is seen behind middleware that copies the scope",
               f"{OF_SESSIONS}::test_a_set_of_session_ids_is_saved"),
@@ -20,6 +20,6 @@ ROWS = (
               f"{OF_SESSIONS}::test_a_stateless_server_that_was_given_sessions_saves_them"),
     Safeguard(f"{NEMO}/inventory.py", "if not self._stale:", "if self._at_start is not None:",
               "W40: a server's state is re-examined after a call",
-              f"{OF_SESSIONS}::test_a_dictionary_that_is_replaced_is_saved_as_it_is_now"),
+              f"{OF_SESSIONS}::test_a_reassigned_dictionary_is_saved_with_its_current_contents"),
 )
 # fmt: on

@@ -1,11 +1,11 @@
-"""Rows of RECOVER whose loss the explorer notices."""
+"""Transitions of the RECOVER table whose mutation the state-space explorer must detect."""
 
 from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
 TABLE = "fsm/tables/recover.py"
-EXPLORED = "tests/model/test_recovery.py::test_a_rollout_gets_to_its_end_and_every_row_fires"
+EXPLORED = "tests/model/test_recovery.py::test_a_rollout_can_always_finish_and_every_row_fires"
 
 # fmt: off
 ROWS = (

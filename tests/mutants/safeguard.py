@@ -1,4 +1,4 @@
-"""What a safeguard is in the list, and whether a row of it still fits the tree."""
+"""The Safeguard record, and the check that a record still matches the source tree."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from attrs import frozen
 class Safeguard:
     """A place in the source that some clause depends on, and the test that fails without it.
 
-    line: text that stands in `file` exactly once; short, so that it is easy to find again.
-    without: what stands there when the safeguard is gone.
-    protects: the clause, and what would happen.
-    test: node id of the test that names it; one with parameters stands for all of them.
+    line: Text that occurs exactly once in `file`. Keep it short, so that it is easy to find again.
+    without: The text that replaces `line` to remove the safeguard.
+    protects: The clause number, and the behaviour that depends on the safeguard.
+    test: The node id of that test. An id without parameters covers all of the test's cases.
     """
 
     file: str
@@ -31,7 +31,7 @@ class Safeguard:
 
 
 def problem_of(safeguard: Safeguard, root: Path) -> str:
-    """Why the row does not fit the tree below `root`; empty if it does."""
+    """Return why the safeguard does not match the tree at `root`, or "" if it matches."""
     source = root / safeguard.file
     if not source.is_file():
         return f"{safeguard.file} is not there: name the file that has the safeguard now"
@@ -45,10 +45,10 @@ def problem_of(safeguard: Safeguard, root: Path) -> str:
 
 
 def apply(safeguard: Safeguard, root: Path) -> None:
-    """Take the safeguard out of the tree below `root`."""
+    """Remove the safeguard from the source tree at `root`."""
     source = root / safeguard.file
     text = source.read_text(encoding="utf-8")
-    source.unlink()  # it is a hard link, shared with the other copies of the tree
+    source.unlink()  # The file is a hard link, shared with the other copies of the tree.
     source.write_text(text.replace(safeguard.line, safeguard.without), encoding="utf-8")
 
 

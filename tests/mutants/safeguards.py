@@ -1,7 +1,7 @@
-"""The safeguards of Gym's servers, of the store and of the engine: one list, each with its test.
+"""The list of all safeguards of the Gym servers, the store and the engine, each with its test.
 
 `make mutants` removes them one at a time (`python -m tests.mutants`). tests/model/test_mutants.py
-does the same to what is declared in tables.
+does the same for the rules that are declared in the state tables.
 """
 
 from __future__ import annotations

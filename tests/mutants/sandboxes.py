@@ -1,4 +1,4 @@
-"""Safeguards of sandboxes: their files, their isolation and their end."""
+"""Safeguards of sandboxes: their files, their isolation and their cleanup."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ SANDBOX, UNIT = "participants/sandbox", "tests/unit/participants/sandbox"
 OF_FILES, OF_PUT = f"{UNIT}/test_files.py", f"{UNIT}/test_put.py"
 OF_CLEANUP, SECURITY = f"{UNIT}/test_cleanup.py", "tests/security/test_sandboxes.py"
 
-# Only tests that need no root: one that is skipped would let its mutant live.
+# List only tests that run without root, because a skipped test would let its mutant survive.
 # fmt: off
 ROWS = (
     Safeguard(f"{SANDBOX}/inside/shell.py", "len(data) + FRAME_BYTES", "len(data)",
               "P5: a record has room for the exit code",
-              f"{UNIT}/test_shell.py::test_output_that_drips_leaves_room_in_the_record_for_the_exit_code"),
+              f"{UNIT}/test_shell.py::test_output_in_tiny_chunks_leaves_room_in_the_record_for_the_exit_code"),
     Safeguard(f"{SANDBOX}/inside/shell.py", "        replay_output(body)", "        status = 204",
               "P5: a recorded command does not run again",
               f"{UNIT}/test_shell.py::test_a_recorded_command_is_printed_and_not_run"),
@@ -22,13 +22,13 @@ ROWS = (
               f"{OF_FILES}::test_a_change_within_one_tick_of_the_clock_is_seen"),
     Safeguard(f"{SANDBOX}/inside/files.py", "status.st_nlink > 1 and not", "False and not",
               "P8: hard links stay one file",
-              f"{OF_FILES}::test_strange_files_come_back_as_they_were[overlay]"),
+              f"{OF_FILES}::test_unusual_files_are_restored_exactly[overlay]"),
     Safeguard(f"{SANDBOX}/workspace.py", "if size_bytes > self._max_bytes:", "if False:",
               "P8: no program fills the snapshots",
-              f"{OF_FILES}::test_what_cannot_be_saved_is_refused_by_name_until_it_is_gone[overlay]"),
+              f"{OF_FILES}::test_saves_fail_and_name_an_unsavable_file_until_it_is_removed[overlay]"),
     Safeguard("participants/sandbox/restore_plan.py", "elif _overwrote_needed_image(node, saved_node):", "elif False:",
               "P9: no program continues with a mix of two runs' files",
-              f"{OF_PUT}::test_what_the_image_has_lost_is_a_mismatch[overlay]"),
+              f"{OF_PUT}::test_changing_an_image_file_that_the_saved_run_left_alone_is_a_mismatch[overlay]"),
     Safeguard(f"{SANDBOX}/workspace.py", "if differing or value.image != self._sizes:", "if False:",
               "P9: saved changes are not laid over another image",
               f"{OF_PUT}::test_a_state_of_another_image_or_release_is_refused[overlay]"),
@@ -40,7 +40,7 @@ ROWS = (
               f"{SECURITY}::test_a_program_sees_nothing_of_the_server_or_of_other_sandboxes"),
     Safeguard(f"{SANDBOX}/bubblewrap.py", '"--unshare-all",', '"--unshare-all", "--share-net",',
               "P11: a program reaches no other server of the host",
-              f"{SECURITY}::test_of_the_hosts_sockets_only_the_door_and_the_given_ports_answer"),
+              f"{SECURITY}::test_a_sandbox_reaches_only_the_gateway_and_the_allowed_ports_of_the_host"),
     Safeguard(f"{SANDBOX}/scratch.py", "fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)",
               "pass",
               "P12: cleanup never removes a running server's sandboxes",
@@ -59,6 +59,6 @@ ROWS = (
               f"{UNIT}/test_channel.py::test_a_restore_that_lacks_a_process_fails"),
     Safeguard(f"{SANDBOX}/inside/events.py", "and path in created", "and False",
               "P28: a write through a deleted hard link is saved",
-              f"{UNIT}/test_changes.py::test_a_write_through_a_link_that_is_gone_is_seen"),
+              f"{UNIT}/test_changes.py::test_a_write_through_a_since_deleted_hard_link_is_detected"),
 )
 # fmt: on

@@ -1,4 +1,4 @@
-"""The list of safeguards fits the tree, and the runner sees what it has to see."""
+"""The list of safeguards matches the source tree, and the runner reports surviving mutants."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.mutants.safeguard import Safeguard, problem_of
 from tests.mutants.safeguards import SAFEGUARDS
 
 
-def test_every_line_stands_in_its_file_and_every_test_exists() -> None:
+def test_every_line_occurs_once_in_its_file_and_every_test_exists() -> None:
     assert [problem for row in SAFEGUARDS if (problem := problem_of(row, ROOT))] == []
 
 
@@ -40,7 +40,7 @@ def tree(tmp_path: Path) -> Path:
 
 
 @pytest.mark.integration
-def test_survivors_and_what_does_not_run_are_red(
+def test_surviving_mutants_and_tests_that_cannot_run_are_failures(
     tree: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     held, unheld = safeguard("number > 0", "True"), safeguard("number < 10", "True")
@@ -67,7 +67,9 @@ def test_survivors_and_what_does_not_run_are_red(
         (Safeguard("rules.py", "", "", "", ""), "rules.py is not there"),
     ],
 )
-def test_a_row_that_does_not_fit_is_named(tree: Path, row: Safeguard, words: str) -> None:
+def test_a_row_that_does_not_match_the_source_is_reported(
+    tree: Path, row: Safeguard, words: str
+) -> None:
     problem = problem_of(row, tree)
     assert words in problem
     assert bool(words) == bool(problem)

@@ -12,8 +12,8 @@ NEIGHBOURS = "participants/gym/servers/runs/service_router.py"
 LEDGER = "participants/gym/servers/policy/ledger.py"
 RESTORING = "participants/controller/restoring.py"
 TESTS = "tests/unit/participants/gym/client/test_topology.py"
-GOES_ON = f"{TESTS}::test_every_rollout_goes_on_where_it_stood"
-REFUSED = f"{TESTS}::test_another_kind_is_refused_before_anybody_is_told"
+GOES_ON = f"{TESTS}::test_every_rollout_continues_from_where_it_was_saved"
+REFUSED = f"{TESTS}::test_an_incompatible_topology_is_refused_before_any_server_is_fenced"
 OF_PLACES = "tests/unit/participants/gym/protocol/test_placement.py"
 
 # fmt: off
@@ -45,9 +45,9 @@ ROWS = (
               f"{REFUSED}[another_codec]"),
     Safeguard(TOPOLOGY, "if theirs != ours and", "if False and",
               "R10: agent servers and the trainer place rollouts among the same replicas",
-              f"{OF_PLACES}::test_an_agent_server_knows_the_replicas_that_are_listed"),
+              f"{OF_PLACES}::test_an_agent_server_must_call_the_replicas_that_the_trainer_lists"),
     Safeguard(PARTICIPANT, "if differ := ours ^ staged:", "if differ := set():",
               "A12: the process that takes over reaches every staged server",
-              f"{TESTS}::test_whoever_takes_a_restore_over_lists_the_same_servers"),
+              f"{TESTS}::test_the_process_that_takes_over_a_restore_must_list_the_same_servers"),
 )
 # fmt: on

@@ -1,4 +1,4 @@
-"""Safeguards of what Gym servers answer, forward and journal (specs/wire.md)."""
+"""Safeguards of Gym servers' responses, request forwarding and journals (specs/wire.md)."""
 
 from __future__ import annotations
 
@@ -32,29 +32,29 @@ ROWS = (
               f"{OF_PART}::test_only_ids_and_plain_names_are_opened"),
     Safeguard(KNOWN, " if last is None else last.attempt_index", "",
               "W8: the capture key belongs to the run that made the last call",
-              f"{OF_AGENT}::test_what_nobody_claimed_yet_is_in_the_next_snapshot"),
+              f"{OF_AGENT}::test_an_unclaimed_continuation_is_in_the_next_snapshot"),
     Safeguard("participants/gym/servers/policy/response_parser.py", "if not self.ended:", "if True:",
               "W14: the end of a stream waits for its row",
-              f"{OF_STREAMS}::test_pieces_go_out_as_they_come_and_the_end_when_the_row_is_there"),
+              f"{OF_STREAMS}::test_chunks_are_forwarded_at_once_but_the_end_waits_for_the_row"),
     Safeguard(RUNS, "if not self.repeatable:", "if False:",
               "W17: a run that cannot be replayed starts over",
-              f"{OF_LOOPS}::test_what_no_journal_can_repeat_is_named_and_starts_over[process_of_its_own]"),
+              f"{OF_LOOPS}::test_a_loop_that_cannot_be_replayed_starts_over[process_of_its_own]"),
     Safeguard(STEPS, "await run.transport.step(name, digest, lambda: _await_outcome(bound))",
               "await _await_outcome(bound)",
               "W18: a replay does not run a step again",
-              f"{OF_STEPS}::test_a_step_is_done_once_and_gives_the_same_again"),
+              f"{OF_STEPS}::test_a_step_runs_once_and_its_result_is_replayed"),
     Safeguard("participants/rollouts/records.py", 'if data.get("version") not in READABLE_VERSIONS:', "if False:",
               "W19: a journal of another version is refused",
               f"{OF_VERSIONS}::test_a_journal_of_another_version_is_refused"),
     Safeguard(MCP, "refusal)\n        return False", "refusal)\n        return True",
               "W24: an MCP tool's request to its client never reaches the loop",
-              f"{OF_MCP}::test_a_tool_that_asks_is_told_that_nobody_answers"),
+              f"{OF_MCP}::test_a_request_from_a_tool_to_its_client_gets_method_not_found"),
     Safeguard("participants/gym/servers/resource/websockets.py", "SESSION_IN_POOLS.set(True)", "pass",
               "W70: a WebSocket's threads draw the session's random numbers",
-              "tests/unit/participants/gym/servers/resource/test_websockets.py::test_a_hidden_draw_in_a_thread_pool_is_the_same_after_a_restore"),
+              "tests/unit/participants/gym/servers/resource/test_websockets.py::test_a_random_number_drawn_in_a_thread_pool_is_the_same_after_a_restore"),
     Safeguard("participants/replay/patches/aiohttp_sessions.py", "report_websocket(scheduler, url.host, url.port)", "pass",
               "W71: an unrecorded WebSocket gets a warning",
-              "tests/unit/participants/gym/servers/resource/test_websockets.py::test_a_websocket_of_aiohttp_gets_a_warning"),
+              "tests/unit/participants/gym/servers/resource/test_websockets.py::test_opening_a_websocket_with_aiohttp_logs_a_warning"),
     Safeguard("participants/gym/servers/runs/outages.py", "entry.call is None and _lost_mcp_question(outcome)", "False",
               "W72: a lost MCP question is an outage",
               "tests/unit/participants/gym/servers/resource/test_mcp_questions.py::test_a_question_that_its_server_has_forgotten_gives_no_reward"),
@@ -66,6 +66,6 @@ ROWS = (
               f"{OF_POLICY}::test_a_lost_call_is_sent_again_on_a_new_connection"),
     Safeguard(UPSTREAM, "headers=UNCOMPRESSED,", "",
               "W37: model calls ask for uncompressed replies",
-              f"{OF_POLICY}::test_a_coding_is_undone_or_named_and_never_asked_for"),
+              f"{OF_POLICY}::test_a_content_encoding_is_never_requested_and_is_decoded_or_passed_on"),
 )
 # fmt: on

@@ -1,11 +1,11 @@
-"""The table of the drills, at the end of `make test-nemo-gym`."""
+"""Prints a table of the crash drills' results at the end of `make test-nemo-gym`."""
 
 from __future__ import annotations
 
 from typing import Any
 
-GYM_PYTHON = "QUIESCE_GYM_PYTHON"  # the Python that has nemo-gym
-DRILL = "drill"  # a line of the table, as a property of the test's report: xdist carries these
+GYM_PYTHON = "QUIESCE_GYM_PYTHON"  # This variable names the interpreter that has nemo-gym.
+DRILL = "drill"  # Table rows are stored as this property of a test report, which xdist forwards.
 HEAD = [
     "environment", "model server", "data plane", "kills", "rollouts", "turns", "redone",
     "from prompts",

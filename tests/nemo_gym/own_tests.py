@@ -1,6 +1,6 @@
-"""NeMo Gym's own tests, over servers that are wrapped: `python -m tests.nemo_gym.own_tests`.
+"""Runs NeMo Gym's own tests against wrapped servers: `python -m tests.nemo_gym.own_tests`.
 
-The folders of the package whose tests need nothing but the package.
+`FOLDERS` lists the folders of nemo-gym whose tests need no other dependencies.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ FOLDERS = {
         "workplace_assistant",
     ),
 }  # fmt: skip
-# Outside of our own configuration: warnings are theirs, and their modules all have one name.
+# Bypass our pytest configuration: the warnings are NeMo Gym's, and its test modules share a name.
 AS_THEIRS = ["-c", os.devnull, "--import-mode=importlib", "-o", "asyncio_mode=auto", "-q"]
 PLUGINS = ["-p", "no:cacheprovider", "-p", "tests.nemo_gym.wrapped", "--disable-warnings"]
-# Of 0.7. The first reads a file that the wheel lacks. The second wants both an exception and a 500
-# of an app without the exception middleware that every running server has.
+# Tests of NeMo Gym 0.7. The first reads a file that the wheel lacks. The second expects both an
+# exception and a 500 from an app without the exception middleware that every running server has.
 LEFT_OUT = "not test_documented_tool_count and not test_response_preparation_failure"
 
 

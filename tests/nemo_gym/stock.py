@@ -1,5 +1,7 @@
-"""One stock resources server of the survey, made without a network: its configuration is the
-package's, and the judge that it may ask is scripted."""
+"""Builds one stock resources server for the survey, without a network.
+
+The server uses the package's own configuration, and any judge model that it calls is scripted.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +27,13 @@ from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.rollouts.model_apis import chat, responses
 from quiesce.participants.rollouts.model_apis.api import Generation
 
-# In the folder of the check: which server, and how its sessions are saved; what it raised last.
+# Files in the check's folder: the server's name and session mode, and its last exception.
 CASE, RAISED = "case.json", "raised"
-KEPT = "kept"  # names of what grew in the server while it was played with
-# For what only a user's configuration has: a text, which is a file's path, too.
+KEPT = "kept"  # This file names the server's state that grew during the rollouts.
+# A placeholder for settings that only a user can supply. It works as a string and as a file path.
 FILLED_IN = str(Path(__file__).with_name("filled_in.json"))
-NO_GPUS = {"compute_comet": False}  # wmt_translation's
-# What takes seconds to import: here once, instead of in each new process.
+NO_GPUS = {"compute_comet": False}  # This is a setting of wmt_translation.
+# These modules take seconds to import, so import them once here instead of in each new process.
 SLOW = "datasets", "math_verify", "pandas", "scipy.stats"
 VERDICT = "Yes. [[A=B]] \\boxed{1} <verdict>correct</verdict> Score: 1"
 
@@ -41,7 +43,7 @@ for _module in SLOW:
 
 
 class Answer:
-    """As much of aiohttp's response as servers use."""
+    """The subset of aiohttp's response interface that the servers use."""
 
     status, ok = 200, True
 
@@ -56,14 +58,14 @@ class Answer:
 
 
 class Judge(ServerClient):  # type: ignore[misc]
-    """Whatever a server asks of other servers, a model says its verdict."""
+    """A fake client that answers every request to another server with a fixed model verdict."""
 
     async def request(self, server_name: str, url_path: str, method: str, **_: Any) -> Any:
         verdict = Generation(1, "judge", VERDICT)
         if "chat" in url_path:
             return Answer(chat.reply(verdict))
         answer = responses.reply(verdict)
-        del answer["output"][0]["content"][0]["logprobs"]  # nobody asked for them
+        del answer["output"][0]["content"][0]["logprobs"]  # They were not requested.
         return Answer(answer)
 
 
@@ -74,10 +76,10 @@ def folder_of(name: str) -> Path:
 
 
 def made(name: str) -> Any:
-    """The server, as the package configures it."""
+    """Build the named server from the package's own configuration."""
     folder = folder_of(name)
     os.chdir(folder)
-    sys.path.insert(0, str(folder))  # as under `gym env start`
+    sys.path.insert(0, str(folder))  # `gym env start` does the same.
     everything = _configured(folder)
     settings = next(_resources_servers(everything), {})
     entrypoint = Path(settings.get("entrypoint", "app.py")).stem
@@ -102,7 +104,7 @@ def _is_of(kind: Any, module: Any) -> bool:
 
 
 def _configured(folder: Path) -> dict[str, Any]:
-    """The first configuration in the server's folder that has a resources server."""
+    """Return the first configuration in the server's folder that has a resources server."""
     for path in sorted((folder / "configs").glob("*.yaml")):
         everything: dict[str, Any] = _filled(OmegaConf.to_container(OmegaConf.load(path)) or {})
         if any(_resources_servers(everything)):
@@ -130,7 +132,7 @@ def _filled(value: Any) -> Any:
 
 
 def make(root: Path, token: str) -> ResourceServer:
-    """For `quiesce.participants.testing.session_check`."""
+    """Build the server that `quiesce.participants.testing.session_check` checks."""
     case = json.loads((root / CASE).read_text())
     server = made(case["name"])
     app = _told(server.setup_webserver(), (root / RAISED).write_text)
@@ -150,8 +152,8 @@ def _told(app: App, write: Callable[[str], Any]) -> App:
 
 
 def _watched(app: App, server: Any, write: Callable[[str], Any]) -> App:
-    """A recorded rollout may be too short to show that something is kept."""
-    inventory = StateInventory(server)  # it is told of no session: whatever grows is a stray
+    """Record which server state grows, since a recorded rollout may be too short to reveal it."""
+    inventory = StateInventory(server)  # It knows no sessions, so all growth counts as unowned.
     if reads_sessions(type(server)):
         write("request.session")
 

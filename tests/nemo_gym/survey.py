@@ -4,8 +4,8 @@ Writes docs/reference/nemo-gym-servers*.md:
 
     python -m tests.nemo_gym.survey [NAME...]
 
-Each server plays rollouts that the package has recorded, with a new process before each request,
-into which the session was restored; every answer has to be what it is without that.
+Each server plays rollouts that the package has recorded. Before each request, the session is
+restored into a new process. Every response must match that of a run without restores.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from tests.nemo_gym.survey_page import GIVEN_UP, NOT_HERE, PAGES, Found, page
 
 STATE = Path(sys.prefix) / "survey.json"
 ROLLOUTS, MAX_CALLS, LIMIT_S = 1, 6, 120.0
-# In this order: how sessions are saved, and what the page says of it.
+# The ways to save sessions, in the order in which they are tried, each with its result label.
 WAYS: tuple[tuple[Any, str], ...] = (
     ((), "keeps nothing"),
     (DICTIONARIES, "dictionaries"),
@@ -44,9 +44,9 @@ WAYS: tuple[tuple[Any, str], ...] = (
 )
 
 
-# Of a policy, where the package has tasks only.
+# A stand-in policy response, for servers that ship tasks but no recorded rollouts.
 ANSWER = responses.reply(Generation(1, "policy", "The answer is \\boxed{1}."))
-TOO_SLOW = "does not answer within"  # it may be the machine: for the next survey
+TOO_SLOW = "does not answer within"  # The machine may be slow, so the next survey tries again.
 NO_ROUTE = '{"detail":"Not Found"}'
 IN_SANDBOXES = """
     deepswe denovo_swe job_bench litmus_agent scale_swe swe_next swe_rebench swebench swebench_pro
@@ -56,13 +56,13 @@ ONLINE = """
     arena bigcodebench bird_sql finance_agent_v2 iheval image_tools instruction_following
     legal_agent_bench newton_bench rolemrc vlm_eval_kit
 """
-# What a rollout cannot show, would tell after minutes only, or would ask of other hosts: read, not
-# tried.
+# These results come from reading the code, because a rollout could not settle the question, would
+# take minutes, or would contact other hosts.
 READ = {
     **dict.fromkeys(IN_SANDBOXES.split(), (NOT_HERE, "keeps sessions in a provider's sandboxes")),
     **dict.fromkeys(ONLINE.split(), (NOT_HERE, "uses the network")),
     "aviary": (NOT_HERE, "needs a Hugging Face dataset"),
-    "browsecomp_advanced_harness": ("dictionaries", ""),  # of its searches: nobody recorded one
+    "browsecomp_advanced_harness": ("dictionaries", ""),  # They hold searches; none is recorded.
     "code_gen": (NOT_HERE, "needs a Ray cluster"),
     "competitive_coding_challenges": (NOT_HERE, "needs 27 GB of test cases"),
     "critpt": (NOT_HERE, "needs the network and an Artificial Analysis key"),
@@ -87,13 +87,13 @@ READ = {
     "tavily_search": ("dictionaries", ""),
     "verifif": (NOT_HERE, "needs a running judge model"),
     "vibench": (NOT_HERE, "needs containers and a browser"),
-    "wmt_translation": ("keeps nothing", ""),  # in 0.7 it downloads a tokenizer
+    "wmt_translation": ("keeps nothing", ""),  # In 0.7 it downloads a tokenizer.
     "xstest": (NOT_HERE, "needs a running judge model"),
 }
 
 
 class Recorded:
-    """Rollouts of a server as the package has them: what was asked, in its order."""
+    """The package's recorded rollouts for one server, played back as requests in their order."""
 
     def __init__(self, name: str) -> None:
         data = folder_of(name) / "data"
@@ -101,7 +101,7 @@ class Recorded:
         played = _lines(data / "example_rollouts.jsonl")[:ROLLOUTS] or [{"response": ANSWER}]
         self.rows = [_asked(rollout, tasks) for rollout in played]
         self.asked, self.good = 0, 0
-        self.absent: set[str] = set()  # routes that the server does not have
+        self.absent: set[str] = set()  # The server does not have these routes.
 
     async def play(self, http: httpx.AsyncClient) -> None:
         self.asked = self.good = 0
@@ -109,7 +109,8 @@ class Recorded:
             http.cookies.clear()
             over = False
             for path, body in _requests(row):
-                if path in self.absent or (over and path == "/step"):  # the model was luckier then
+                # The episode may end earlier now than it did in the recording.
+                if path in self.absent or (over and path == "/step"):
                     continue
                 reply = await http.post(path, json=body)
                 if reply.text == NO_ROUTE:
@@ -120,14 +121,16 @@ class Recorded:
 
 
 def _lines(path: Path) -> list[Any]:
-    """Some files have placeholders instead."""
+    """Read a JSONL file, skipping the placeholder lines that some files contain."""
     lines = path.read_text(encoding="utf-8").splitlines()
     return [json.loads(line) for line in lines if line.startswith("{")]
 
 
 def _asked(rollout: dict[str, Any], tasks: list[dict[str, Any]]) -> dict[str, Any]:
-    """The rollout without what came of it, which no agent sends; with all that its task has, which
-    not every recording kept."""
+    """Return the row that an agent would send for this rollout.
+
+    Result fields are dropped. Task fields are filled in, because some recordings lack them.
+    """
     prompt = rollout.get("responses_create_params", {}).get("input")
     same = (task for task in tasks if task["responses_create_params"].get("input") == prompt)
     task = next(same, tasks[0])
@@ -135,7 +138,10 @@ def _asked(rollout: dict[str, Any], tasks: list[dict[str, Any]]) -> dict[str, An
 
 
 def _requests(row: dict[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Servers have either the first and last routes or the others: 404 is an answer, too."""
+    """Yield the requests of both server APIs; a 404 from the unused one is a valid response.
+
+    A server has either /seed_session and /verify, or /reset and /step.
+    """
     output = row.get("response", {}).get("output", [])
     yield "/seed_session", row
     yield "/reset", row
@@ -160,7 +166,7 @@ def _arguments(call: dict[str, Any]) -> Any:
 
 
 def look(name: str, lives: ForkServer, folder: Path) -> Found:
-    """The first way in which nothing is otherwise than without a crash."""
+    """Find the first way of saving sessions that gives the same responses as without a crash."""
     if name in READ:
         how, why = READ[name]
         return Found(name, how, 0, why)
@@ -174,7 +180,7 @@ def look(name: str, lives: ForkServer, folder: Path) -> Found:
         return Found(name, NOT_HERE, 0, f"none of {recorded.asked} recorded requests fits")
     if keeps := (folder / KEPT).exists():
         print(name, "keeps", (folder / KEPT).read_text())
-    # Snapshots have these as requests already: another way could not read them.
+    # Existing snapshots store the REPLAYED servers as requests, which no other way could read.
     for sessions, how in WAYS[-1 if name in REPLAYED.split() else keeps :]:
         problem = _tried(lives, folder, name, sessions, lambda: _Check(lives).run(recorded.play))
         if not problem:
@@ -187,33 +193,36 @@ def look(name: str, lives: ForkServer, folder: Path) -> Found:
 def _tried(
     lives: ForkServer, folder: Path, name: str, sessions: Any, work: Callable[[], None]
 ) -> str:
-    """What went wrong, if anything."""
+    """Run `work` and return a description of its failure, or "" if it succeeded."""
     for told in (RAISED, KEPT):
         (folder / told).unlink(missing_ok=True)
     (folder / CASE).write_text(json.dumps({"name": name, "sessions": sessions}))
     try:
         work()
-    except Exception as problem:  # noqa: BLE001  # of one server: the others are tried all the same
+    except Exception as problem:  # noqa: BLE001  # One server's error must not end the survey.
         return str(problem) if isinstance(problem, SessionCheckFailed) else repr(problem)
     finally:
         while lives.processes:
-            with contextlib.suppress(ProcessLookupError):  # it ended by itself
+            with contextlib.suppress(ProcessLookupError):  # It has already exited.
                 lives.processes.pop().end()
     return ""
 
 
 def _once(lives: ForkServer, recorded: Recorded) -> None:
-    """Without any crash: does it work here at all? What is absent needs no new process later."""
+    """Play once without a crash, to check that the server works here at all.
+
+    This also finds the missing routes, so that later runs start no new process for them.
+    """
     life = lives.begin()
     asyncio.run(ComparingTransport(lambda: life).play(recorded.play))
 
 
 def main() -> None:
-    """Goes on where an earlier survey was ended."""
+    """Run the survey, continuing from where an earlier one stopped."""
     known = json.loads(STATE.read_text()) if STATE.exists() else {}
     known = {name: found for name, found in known.items() if found["how"] != Found(name).how}
     names = sorted(path.parent.name for path in folder_of("blackjack").parent.glob("*/app.py"))
-    # Equal sessions need not have equal pickles: only answers are compared.
+    # Equal sessions need not have equal pickles, so compare only the responses.
     with tempfile.TemporaryDirectory() as folder, patch(f"{_Check.__module__}._state", bool):
         lives = ForkServer(make, Path(folder), LIMIT_S)
         for name in sys.argv[1:] or [name for name in names if name not in known]:

@@ -1,4 +1,4 @@
-"""docs/reference/nemo-gym-servers*.md, from what the survey found."""
+"""Renders docs/reference/nemo-gym-servers*.md from the survey's results."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ the question, the entry comes from reading the server's code.
 | Group | Servers |
 |---|---|
 """
-# By the survey's result: the heading and the text of its section.
+# Maps each survey result to the heading and the text of its section.
 SECTIONS = {
     "keeps nothing": ("Stateless", "These keep no state between calls: `sessions=()`."),
     "dictionaries": (
@@ -42,7 +42,7 @@ SECTIONS = {
     ),
     "not tried yet": ("Pending", "Run `make survey-nemo-gym` again to test these."),
 }
-# What servers raise, and what that means to somebody who wants to run them.
+# Patterns of server errors, each with an explanation for a user who wants to run the server.
 MEANINGS = (
     (r"No module named '(\w+)", "needs the package `{}`"),
     (r"(\w+)\n +Field required", "needs `{}` in its configuration"),
@@ -62,7 +62,7 @@ MEANINGS = (
 
 @frozen
 class Found:
-    """why: as it was raised."""
+    """The survey's result for one server. `why` is the reason, or the unedited error text."""
 
     name: str
     how: str = "not tried yet"
@@ -89,7 +89,7 @@ def page(found: list[Found], version: str) -> str:
 
 
 def reason(problem: str) -> str:
-    """One short sentence: what it means, else the first one of the last line."""
+    """Return a known error's explanation, or else the first sentence of the error's last line."""
     for pattern, meaning in MEANINGS:
         if found := re.findall(pattern, problem):
             values = found[-1] if isinstance(found[-1], tuple) else (found[-1],)

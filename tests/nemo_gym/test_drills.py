@@ -1,7 +1,8 @@
-"""Rollouts in stock NeMo Gym environments, on stock servers that were only wrapped: everything is
-killed with SIGKILL, several times, and what is left at the end is audited.
+"""Crash drills in stock NeMo Gym environments, on servers that are wrapped but otherwise unchanged.
 
-`make test-nemo-gym` runs them. The trainer is here, the Gym's servers have a Python of their own.
+All processes are killed with SIGKILL several times, and the final results are audited.
+`make test-nemo-gym` runs these tests. The trainer uses this interpreter, and NeMo Gym's servers use
+their own.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from quiesce.demo.options import Options
 from tests.drill import Drill, drill
 from tests.nemo_gym.conftest import DRILL, GYM_PYTHON, line_of
 
-LIMIT_S = 900.0  # for hangs
+LIMIT_S = 900.0  # This limit only catches hangs.
 ROLLOUTS, CRASHES = 16, 3
 pytestmark = [
     pytest.mark.sampled(2),
@@ -62,19 +63,21 @@ def test_workplace_assistant_with_token_ids_in_transfer_queue(
         assert len(emails) == len(sent), "what a session had sent before the crash is still there"
 
 
-def test_a_counter_beside_one_that_cannot_be_saved(tmp_path: Path, played: Played) -> None:
+def test_counter_rollouts_finish_next_to_a_server_that_cannot_be_saved(
+    tmp_path: Path, played: Played
+) -> None:
     done = played("counter+restart_only", model_server="openai_model", concurrency=8)
     assert set(done.rewards.values()) == {1.0}
     trainer = (tmp_path / "logs" / "trainer.log").read_text()
     assert "replay_mismatch" not in trainer
 
 
-def test_a_conversation_on_the_gymnasium_agent(played: Played) -> None:
+def test_a_conversation_on_the_gymnasium_agent_survives_crashes(played: Played) -> None:
     done = played("conversation", model_server="openai_model")
     assert set(done.rewards.values()) == {1.0}
 
 
 def test_blackjack_deals_the_same_cards_again(played: Played) -> None:
-    """A hand is over after two turns or three: it takes more of them to be killed thrice."""
+    """A hand lasts only two or three turns, so three kills need more rollouts than usual."""
     done = played("blackjack", rollouts=48, concurrency=8)
     assert set(done.rewards.values()) <= {-1.0, 0.0, 1.0}

@@ -1,4 +1,4 @@
-"""docs/reference/nemo-gym.md, as a new user would follow it: a real `gym env start`."""
+"""Follows docs/reference/nemo-gym.md as a new user would, with a real `gym env start`."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from tests.docs.walkthrough import ACTIVATED, on_free_ports
 
 START, RESTORE = "bash start.sh", "python trainer.py"
 READY = "servers ready! Polling every 60s"
-# A Gym starts a Ray of twenty processes. None of these servers uses it, and a busy machine is too
-# slow for its time-outs.
+# NeMo Gym starts Ray with twenty processes. None of these servers uses Ray, and it times out on a
+# busy machine.
 NO_RAY = "import ray; ray.is_initialized = lambda: True"
 # Starting the Gym takes most of the test's time.
 RESTARTS = [False, True] if sampling.name() == sampling.ALL else [False]
 
 
 class SecondTerminal:
-    """Where the reader leaves the Gym running."""
+    """The terminal in which the reader leaves NeMo Gym running."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -67,10 +67,10 @@ def terminal(tmp_path: Path) -> Iterator[SecondTerminal]:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("restart", RESTARTS)
-def test_the_page_does_what_it_says(
+def test_the_nemo_gym_page_works_as_documented(
     tmp_path: Path, terminal: SecondTerminal, restart: bool
 ) -> None:
-    """restart: the Gym dies with the trainer, and its servers come back on other ports."""
+    """With `restart`, NeMo Gym is killed with the trainer and its servers restart on new ports."""
 
     def runs_elsewhere(line: str) -> bool:
         if line == START or (restart and line == RESTORE):

@@ -25,13 +25,15 @@ OFFERED = [name for name in ("apptainer", "docker") if name in list_providers()]
 
 @pytest.fixture(params=OFFERED)
 def new_lab(request, tmp_path, monkeypatch):
-    """Makes labs as servers do that know nothing of each other. One exec at a time: a program that
-    held it would keep every save waiting."""
+    """Yield a factory of independent labs, which stand for separate servers.
+
+    Each provider allows one exec at a time, so a program that occupied it would block every save.
+    """
     containers = Containers(tmp_path / "containers", tmp_path / "image")
     (tmp_path / "bin").mkdir()
     containers.install_as(tmp_path / "bin" / request.param)
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # of their staging folders
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # Providers stage files here.
     monkeypatch.setattr(nemo_gym, "POLL_S", 0.05)
 
     def spec(task):
@@ -45,7 +47,7 @@ def new_lab(request, tmp_path, monkeypatch):
     containers.remove_all()
 
 
-async def test_files_are_saved_and_put_back_while_the_program_runs(new_lab):
+async def test_files_are_saved_and_restored_while_the_program_runs(new_lab):
     lab, _ = new_lab()
     waits = "import os, time\nwhile not os.path.exists('/tmp/end'): time.sleep(.02)\nexit(3)"
     box = await lab.start(command=[lab.python, "-c", waits])
@@ -72,7 +74,7 @@ def test_a_program_is_replayed(new_lab):
     assert lab.folders() == []
 
 
-async def test_a_process_left_running_is_told_from_those_of_the_provider(new_lab):
+async def test_a_background_process_is_distinguished_from_the_providers_processes(new_lab):
     lab, _ = new_lab()
     steps = ["mkdir /var; echo 1 > /var/f", "env -i setsid -f sleep 654 >/dev/null 2>&1", "true"]
     assert await restored(lab, steps, "pgrep -fc '^sleep 654'; cat /var/f") == (2, "1\n1\n")
@@ -96,12 +98,12 @@ async def test_a_lost_poll_is_repeated_and_a_killed_command_is_an_error(new_lab,
     await lab.stop()
 
 
-async def test_a_dead_servers_sandbox_is_removed_or_named(new_lab, caplog):
+async def test_a_dead_servers_sandbox_is_removed_or_logged(new_lab, caplog):
     (dead, theirs), (lab, _) = new_lab(), new_lab()
     box = await dead.start()
     await box.program.wait()
     (container,) = dead.containers.folder.iterdir()
-    dead.sandbox._started.pop(box.name).claim.release()  # as its death does
+    dead.sandbox._started.pop(box.name).claim.release()  # The server's death would release it.
     await lab.start()
     await lab.stop()
     if hasattr(theirs, "connect"):

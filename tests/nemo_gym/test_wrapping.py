@@ -1,4 +1,4 @@
-"""What a checkpointed server of NeMo Gym keeps of the stock one, and what it adds."""
+"""The stock behaviour that a checkpointed NeMo Gym server preserves, and the behaviour it adds."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ async def counted(tools: httpx.AsyncClient) -> int:
     return found
 
 
-def test_a_cookie_of_the_stock_server_is_good_for_the_checkpointed_one() -> None:
+def test_the_checkpointed_server_accepts_the_stock_servers_cookie() -> None:
     async def main() -> None:
         stock = served(StatefulCounterResourcesServer)
         await stock.post("/seed_session", json={"initial_count": 3})
@@ -80,13 +80,14 @@ def test_a_cookie_of_the_stock_server_is_good_for_the_checkpointed_one() -> None
         await count(ours)
         (again,) = ours.cookies.jar
         assert again.name == "StatefulCounterResourcesServer___tools"
-        assert str(again.value).split(".")[0] == str(cookie.value).split(".")[0]  # the session
+        # The first part of the cookie is the session.
+        assert str(again.value).split(".")[0] == str(cookie.value).split(".")[0]
 
     asyncio.run(main())
 
 
 def test_a_tool_call_that_is_sent_twice_counts_once() -> None:
-    """Stock agents send a call again when its connection broke; its first answer may be lost."""
+    """Stock agents resend a call after a broken connection, even if only the response was lost."""
 
     async def main() -> None:
         tools = served(checkpointed_nemo_server(StatefulCounterResourcesServer))
@@ -97,26 +98,28 @@ def test_a_tool_call_that_is_sent_twice_counts_once() -> None:
     asyncio.run(main())
 
 
-def test_more_workers_are_refused_when_the_server_starts() -> None:
+def test_multiple_workers_are_refused_when_the_server_starts() -> None:
     with pytest.raises(ValueError, match="num_workers=2"):
         served(checkpointed_nemo_server(StatefulCounterResourcesServer), num_workers=2)
 
 
-def test_what_the_environment_lacks_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_environment_variable_is_named_in_the_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.delenv(TOKEN)
     with pytest.raises(ValueError, match=f"needs {TOKEN} in its environment"):
         served(checkpointed_nemo_server(StatefulCounterResourcesServer))
 
 
 class Table:
-    """A server as far as a codec knows it."""
+    """A fake server with only the attributes that a codec uses."""
 
     def __init__(self) -> None:
         self.hands: dict[str, Any] = {}
         self.turns: dict[str, int] = {}
 
 
-def test_sessions_keep_their_randomness_and_what_they_share() -> None:
+def test_sessions_keep_their_random_state_and_shared_references() -> None:
     old, new = Table(), Table()
     dice = random.Random(7)
     old.hands["s1"] = {"dice": dice, "same": [dice], "server": old}
@@ -148,21 +151,21 @@ def test_blackjack_is_known_and_a_subclass_of_it_is_not(
     asyncio.run(main())
 
 
-def test_a_judge_that_is_the_policy_answers_while_a_turn_has_to_end() -> None:
+def test_the_policy_server_answers_judge_calls_between_prepare_and_drain() -> None:
     async def main() -> None:
         upstream = {"openai_base_url": "http://x", "openai_api_key": "x", "openai_model": "x"}
         model = served(checkpointed_nemo_server(SimpleModelServer), **upstream)
         model.headers["authorization"] = "Bearer secret"
         assert (await send(model, "prepare", prepare(fence(1)))).is_success
         judged = await model.post("/v1/responses", json={"input": 1})
-        assert judged.status_code == 422  # the stock server's own answer
+        assert judged.status_code == 422  # This response comes from the stock server.
         assert (await send(model, "drain", drain(fence(1)))).json()["quiet"]
 
     asyncio.run(main())
 
 
 def edited_workplace(monkeypatch: pytest.MonkeyPatch) -> type[Any]:
-    """With a second dictionary by session, which numbers the calls."""
+    """Return the workplace server, edited to count each session's calls in a second dictionary."""
     source = inspect.getsource(workplace)
     for old, new in {
         "    session_id_to_tool_env:": "    _calls: dict = {}\n    session_id_to_tool_env:",
@@ -177,7 +180,7 @@ def edited_workplace(monkeypatch: pytest.MonkeyPatch) -> type[Any]:
 
 # With `observability_enabled`, later releases put a prefix before each path.
 @pytest.mark.parametrize("prefix", [""] if OLDEST else ["", "/ng-rollout/r1"])
-def test_an_edited_workplace_assistant_goes_on_with_all_its_state(monkeypatch, prefix) -> None:
+def test_an_edited_workplace_assistant_continues_with_all_its_state(monkeypatch, prefix) -> None:
     made = MagicMock(wraps=wrapping.ResourceServer)
     monkeypatch.setattr(wrapping, "ResourceServer", made)
     stock = edited_workplace(monkeypatch)
@@ -199,7 +202,7 @@ def test_an_edited_workplace_assistant_goes_on_with_all_its_state(monkeypatch, p
 
 
 @pytest.mark.skipif(OLDEST, reason="nemo_gym 0.4 has no environment servers")
-def test_an_environment_server_is_refused_with_what_to_do() -> None:
+def test_an_environment_server_is_refused_with_instructions() -> None:
     from environment_servers.legacy_agent.app import LegacyAgentEnvironmentServer
 
     agent = {"type": "responses_api_agents", "name": "agent"}
@@ -207,8 +210,8 @@ def test_an_environment_server_is_refused_with_what_to_do() -> None:
         served(checkpointed_nemo_server(LegacyAgentEnvironmentServer), agent_server=agent)
 
 
-def test_a_running_server_limits_the_heads_of_requests(tmp_path: Path) -> None:
-    """NeMo Gym 0.7 hands uvicorn an HTTP protocol of its own, which has no limits."""
+def test_a_running_server_limits_the_number_of_request_headers(tmp_path: Path) -> None:
+    """NeMo Gym 0.7 passes uvicorn its own HTTP protocol class, which has no limits."""
     (port,) = free_ports(1)
     address = {"host": "127.0.0.1", "port": port}
     tools = {"resources_servers": {"mine": {"entrypoint": "app.py", "domain": "agent", **address}}}

@@ -1,5 +1,7 @@
-"""Imported before Starlette's test client, which prefers httpx2 if that is installed. Then it sends
-cookies otherwise than NeMo Gym's tests expect: without us they fail, too."""
+"""Hides httpx2. Import this before Starlette's test client, which prefers httpx2 if installed.
+
+With httpx2 the client sends cookies differently, and NeMo Gym's tests fail even without quiesce.
+"""
 
 import sys
 

@@ -1,9 +1,9 @@
-"""A plugin for NeMo Gym's own tests: every server class that they use is a checkpointed one.
+"""A pytest plugin that makes NeMo Gym's own tests use checkpointed server classes.
 
     pytest -p tests.nemo_gym.wrapped <folders of the package's servers>
 
-Requests of the tests are marked as those of a rollout where a server would keep a session of it, so
-that they go the way that an agent's calls go. Stops the session if nothing was wrapped.
+Requests to servers that keep sessions get rollout headers, so that they take the same path as an
+agent's calls. The test session fails if no server was wrapped.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ _numbers = itertools.count(1)
 
 def pytest_configure() -> None:
     os.environ |= {ROOT: tempfile.mkdtemp(prefix="quiesce-gym-tests-"), TOKEN: "secret"}
-    os.environ[CAPTURE] = "http://127.0.0.1:9"  # nothing of these tests is captured
-    PolicyServer.aclose = AsyncMock()  # type: ignore[method-assign]  # they start one app twice
+    os.environ[CAPTURE] = "http://127.0.0.1:9"  # These tests capture no tokens.
+    PolicyServer.aclose = AsyncMock()  # type: ignore[method-assign]  # Tests start one app twice.
 
 
 def pytest_collection_modifyitems(items: list[Any]) -> None:
@@ -53,7 +53,7 @@ def _wrapped(stock: Any) -> Any:
     setup = made.setup_webserver
 
     def setup_webserver(self: Any) -> Any:
-        self.config.name = self.config.name or "unnamed"  # as none is that a Gym started
+        self.config.name = self.config.name or "unnamed"  # Under NeMo Gym, every server has a name.
         app = setup(self)
         served.append(stock.__name__)
         app.state.keeps_sessions = isinstance(self, BaseResourcesServer)
@@ -75,8 +75,8 @@ def _request(self: Any, method: str, url: Any, **options: Any) -> Any:
 
 
 TestClient.request = _request  # type: ignore[method-assign]
-# Without a token only callers of this host may start rollouts: the first default is whom they call,
-# the last who they are.
+# Without a token, only local callers may start rollouts. The first default is the test client's
+# base URL, and the last is its own address.
 _here = ("http://127.0.0.1", *TestClient.__init__.__defaults__[1:-1], ("127.0.0.1", 50000))  # type: ignore[index]
 TestClient.__init__.__defaults__ = _here
 

@@ -1,3 +1,3 @@
 import pytest
 
-pytest.register_assert_rewrite("tests.programs.job")  # its assertions say what they compared
+pytest.register_assert_rewrite("tests.programs.job")  # Its failed assertions then show values.

@@ -1,4 +1,4 @@
-"""Gives the tests jobs, and prints the table of the nine checks."""
+"""Provides job fixtures, and prints a summary table of the nine checks."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def jobs(tmp_path_factory: pytest.TempPathFactory) -> Jobs:
 
 @pytest.fixture(scope="session")
 def whole(jobs: Jobs) -> Callable[[str], End]:
-    """The end of a harness's rollout that nobody disturbed."""
+    """Return a function that gives the cached result of a harness's uninterrupted rollout."""
 
     @functools.cache
     def end_of(harness: str) -> End:
@@ -48,7 +48,7 @@ def whole(jobs: Jobs) -> Callable[[str], End]:
 
 @pytest.fixture
 def show(request: pytest.FixtureRequest) -> Callable[[str], None]:
-    """Says in the table what the test saw."""
+    """Return a function that adds a line of observations to the summary table."""
     return lambda seen: request.node.user_properties.append(("seen", seen))
 
 

@@ -1,4 +1,4 @@
-"""The test's side of a job of one rollout (tests.programs.processes)."""
+"""Controls a one-rollout job from a test. Its processes are in tests.programs.processes."""
 
 from __future__ import annotations
 
@@ -29,10 +29,11 @@ WAYS = ["replay", "handoff"]
 
 
 class Outside:
-    """An ASGI app, and all that no kill reaches: the model, and a counter of effects.
+    """An ASGI app for everything that survives the kills: the model and a side-effect counter.
 
-    asked: the messages of each model call. stop: the place at which a caller waits, as
-    `middle/<turn>` of a tool or `model/<turn>`. stopped: where one waits now.
+    asked: The messages of each model call.
+    stop: The point at which to block a caller: `middle/<turn>` in a tool, or `model/<turn>`.
+    stopped: The point at which a caller was last blocked.
     """
 
     def __init__(self, harness: str) -> None:
@@ -48,7 +49,7 @@ class Outside:
             return
         body = await read_body(receive)
         self.asked.append(messages := json.loads(body)["messages"])
-        # From the history alone: a model that is shown the wrong one says the wrong thing.
+        # Derive the turn from the history alone, so that a wrong history gets a wrong reply.
         CALL.set(1 + sum(message["role"] == "assistant" for message in messages))
         await self._reach(f"model/{CALL.get()}")
         await self._model(scope, lambda: asyncio.sleep(0, {"body": body}), send)
@@ -61,8 +62,12 @@ class Outside:
 
 @frozen
 class End:
-    """What came of a rollout, without the token that it invented. messages: of its last call.
-    row: the training row, which joins the capture rows. counts: of the last program server."""
+    """The outcome of a rollout, with its random token replaced by a placeholder.
+
+    messages: The messages of the last model call.
+    row: The training row, which joins the token-capture rows.
+    counts: The counters of the last program server.
+    """
 
     files: dict[str, str]
     listing: list[str]
@@ -85,14 +90,17 @@ class ProgramJob(SubprocessJob):
         self.outside, self._harness, self._port = outside, harness, port
 
     def begin(self, **changed: Any) -> None:
-        """New processes, which restore the newest snapshot if there is one. changed: of `Setup`."""
+        """Start new processes, which restore the newest snapshot if there is one.
+
+        `changed` overrides fields of `Setup`.
+        """
         setup = Setup(
             harness=self._harness, outside=self._port, resume=WAYS, arguments=[], files={}
         )
         self.start(*EVERYBODY, env={SETUP: json.dumps(setup | changed)})
 
     def waits_at(self, place: str) -> None:
-        """Lets the rollout go on from where it waits, as far as this place."""
+        """Start or continue the rollout, and wait until it is blocked at `place`."""
         self.outside.stop = place
         if not self.processes.processes.keys() & EVERYBODY:
             self.begin()
@@ -104,7 +112,7 @@ class ProgramJob(SubprocessJob):
         assert self.outcomes()[-1] == "saved"
 
     def crash(self) -> None:
-        """Only our three processes get the signal: the sandbox has to end by itself."""
+        """Kill only the job's three processes, and check that the sandbox exits by itself."""
         assert self.in_sandboxes()
         for name in EVERYBODY:
             self.kill(name)
@@ -119,7 +127,10 @@ class ProgramJob(SubprocessJob):
         return httpx.post(url, json=asked, headers=headers, timeout=60).json()["counts"]
 
     def end(self) -> End:
-        """Nothing is left behind, and the files have the token that the model was told."""
+        """Let the rollout finish, and return its outcome.
+
+        Checks that nothing is left behind, and that the files hold the token that the model saw.
+        """
         self.outside.stop = ""
         self.until(self.folder.ended.exists, "the end")
         ended = json.loads(self.folder.ended.read_text(encoding="utf-8"))
@@ -136,7 +147,7 @@ class ProgramJob(SubprocessJob):
         return End(files, result["listing"], messages, ended["row"], *counted)
 
     def in_sandboxes(self) -> list[str]:
-        """The processes, of any namespace, that see a mount of this job."""
+        """Return the names of the processes, in any namespace, that see a mount of this job."""
         found, scratch = [], f"/{self.folder.path.name}/scratch/"
         for table in Path("/proc").glob("[0-9]*/mountinfo"):
             with contextlib.suppress(OSError):
@@ -150,7 +161,7 @@ class ProgramJob(SubprocessJob):
 
 @contextlib.contextmanager
 def program_job(path: Path, harness: str) -> Iterator[ProgramJob]:
-    """path: a new folder whose name no other job on this machine has."""
+    """Yield a job in `path`, a new folder whose name no other job on this machine has."""
     outside = Outside(harness)
     with serving({"outside": outside}) as urls:
         job = ProgramJob(path, harness, outside, httpx.URL(urls["outside"]).port or 0)

@@ -1,7 +1,7 @@
 """The processes of a job of one rollout: a program server, a policy server and a trainer.
 
-A fork server (quiesce.demo.forkserver) imports this once and forks each process off:
-`main([name, job])`. SETUP in its environment is a `Setup`.
+A fork server (quiesce.demo.forkserver) imports this module once, and each forked process calls
+`main([name, job])`. The environment variable SETUP holds a `Setup` as JSON.
 """
 
 from __future__ import annotations
@@ -29,13 +29,16 @@ from tests.kills.job import LOOK_EVERY_S
 from tests.kills.processes import TOKEN, JobFolder, begin
 from tests.programs import harnesses
 
-SETUP, SAVE = "SETUP", "save"  # SAVE: a file in the job's folder that asks for a snapshot
+SETUP, SAVE = "SETUP", "save"  # Creating the file SAVE in the job's folder requests a snapshot.
 LIST = r"find . -mindepth 1 -printf '%p %y %m %l\n' | sort"
 READ = r"find . -xtype f -printf '%P\0' -exec cat {} \; -printf '\0'"
 
 
 class Setup(TypedDict):
-    """outside: the port of the test's server. arguments, files: added to the harness's own."""
+    """The job's settings.
+
+    `outside` is the port of the test's server. `arguments` and `files` extend the harness's own.
+    """
 
     harness: str
     outside: int
@@ -78,7 +81,7 @@ async def save_when_asked(job: JobFolder, engine: Engine) -> None:
 
 
 async def train(job: JobFolder) -> None:
-    """Leaves the rollout's training row, and the capture rows that are not in it."""
+    """Run the rollout, then write its training row and any leftover capture keys to `job.ended`."""
     servers = [GymServer(kind, kind, job.url(kind)) for kind in ("agent", "policy")]
     gym, plane, barrier = (
         GymCoordinator(servers, TOKEN),

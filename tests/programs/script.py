@@ -1,7 +1,7 @@
-"""What the model says in one rollout of 15 calls, and the repository that it works on.
+"""The model's scripted replies for one rollout of 15 calls, and the repository that it works on.
 
-Each turn leaves a trace that shows if it is lost or done twice. In the middle of each, a command
-asks the test whether it may go on, so that no kill has to be quick enough to meet a tool.
+Each turn leaves a trace that shows whether it was lost or repeated. Halfway through each turn, a
+command waits for the test's permission to continue, so a kill can hit a tool without a race.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ def _edit(old: str, new: str) -> ToolCall:
     return ToolCall("edit", path="calc.py", edits=[{"oldText": old, "newText": old + new}])
 
 
-# pi's own tools, in place of the first half. They use no shell, so a replay runs them again: the
-# edits would add their lines twice, and the write would lose what turn 8 added.
+# Calls of pi's built-in tools, which replace the first half. They use no shell, so a replay runs
+# them again: the edits would add their lines twice, and the write would lose what turn 8 added.
 OF_PI = {
     5: _edit("a = 1\n", "c = 3\n"),
     7: ToolCall("write", path="notes.md", content="first notes\n"),

@@ -1,4 +1,4 @@
-"""What a turn costs, in counts. The ratios of times are only shown: they depend on the machine."""
+"""The cost of a turn in files and bytes. Time ratios vary by machine, so they are only printed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ CHANGED_BYTES = CHANGES * FILE_BYTES
 
 @pytest.fixture(scope="module")
 def measured(tmp_path_factory) -> dict[str, tuple[Turns, int]]:
-    """By sandbox, with how many files it read. The walk comes last: it changes the image."""
+    """Map each kind of sandbox to its costs and the number of files that it read.
+
+    The `walk` sandbox runs last, because it changes the image.
+    """
     folder, found, lengths, add = tmp_path_factory.mktemp("costs"), {}, list[int](), Contents.add
     image = make_image(folder / "image", FILES, holes=True)
 
@@ -47,13 +50,13 @@ def test_7_only_changed_files_are_read_and_written(measured, show):
         # A file that was written in the clock tick of a save is read again by the next.
         assert changed <= files_read <= 2 * changed
         assert all(CHANGED_BYTES < count < 1.05 * CHANGED_BYTES for count in new_bytes)
-        # As base64, with the journal, the ledger and the manifest.
+        # A snapshot holds the files as base64, plus the journal, the ledger and the manifest.
         assert all(count < 1.5 * CHANGED_BYTES for _, count in costs.saves[1:])
     share = measured["layered"][0].cpu_ms / measured["walk"][0].cpu_ms
     show(f"{FILES:,} files: the overlay takes {share:.0%} of the walk's CPU time (goal: 10%)")
 
 
-def test_8_each_save_point_is_there_before_the_model_answers(measured, show):
+def test_8_each_save_point_is_ready_before_the_model_answers(measured, show):
     costs, _ = measured["layered"]
     late_s, more_s = median(costs.late_s), median(costs.took_s) - MODEL_S
     show(f"a reply waits for the copy {late_s / MODEL_S:.1%} of the model's time (goal: 5%)")

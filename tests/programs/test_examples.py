@@ -1,4 +1,4 @@
-"""Each of examples/programs, cut at every call: the verdicts of docs/reference/harnesses.md."""
+"""Saves each of examples/programs at every call, to verify docs/reference/harnesses.md."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FIRST = "head -c 8 /dev/urandom | od -x; echo 'a = 1' >> calc.py"
 LAST = "echo 'c = 3' >> calc.py; rm -r old"
 OLD, NEW = "a = 1\n", "a = 1\nb = 2\n"
 PATCH = "*** Begin Patch\n*** Update File: calc.py\n@@\n a = 1\n+b = 2\n*** End Patch"
-# The second turn is for the harness's own file tool: done twice, it would add its line twice.
+# The second turn uses the harness's own file tool. If it ran twice, it would add its line twice.
 SCRIPTS = {
     PI: [
         ToolCall("bash", command=FIRST),
@@ -72,7 +72,7 @@ def checked(harness, tmp_path, model, **more):
 
 
 @pytest.mark.parametrize("harness", EXAMPLES)
-def test_an_example_goes_on_from_every_call(harness, tmp_path):
+def test_an_example_resumes_from_every_call(harness, tmp_path):
     report, ends = checked(harness, tmp_path, SCRIPTS[harness])
     assert "can be saved: 4 cuts, 4 replayed, 0 handed off" in report
     assert ends == {(0, "calc.py\n# calc\na = 1\nb = 2\nc = 3\n")}
@@ -94,7 +94,7 @@ def with_a_full_context(path, request, action, number):
 @pytest.mark.parametrize(
     ("harness", "path"), [("claude_code", "/messages"), ("opencode", "/chat/completions")]
 )
-def test_a_summary_after_a_restore_has_what_the_built_in_tools_did_then(harness, path, tmp_path):
+def test_a_run_with_built_in_tools_and_a_summary_replays_from_every_call(harness, path, tmp_path):
     first, edit, last, done = SCRIPTS[harness]
 
     def model(request, number):

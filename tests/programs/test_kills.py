@@ -1,5 +1,7 @@
-"""Real harnesses in a real job, killed with SIGKILL and restored by new processes. A test's number
-is its row in the table that the suite prints."""
+"""Real harnesses in a real job, killed with SIGKILL and restored by new processes.
+
+The number in a test's name is its row in the table that the suite prints.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +18,8 @@ from tests.provenance import without_provenance
 pytestmark = NEEDS_HARNESSES
 
 KILLED_IN = 10
-OTHER_TOOLS = ("--tools", "bash,edit,write")  # without `read`, which the script does not use
-# An extension of pi. A handoff after call 10 makes six calls, and never gets this far.
+OTHER_TOOLS = ("--tools", "bash,edit,write")  # This omits `read`, which the script does not use.
+# A pi extension that alters call 7. A handoff after call 10 makes only six calls, so it is safe.
 STRAYS = """
 export default (pi) => {
   let calls = 0;
@@ -41,7 +43,10 @@ def assert_same(end: End, whole: End) -> None:
 
 
 def assert_went_on(job: ProgramJob, end: End, way: str, turn: int) -> None:
-    """The model saw the saved history to the letter, with the token of the first life."""
+    """Check that the rollout resumed by `way` after `turn`, with exactly the saved history.
+
+    That history includes the random token from before the crash.
+    """
     assert f"resumes after turn {turn} by {way}" in job.log("agent")
     assert {name: n for name, n in end.counts.items() if name.startswith("by_")} == {f"by_{way}": 1}
     assert end.row["restored_at"][-1] == turn
@@ -50,17 +55,17 @@ def assert_went_on(job: ProgramJob, end: End, way: str, turn: int) -> None:
     assert job.outside.asked[-1][: len(saved)] == saved
 
 
-def test_no_route_leads_out():
+def test_the_suite_runs_without_network_routes():
     assert Path("/proc/net/route").read_text().splitlines()[1:] == []
 
 
 @pytest.mark.parametrize("harness", [PI, MINI])
-def test_1_a_whole_run_has_every_trace_once(whole, show, harness):
+def test_1_an_uninterrupted_run_applies_every_turn_once(whole, show, harness):
     end = whole(harness)
     show(f"{harness}: {end}, {len(end.files)} files, {len(end.row['token_ids'])} tokens captured")
     assert end.files == script.FILES
     assert (end.calls, end.effects, end.row["reward"]) == (CALLS, 1, 1.0)
-    assert end.row["prompt_token_ids"] == list(range(1, CALLS + 1))  # the script's: one a call
+    assert end.row["prompt_token_ids"] == list(range(1, CALLS + 1))  # Each call adds one id.
     assert len(end.row["token_ids"]) == len(end.row["logprobs"]) > CALLS
     assert end.counts["save_points"] == CALLS
 
@@ -138,8 +143,8 @@ def test_6_turns_since_the_snapshot_are_redone_with_their_effects(jobs, whole, s
 
 
 @pytest.mark.sampled(3, among="kills of harnesses")
-def test_9_after_a_replay_that_strays_it_is_handed_off(jobs, whole, show):
-    """By then the replay has run pi's edit a second time, in a workspace that must be dropped."""
+def test_9_pi_is_handed_off_after_its_replay_diverges(jobs, whole, show):
+    """The replay repeats pi's edit before it diverges, so its workspace must be discarded."""
     with jobs(PI) as job:
         kill_in(job, KILLED_IN)
         job.begin(arguments=["--extension", "/home/agent/stray.js"], files={"~/stray.js": STRAYS})
@@ -152,7 +157,7 @@ def test_9_after_a_replay_that_strays_it_is_handed_off(jobs, whole, show):
 
 
 @pytest.mark.sampled(3, among="kills of harnesses")
-def test_9_with_other_tools_it_starts_over_on_the_image(jobs, whole, show):
+def test_9_pi_with_different_tools_starts_over_from_the_image(jobs, whole, show):
     with jobs(PI) as job:
         kill_in(job, KILLED_IN)
         job.begin(arguments=OTHER_TOOLS)
@@ -162,6 +167,6 @@ def test_9_with_other_tools_it_starts_over_on_the_image(jobs, whole, show):
             assert f"replay_mismatch in its {way}" in job.log("agent")
         assert (end.counts["replay_mismatch"], end.counts["started_over"]) == (2, 1)
         assert (end.files, end.listing) == (whole(PI).files, whole(PI).listing)
-        assert end.messages[1:] == whole(PI).messages[1:]  # the system prompt names the tools
+        assert end.messages[1:] == whole(PI).messages[1:]  # The system prompt lists the tools.
         assert end.row["token_ids"] == whole(PI).row["token_ids"]
         assert (end.calls, end.effects) == (KILLED_IN + CALLS, 2)

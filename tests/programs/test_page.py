@@ -1,5 +1,7 @@
-"""docs/guide/programs.md, as a new user would follow it; the harnesses' environment replaces its
-install line."""
+"""Follows docs/guide/programs.md as a new user would.
+
+The page's install command is skipped, and the harnesses' environment is used instead.
+"""
 
 import re
 
@@ -20,7 +22,7 @@ serve(ScriptedModel(lambda asked, _: MODEL[len(asked["messages"]) // 2 - 1]), "1
 
 
 def assembled_job():
-    """For one rollout, with a model that plays the page's script."""
+    """Return Markdown for a one-rollout job, with a model that plays the page's script."""
     files = {
         block.file: block.text for block in snippets(REPOSITORY / "docs/reference/assemble.md")
     }
@@ -35,7 +37,7 @@ def assembled_job():
     return f"{blocks}```console\n$ bash job.sh\n...\nrewards [1.0]\n```\n"
 
 
-def test_the_page_does_what_it_says(tmp_path):
+def test_the_programs_guide_works_as_documented(tmp_path):
     text = (REPOSITORY / "docs/guide/programs.md").read_text() + assembled_job()
     installed = str(INSTALLED)
     text = text.replace("{sys.prefix}", installed).replace("sys.prefix", repr(installed))

@@ -1,4 +1,4 @@
-"""What real harnesses need of a sandbox, shown without them."""
+"""Sandbox behaviour that real harnesses rely on, tested without running the harnesses."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ async def started(tmp_path):
 
 
 async def test_pwd_is_the_workspace(started):
-    """OpenCode takes it for its project."""
+    """OpenCode uses $PWD as its project directory."""
     assert (await started[1].wait()).output == "/workspace\n"
 
 
 async def test_a_file_that_is_renamed_during_a_save_is_saved_under_its_new_name(
     started, monkeypatch
 ):
-    """Claude Code writes its settings so, while it waits for the model."""
+    """Claude Code writes its settings this way while it waits for the model."""
     (sandbox, program), contents = started, Contents()
     await program.run(["sh", "-c", "echo text > draft"])
     rewriting(monkeypatch, program, ["mv draft final"])
@@ -96,6 +96,7 @@ async def test_a_program_may_connect_just_as_its_sandbox_is_stopped():
         task = asyncio.create_task(relay(listener))
         await settle()
         with socket.create_connection(listener.getsockname()):
-            loop.call_soon(task.cancel)  # in the loop's next turn, before it sees the connection
+            # Cancel in the event loop's next iteration, before the relay sees the connection.
+            loop.call_soon(task.cancel)
             await asyncio.wait([task])
     assert raised == []

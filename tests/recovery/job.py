@@ -1,4 +1,4 @@
-"""A job in simulated processes whose servers get lost, with a count of all that was ever done."""
+"""A job in simulated processes whose servers can be killed. It counts all work that is done."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ REPLICAS = tuple(f"{service}/{number}" for service in KINDS for number in range(
 
 
 def simulated(test: Any) -> Any:
-    """Runs an async test on virtual time. Its first argument is a snapshot root."""
+    """Run an async test on virtual time, passing a snapshot root as its first argument."""
 
     @functools.wraps(test)
     def running(**arguments: Any) -> None:
@@ -48,7 +48,7 @@ def simulated(test: Any) -> Any:
 
 
 async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
-    """Its result shows each effect: one that was applied twice, or not at all, makes another."""
+    """Play a rollout whose result changes if any tool call is applied twice or not at all."""
     counts: list[int] = []
     for turn in range(TURNS):
         said = f"{task['say']} {task['generation']} {counts}"
@@ -60,8 +60,11 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
 
 
 class RecoveryJob(base.InProcessJob):
-    """effects: tool calls that were applied, by any process. generations: what the model was
-    asked."""
+    """A job that records its work, so that tests can tell how much was redone.
+
+    effects: The tool calls that were applied, by any process.
+    generations: How often the model received each prompt.
+    """
 
     group_size, ahead, loop = GROUP, PROMPTS, staticmethod(play)
     tasks = tuple({"say": f"prompt {number}"} for number in range(PROMPTS))
@@ -101,7 +104,10 @@ class RecoveryJob(base.InProcessJob):
         return agent_server(name, self.loop, neighbours, self.root, self.network, **self._agent)
 
     async def begin(self, *, save_after: int | None = 2, then: float = 1) -> None:
-        """Play so many turns, save, and play on into the middle of a generation."""
+        """Play `save_after` turns, save, and continue for about `then` more generations.
+
+        With `save_after=None`, no snapshot is taken.
+        """
         await self.start_trainer().restore()
         await asyncio.sleep(((save_after or 1) - 0.5) * MODEL_S)
         if save_after is not None:
@@ -117,7 +123,7 @@ class RecoveryJob(base.InProcessJob):
         return evolve(self.config, **keys)
 
     async def crash(self) -> Any:
-        """Everything is killed, started again and restored."""
+        """Kill and restart all processes, then restore."""
         self.trainer.process.kill()
         for name in self.network.hosts:
             self.replace(name)
@@ -131,7 +137,7 @@ class RecoveryJob(base.InProcessJob):
         self.start_server(name)
 
     def intercept(self, look: Callable[[str, httpx.Request], object]) -> None:
-        """look: sees each call from now on, with the name of its server, and may raise."""
+        """Call `look(server_name, request)` before each later request. It may raise."""
         deliver = self.network._deliver
 
         async def seen(caller: str, name: str, request: httpx.Request, body: bytes) -> Any:
@@ -144,7 +150,10 @@ class RecoveryJob(base.InProcessJob):
         await asyncio.wait_for(asyncio.shield(self.trainer.working), 3600)
 
     async def results(self) -> list[Any]:
-        """At the end. Every rollout has one training row, made of one capture row for each turn."""
+        """Wait for the job to end, check for one training row per rollout, and return the results.
+
+        Each training row is made of one token-capture row per turn.
+        """
         await self.ended()
         assert self.trainer.rl.conservation()["buffered"] == PROMPTS
         rows = await self.trainer.rows()
@@ -152,7 +161,7 @@ class RecoveryJob(base.InProcessJob):
         return [json.loads(row["result"]) for row in rows.values()]
 
     async def finish(self) -> None:
-        """Nothing is lost or doubled, and no history was thrown away."""
+        """Run to the end, and check that nothing was lost, duplicated or started over."""
         counts = [(turn + 1) * (turn + 2) // 2 for turn in range(TURNS)]
         assert [result["counts"] for result in await self.results()] == [counts] * ROLLOUTS
         assert self.start_overs() == []
@@ -162,7 +171,7 @@ class RecoveryJob(base.InProcessJob):
 
     @property
     def redone(self) -> tuple[int, int]:
-        """Generations and tool effects beyond those of a job that lost nothing."""
+        """The number of generations and of tool effects beyond those of a job without failures."""
         return self.generations.total() - ROLLOUTS * TURNS, len(self.effects) - ROLLOUTS * TURNS
 
 
@@ -173,7 +182,7 @@ async def generate(http: httpx.AsyncClient, said: object) -> str:
 
 
 class Long(RecoveryJob):
-    """Its rollouts outlast an outage or two."""
+    """A job whose rollouts are long enough to outlast an outage or two."""
 
     tasks, turns = RecoveryJob.tasks[:1], 20
 
@@ -189,8 +198,10 @@ class Long(RecoveryJob):
 
 
 class Transcript(Counter):
-    """Answers with all that its session was told, each word with the mark of the process that
-    heard it."""
+    """A tool that responds with all words that its session has received.
+
+    Each word carries the mark of the process that received it.
+    """
 
     mark = 0
 
@@ -202,8 +213,11 @@ class Transcript(Counter):
 
 
 class Sampling(Long):
-    """Its model never says the same twice. width: turns that a rollout takes at once. marked: each
-    process of the tools answers otherwise."""
+    """A job whose model never gives the same reply twice.
+
+    width: The number of turns that a rollout plays concurrently.
+    marked: Whether each tool server process gives different responses.
+    """
 
     turns, width, marked = 7, 1, False
 
@@ -241,8 +255,10 @@ class Sampling(Long):
         return {"reward": 1.0, "tokens": tokens, "answers": answers}
 
     async def finish(self) -> None:
-        """Each training row has the tokens that its loop heard, and the answers of one session,
-        which heard each of them once."""
+        """Also check that each training row has exactly the tokens that its loop received.
+
+        The tool responses must come from one session, which received each token once.
+        """
         await super().finish()
         for row in (await self.trainer.rows()).values():
             result = json.loads(row["result"])

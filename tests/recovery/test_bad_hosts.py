@@ -1,4 +1,4 @@
-"""One bad host or link stops nobody else (L15, U14, S16). The timeouts are the defaults."""
+"""One bad host or link does not stall the others, with the default timeouts (L15, U14, S16)."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Patient(Long):
 @pytest.mark.parametrize("route", ["precopy", "prepare", "drain", "commit"])
 @pytest.mark.parametrize("server", ["agent/0", "tools/0"])
 @simulated
-async def test_a_server_that_vanishes_ends_the_save_early(root, server, route):
+async def test_a_server_that_stops_responding_aborts_the_save_early(root, server, route):
     await (job := Patient(root, REPLICAS)).begin()
     job.freeze_at(server, route)
     outcome, took_s = await job.timed(job.trainer.engine.save())
@@ -53,7 +53,7 @@ async def test_a_server_that_vanishes_ends_the_save_early(root, server, route):
 
 
 @simulated
-async def test_a_release_does_not_wait_for_a_silent_server(root):
+async def test_a_release_does_not_wait_for_an_unresponsive_server(root):
     await (job := Patient(root, REPLICAS)).begin()
     job.freeze_at("tools/0", "resume")
     outcome, took_s = await job.timed(job.trainer.engine.save())
@@ -63,7 +63,7 @@ async def test_a_release_does_not_wait_for_a_silent_server(root):
 
 @pytest.mark.parametrize("service", ["tools", "policy"])
 @simulated
-async def test_a_broken_link_is_named_and_its_rollouts_move(root, service, caplog):
+async def test_a_broken_link_is_logged_and_its_rollouts_move(root, service, caplog):
     await (job := Patient(root, REPLICAS)).begin()
     for number in range(2):
         job.network.part(f"{service}/{number}", "agent/0")
@@ -72,7 +72,7 @@ async def test_a_broken_link_is_named_and_its_rollouts_move(root, service, caplo
 
 
 @simulated
-async def test_rollouts_wait_for_a_data_plane_that_is_cut_off(root, caplog):
+async def test_rollouts_wait_for_an_unreachable_data_plane(root, caplog):
     class CutOff(Patient):
         heals_at_s = 0.0
 
@@ -89,7 +89,7 @@ async def test_rollouts_wait_for_a_data_plane_that_is_cut_off(root, caplog):
 
 
 @simulated
-async def test_a_server_that_is_always_slow_is_waited_for_in_the_end(root):
+async def test_saves_eventually_wait_for_a_server_that_is_always_slow(root):
     await (job := Patient(root)).begin()
     job.freeze_at("tools", "commit", for_s=8.0)
     outcomes = []
@@ -100,7 +100,7 @@ async def test_a_server_that_is_always_slow_is_waited_for_in_the_end(root):
 
 
 @simulated
-async def test_a_pause_lets_the_others_run_until_a_silent_server_is_given_up(root):
+async def test_a_pause_lets_other_servers_run_until_a_hung_one_is_declared_lost(root):
     await (job := Patient(root, REPLICAS)).begin()
     job.freeze_at("agent/0", "prepare")
     before = job.generations.total()
@@ -115,7 +115,7 @@ async def test_a_pause_lets_the_others_run_until_a_silent_server_is_given_up(roo
 
 @pytest.mark.parametrize("route", ["prepare", "commit"])
 @simulated
-async def test_a_notice_yields_a_snapshot_if_a_replica_hangs_in_the_save(root, route):
+async def test_a_last_save_succeeds_even_if_a_replica_hangs_during_it(root, route):
     await (job := Patient(root, REPLICAS)).begin()
     job.freeze_at("agent/0", route)
     saved = await job.trainer.does(job.trainer.engine.save_before(30.0, "stay_paused"))

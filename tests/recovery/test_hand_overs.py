@@ -1,4 +1,4 @@
-"""A hand-over meets other operations (L11)."""
+"""Hand-overs that run concurrently with other operations (L11)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A recovered history is one history: its tokens, its session and its clock (L4, L5, L10)."""
+"""A recovered rollout's tokens, session and clock all belong to one history (L4, L5, L10)."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ async def test_a_policy_server_that_wakes_up_late_overwrites_no_token(root):
 
 @pytest.mark.parametrize("revision", [2, 3, 4])
 @simulated
-async def test_a_journal_does_not_go_on_with_the_session_of_another_history(root, revision):
-    """The session is made anew, with other answers. Then the journal is the snapshot's again."""
+async def test_a_journal_does_not_continue_with_the_session_of_another_history(root, revision):
+    """The session is rebuilt with different responses, then the agent reloads its saved journal."""
 
     class Marked(Sampling):
         group_size, marked = 1, True
 
         def prompt(self, turn, answers):
-            return turn  # so both histories make the same calls
+            return turn  # Both histories then make the same calls.
 
     job = Marked(root)
     await job.begin(save_after=3, then=0)
@@ -65,7 +65,7 @@ async def test_concurrent_calls_keep_their_order_from_one_recovery_to_the_next(r
 
 
 @simulated
-async def test_rebuilding_a_session_takes_none_of_the_time_that_the_loop_allows_a_call(root):
+async def test_rebuilding_a_session_does_not_count_against_the_loops_timeout(root):
     class Slow(Counter):
         async def add(self, request):
             await asyncio.sleep(5.0)

@@ -1,4 +1,4 @@
-"""A notice of 30 s comes while a server is silent. The timeouts are the defaults."""
+"""A 30 s shutdown notice arrives while a server is unresponsive, with the default timeouts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class DefaultTimeoutsRecoveryJob(RecoveryJob):
 
 
 async def notice(job, server, periodic):
-    """The outcome of the last save, and how long it took."""
+    """Freeze `server`, run the last save, and return its outcome and duration."""
     await job.begin()
     job.network.hosts[server].process.stop()
     if periodic:
@@ -33,7 +33,9 @@ async def notice(job, server, periodic):
     ("server", "periodic"), [("agent/0", False), ("policy/0", False), ("tools/0", True)]
 )
 @simulated
-async def test_a_silent_replica_is_left_out_once_its_rollouts_have_moved(root, server, periodic):
+async def test_an_unresponsive_replica_is_left_out_once_its_rollouts_have_moved(
+    root, server, periodic
+):
     job = DefaultTimeoutsRecoveryJob(root, REPLICAS)
     saved, took_s = await notice(job, server, periodic)
     assert isinstance(saved, Saved)
@@ -43,7 +45,7 @@ async def test_a_silent_replica_is_left_out_once_its_rollouts_have_moved(root, s
 
 
 @simulated
-async def test_one_without_a_replica_fails_well_before_the_deadline(root):
+async def test_the_last_save_is_skipped_early_if_the_hung_server_has_no_replica(root):
     outcome, took_s = await notice(DefaultTimeoutsRecoveryJob(root), "tools", periodic=False)
     assert isinstance(outcome, Skipped)
     assert "server 'tools'" in outcome.detail

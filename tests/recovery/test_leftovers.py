@@ -1,4 +1,4 @@
-"""Nothing of a finished rollout stays, whichever messages are lost (L16)."""
+"""Servers retain no state of a finished rollout, even if messages are lost (L16)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def state_of(job):
 
 
 @simulated
-async def test_a_server_that_missed_every_retire_is_told_again(root):
+async def test_retire_messages_are_resent_to_a_server_that_missed_them_all(root):
     await (job := RecoveryJob(root)).begin()
 
     def lose(_, request):

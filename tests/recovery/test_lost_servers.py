@@ -1,4 +1,4 @@
-"""One server is lost, and the job goes on (specs/recover.md)."""
+"""The job continues when one of its servers is lost (specs/recover.md)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NAMES = [f"p{prompt}_g{member}" for prompt in range(3) for member in range(2)]
 
 
 def at(server):
-    """How many rollouts are at home there."""
+    """Return the number of rollouts whose home replica is `server`."""
     service = server.partition("/")[0]
     return sum(home(name, [f"{service}/0", f"{service}/1"]) == server for name in NAMES)
 
@@ -35,8 +35,10 @@ def at(server):
     [("agent", (0, 0)), ("policy", (ROLLOUTS, 0)), ("tools", (0, ROLLOUTS))],
 )
 @simulated
-async def test_a_server_that_is_replaced_costs_at_most_what_only_it_had(root, server, redone, away):
-    """The generation under way, or the one tool call since the snapshot."""
+async def test_replacing_a_server_redoes_only_the_work_that_it_alone_held(
+    root, server, redone, away
+):
+    """That work is the generation in flight, or the one tool call made since the snapshot."""
     job = RecoveryJob(root)
     await job.begin()
     job.kill(server)
@@ -51,7 +53,7 @@ async def test_a_server_that_is_replaced_costs_at_most_what_only_it_had(root, se
     [("agent/0", (0, 0)), ("policy/0", (at("policy/0"), 0)), ("tools/0", (0, at("tools/0")))],
 )
 @simulated
-async def test_replicas_take_over_from_one_that_hangs_and_saves_go_on(root, server, redone):
+async def test_replicas_take_over_from_a_hung_server_and_saves_continue(root, server, redone):
     job = RecoveryJob(root, REPLICAS)
     await job.begin()
     job.network.hosts[server].process.stop()
@@ -64,7 +66,7 @@ async def test_replicas_take_over_from_one_that_hangs_and_saves_go_on(root, serv
 
 @simulated
 @pytest.mark.smoke
-async def test_a_snapshot_without_a_lost_replica_is_restored_onto_all(root):
+async def test_a_snapshot_without_a_lost_replica_is_restored_onto_all_replicas(root):
     job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=1, then=0)
     job.kill("agent/0")
@@ -78,7 +80,7 @@ async def test_a_snapshot_without_a_lost_replica_is_restored_onto_all(root):
 
 
 @simulated
-async def test_an_agent_goes_on_from_the_snapshot(root):
+async def test_a_replaced_agent_server_resumes_from_the_snapshot(root):
     job = RecoveryJob(root)
     await job.begin()
     job.replace("agent")
@@ -88,7 +90,7 @@ async def test_an_agent_goes_on_from_the_snapshot(root):
 
 
 @simulated
-async def test_a_restored_snapshot_serves_as_well_as_one_that_was_saved(root):
+async def test_recovery_can_use_the_snapshot_that_the_job_was_restored_from(root):
     job = RecoveryJob(root)
     await job.begin(then=0)
     await job.crash()
@@ -113,7 +115,7 @@ async def test_a_snapshot_that_cannot_be_read_costs_no_rollout(root, server, red
 
 
 @simulated
-async def test_a_save_does_not_bury_what_a_new_server_has_not_got_back_yet(root):
+async def test_a_save_does_not_lose_state_that_a_new_server_has_not_recovered_yet(root):
     job = RecoveryJob(root)
     job.config = job.configured(drain="none")
     await job.begin(save_after=3, then=-0.25)
@@ -124,13 +126,13 @@ async def test_a_save_does_not_bury_what_a_new_server_has_not_got_back_yet(root)
 
 
 @simulated
-async def test_all_three_at_once(root):
+async def test_rollouts_survive_replacing_all_three_servers_at_once(root):
     job = RecoveryJob(root)
     await job.begin()
     for server in SINGLE:
         job.replace(server)
     await job.finish()
-    assert job.redone == (2 * ROLLOUTS, ROLLOUTS)  # as after a restore
+    assert job.redone == (2 * ROLLOUTS, ROLLOUTS)  # A restore would redo the same work.
 
 
 @pytest.mark.parametrize("server", SINGLE)
@@ -148,7 +150,7 @@ async def test_the_next_snapshot_has_every_recovered_rollout(root, server):
 @pytest.mark.parametrize("phase", ["closing", "held"])
 @pytest.mark.parametrize("server", SINGLE)
 @simulated
-async def test_a_server_that_dies_in_a_save(root, server, phase):
+async def test_the_job_survives_a_server_that_dies_during_a_save(root, server, phase):
     job = RecoveryJob(root)
     await job.begin(save_after=1)
     saving = job.trainer.process.start(job.trainer.engine.save())
@@ -167,7 +169,7 @@ async def test_a_server_that_dies_in_a_save(root, server, phase):
 class Asks(RecoveryJob):
     @staticmethod
     async def loop(task, http):
-        """What it adds depends on the clock, which only its journal can give it again."""
+        """Add clock readings, which only the journal can reproduce."""
         added = []
         for _ in range(TURNS):
             said = {"messages": [{"content": f"{task} {added}"}]}
@@ -179,7 +181,7 @@ class Asks(RecoveryJob):
 
 @pytest.mark.parametrize("mode", [{}, {"codec": None, "mode": "replay"}], ids=["codec", "replay"])
 @simulated
-async def test_a_loop_that_takes_another_way_has_its_session_rewound(root, mode):
+async def test_a_loop_that_diverges_has_its_session_rewound(root, mode):
     job = Asks(root, **mode)
     await job.begin()
     job.replace("agent")
@@ -189,12 +191,12 @@ async def test_a_loop_that_takes_another_way_has_its_session_rewound(root, mode)
 
 
 @simulated
-async def test_a_journal_written_ahead_redoes_nothing(root):
+async def test_nothing_is_redone_with_a_write_ahead_journal(root):
     job = Asks(root, REPLICAS, agent={"write_ahead": True})
     await job.begin(save_after=None, then=2.5)
     assert len(list(root.glob("journals/*/*/*.jsonl"))) == ROLLOUTS
     for file in root.glob("journals/*/*/*.jsonl"):
-        if file.parent.name.endswith("g0.d"):  # those of agent/0
+        if file.parent.name.endswith("g0.d"):  # These rollouts run on agent/0.
             file.write_bytes(file.read_bytes() + b'{"rollout_id":')
     job.kill("agent/0")
     await job.results()
@@ -204,7 +206,7 @@ async def test_a_journal_written_ahead_redoes_nothing(root):
 
 
 @simulated
-async def test_journals_of_before_a_restore_are_removed(root):
+async def test_journals_from_before_a_restore_are_removed(root):
     job = RecoveryJob(root, agent={"write_ahead": True})
     await job.begin()
     (before,) = root.glob("journals/*")
@@ -214,7 +216,7 @@ async def test_journals_of_before_a_restore_are_removed(root):
 
 
 @simulated
-async def test_a_journal_that_cannot_be_written_stops_nobody(root, caplog):
+async def test_a_journal_that_cannot_be_written_stops_no_rollout(root, caplog):
     job = RecoveryJob(root, agent={"write_ahead": True})
     await job.start_trainer().restore()
     (root / "journals").write_text("in the way")
@@ -223,7 +225,7 @@ async def test_a_journal_that_cannot_be_written_stops_nobody(root, caplog):
 
 
 class Dice(Counter):
-    """Adds what no snapshot and no request determines."""
+    """A counter that adds an amount which neither the snapshot nor the request determines."""
 
     throws = itertools.count(1)
 
@@ -234,7 +236,7 @@ class Dice(Counter):
 
 
 @simulated
-async def test_a_tool_that_answers_otherwise_takes_its_rollout_back_to_that_call(root):
+async def test_a_different_tool_response_rewinds_the_rollout_to_that_call(root):
     class Gambles(RecoveryJob):
         environment = Dice
 
@@ -248,7 +250,7 @@ async def test_a_tool_that_answers_otherwise_takes_its_rollout_back_to_that_call
             old == new
             for old, new in zip(before[run.rollout_id].entries, run.record().entries, strict=False)
         ]
-        assert same[:8] == [True] * 7 + [False]  # up to the third `add`
+        assert same[:8] == [True] * 7 + [False]  # The third `add` is the first entry to differ.
     await job.results()
     assert job.start_overs() == []
 
@@ -273,7 +275,7 @@ async def test_a_loop_that_cannot_be_replayed_starts_over(root):
 
 
 @simulated
-async def test_replies_that_are_not_kept_are_made_again(root, monkeypatch):
+async def test_calls_whose_replies_are_not_cached_are_redone(root, monkeypatch):
     monkeypatch.setattr(limits, "KEPT_BYTES", 0)
     job = RecoveryJob(root)
     await job.begin(save_after=1, then=2)
@@ -287,7 +289,7 @@ async def test_replies_that_are_not_kept_are_made_again(root, monkeypatch):
 
 @pytest.mark.parametrize("server", ["agent/0", "tools/0", "policy/0"])
 @simulated
-async def test_a_server_that_comes_back_has_forgotten_what_went_on_elsewhere(root, server):
+async def test_a_returning_server_drops_the_rollouts_that_continued_elsewhere(root, server):
     job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=1)
     model, lost = (job.network.hosts[name].process for name in ("model", server))
@@ -309,7 +311,7 @@ async def test_a_server_that_comes_back_has_forgotten_what_went_on_elsewhere(roo
 
 
 @simulated
-async def test_new_rollouts_go_straight_to_the_replicas_that_are_left(root):
+async def test_new_rollouts_go_straight_to_the_remaining_replicas(root):
     class OneAtATime(RecoveryJob):
         ahead = 1
 
@@ -327,7 +329,7 @@ async def test_new_rollouts_go_straight_to_the_replicas_that_are_left(root):
     [(("tools/0", "tools/1"), {}), (("tools/0",), {"isolation": "shared"})],
 )
 @simulated
-async def test_a_server_without_a_stand_in_is_waited_for(root, silent, options):
+async def test_a_server_that_no_replica_can_replace_is_waited_for(root, silent, options):
     job = RecoveryJob(root, REPLICAS, **options)
     await job.begin()
     stopped = [job.network.hosts[name].process for name in silent]
@@ -342,7 +344,7 @@ async def test_a_server_without_a_stand_in_is_waited_for(root, silent, options):
 
 
 @simulated
-async def test_waiting_for_an_agent_of_another_name_uses_up_no_start_over(root):
+async def test_moving_to_an_agent_server_of_another_name_uses_up_no_start_over(root):
     job = RecoveryJob(root, ("agent", "other", "policy", "tools"))
     trainer = job.start_trainer()
     trainer.rl.max_start_overs = 0
@@ -353,7 +355,7 @@ async def test_waiting_for_an_agent_of_another_name_uses_up_no_start_over(root):
 
 
 @simulated
-async def test_a_rollout_that_kills_its_tool_server_is_given_up_in_the_end(root, monkeypatch):
+async def test_a_rollout_that_keeps_killing_its_tool_server_is_dropped(root, monkeypatch):
     monkeypatch.setattr(recovery_steps, "MAX_RECOVERIES", 2)
 
     class Deadly(Counter):
@@ -376,7 +378,7 @@ async def test_a_rollout_that_kills_its_tool_server_is_given_up_in_the_end(root,
 
 
 @simulated
-async def test_a_trainer_of_before_a_restore_cannot_empty_a_server(root):
+async def test_a_trainer_from_before_a_restore_cannot_clear_a_servers_state(root):
     job = RecoveryJob(root)
     await job.begin()
     actor = job.trainer.rl.gym
@@ -394,7 +396,7 @@ async def test_a_trainer_of_before_a_restore_cannot_empty_a_server(root):
 
 @pytest.mark.parametrize("servers", [("agent/0",), ("tools/0",), ("policy/0",), REPLICAS[::2]])
 @simulated
-async def test_a_server_that_has_handed_over_may_go_and_nothing_is_redone(root, servers):
+async def test_killing_a_server_after_its_hand_over_redoes_nothing(root, servers):
     job = Asks(root, REPLICAS)
     await job.begin(save_after=1)
     assert isinstance(await job.trainer.does(job.trainer.engine.hand_over(*servers)), Saved)
@@ -408,7 +410,7 @@ async def test_a_server_that_has_handed_over_may_go_and_nothing_is_redone(root, 
 
 
 @simulated
-async def test_a_server_that_has_handed_over_takes_part_again_once_it_is_started_anew(root):
+async def test_a_server_that_has_handed_over_rejoins_after_a_restart(root):
     job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=1, then=0)
     await job.trainer.does(job.trainer.engine.hand_over("tools/0"))

@@ -1,4 +1,4 @@
-"""An outage costs no history, and what only looks like one comes to an end (L1, L2, L9)."""
+"""An outage loses no history, and a failure that only resembles one is bounded (L1, L2, L9)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def unreachable(job, server, error, for_s):
 
 
 async def given_up(job, server):
-    """How long that takes."""
+    """Wait until the server is declared lost, and return how many seconds that took."""
     begun_s = this_loop().time()
     async with asyncio.timeout(3600):
         while server not in (await job.trainer.rl.gym.outlook()).lost:  # noqa: ASYNC110
@@ -42,7 +42,7 @@ async def given_up(job, server):
 
 
 @simulated
-async def test_an_agent_that_is_out_of_reach_twice_in_one_run_keeps_it(root):
+async def test_a_run_survives_its_agent_server_being_unreachable_twice(root):
     job = Long(root)
     job.turns = 30
     await job.begin()
@@ -53,7 +53,7 @@ async def test_an_agent_that_is_out_of_reach_twice_in_one_run_keeps_it(root):
 
 
 @simulated
-async def test_a_loop_hears_of_no_connect_time_out_in_an_outage(root):
+async def test_an_outage_hides_connect_timeouts_from_the_loop(root):
     job = RecoveryJob(root)
     await job.begin()
     await unreachable(job, "policy", httpx.ConnectTimeout(""), 130.0)
@@ -90,13 +90,14 @@ async def test_a_tool_server_that_dies_in_the_very_first_call_to_it_is_waited_fo
 
 
 @simulated
-async def test_a_gym_that_cannot_recover_starts_the_rollouts_of_a_lost_replica_on_another(root):
+async def test_without_recovery_a_lost_replicas_rollouts_restart_on_another_replica(root):
     class Wrapping(base.InProcessTrainer):
         def _controller(self, job, barrier, gym):
             return super()._controller(job, barrier, base.Actors([gym]))
 
     class Wrapped(Long):
-        tasks, turns, ahead = RecoveryJob.tasks, 8, 1  # later groups are sent after it is given up
+        # Later groups are sent after the replica is declared lost.
+        tasks, turns, ahead = RecoveryJob.tasks, 8, 1
 
         def _trainer(self, process, root):
             return Wrapping(self, process, root)
@@ -114,7 +115,7 @@ async def test_a_gym_that_cannot_recover_starts_the_rollouts_of_a_lost_replica_o
 
 
 @simulated
-async def test_a_server_that_hangs_in_a_recall_is_given_up_like_any_other(root):
+async def test_a_server_that_hangs_in_a_recall_is_declared_lost_in_time(root):
     job = RecoveryJob(root, REPLICAS)
     await job.begin()
 
@@ -129,7 +130,7 @@ async def test_a_server_that_hangs_in_a_recall_is_given_up_like_any_other(root):
 
 
 @simulated
-async def test_a_rollout_that_kills_one_replica_after_the_other_is_given_up(root, monkeypatch):
+async def test_a_rollout_that_kills_one_replica_after_another_is_dropped(root, monkeypatch):
     monkeypatch.setattr(recovery_steps, "MAX_RECOVERIES", 2)
     victims = asyncio.Queue()
 
@@ -154,7 +155,7 @@ async def test_a_rollout_that_kills_one_replica_after_the_other_is_given_up(root
 
 
 @simulated
-async def test_a_call_that_always_breaks_while_everybody_answers_is_recovered_only_twice(root):
+async def test_a_call_that_always_fails_on_healthy_servers_is_recovered_only_twice(root):
     runs = set()
 
     def break_off(name, request):

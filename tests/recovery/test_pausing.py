@@ -12,7 +12,7 @@ from tests.recovery.job import REPLICAS, RecoveryJob, simulated
 
 @pytest.mark.parametrize("server", ["agent/0", "policy/0"])
 @simulated
-async def test_a_pause_goes_on_without_a_server_that_is_given_up(root, server):
+async def test_a_pause_proceeds_without_a_server_that_is_declared_lost(root, server):
     job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=None)
     model = job.network.hosts["model"].process

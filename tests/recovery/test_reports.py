@@ -1,4 +1,4 @@
-"""The status, the costs and the commands tell the truth about a job that loses its servers."""
+"""The status, the costs and the CLI report accurately on a job that loses its servers."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def test_rollouts_wait_while_their_server_is_dead_and_are_then_recovered_o
 
 
 @simulated
-async def test_a_rollout_is_recovered_once_for_each_loss_that_it_continues_after(root):
+async def test_a_rollout_counts_as_recovered_once_per_loss_that_it_survives(root):
     job = Long(root)
     await job.begin()
     for _ in range(2):
@@ -75,7 +75,7 @@ async def test_tasks_that_never_began_do_not_start_over(root):
     await trainer.restore()
     await asyncio.sleep(1.5 * MODEL_S)
     await trainer.does(trainer.rl.draw())
-    await trainer.does(trainer.rl.send("p1_g0"))  # on its way when the save begins
+    await trainer.does(trainer.rl.send("p1_g0"))  # It is in transit when the save begins.
     await job.save()
     queued = ["p0_g1", "p1_g0", "p1_g1"]
     shown = reported("show", root)

@@ -21,7 +21,7 @@ async def goes_on_after_a_crash(job, saved):
 
 
 async def replaced_in_a_save(job, server, operation):
-    """Just before it is first told of that operation. Returns the outcome of the save."""
+    """Save, replacing the server just before it first receives `operation`. Return the outcome."""
     old = job.servers[server]
 
     def replace(name, request):
@@ -46,7 +46,7 @@ async def test_a_save_just_after_a_server_was_replaced_keeps_every_rollout(root,
 
 
 @simulated
-async def test_a_last_save_keeps_the_rollouts_of_tools_that_have_just_gone_silent(root):
+async def test_a_last_save_keeps_the_rollouts_of_a_tool_server_that_just_hung(root):
     job = RecoveryJob(root, REPLICAS)
     job.config = Config()
     await job.begin()
@@ -61,13 +61,13 @@ async def test_a_run_that_has_ended_for_a_recovery_is_saved_with_its_journal(roo
     job = RecoveryJob(root)
     await job.begin(save_after=1)
     job.replace("tools")
-    job.trainer.working.cancel()  # so no next run is sent
+    job.trainer.working.cancel()  # This keeps the trainer from sending the next run.
     await asyncio.sleep(1.5 * MODEL_S)
     await goes_on_after_a_crash(job, await job.save())
 
 
 @simulated
-async def test_a_save_gives_way_to_an_agent_that_is_replaced_after_precopy(root):
+async def test_a_save_aborts_if_an_agent_server_is_replaced_after_precopy(root):
     job = RecoveryJob(root)
     await job.begin()
     outcome = await replaced_in_a_save(job, "agent", "prepare")
@@ -93,7 +93,7 @@ def delays_recovered_runs(job, delay_s):
 
 
 @simulated
-async def test_a_save_gives_way_to_recovered_runs_that_are_still_on_their_way(root):
+async def test_a_save_aborts_while_recovered_runs_are_still_in_transit(root):
     job = RecoveryJob(root)
     await job.begin()
     delays_recovered_runs(job, 5.0)
@@ -104,7 +104,7 @@ async def test_a_save_gives_way_to_recovered_runs_that_are_still_on_their_way(ro
 
 
 @simulated
-async def test_runs_that_never_arrive_cost_one_save(root):
+async def test_runs_that_never_arrive_abort_only_one_save(root):
     job = RecoveryJob(root)
     await job.begin()
     delays_recovered_runs(job, 3000.0)
@@ -116,7 +116,7 @@ async def test_runs_that_never_arrive_cost_one_save(root):
 
 @pytest.mark.parametrize(("operation", "redone"), [("prepare", ROLLOUTS), ("resume", 0)])
 @simulated
-async def test_tools_that_are_replaced_in_a_save_go_on_from_their_last_part(
+async def test_a_tool_server_replaced_during_a_save_resumes_from_its_last_part(
     root, operation, redone
 ):
     job = RecoveryJob(root)
@@ -128,7 +128,7 @@ async def test_tools_that_are_replaced_in_a_save_go_on_from_their_last_part(
 
 
 @simulated
-async def test_an_agent_that_is_replaced_as_a_save_ends_goes_on_from_that_snapshot(root):
+async def test_an_agent_server_replaced_as_a_save_ends_resumes_from_that_snapshot(root):
     job = RecoveryJob(root)
     await job.begin()
     await replaced_in_a_save(job, "agent", "resume")
@@ -149,7 +149,9 @@ async def test_an_empty_session_in_a_newer_snapshot_does_not_hide_the_one_that_w
 
 @pytest.mark.parametrize("server", ["tools/0", "policy/0"])
 @simulated
-async def test_saves_go_on_without_a_replica_that_died_before_the_first_look(root, server):
+async def test_saves_continue_without_a_replica_that_died_before_the_first_health_check(
+    root, server
+):
     job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=None, then=0.3)
     job.kill(server)
@@ -159,7 +161,7 @@ async def test_saves_go_on_without_a_replica_that_died_before_the_first_look(roo
 
 @pytest.mark.parametrize("server", ["tools/0", "policy/0"])
 @simulated
-async def test_a_restore_brings_home_what_left_a_replica_that_is_back(root, server):
+async def test_a_restore_moves_rollouts_back_to_a_home_replica_that_has_returned(root, server):
     job = Long(root, REPLICAS)
     job.turns = 10
     await job.begin(save_after=1, then=0)

@@ -1,15 +1,15 @@
-"""What releases wrote, and programs that were written for them: all of it goes on today.
+"""Compatibility fixtures: the snapshots and programs of earlier releases must still work.
 
-A folder for each release:
+Each release has a folder:
 
-    surface.json    what a program may name
+    surface.json    the public API
     roots/          snapshots of jobs in simulated processes
     programs/       programs, each with what it had saved when it was killed
-    agents/         programs that need an agents' framework
-    demos/          the same of demos
+    agents/         programs that need an agent framework
+    demos/          demos, each with what it had saved when it was killed
 
-`python -m tests.released NAME` adds the folder of a new one, written by the present code. Without a
-name it writes only `unreleased`: one root in the form that snapshots have now.
+`python -m tests.released NAME` uses the current code to write the folder of a new release. Without
+a name it writes only `unreleased`, which is one root in the current snapshot format.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ import tarfile
 from pathlib import Path
 
 HERE = Path(__file__).parent
-RELEASES = ["e2608ce", "d18611c9"]  # the oldest first
+RELEASES = ["e2608ce", "d18611c9"]  # The oldest release comes first.
 UNRELEASED = HERE / "unreleased" / "roots" / "whole"
-# Of processes and of the disk that they had; the next ones have others.
+# These files are not archived, because they are specific to the old processes and their disk.
 GONE = {
     *("__pycache__", "lock", "staging", "status.json"),
-    *("events.jsonl", "logs", "sink", "spec.json", "started-0"),  # of a demo
+    *("events.jsonl", "logs", "sink", "spec.json", "started-0"),  # A demo writes these.
 }
 
 
 def kept(pattern: str) -> list[Path]:
-    """Of all releases."""
+    """Return the paths that match `pattern` in the folders of all releases."""
     return [path for release in RELEASES for path in sorted((HERE / release).glob(pattern))]
 
 
 def named(path: Path) -> str:
-    """For the name of a test."""
+    """Return a test id for the path, made of its release and its name."""
     return f"{path.parents[1].name}-{path.name.partition('.')[0]}"
 
 
 def pack(folder: Path, archive: Path) -> None:
-    """The same bytes for the same files. Hard links stay links, and times are not kept."""
+    """Write a reproducible archive, which preserves hard links and omits times and owners."""
 
     def plain(one: tarfile.TarInfo) -> tarfile.TarInfo:
         one.uid = one.gid = one.mtime = 0

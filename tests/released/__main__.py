@@ -1,7 +1,7 @@
-"""`python -m tests.released NAME`: what the present code writes, for all later releases.
+"""`python -m tests.released NAME` archives what the current code writes, for later releases.
 
-Programs and demos are those of the release before. Needs the demo's environment, and for those of
-NeMo Gym QUIESCE_GYM_PYTHON, the Python that has it.
+The programs and demos come from the previous release. This needs the demo's environment. For the
+NeMo Gym demos, set QUIESCE_GYM_PYTHON to an interpreter that has NeMo Gym.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.released.surface import surface
 
 @contextmanager
 def unpacked(archive: Path) -> Iterator[tuple[Path, Path]]:
-    """And an empty folder."""
+    """Yield a temporary folder with the archive's contents, and a second, empty one."""
     with tempfile.TemporaryDirectory() as temporary:
         before, now = Path(temporary, "before"), Path(temporary, "now")
         now.mkdir()

@@ -1,4 +1,4 @@
-"""Demos between two lives: everything was killed, and the next one goes on."""
+"""Demos that are archived after all their processes were killed, and later restored."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from quiesce.demo.options import Options
 from quiesce.demo.report import Display
 from quiesce.demo.supervisor import Ended, Supervisor
 
-OPTIONS, RESTORED = "options.json", "restored.json"  # what it was told; what the next life found
+# These files hold the demo's options, and what the restore after the kill found.
+OPTIONS, RESTORED = "options.json", "restored.json"
 FOUND = ("snapshot", "continued", "started_over", "answered")
 
 
@@ -33,15 +34,15 @@ class Between(Supervisor):
             self.stop()
 
     def first(self) -> None:
-        """Until some rollouts have finished, and others not."""
+        """Run the demo until some but not all rollouts have finished, then stop it."""
         with self.alive(0):
             self.until(lambda: self._ripe(0), "the kill")
 
     def restored(self) -> dict[str, Any]:
-        """What has become of the rollouts, by number."""
+        """Return the restored snapshot, and the number of rollouts with each outcome."""
         events = map(json.loads, self.places.events.read_text().splitlines())
         found = next(one for one in events if one["event"] == "restored")
-        # The releases counted both kinds as started over.
+        # The archived releases counted rollouts that had not started as started over.
         found["started_over"] += found.get("not_started", 0)
         return {name: found[name] for name in FOUND}
 

@@ -21,14 +21,20 @@ from tests.docs.snippets import prints_as_said
 from tests.released import GONE, unpack
 
 JOB = "job.json"
-LIMIT_S = 600.0  # for hangs
+LIMIT_S = 600.0  # This limit only catches hangs.
 
 
 @frozen
 class Job:
-    """files: of the program. before: its lives so far, each a command and after how many snapshots
-    it was killed (None: it ended). command: of the next life, which prints this; `...` stands for
-    anything. ports: that its files name."""
+    """A user's program, with its runs before and after it was archived.
+
+    files: The program's files.
+    before: Its earlier runs, each a command and the number of snapshots after which it was killed.
+        None means that it ran to its end.
+    command: The command of the next run.
+    prints: The expected output of the next run, in which `...` matches anything.
+    ports: The ports that appear in its files.
+    """
 
     files: Sequence[str]
     before: Sequence[tuple[Sequence[str], int | None]]
@@ -42,7 +48,7 @@ class Job:
         return cls(**json.loads((folder / JOB).read_text()))
 
     def run(self, folder: Path, command: Sequence[str], saves: int | None = None) -> str:
-        """What it prints, to its end or until it has taken so many snapshots more."""
+        """Run the command and return its output. With `saves`, kill it after that many saves."""
         killed_at = None if saves is None else saved(folder) + saves
         with subprocess.Popen(
             [sys.executable, *(one.format(folder=folder) for one in command)],
@@ -59,7 +65,7 @@ class Job:
                     time.sleep(0.01)
                 said, _ = process.communicate(timeout=LIMIT_S)
             finally:
-                with contextlib.suppress(ProcessLookupError):  # whatever it had started, too
+                with contextlib.suppress(ProcessLookupError):  # Kill its child processes too.
                     os.killpg(process.pid, signal.SIGKILL)
         assert killed_at is not None or process.returncode == 0, said
         return said
@@ -73,14 +79,14 @@ class Job:
 
 
 def saved(folder: Path) -> int:
-    """How many snapshots it has taken."""
-    # Unlike rglob, os.walk passes over a snapshot that is deleted meanwhile.
+    """Return the number of successful saves in all roots under `folder`."""
+    # Unlike rglob, os.walk skips a snapshot that is deleted during the walk.
     roots = (Path(top) for top, _, names in os.walk(folder) if "attempts.jsonl" in names)
     return sum((root / "attempts.jsonl").read_text().count('"saved"') for root in roots)
 
 
 def play(job: Job, program: Path, folder: Path) -> None:
-    """The files of `program`, and what is left after the lives before, in a new folder."""
+    """Copy `program` to `folder`, play its earlier runs there, and record the next run's output."""
     for name in job.files:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(program / name, folder / name)
@@ -98,7 +104,7 @@ def play(job: Job, program: Path, folder: Path) -> None:
 
 
 def go_on(archive: Path, folder: Path) -> None:
-    """The next life of a program that was kept; it must print what it printed then."""
+    """Resume an archived program, and check that its output matches the recorded output."""
     unpack(archive, folder)
     job = Job.load(folder)
     job.on_free_ports(folder)

@@ -1,7 +1,7 @@
-"""Snapshots of jobs in simulated processes, each a small root of its own, and the jobs.
+"""Writes snapshots of jobs in simulated processes, each in a small root, and defines those jobs.
 
-They are of the job of `tests/crashes/whole.py`. A change of its loop or of its servers' names is
-another job: keep the old one for them.
+The snapshots come from the job in `tests/crashes/whole.py`. Changing its loop or its servers' names
+makes it a different job, so keep the old version for these snapshots.
 """
 
 from __future__ import annotations
@@ -28,12 +28,14 @@ from tests.crashes.whole import ThreeSpeeds, Whole, with_whole
 from tests.gym_world import TOKEN
 
 KEPT = ("root.json", "lineage")
-FOR_PEOPLE = frozenset({"config", "facts"})  # of a manifest: more of it changes no reader
+FOR_PEOPLE = frozenset({"config", "facts"})  # Adding to these manifest keys affects no reader.
 
 
 class Diary:
-    """An environment as NeMo Gym has them: its sessions are in a dictionary by session id. They are
-    pickled, and hold things of our classes."""
+    """An environment in NeMo Gym's style, with its sessions in a dictionary keyed by session id.
+
+    The sessions are pickled, and contain instances of quiesce's classes.
+    """
 
     def __init__(self, name: str) -> None:
         self.config, self.server_client = SimpleNamespace(name=name, host="-", port=0), None
@@ -42,7 +44,7 @@ class Diary:
 
     async def add(self, request: Request) -> JSONResponse:
         session = f"session of {request.headers[wire.ROLLOUT]}"
-        request.scope["session"] = {SESSION_ID: session}  # where a cookie would put it
+        request.scope["session"] = {SESSION_ID: session}  # A session cookie would be put here.
         held = self.sessions.setdefault(session, {"calls": [], "anchor": Anchor(0, "weights")})
         held["calls"].append(ToolCall("add", **await request.json()))
         assert held["anchor"] == Anchor(0, "weights")
@@ -63,7 +65,7 @@ JOBS: dict[str, type[ThreeSpeeds]] = {"whole": ThreeSpeeds, "pickled": Pickled}
 
 
 def write(name: str, root: Path, folder: Path) -> None:
-    """A new root of this job. folder: to work in."""
+    """Run the named job in the working directory `folder`, and copy its snapshot to `root`."""
 
     async def keep(whole: Whole) -> None:
         for one in (*KEPT, whole.snapshot.name):
@@ -76,7 +78,7 @@ def write(name: str, root: Path, folder: Path) -> None:
 
 
 def form(root: Path) -> set[str]:
-    """What is written, without what it says: each key of each kind of file, with its types."""
+    """Return the snapshot's schema: every key of every kind of file, with its value types."""
     (snapshot,) = root.glob("snapshot_*")
     found: set[str] = set()
     for path in snapshot.rglob("*.json*"):

@@ -1,4 +1,4 @@
-"""What a program may name: modules of `quiesce` and what is in them, commands, HTTP routes."""
+"""Describes the public API: the modules of `quiesce` and their names, commands and HTTP routes."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from quiesce import Config
 from quiesce.cli import main
 
 OPENAPI = Path(quiesce.__file__).parents[1] / "specs" / "openapi.json"
-INSIDE = ("fsm", "participants", "storage")  # for no program
-# Every Python describes the call of an enumeration in its own way; this is that of 3.11.
+INSIDE = ("fsm", "participants", "storage")  # These packages are internal.
+# Each Python version reports a different signature for calling an enum. This is the one from 3.11.
 ENUM_CALL = "(value, names=..., *, module=..., qualname=..., type=..., start=..., boundary=...)"
-Names = dict[str, Any]  # a function's: its signature; a class's: its members; else None
+Names = dict[str, Any]  # A value is a function's signature, a class's members, or None.
 
 
 def surface() -> dict[str, Any]:
@@ -53,7 +53,7 @@ def names_of(module: Any, names: Iterable[str]) -> Names:
 
 
 def pickled() -> dict[str, str]:
-    """How a pickle names each public class and function: module and name."""
+    """Map each public class and function to the module and name that a pickle stores for it."""
     found = {}
     for module in modules().values():
         for name in getattr(module, "__all__", ()):
@@ -64,7 +64,7 @@ def pickled() -> dict[str, str]:
 
 
 def _public(module: Any) -> set[str]:
-    """What it declares, or else what its source defines."""
+    """Return the module's `__all__`, or else the public names that its source defines."""
     if hasattr(module, "__all__"):
         return set(module.__all__)
     found = set()
@@ -84,12 +84,12 @@ def _told(thing: Any) -> Any:
 
 
 def _signature(function: Callable[..., Any]) -> str | None:
-    """As it is called: without types, and `...` for each default."""
+    """Return the signature without type annotations, and with `...` for each default."""
     if isinstance(function, enum.EnumType):
         return ENUM_CALL
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):  # written in C
+    except (TypeError, ValueError):  # It is implemented in C.
         return None
     plain = [
         one.replace(annotation=one.empty, default=one.empty if one.default is one.empty else ...)
@@ -99,7 +99,7 @@ def _signature(function: Callable[..., Any]) -> str | None:
 
 
 def _members(kind: type) -> list[str]:
-    """Also what its methods set: attributes of instances."""
+    """Return the class's public members, including instance attributes that its methods set."""
     found = {name for one in kind.__mro__ if one.__module__ != "builtins" for name in _own(one)}
     return sorted(name for name in found if not name.startswith("_"))
 
@@ -107,7 +107,7 @@ def _members(kind: type) -> list[str]:
 @functools.cache
 def _own(kind: type) -> set[str]:
     found = {*vars(kind), *vars(kind).get("__annotations__", ())}
-    with suppress(OSError, TypeError):  # written in C
+    with suppress(OSError, TypeError):  # A class that is implemented in C has no source.
         tree = ast.parse(textwrap.dedent(inspect.getsource(kind)))
         found |= {
             node.attr
@@ -126,7 +126,7 @@ def _member(kind: type, name: str) -> Any:
 
 
 def commands() -> dict[str, Any]:
-    """The options of each, as its help says: their choices, the name of a value, or None."""
+    """Return each command's options from its help, with their choices, metavar or None."""
     names = re.findall(r"^    ([a-z]\S*)(?: \((\S+)\))?", _help(), re.MULTILINE)
     return {name: _options(_help(name)) for both in names for name in both if name}
 
@@ -156,7 +156,7 @@ def routes() -> list[str]:
 
 
 def lacking(now: Any, before: Any, where: str) -> Iterator[str]:
-    """What was there before and is not now. More is fine."""
+    """Yield each part of `before` that is missing or incompatible in `now`. Additions are fine."""
     if isinstance(before, dict) and isinstance(now, dict):
         for name, one in before.items():
             if name in now:
@@ -173,7 +173,7 @@ def lacking(now: Any, before: Any, where: str) -> Iterator[str]:
 
 
 def _takes(now: str, before: str) -> bool:
-    """Is every call that was right before right now, with the same meaning?"""
+    """Return whether every call that fits `before` also fits `now`, with the same meaning."""
     new, old = map(_parameters, (now, before))
     places = [name for name, one in old.items() if one.kind <= one.POSITIONAL_OR_KEYWORD]
     return (

@@ -1,6 +1,6 @@
 """Snapshots of a program in a sandbox stay restorable by replay.
 
-`python -m tests.released.test_coding_agents NAME` adds one in the present form. Old ones stay.
+`python -m tests.released.test_coding_agents NAME` adds one in the current format. Old ones stay.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ def world_in(folder: Path, scratch: Path) -> ProgramServerHarness:
 
 @needs_bubblewrap
 @pytest.mark.parametrize("archive", sorted(KEPT.iterdir()), ids=lambda path: path.name)
-async def test_a_saved_program_goes_on(archive, tmp_path):
+async def test_an_archived_program_resumes_by_replay(archive, tmp_path):
     unpack(archive, tmp_path)
     async with world_in(tmp_path, tmp_path) as world:
         reply = await world.run()

@@ -1,5 +1,4 @@
-"""Demos that a release began: each rollout goes on from where it was, and every effect is there
-once."""
+"""Demos begun by an earlier release resume every rollout, and apply every effect exactly once."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.xdist_grou
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("archive", kept("demos/*"), ids=named)
-def test_a_demo_goes_on(archive: Path, tmp_path: Path) -> None:
+def test_a_demo_saved_by_a_release_resumes_and_finishes(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
     options = Options(**json.loads((tmp_path / OPTIONS).read_text()))
     if options.env.startswith(NEMO_GYM):

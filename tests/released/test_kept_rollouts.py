@@ -4,7 +4,7 @@ from quiesce.rollouts import conversation, read
 from tests.released import HERE, unpack
 
 
-def test_kept_rollouts_of_format_1_are_read_whole(tmp_path):
+def test_kept_rollouts_of_format_1_are_read_completely(tmp_path):
     unpack(HERE / "d18611c9" / "demos" / "memory.tar.xz", tmp_path)
     histories = list(read(tmp_path / "snapshots" / "rollouts", forkable=True))
     assert [(one.rollout_id, one.turns, len(one.rows)) for one in histories] == [

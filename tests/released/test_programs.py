@@ -1,4 +1,4 @@
-"""Programs that were written for a release go on with what it had saved, to the same end."""
+"""Programs written for an earlier release resume from its snapshots and print the same output."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.released import kept, named
 from tests.released.programs import LIMIT_S, go_on
 
-# Whole suites, several processes, or much like another one.
+# These programs run entire test suites, start several processes, or are much like another one.
 SLOW = {"blocking", "embed_async", "gym", "own_controller", "plugin", "ray_trainer", "suites"}
 
 
@@ -23,5 +23,5 @@ def program(archive: Path) -> object:
 
 
 @pytest.mark.parametrize("archive", [program(one) for one in kept("programs/*")])
-def test_a_released_program_goes_on(archive: Path, tmp_path: Path) -> None:
+def test_a_released_program_resumes_with_the_same_output(archive: Path, tmp_path: Path) -> None:
     go_on(archive, tmp_path)

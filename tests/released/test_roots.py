@@ -1,4 +1,4 @@
-"""What was written once stays readable: by the present program, to the end of its rollouts."""
+"""The current code restores the snapshots of every release, and finishes their rollouts."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_released_root_is_restored(released: Path, tmp_path: Path) -> None:
     simulated(go_on)
 
 
-def test_a_change_of_what_is_written_needs_a_new_one(tmp_path: Path) -> None:
+def test_the_snapshot_format_matches_the_unreleased_root(tmp_path: Path) -> None:
     write("whole", tmp_path / "now", tmp_path)
     now, known = form(tmp_path / "now"), form(UNRELEASED)
     assert now == known, (

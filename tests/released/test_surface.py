@@ -1,4 +1,4 @@
-"""What a program may name is still there, and is called as before."""
+"""The public API of every release still exists, with compatible signatures."""
 
 from __future__ import annotations
 
@@ -33,24 +33,24 @@ def test_a_module_has_all_its_names(release: str, module: str) -> None:
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_command_and_the_routes_are_there(release: str) -> None:
+def test_the_commands_and_the_routes_still_exist(release: str) -> None:
     assert list(lacking(surface.commands(), BEFORE[release]["commands"], "quiesce")) == []
     assert list(lacking(surface.routes(), BEFORE[release]["routes"], "routes")) == []
 
 
-# One late rollout cost everybody the snapshot; who wants that says so.
+# This default differs on purpose from the releases', in which one straggler aborted the whole save.
 CHANGED = {"straggler": "start_over"}
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_configuration_means_the_same(release: str) -> None:
+def test_configuration_defaults_are_unchanged(release: str) -> None:
     before = BEFORE[release]["defaults"] | CHANGED
     assert {name: one for name, one in asdict(Config()).items() if name in before} == before
 
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_pickles_find_every_public_class(release: str) -> None:
-    """A session may hold things of them."""
+    """A pickled session may contain instances of these classes."""
     for public, pickled in BEFORE[release]["pickled"].items():
         module, _, name = public.rpartition(".")
         if module != NEEDS_TQ:
@@ -71,7 +71,9 @@ def test_pickles_find_every_public_class(release: str) -> None:
         ("(a)", None, True),
     ],
 )
-def test_a_call_that_was_right_stays_right(before: str, now: str | None, missing: bool) -> None:
+def test_only_incompatible_signature_changes_are_reported(
+    before: str, now: str | None, missing: bool
+) -> None:
     assert bool(list(lacking({"f": now}, {"f": before}, "m"))) == missing
 
 
@@ -82,7 +84,7 @@ def test_a_moved_module_is_the_same_module_under_both_names() -> None:
             assert modules[0] is modules[1], old
 
 
-def test_a_trainer_can_still_wait_on_the_controllers_bell() -> None:
+def test_the_change_notifier_still_supports_heard_and_ring() -> None:
     bell = ChangeNotifier()
     event = bell.heard()
     bell.ring()

@@ -1,4 +1,4 @@
-"""What is captured behind vllm-router and sglang-router (make test-routers)."""
+"""Token capture behind vllm-router and sglang-router (make test-routers)."""
 
 from fnmatch import fnmatchcase
 
@@ -21,20 +21,20 @@ from tests.model_servers.ways import captured, through, ways_to
 
 PAIRS = [("vllm_router", "vllm"), ("vllm_router", "sglang"), ("sglang_router", "sglang")]
 pytestmark = [
-    pytest.mark.timeout(900),  # for hangs; the first test starts the servers
+    pytest.mark.timeout(900),  # This catches hangs. The first test also starts the servers.
     pytest.mark.parametrize(("router", "worker"), [pair for pair in PAIRS if pair[1] in chosen()]),
 ]
 # What is captured behind sglang-router, where that differs from a direct call.
 LOSSES = {
     "chat*": "logprobs",
-    "messages*": NO_ROW,  # 404
-    "responses*: tools": NO_ROW,  # it rejects their tool_choice
-    "responses: plain": NO_ROW,  # an error, also without the policy server
+    "messages*": NO_ROW,  # The router responds with 404.
+    "responses*: tools": NO_ROW,  # The router rejects their tool_choice.
+    "responses: plain": NO_ROW,  # This call fails even without the policy server.
 }
 
 
 class Routers(Servers):
-    """Also starts servers with names like "vllm_router-sglang"."""
+    """Servers that can also start a router and its worker, by a name like "vllm_router-sglang"."""
 
     def _program(self, name, port):
         router, _, worker = name.rpartition("-")
@@ -59,7 +59,7 @@ def url(routers, router, worker):
     return url
 
 
-async def test_tokens_are_captured_as_the_manual_says(url, router, worker, tmp_path, caplog):
+async def test_tokens_are_captured_as_documented(url, router, worker, tmp_path, caplog):
     calls = [call for call in CALLS[worker] if call.variant in ("plain", "tools", "emoji")]
     losses = LOSSES if router == "sglang_router" else {}
     found, wanted = {}, {}

@@ -1,4 +1,4 @@
-"""A job in simulated processes, on model servers whose tokens show which weights made them."""
+"""A job in simulated processes, on model servers whose tokens show which weights generated them."""
 
 from __future__ import annotations
 
@@ -23,10 +23,12 @@ TOKENS, TURN_S, TURNS = 10, 11, 4
 
 
 class ModelServer:
-    """Generates one token a second, whose id is the version of its weights. It has vLLM's routes.
+    """A fake model server with vLLM's routes that generates one token per second.
 
-    reports_versions: It names the versions of its tokens, as SGLang does. stale: It has cached
-    prefixes that other weights computed.
+    Each token's id is the version of the weights that generated it.
+
+    reports_versions: Whether it reports the versions of its tokens, as SGLang does.
+    stale: Whether its cache holds prefixes that other weights computed.
     """
 
     def __init__(self):
@@ -76,7 +78,7 @@ class ModelServer:
                 self._cached.add(self.weights)
         text, prompt = "x" * len(ids), request["messages"][0]["content"]
         tokens = {"token_ids": ids, "logprobs": [-0.5] * len(ids), "prompt_token_ids": prompt}
-        if path == "/v1/messages":  # as SGLang, which does not say that it aborted
+        if path == "/v1/messages":  # Like SGLang, do not report an abort on this route.
             return {"content": [{"text": text}], "stop_reason": "end_turn", **tokens}
         if self.reports_versions:
             tokens["weight_versions"] = spans_of(ids)
@@ -94,7 +96,7 @@ def spans_of(versions):
 
 
 class VersionedJob(branches.ForkableJob):
-    """One rollout of TURNS turns. policy: options of the policy server."""
+    """A job with one rollout of TURNS turns. `policy` holds options for the policy server."""
 
     config = evolve(branches.ForkableJob.config, prepare_timeout_s=60, drain="none")
     group_size, url = 1, CHAT
@@ -116,7 +118,7 @@ class VersionedJob(branches.ForkableJob):
         self.network.hosts[name] = Host(Process(name), app)
 
     async def loop(self, task, http):
-        """A reply that is cut short costs the reward."""
+        """Play a rollout whose reward is 0 if any reply is truncated."""
         reward = 1.0
         for turn in range(TURNS):
             reply = await ask(http, self.url, {"model": "base", "messages": [{"content": [turn]}]})
@@ -125,7 +127,7 @@ class VersionedJob(branches.ForkableJob):
         return {"reward": reward}
 
     async def until_turn(self, turns):
-        """Start the job, and return in the middle of the generation after so many turns."""
+        """Start the job, and return in the middle of the generation that follows `turns` turns."""
         await self.start_trainer().restore()
         await asyncio.sleep(turns * TURN_S + TOKENS / 2)
 

@@ -1,4 +1,4 @@
-"""Each row says what happened to its rollout, and at which turns (T3)."""
+"""Each training row records how its rollout was resumed or forked, and at which turns (T3)."""
 
 import asyncio
 
@@ -24,7 +24,7 @@ async def started(root, turns):
 
 
 @simulated
-async def test_nothing_happened_to_an_undisturbed_rollout(root):
+async def test_an_undisturbed_rollout_records_no_resumptions(root):
     job = await started(root, 1)
     await job.save()
     assert happened((await job.trained())[PARENT]) == {}
@@ -32,7 +32,7 @@ async def test_nothing_happened_to_an_undisturbed_rollout(root):
 
 @simulated
 @pytest.mark.smoke
-async def test_restores_and_recoveries_add_up(root):
+async def test_every_restore_and_recovery_is_recorded(root):
     job = await started(root, 1)
     for _ in range(2):
         await job.save()
@@ -44,7 +44,7 @@ async def test_restores_and_recoveries_add_up(root):
 
 
 @simulated
-async def test_a_fork_has_only_what_happened_before_its_turn(root):
+async def test_a_fork_inherits_only_the_resumptions_before_its_turn(root):
     job = await started(root, 2)
     await job.save()
     await job.crash()
@@ -56,7 +56,7 @@ async def test_a_fork_has_only_what_happened_before_its_turn(root):
 
 
 @simulated
-async def test_a_rollout_that_goes_back_says_where_to(root):
+async def test_a_rollout_that_goes_back_records_the_turn(root):
     job = await started(root, 3)
     await job.save()
     job.prompt = lambda turn, answers: (turn, answers[-1:]) if turn < 2 else "changed"

@@ -45,7 +45,7 @@ async def test_a_generation_that_an_update_aborts_is_generated_again(root, path)
 
 @pytest.mark.parametrize("path", ["chat/completions", "messages"])
 @simulated
-async def test_so_is_one_that_the_trainers_own_pause_aborts(root, path):
+async def test_a_generation_that_the_trainers_own_pause_aborts_is_generated_again(root, path):
     job = VersionedJob(root, policy=FREEZES)
     job.url = f"http://policy/v1/{path}"
     await job.until_turn(1)
@@ -98,7 +98,7 @@ async def test_a_cache_that_cannot_be_reset_is_reported_once(root, missing, poli
 
 
 class Routed(VersionedJob):
-    """Its upstream sends each request to the next of two workers."""
+    """A job whose model server is a router that alternates between two workers."""
 
     lists_workers = False
 
@@ -133,7 +133,7 @@ async def test_a_router_alone_cannot_be_frozen(root, lists_workers):
 
 
 @simulated
-async def test_a_cache_behind_a_router_is_not_taken_for_reset(root, caplog):
+async def test_a_cache_behind_a_router_is_not_assumed_to_be_reset(root, caplog):
     job = Routed(root)
     job.lists_workers = True
     await job.until_turn(1)
@@ -159,7 +159,7 @@ async def test_each_listed_model_server_is_frozen_and_reset(root):
 
 
 class Unshared(VersionedJob):
-    """Its policy servers cannot rely on a file of their predecessors, as on a cluster."""
+    """A job whose policy servers cannot rely on their predecessors' files, as on a cluster."""
 
     def _server(self, kind, name, neighbours):
         server = super()._server(kind, name, neighbours)
@@ -205,7 +205,9 @@ async def test_a_successor_that_starts_after_the_update_ends_the_freeze(root, de
 @ROOTS
 @pytest.mark.parametrize("trainer_dies", [False, True])
 @simulated
-async def test_it_ends_its_predecessors_freeze_after_the_update(root, job_type, trainer_dies):
+async def test_a_new_policy_server_ends_its_predecessors_freeze_after_the_update(
+    root, job_type, trainer_dies
+):
     job = job_type(root, policy=FREEZES)
     await job.until_turn(1)
     await job.update(0)
@@ -264,7 +266,7 @@ async def test_an_evaluation_that_outlives_its_pause_is_held_by_the_next(root):
 
 
 @simulated
-async def test_no_run_gets_past_a_save(root):
+async def test_a_run_marked_during_pause_is_still_held_by_a_save(root):
     job = VersionedJob(root)
     await job.until_turn(0)
     await job.trainer.does(job.trainer.engine.save(then="stay_paused"))
@@ -295,7 +297,7 @@ def test_a_blocking_trainers_calls_are_inside_its_pause(tmp_path):
 
 
 class Judged(VersionedJob):
-    """The judge answers when all three siblings have called it. The last of them plays longer."""
+    """A job whose judge responds once all three siblings have called it. The last plays longer."""
 
     group_size, limits, judge_calls = 3, {}, 0
 
@@ -348,7 +350,9 @@ async def test_rollouts_that_wait_for_a_group_judge_are_saved_before_that_call(r
 @MODES
 @pytest.mark.parametrize("limit", ["own_s", "http_s"])
 @simulated
-async def test_they_neither_delay_an_update_nor_time_out_in_it(root, generations, limit):
+async def test_rollouts_waiting_for_a_judge_neither_delay_an_update_nor_time_out(
+    root, generations, limit
+):
     job = Judged(root)
     job.limits = {limit: 4 * TURN_S}
     await job.until_turn(1)
@@ -391,7 +395,7 @@ async def test_an_update_waits_for_a_judge_that_uses_the_model(root):
 
 def refuses_tool_calls(app):
     async def broken(scope, receive, send):
-        if scope["path"] == "/add":  # the connection breaks in the middle of the reply
+        if scope["path"] == "/add":  # The connection breaks in the middle of the reply.
             await send({"type": "http.response.start", "status": 200, "headers": []})
         else:
             await app(scope, receive, send)

@@ -33,7 +33,7 @@ async def test_labels_survive_restarted_servers(root, restarted):
 
 
 @simulated
-async def test_a_job_that_never_sets_a_version_keeps_0(root):
+async def test_a_job_that_never_sets_a_version_stays_at_version_0(root):
     job = VersionedJob(root, policy=FREEZES)
     await job.until_turn(1)
     async with job.paused(generations="freeze"):
@@ -79,7 +79,7 @@ async def test_versions_that_the_model_server_reports_are_used(root):
         ([("7", 4)], (-1, -1), [7], 7),
     ],
 )
-def test_a_reported_name_that_is_no_number_proves_nothing(spans, call, versions, least):
+def test_a_non_numeric_reported_version_does_not_determine_the_label(spans, call, versions, least):
     output = Output([1] * 4, None, None, versions=tuple(VersionSpan(*span) for span in spans))
     columns = version_columns([output], CallVersions(*call))
     assert (columns["span_versions"], columns["min_policy_version"]) == (versions, least)
@@ -179,10 +179,10 @@ async def test_a_server_may_be_started_with_the_checkpoints_version(root, given,
 @pytest.mark.parametrize(
     ("updates", "step", "version"),
     [
-        ([(1, 0), (2, 0)], 2, 2),  # the update comes before the checkpoint
-        ([(1, 0), (2, 2), (3, 2)], 2, 2),  # or after it
-        ([(1, 0), (2, 0), (3, 0)], 2, 2),  # or the checkpoint is written in the background
-        ([(100, 0), (101, 1)], 1, 100),  # versions are not steps
+        ([(1, 0), (2, 0)], 2, 2),  # The update comes before the checkpoint.
+        ([(1, 0), (2, 2), (3, 2)], 2, 2),  # The update comes after the checkpoint.
+        ([(1, 0), (2, 0), (3, 0)], 2, 2),  # The checkpoint is written in the background.
+        ([(100, 0), (101, 1)], 1, 100),  # Versions need not be step numbers.
     ],
 )
 def test_the_version_of_a_checkpoint_is_known(updates, step, version):
@@ -193,7 +193,7 @@ def test_the_version_of_a_checkpoint_is_known(updates, step, version):
 
 
 @given(st.text() | st.just('{"fence":{"root":"r","incarnation":1,"sequence":1},"version":-2}'))
-def test_a_header_that_is_no_state_is_ignored(text):
+def test_a_header_that_is_not_a_valid_weights_state_is_ignored(text):
     assert WeightsState.decoded(text) is None
 
 
@@ -227,7 +227,7 @@ async def test_a_call_whose_connection_breaks_in_an_update_is_sent_again_after_i
     await job.until_turn(1)
     async with job.paused(generations="freeze") as held:
         job.replace("model")
-        job.model.running.set()  # a new process is not paused
+        job.model.running.set()  # A new process is not paused.
         await asyncio.sleep(2 * TURN_S)
         assert len(job.model.requests) == 2
         job.model.weights = 1

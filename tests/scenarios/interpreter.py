@@ -1,11 +1,11 @@
-"""The language of the scenario files: one command a block, answered with what happened.
+"""Interprets scenario files. Each block has one command, followed by its expected output.
 
-    # prose that tells the story
+    # a comment that explains the scenario
     save
     ----
-    which hooks ran in which order, where something went wrong, how it ended
+    the hooks that ran, in order, any failures, and the outcome
 
-One `Stage` per file: a `FaultyEngineHarness` on one virtual-time loop.
+Each file gets one `Stage`, which is a `FaultyEngineHarness` on a virtual-time event loop.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from tests.world import CONFIG, NAMES, FaultyEngineHarness
 
 
 class Stage:
-    """What the commands of one file act on. A command `save-meanwhile` is `save_meanwhile`."""
+    """The state that one file's commands act on. The command `start-save` calls `do_start_save`."""
 
     def __init__(self) -> None:
         self.loop = VirtualTimeLoop()
         self.world = FaultyEngineHarness()
         self.task: asyncio.Task[Any] | None = None
-        self.starter = self.world.engine  # whose save or restore `finish` waits for
+        self.starter = self.world.engine  # `finish` waits for this engine's save or restore.
         self.publishes: list[PublishFault] = []
         self.held_off = ExitStack()
         self.shown: tuple[Trace | None, int] = (None, 0)
@@ -64,7 +64,7 @@ class Stage:
     # -- the world -------------------------------------------------------------------------------
 
     def do_participants(self, *settings: str) -> str:
-        """Begin with other settings of the engine: key=value; latency_s is the wires'."""
+        """Start afresh with engine settings given as key=value. `latency_s` is network latency."""
         given = dict(setting.split("=") for setting in settings)
         latency_s = float(given.pop("latency_s", "0"))
         known = {field.name: field.type for field in fields(type(CONFIG))}
@@ -152,17 +152,17 @@ class Stage:
         self.held_off.close()
 
     def do_kill_controller(self) -> None:
-        """The process ends; a new one starts. What the old one held stays held."""
+        """Kill the controller and start a new one. The old one's holds stay in place."""
         self.world.controller.die()
         self.world.new_controller()
 
     def do_lose_lock(self) -> None:
-        """The old process lives on beside the new one."""
+        """Start a new controller while the old one, which has lost its lock, keeps running."""
         self.world.controller.lose_lock()
         self.world.new_controller()
 
     def do_second_controller(self) -> str:
-        """It tries to take the root while the first one has it."""
+        """Have a second controller try to open the root while the first one holds it."""
         first = self.world.controller
         answer = self.finished(self.world.new_controller().engine.open())
         self.world.controllers.append(first)
@@ -209,7 +209,7 @@ class Stage:
         last, seen = self.shown
         events = trace.events[seen if last is trace else 0 :]
         self.shown = (trace, len(trace.events))
-        # Calls that are cancelled at one instant end in no order that means anything.
+        # Calls that are cancelled at the same instant end in arbitrary order, so sort them.
         for _, group in itertools.groupby(events, key=lambda event: (event.at_s, cancelled(event))):
             together = list(group)
             for event in sorted(together, key=_what) if cancelled(together[0]) else together:
@@ -226,13 +226,14 @@ def cancelled(event: TraceEvent) -> bool:
 
 def shown(event: TraceEvent) -> Iterator[str]:
     took = f" {event.data['took_s']:g} s" if event.data.get("took_s") else ""
-    if event.kind == "row" and event.data["event"] != OK:  # the others are in specs/save.md
+    # Transitions on OK are omitted, because specs/save.md lists them.
+    if event.kind == "row" and event.data["event"] != OK:
         why = f"  ({event.data['why']})" if event.data.get("why") else ""
         yield f"{event.what}{why}"
     elif event.kind == "call":
         outcome = event.data["outcome"]
         if event.what.endswith(".renew") and outcome in ("ok", "cancelled"):
-            return  # they come every few seconds, and say nothing
+            return  # Renewals happen every few seconds and would only add noise.
         yield f"  {event.what}{took}" + ("" if outcome == "ok" else f"  {outcome}")
     elif event.kind == "dropped":
         yield f"  dropped: {event.what}, late"

@@ -1,7 +1,7 @@
-"""Each file tells a story: commands, and what they are expected to show.
+"""Runs the scenario files, each of which lists commands and their expected output.
 
-`pytest tests/scenarios --rewrite` writes what happens now. Commit a difference only when you
-understand what caused it.
+`pytest tests/scenarios --rewrite` replaces the expected output with the actual output. Commit a
+difference only when you understand what caused it.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ def test_a_wrong_expectation_is_noticed() -> None:
     assert play("work gym a\n----\nrefused: it is held\n") == "work gym a\n----\ndone\n"
 
 
-def test_there_are_stories() -> None:
+def test_the_scenario_files_are_found() -> None:
     assert len(FILES) >= 25
 
 
 def play(text: str) -> str:
-    """The same file, with what really happens."""
+    """Run a scenario, and return its text with the actual output of each command."""
     stage = Stage()
     try:
         return "\n\n".join(block(stage, part) for part in text.strip().split("\n\n")) + "\n"

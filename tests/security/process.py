@@ -1,4 +1,4 @@
-"""`quiesce.gym.serve` as a process of its own, as people run it."""
+"""Runs `quiesce.gym.serve` in a separate process, as users do."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ serve(server.app, "127.0.0.1", int(sys.argv[2]), names=["tools.example"])
 
 @contextmanager
 def served(root: Path, **environment: str) -> Iterator[int]:
-    """A resource server that answers `done`; gives its port. It says on stderr that it listens."""
+    """Start a resource server that responds with `done`, and yield its port once it listens."""
     port = free_ports(1)[0]
     command = [sys.executable, "-c", PROGRAM, str(root), str(port)]
     more: Mapping[str, str] = os.environ | environment

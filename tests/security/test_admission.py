@@ -1,4 +1,4 @@
-"""Who may call a server that has no token, and what no web page may (W26, W27)."""
+"""Access rules for servers without a token, and the refusal of calls from web pages (W26, W27)."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def ask(server: Any, client: Any = HERE, url: str = "http://localhost", **header
     ],
 )
 def test_a_web_page_may_not_call(tmp_path, kind, header, tried):
-    """Not even with the token."""
+    """The request is refused even if it carries the token."""
 
     async def main() -> None:
         client = GymHarness(tmp_path).clients[kind]
@@ -64,8 +64,8 @@ def test_a_web_page_may_not_call(tmp_path, kind, header, tried):
 
 @pytest.mark.tries("a server without a token that anybody may reach")
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "10.0.0.5", "tools-0.cluster", None])
-def test_without_a_token_there_are_no_control_routes(tmp_path, host, capsys, tried):
-    """host None: behind another server than ours, which may listen anywhere."""
+def test_without_a_token_a_non_local_server_has_no_control_routes(tmp_path, host, capsys, tried):
+    """With `host=None`, the app runs under a third-party server, which may listen anywhere."""
     server = tools(tmp_path)
     if host is not None:
         configure_tokenless_access(server.app, host)
@@ -75,7 +75,7 @@ def test_without_a_token_there_are_no_control_routes(tmp_path, host, capsys, tri
         tried()
 
 
-def test_without_a_token_this_host_may_call_and_is_told_so(tmp_path, capsys):
+def test_without_a_token_local_callers_are_admitted_with_a_warning(tmp_path, capsys):
     server = tools(tmp_path)
     configure_tokenless_access(server.app, "127.0.0.1")
     assert "the control routes are open to this host" in capsys.readouterr().err
@@ -87,7 +87,7 @@ def test_without_a_token_this_host_may_call_and_is_told_so(tmp_path, capsys):
 
 @pytest.mark.tries("another name that leads to 127.0.0.1")
 @pytest.mark.parametrize("name", ["evil.example", "localhost.evil.example", "10.0.0.5", "0.0.0.0"])
-def test_a_name_that_was_made_to_lead_here_is_refused(tmp_path, name, tried):
+def test_a_foreign_host_name_that_resolves_to_localhost_is_refused(tmp_path, name, tried):
     server = tools(tmp_path)
     configure_tokenless_access(server.app, "127.0.0.1")
     for port in ("", ":8000"):
@@ -95,7 +95,7 @@ def test_a_name_that_was_made_to_lead_here_is_refused(tmp_path, name, tried):
         tried()
 
 
-def test_a_token_is_told_to_nobody(tmp_path, capsys):
+def test_a_token_is_neither_printed_nor_shown_in_a_repr(tmp_path, capsys):
     server = tools(tmp_path, TOKEN)
     configure_tokenless_access(server.app, "0.0.0.0")
     assert capsys.readouterr().err == ""
@@ -106,7 +106,7 @@ def test_a_token_is_told_to_nobody(tmp_path, capsys):
 
 
 def test_a_unix_socket_needs_no_token(tmp_path, capsys):
-    """The trainer's side reaches it by the path of its socket."""
+    """The coordinator reaches the server by the path of its socket."""
     folder = tmp_path / "run"
     folder.mkdir(0o700)
     path, server = folder / "tools.sock", tools(tmp_path)
@@ -136,7 +136,7 @@ def test_a_unix_socket_needs_no_token(tmp_path, capsys):
 
 @pytest.mark.tries("a Unix socket that others may reach")
 @pytest.mark.parametrize("mode", [0o755, 0o770, 0o711, 0o701])
-def test_its_folder_must_be_for_its_owner_alone(tmp_path, mode, tried):
+def test_a_unix_sockets_folder_must_be_private_to_its_owner(tmp_path, mode, tried):
     folder = tmp_path / "run"
     folder.mkdir()
     folder.chmod(mode)
@@ -145,7 +145,7 @@ def test_its_folder_must_be_for_its_owner_alone(tmp_path, mode, tried):
     tried()
 
 
-def test_what_a_dead_process_left_is_replaced_and_nothing_else(tmp_path):
+def test_a_stale_socket_is_replaced_but_a_regular_file_is_not(tmp_path):
     tmp_path.chmod(0o700)
     path = tmp_path / "tools.sock"
     listening(f"unix:{path}", 0).close()
@@ -162,4 +162,4 @@ def test_a_port_is_open_on_its_address_only():
     with listening("127.0.0.1", 0) as listener:
         port = listener.getsockname()[1]
         with socket.socket() as other:
-            other.bind(("127.0.0.2", port))  # free: nobody listens on all addresses
+            other.bind(("127.0.0.2", port))  # This would fail if the listener used all addresses.

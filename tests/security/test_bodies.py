@@ -1,4 +1,4 @@
-"""What the body of a request may cost: it harms nobody but its sender."""
+"""Limits on request bodies: a bad body harms only its sender."""
 
 from __future__ import annotations
 
@@ -57,7 +57,9 @@ async def test_a_task_that_no_snapshot_could_hold_is_refused(
 
 @pytest.mark.tries("a number that JSON reads and cannot say")
 @pytest.mark.parametrize("number", ["1e999", "-1.5e400"])
-async def test_a_number_without_end_is_refused(tmp_path: Any, number: str, tried: Any) -> None:
+async def test_a_number_that_overflows_to_infinity_is_refused(
+    tmp_path: Any, number: str, tried: Any
+) -> None:
     world = GymHarness(tmp_path)
     request = json.dumps(strict.write(run_request(task={"say": 1}))).replace(
         '"say": 1', '"say": %s'
@@ -69,23 +71,23 @@ async def test_a_number_without_end_is_refused(tmp_path: Any, number: str, tried
 
 
 @pytest.mark.parametrize("value", [nested(limits.NESTING + 1), "1e999"], ids=["deep", "endless"])
-def test_no_message_brings_in_what_no_snapshot_could_hold(value: str) -> None:
-    """Also one that, unlike a task, has no check of its own."""
+def test_message_parsing_refuses_values_that_no_snapshot_could_hold(value: str) -> None:
+    """This also covers messages that, unlike a task, have no check of their own."""
     body = '{"key": "k", "row": {"a": %s}}'
     assert asgi.parse_message(_Captured, (body % 1).encode(), "a row").row == {"a": 1}
     with pytest.raises(Refused, match=wire.BAD_REQUEST):
         asgi.parse_message(_Captured, (body % value).encode(), "a row")
 
 
-def test_nobody_looks_into_what_is_nested_too_deeply() -> None:
-    """Some releases of Python read more levels than a function may call itself."""
+def test_json_that_is_nested_too_deeply_is_treated_as_unreadable() -> None:
+    """Some Python versions parse deeper nesting than a recursive function can traverse."""
     kept, lost = (nested(depth).encode() for depth in (limits.NESTING, limits.NESTING + 1))
     assert json_of(kept) == json.loads(kept)
     assert json_of(lost) is None
 
 
 async def asks_the_model(http: httpx.AsyncClient, deep: str) -> None:
-    """The upstream says what it thinks of such a request."""
+    """Send a deeply nested request. Whether to accept it is left to the model server."""
     reply = await http.post(MODEL, content=f'{{"messages": [{{"content": {deep}}}]}}')
     reply.raise_for_status()
 
@@ -98,10 +100,10 @@ async def calls_the_tool(http: httpx.AsyncClient, deep: str) -> None:
 @pytest.mark.tries("JSON that is nested too deeply")
 @pytest.mark.parametrize("call", [asks_the_model, calls_the_tool])
 @DEPTHS
-async def test_a_nested_call_or_reply_costs_nobody_a_snapshot(
+async def test_a_deeply_nested_call_or_reply_keeps_no_rollout_out_of_a_snapshot(
     tmp_path: Any, caplog: Any, call: Callable[..., Any], depth: int, tried: Any
 ) -> None:
-    """Model and tool say the same that they are asked."""
+    """The model and the tool both echo their requests."""
     deep, asked = nested(depth), list[bytes]()
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
@@ -142,7 +144,7 @@ async def test_a_nested_call_or_reply_costs_nobody_a_snapshot(
         (POLICY_VERSION.encode(), b"9" * 5000),
     ],
 )
-async def test_any_header_of_an_answer_reaches_the_loop(
+async def test_unusual_response_headers_reach_the_loop_unchanged(
     tmp_path: Any, header: tuple[bytes, bytes], tried: Any
 ) -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -166,7 +168,7 @@ async def test_any_header_of_an_answer_reaches_the_loop(
 
 
 @pytest.mark.parametrize(("letters", "aside"), [(10, False), (100_000, True)])
-async def test_a_long_task_is_read_while_others_go_on(
+async def test_only_a_long_task_is_parsed_off_the_event_loop(
     tmp_path: Any, monkeypatch: pytest.MonkeyPatch, letters: int, aside: bool
 ) -> None:
     threads, real = list[bool](), asgi.parse_message
@@ -180,8 +182,8 @@ async def test_a_long_task_is_read_while_others_go_on(
     assert threads == [aside]
 
 
-def test_a_long_body_may_come_slowly() -> None:
-    """Over a network between two sites, say: it has to go on, and not to be fast."""
+def test_a_long_body_may_arrive_slowly_but_must_not_stall() -> None:
+    """A body sent between two sites, for example, must keep arriving but need not be fast."""
     second = b"x" * (2 * limits.BODY_BYTES_PER_S)
 
     async def pieces(count: int, then_s: float) -> AsyncIterator[bytes]:
@@ -192,7 +194,7 @@ def test_a_long_body_may_come_slowly() -> None:
 
     async def main() -> None:
         for then_s, arrives in ((0.0, True), (400.0, False)):
-            request = _streamed(pieces(200, then_s))  # five minutes
+            request = _streamed(pieces(200, then_s))  # The pieces take five minutes.
             if arrives:
                 assert len(await read_body(request, limits.CALL_BYTES)) == 200 * len(second)
             else:
@@ -229,7 +231,9 @@ async def put(plane: MemoryDataPlane, content: Any, kind: str = "application/jso
         '{"x": "\xff"}', f'{{"x": {nested(MAX_DIMENSIONS + 1)}}}', f'{{"x": {nested(100_000)}}}',
     ],
 )  # fmt: skip
-async def test_what_is_no_row_is_refused_in_words(row: str, tried: Any) -> None:
+async def test_a_malformed_token_capture_row_is_refused_as_a_bad_request(
+    row: str, tried: Any
+) -> None:
     plane = MemoryDataPlane()
     for body in (f'{{"key": "p0_g0/call-1", "row": {row}}}', f'{{"row": {row}}}', row):
         answer = await put(plane, body.encode("latin-1"))
@@ -239,7 +243,9 @@ async def test_what_is_no_row_is_refused_in_words(row: str, tried: Any) -> None:
 
 
 @pytest.mark.tries("a token-capture row that is none")
-async def test_a_row_is_json_and_has_a_limit(monkeypatch: pytest.MonkeyPatch, tried: Any) -> None:
+async def test_a_row_must_be_json_and_within_the_size_limit(
+    monkeypatch: pytest.MonkeyPatch, tried: Any
+) -> None:
     monkeypatch.setattr(limits, "ROW_BYTES", 1000)
     plane, good = MemoryDataPlane(), '{"key": "p0_g0/call-1", "row": {"x": [1]}}'
     assert code(await put(plane, good, "text/plain")) == (415, wire.NOT_JSON)
@@ -254,7 +260,7 @@ async def test_a_row_is_json_and_has_a_limit(monkeypatch: pytest.MonkeyPatch, tr
 
 
 def test_the_row_of_a_million_tokens_fits() -> None:
-    """With its prompt, and numbers as long as they get."""
+    """The estimate includes the prompt, and uses the longest realistic numbers."""
     tokens = 10_000
     row = {name: [199_999] * tokens for name in ("prompt_token_ids", "token_ids")}
     text = json.dumps(row | {"logprobs": [-0.12345678901234567] * tokens})

@@ -1,4 +1,4 @@
-"""The control routes: tokens, methods, bodies. Bad input is named, and changes nothing."""
+"""Tokens, methods and bodies on the control routes. Bad input is reported and changes nothing."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def run(root: Any, main: Any) -> None:
 
 
 def everything(server: Any) -> list[tuple[str, str]]:
-    """Each method on each path that the server has, and on some that it has not."""
+    """Return every method paired with each of the server's paths and some unknown paths."""
     routes = [*server.app.routes, wire.CAPABILITIES, *ELSEWHERE]
     assert len(routes) >= 15
     return [(method, route) for route in routes for method in METHODS]
@@ -59,7 +59,7 @@ def test_every_route_and_method_needs_the_token(tmp_path, kind, tried):
 
 @pytest.mark.tries("a method that a route does not have")
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_is_not_a_route_is_404(tmp_path, kind, tried):
+def test_an_unknown_route_or_method_is_404(tmp_path, kind, tried):
     async def main(world):
         server = world.servers[kind]
         there = {("POST", route) for route in server.app.routes} | {("GET", wire.CAPABILITIES)}
@@ -158,7 +158,7 @@ def test_folders_are_ids_and_never_paths(tmp_path, folder, tried):
     run(tmp_path, main)
 
 
-def test_bad_rollout_ids_are_named(tmp_path):
+def test_bad_rollout_ids_are_refused(tmp_path):
     async def main(world):
         message = wire.Retire(incarnation=1, rollouts=("p1", "../p2"))
         for kind in KINDS:
@@ -169,7 +169,7 @@ def test_bad_rollout_ids_are_named(tmp_path):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_capabilities_say_what_the_server_is(tmp_path, kind):
+def test_capabilities_describe_the_server(tmp_path, kind):
     async def main(world):
         answer = await world.clients[kind].get(wire.CAPABILITIES)
         said = strict.read(wire.Capabilities, answer.json(), "capabilities")
@@ -191,14 +191,14 @@ def test_other_paths_go_to_the_server_itself(tmp_path):
     run(tmp_path, main)
 
 
-def test_an_empty_token_is_a_mistake(tmp_path):
+def test_an_empty_token_is_refused(tmp_path):
     from quiesce.participants.gym.servers.resource.server import ResourceServer
 
     with pytest.raises(ValueError, match="the token is empty"):
         ResourceServer("tools", None, root=tmp_path, token="")
 
 
-def test_a_port_in_use_is_one_line_and_an_exit_code(capsys):
+def test_a_port_in_use_prints_one_line_and_exits_with_its_own_code(capsys):
     import socket
 
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -209,7 +209,7 @@ def test_a_port_in_use_is_one_line_and_an_exit_code(capsys):
     assert capsys.readouterr().err.count("\n") == 1
 
 
-def test_a_server_does_not_wait_before_it_sends_the_end_of_an_answer() -> None:
+def test_accepted_connections_have_tcp_nodelay() -> None:
     with listening("127.0.0.1", 0) as listener, socket.create_connection(listener.getsockname()):
         accepted, _ = listener.accept()
         with accepted:
@@ -218,8 +218,8 @@ def test_a_server_does_not_wait_before_it_sends_the_end_of_an_answer() -> None:
 
 @pytest.mark.tries("a body that is no such message")
 @pytest.mark.parametrize("rollouts", ['"p1"', '{"p1": 1}', "1", "null", '["p1", ["p2"]]'])
-def test_what_is_no_list_names_nobody(tmp_path, rollouts, tried):
-    """A text is not the list of its letters."""
+def test_a_retire_without_a_list_of_ids_is_refused_and_retires_nothing(tmp_path, rollouts, tried):
+    """In particular, a string is not treated as a list of its characters."""
 
     async def main(world):
         await world.run("p1")

@@ -1,4 +1,4 @@
-"""What a loop shows to its tools so that they let it in is in no snapshot."""
+"""The credentials that a loop sends to its tools never appear in a snapshot."""
 
 from __future__ import annotations
 
@@ -29,8 +29,10 @@ OLD, NEW = "the-key-of-last-week", "the-key-of-today"
 
 
 def world(root: Path, key: str, **last: Any) -> GymHarness:
-    """Its tool lets in who has the key, in a header and in the query. last: of the loop's second
-    call to it."""
+    """Return a harness whose tool requires `key` both in a header and in the query.
+
+    `last` overrides the options of the loop's second tool call.
+    """
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
         asked = {"messages": [{"role": "user", "content": "hello"}]}
@@ -49,7 +51,7 @@ def world(root: Path, key: str, **last: Any) -> GymHarness:
 
     async def locked(scope: Any, receive: Any, send: Any) -> None:
         request = Request(scope)
-        assert request.query_params["key"] == "tea"  # what the tool is asked
+        assert request.query_params["key"] == "tea"  # This is a tool argument, not a credential.
         assert request.headers["cookie"] == "session=7"
         named = request.headers.get("x-api-key"), request.query_params["api_key"]
         app = tools if named == (key, key) else Response("who are you?", 401)
@@ -64,12 +66,12 @@ def written(snapshot: Path) -> bytes:
 
 
 @pytest.mark.tries("a credential of a loop in a snapshot")
-async def test_credentials_are_those_of_the_present_call_and_in_no_snapshot(tmp_path, tried):
-    """So a loop goes on with a key that was renewed meanwhile."""
+async def test_credentials_come_from_the_current_call_and_are_never_saved(tmp_path, tried):
+    """A loop can therefore continue with a key that was rotated after the save."""
     _, snapshot, saved = await _saved_at_call_2(world(tmp_path, OLD), fence(1))
     told = written(tmp_path / snapshot)
     assert OLD.encode() not in told
-    assert told.count(b"/add?api_key=&key=tea") == 1  # in the agent's journal
+    assert told.count(b"/add?api_key=&key=tea") == 1  # It is in the agent's journal.
     tried()
     later = world(tmp_path, NEW)
     await _restored(later, snapshot, saved)
@@ -77,7 +79,7 @@ async def test_credentials_are_those_of_the_present_call_and_in_no_snapshot(tmp_
     assert (reply.result, reply.replayed) == (4, 1)
 
 
-async def test_snapshots_of_releases_that_kept_them_are_restored(tmp_path, monkeypatch):
+async def test_older_snapshots_that_contain_credentials_are_restored(tmp_path, monkeypatch):
     with monkeypatch.context() as before:
         before.setattr(journal, "without_credentials", str)
         before.setattr(request_log, "without_credentials", str)
@@ -89,7 +91,7 @@ async def test_snapshots_of_releases_that_kept_them_are_restored(tmp_path, monke
     assert (await later.run(**CONTINUE)).result == 4
 
 
-async def test_who_shows_a_key_once_only_is_told_why_he_starts_over(tmp_path, caplog):
+async def test_a_key_sent_only_once_fails_the_resume_and_logs_the_reason(tmp_path, caplog):
     _, snapshot, saved = await _saved_at_call_2(world(tmp_path, OLD), fence(1))
     later = world(tmp_path, OLD, headers={"cookie": "session=7"})
     await _restored(later, snapshot, saved)
@@ -98,8 +100,8 @@ async def test_who_shows_a_key_once_only_is_told_why_he_starts_over(tmp_path, ca
     assert later.counter.counts == {}
 
 
-def test_what_is_taken_for_a_credential():
-    """What a server gave its caller is not: the session would be another one."""
+def test_credential_headers_are_recognized_by_name():
+    """Values that a server issued are not credentials: omitting them would change the session."""
     yes = ["x-api-key", "X-Goog-Api-Key", "apikey", "private-token", "x-amz-security-token",
            "ocp-apim-subscription-key", "x-client-secret", "x-auth-tokens", "dd-application-key",
            "x-app-key", "x-authorization", "x-auth", "x-credential"]  # fmt: skip
@@ -119,7 +121,7 @@ def test_what_is_taken_for_a_credential():
         ("/find?key=tea&token=hello&password=open", "/find?key=tea&token=hello&password=open"),
     ],
 )
-def test_a_query_is_kept_as_it_was_asked_but_for_credentials(asked, kept):
+def test_a_query_is_preserved_exactly_except_for_its_credentials(asked, kept):
     assert without_credentials(asked) == without_credentials(kept) == kept
     present = "z=9&api_key=K&access_token=K&client_secret=K&b=8&X-Amz-Security-Token=K&app_key=K"
     assert with_credentials(kept, present) == asked

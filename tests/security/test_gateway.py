@@ -31,7 +31,7 @@ CLOSED = (
 
 @pytest.fixture
 async def world(tmp_path):
-    """With one program that waits at its first call."""
+    """Yield a harness with one program, which is waiting in its first model call."""
     async with ProgramServerHarness(tmp_path / "root", DictSandbox()) as world:
         await world.stop_at(1)
         yield world
@@ -49,7 +49,7 @@ async def test_only_model_calls_pass(world):
     assert len(world.live().journal.record().entries) == 1
 
 
-async def test_a_program_cannot_speak_for_another_rollout(world):
+async def test_a_program_cannot_impersonate_another_rollout(world):
     forged = {wire.ROLLOUT: "p9_g9", wire.RUN: "9.0", wire.LINEAGE: "0", wire.CALL: "call-7"}
     http = world.sandbox.boxes[0].http
     for path in ("/v1/chat/completions", "/v1/messages/count_tokens"):
@@ -91,14 +91,14 @@ async def test_only_the_key_of_a_running_program_opens_the_gateway(world):
     ],
     ids=range(11),
 )
-async def test_no_request_keeps_anybody_from_being_saved_or_restored(world, tmp_path, body):
+async def test_a_malformed_request_prevents_neither_a_save_nor_a_restore(world, tmp_path, body):
     answer = await world.sandbox.boxes[0].http.post("/v1/chat/completions", content=body)
     assert answer.status_code in (200, 400)
     await world.save()
     await world.engine.restore()
 
 
-async def test_a_program_has_only_so_many_requests_at_once(world, monkeypatch):
+async def test_a_programs_concurrent_requests_are_limited(world, monkeypatch):
     monkeypatch.setattr(gateway, "MAX_REQUESTS", 2)
     box = world.sandbox.boxes[0]
     second = asyncio.create_task(box.ask([{"role": "user", "content": "fix it"}]))

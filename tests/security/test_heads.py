@@ -1,4 +1,4 @@
-"""What a request may cost before anybody has shown a token: the limits of its head."""
+"""Size and time limits on a request's head, which apply before any token is checked."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ class Wire(asyncio.Transport):
 
     @property
     def status(self) -> int | None:
-        """None: nothing was answered."""
+        """The response's status code, or None if nothing was sent."""
         return int(self.sent.split(b" ", 2)[1]) if self.sent else None
 
 
 async def long_answer(scope: Any, receive: Any, send: Any) -> None:
-    """As `POST /run`: it takes hours."""
+    """An app that takes hours to respond, as `POST /run` can."""
     while (await receive())["more_body"]:
         pass
     await asyncio.sleep(3 * 3600)
@@ -68,13 +68,13 @@ async def long_answer(scope: Any, receive: Any, send: Any) -> None:
 
 
 async def refusal(scope: Any, receive: Any, send: Any) -> None:
-    """Before the body is read."""
+    """An app that responds with 401 without reading the body."""
     await send({"type": "http.response.start", "status": 401, "headers": []})
     await send({"type": "http.response.body", "body": b"no"})
 
 
 class WebSocket(asyncio.Protocol):
-    """Takes a connection over from the parser."""
+    """A fake WebSocket protocol that takes the connection over from the HTTP parser."""
 
     def __init__(self, **_: Any) -> None:
         self.heard = bytearray()
@@ -125,8 +125,8 @@ def test_a_head_past_its_limits_is_431(
 
 @pytest.mark.tries("a head that never ends arriving")
 @BOTH
-def test_half_a_head_is_given_up(parser: str, tried: Any) -> None:
-    """Also one of which something comes again and again."""
+def test_an_incomplete_head_times_out_with_408(parser: str, tried: Any) -> None:
+    """More bytes of the head do not extend the timeout."""
 
     async def main() -> None:
         for more in ([], [b"x"]):
@@ -144,7 +144,7 @@ def test_half_a_head_is_given_up(parser: str, tried: Any) -> None:
 
 
 @BOTH
-def test_a_connection_that_asks_nothing_is_closed(parser: str) -> None:
+def test_a_connection_that_sends_no_request_is_closed(parser: str) -> None:
     async def main() -> None:
         connection = connected(parser)
         await asyncio.sleep(limits.IDLE_TIMEOUT_S - 1)
@@ -157,8 +157,8 @@ def test_a_connection_that_asks_nothing_is_closed(parser: str) -> None:
 
 @pytest.mark.tries("a caller that falls silent")
 @BOTH
-def test_a_connection_is_closed_wherever_its_caller_falls_silent(parser, tried):
-    """uvicorn stops its own timer at any byte, also at one that begins no request."""
+def test_a_connection_is_closed_wherever_its_client_stops_sending(parser, tried):
+    """uvicorn cancels its own timer on any byte, even one that does not begin a request."""
     sized = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n"
     pieces = [b"\r\n", REQUEST, POST, b"1\r\nx\r\n", b"0\r\n\r\n", sized, b"x"]
 
@@ -187,8 +187,8 @@ def test_empty_lines_keep_no_connection_open():
 
 
 @BOTH
-def test_each_head_has_its_own_time(parser):
-    """Also one that begins in the piece in which the one before it ends."""
+def test_each_head_has_its_own_timeout(parser):
+    """This holds even if a head begins in the same chunk in which the previous one ends."""
 
     async def main():
         connection = connected(parser, refusal)
@@ -205,7 +205,7 @@ def test_each_head_has_its_own_time(parser):
 @pytest.mark.tries("more than a body after its head")
 @pytest.mark.parametrize("more", [b"0\r\na: ", b"0\r\n" + b"a: b\r\n" * 9, b"1;a="])
 @BOTH
-def test_what_surrounds_a_body_has_the_limit_of_a_head(
+def test_trailers_and_chunk_extensions_have_the_size_limit_of_a_head(
     parser: str, more: bytes, tried: Any
 ) -> None:
     async def main() -> None:
@@ -223,8 +223,8 @@ def test_what_surrounds_a_body_has_the_limit_of_a_head(
 
 
 @BOTH
-def test_a_long_answer_and_a_long_body_have_no_limit_of_time(parser: str) -> None:
-    """A slow body is a matter of who reads it."""
+def test_a_slow_response_and_a_slow_body_have_no_time_limit(parser: str) -> None:
+    """Timing out a slow body is left to the code that reads it."""
 
     async def main() -> None:
         connection = connected(parser)
@@ -242,7 +242,7 @@ def test_a_long_answer_and_a_long_body_have_no_limit_of_time(parser: str) -> Non
         connection.say(b"0\r\n\r\n")
         await asyncio.sleep(3 * 3600 + 1)
         assert connection.status == 200
-        assert not connection.closed  # as ever, the next request may follow
+        assert not connection.closed  # As usual, another request may follow.
         connection.say(REQUEST)
         await asyncio.sleep(limits.HEAD_TIMEOUT_S + 1)
         assert connection.closed
@@ -252,7 +252,7 @@ def test_a_long_answer_and_a_long_body_have_no_limit_of_time(parser: str) -> Non
 
 @pytest.mark.parametrize("before", [b"", REQUEST + b"\r\n"])
 @BOTH
-def test_a_web_socket_has_no_limit_of_time(parser: str, before: bytes) -> None:
+def test_a_websocket_has_no_time_limit(parser: str, before: bytes) -> None:
     async def main() -> None:
         connection = connected(parser, refusal)
         if before:
@@ -270,8 +270,8 @@ def test_a_web_socket_has_no_limit_of_time(parser: str, before: bytes) -> None:
 
 @pytest.mark.tries("a body that goes on after the refusal")
 @BOTH
-def test_who_is_refused_cannot_send_for_ever(parser: str, tried: Any) -> None:
-    """But to the end of an ordinary body: or the refusal might not reach him."""
+def test_a_refused_client_cannot_keep_sending_forever(parser: str, tried: Any) -> None:
+    """It may finish an ordinary body, because otherwise it might not receive the refusal."""
 
     async def main() -> None:
         for ends in (True, False):
@@ -291,15 +291,15 @@ def test_who_is_refused_cannot_send_for_ever(parser: str, tried: Any) -> None:
     virtual_time.run(main())
 
 
-def test_a_uvicorn_that_parses_otherwise_is_refused_at_the_start() -> None:
-    """Or the limits would be gone, and nobody would notice."""
+def test_a_uvicorn_with_different_parser_hooks_is_refused_at_startup() -> None:
+    """Otherwise the limits would silently stop applying."""
     base = header_limits.PROTOCOL.__mro__[1]
     with pytest.raises(ImportError, match=r"older uvicorn .* on_body"):
         type("Heads", (base, asyncio.Protocol), {"on_body": None})
 
 
 def test_a_line_break_before_the_next_head_gives_it_no_more_time() -> None:
-    """Some clients send one after a body, which also does not end a long answer."""
+    """Some clients send a line break after a body. It must not cut off a slow response either."""
 
     async def main() -> None:
         for app, ends in ((refusal, True), (long_answer, False)):

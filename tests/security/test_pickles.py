@@ -1,5 +1,8 @@
-"""A snapshot is code: its pickles run where it is restored. With a key nobody who can write to the
-root can put his own there, and whoever only looks never loads one (F3.2)."""
+"""A snapshot is code, because its pickles run wherever it is restored.
+
+With a signing key, write access to the root is not enough to plant a pickle. Commands that only
+inspect a snapshot never load one (F3.2).
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ SESSIONS = "gym/resource/tools/sessions.jsonl"
 
 
 class Pickling(Counter):
-    """An environment whose codec is pickle, as that of stock NeMo Gym servers is."""
+    """An environment whose codec uses pickle, as the codec of stock NeMo Gym servers does."""
 
     def export_session(self, rollout_id: str) -> Any:
         return base64.b64encode(pickle.dumps(super().export_session(rollout_id))).decode()
@@ -40,7 +43,7 @@ class Pickling(Counter):
 
 
 class Evil:
-    """Whoever loads its pickle makes this file."""
+    """An object whose pickle creates the file `sentinel` when it is loaded."""
 
     def __init__(self, sentinel: Path) -> None:
         self.sentinel = sentinel
@@ -60,7 +63,7 @@ def loaded(sentinel: Path) -> bool:
 
 
 def plant(whole: Whole, sentinel: Path) -> None:
-    """In every session; sizes and digests are right, the manifest is signed without a key."""
+    """Put a malicious pickle in every session, with valid sizes and digests but no signing key."""
     evil = base64.b64encode(pickle.dumps(Evil(sentinel))).decode()
 
     def put(sessions: list[Any]) -> None:
@@ -72,7 +75,7 @@ def plant(whole: Whole, sentinel: Path) -> None:
 
 
 @pytest.mark.tries("evil pickles, signed by somebody without the key")
-def test_with_a_key_no_pickle_of_others_is_loaded(
+def test_with_a_key_no_planted_pickle_is_loaded(
     tmp_path: Path, sentinel: Path, monkeypatch: pytest.MonkeyPatch, tried: Callable[[], None]
 ) -> None:
     async def attack(whole: Whole) -> None:
@@ -101,10 +104,10 @@ def test_with_a_key_no_pickle_of_others_is_loaded(
 
 
 @pytest.mark.tries("evil pickles, looked at without a key")
-def test_without_a_key_a_restore_runs_them_and_nobody_else(
+def test_without_a_key_only_a_restore_loads_planted_pickles(
     tmp_path: Path, sentinel: Path, tried: Callable[[], None]
 ) -> None:
-    """What the warning means: and that this suite would notice a pickle that is loaded."""
+    """This is the risk behind the warning. It also proves that the tests detect a loaded pickle."""
 
     async def attack(whole: Whole) -> None:
         plant(whole, sentinel)
@@ -126,10 +129,10 @@ def test_without_a_key_a_restore_runs_them_and_nobody_else(
 
 
 @pytest.mark.tries("evil pickles, for a plugin's inspect")
-def test_a_plugin_looks_only_at_what_was_verified(
+def test_an_inspect_plugin_reads_only_verified_files(
     tmp_path: Path, sentinel: Path, tried: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`show` of a part whose own `inspect` loads a pickle: changed bytes are refused before."""
+    """`show` refuses modified bytes before the part's own `inspect` can unpickle them."""
 
     def inspect(part: Any) -> Any:
         return {"state": pickle.loads((part.path / "ledger.jsonl").read_bytes())}
@@ -147,7 +150,7 @@ def test_a_plugin_looks_only_at_what_was_verified(
     with_whole(tmp_path / "root", attack)
 
 
-def test_a_key_is_a_file_of_its_owner_or_in_the_environment(
+def test_a_key_comes_from_a_private_file_or_the_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "key"

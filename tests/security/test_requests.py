@@ -1,4 +1,4 @@
-"""Requests as an attacker writes them, over real sockets and against ids and URLs."""
+"""Malicious requests: malformed ids, paths and URLs, and abuse of HTTP over real sockets."""
 
 from __future__ import annotations
 
@@ -35,19 +35,20 @@ from tests.integration.http_support import serving
 NO_IDS = ["", ".", "..", "../p1", "/etc/passwd", "p1/../p2", "p1\n", "p\x00", "\ud800", "~root",
           "é", "p1 ", "%2e%2e%2f", "file:///etc", "..\\x", "p" * 201]  # fmt: skip
 PROMPT = "a secret prompt of somebody, and as long as prompts are"
-PARSERS = ["h11", "httptools"]  # uvicorn takes the second one where it is installed
+PARSERS = ["h11", "httptools"]  # uvicorn uses httptools if it is installed.
 
 
 @pytest.mark.tries("an id that would be a path")
 @pytest.mark.parametrize("bad", NO_IDS)
-def test_rollout_ids_match_in_full_wherever_they_come_from(tmp_path, bad, tried):
+def test_malformed_rollout_ids_are_refused_in_bodies_and_headers(tmp_path, bad, tried):
     async def main() -> None:
         world = GymHarness(tmp_path / "root")
         run = json.dumps(strict.write(run_request()) | {"rollout_id": bad})
         retire = json.dumps({"incarnation": 1, "rollouts": ["p1_g0", bad]})
         answers = [await world.clients["agent"].post("/run", content=run)]
         answers += [await world.clients[kind].post(wire.RETIRE, content=retire) for kind in KINDS]
-        with contextlib.suppress(UnicodeEncodeError, httpx.LocalProtocolError):  # no such header
+        # Some of the ids cannot be sent in a header at all.
+        with contextlib.suppress(UnicodeEncodeError, httpx.LocalProtocolError):
             marks = {wire.ROLLOUT: bad.encode("latin-1", "strict"), wire.RUN: "1.0"}
             answers += [
                 await world.clients[kind].post("/add", content="{}", headers=marks)
@@ -94,7 +95,7 @@ LIMIT: dict[str, Any] = {"label": "test", "timeout_s": 9.0}
     "given", ["", "text/plain", "application/x-www-form-urlencoded", "multipart/form-data"]
 )
 def test_other_content_types_are_refused(tmp_path, given, tried):
-    """What a form of any web page can send."""
+    """A form on any web page can send these content types."""
 
     async def main() -> None:
         world = GymHarness(tmp_path)
@@ -112,7 +113,7 @@ def test_other_content_types_are_refused(tmp_path, given, tried):
 
 @pytest.mark.tries("a body that never ends arriving")
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_slow_body_is_given_up(tmp_path, kind, tried):
+def test_a_slow_request_body_times_out(tmp_path, kind, tried):
     async def slow() -> Any:
         while True:
             yield b" "
@@ -135,7 +136,7 @@ def test_a_slow_body_is_given_up(tmp_path, kind, tried):
     "target", ["http://evil.example/v1/models", "//evil.example/v1/models", "evil.example/v1",
                "/v1/../../x", "/@evil.example/", "/v1/models?url=http://evil.example"]
 )  # fmt: skip
-def test_a_policy_server_calls_its_upstream_and_nobody_else(tmp_path, parser, target, tried):
+def test_a_policy_server_only_calls_its_upstream(tmp_path, parser, target, tried):
     called: list[httpx.URL] = []
 
     def answer(request: httpx.Request) -> httpx.Response:
@@ -152,7 +153,7 @@ def test_a_policy_server_calls_its_upstream_and_nobody_else(tmp_path, parser, ta
 
 
 def raw(url: str, line: str, rest: bytes, *headers: str) -> bytes:
-    """What comes back for a request in exactly these words."""
+    """Send the request line, headers and body verbatim, and return the raw response."""
 
     async def main() -> bytes:
         host, port = url.removeprefix("http://").split(":")
@@ -168,8 +169,8 @@ def raw(url: str, line: str, rest: bytes, *headers: str) -> bytes:
 
 @pytest.mark.parametrize("parser", PARSERS)
 @pytest.mark.tries("two lengths of one body")
-def test_a_request_with_two_lengths_is_one_request(tmp_path, parser, tried):
-    """Or a proxy and the server would disagree about where the next one begins."""
+def test_a_request_with_conflicting_lengths_gets_a_single_400(tmp_path, parser, tried):
+    """Otherwise a proxy and the server could disagree about where the next request begins."""
     token, kind = f"Authorization: Bearer {TOKEN}", "Content-Type: application/json"
     smuggled = f"GET {wire.CAPABILITIES} HTTP/1.1\r\nHost: x\r\n{token}\r\n\r\n".encode()
     with serving({"agent": GymHarness(tmp_path).agent.app}, parser) as urls:
@@ -183,7 +184,7 @@ def test_a_request_with_two_lengths_is_one_request(tmp_path, parser, tried):
 
 
 @pytest.mark.tries("a connection that is left half open")
-def test_half_open_connections_keep_nobody_out(tmp_path, tried):
+def test_half_open_connections_do_not_block_other_clients(tmp_path, tried):
     async def main(url: str) -> None:
         host, port = url.removeprefix("http://").split(":")
         head = f"POST {wire.CHECKPOINT}/prepare HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n"
@@ -207,8 +208,8 @@ def test_half_open_connections_keep_nobody_out(tmp_path, tried):
 
 
 @pytest.mark.tries("an error that could tell a secret")
-def test_errors_and_logs_tell_no_token_prompt_or_path(tmp_path, caplog, tried):
-    """Everything that fails here knows all three."""
+def test_errors_and_logs_do_not_leak_tokens_prompts_or_paths(tmp_path, caplog, tried):
+    """The code that fails here has access to the token, the prompt and the path."""
     caplog.set_level(logging.INFO)
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
@@ -227,14 +228,16 @@ def test_errors_and_logs_tell_no_token_prompt_or_path(tmp_path, caplog, tried):
             await agent.post("/run", content=json.dumps(request) + PROMPT),
             await agent.post("/run", json=request | {"expect": "finished"}),
         ]
-        await agent.post("/run", json=request)  # it fails, and only its caller is told why
+        await agent.post("/run", json=request)  # The loop fails. Only the caller gets the reason.
         marks = {wire.ROLLOUT: "p1_g0", wire.RUN: "1.0", wire.LINEAGE: "0", wire.REQUEST: "1"}
         answers.append(await world.clients["resource"].post("/break", json=PROMPT, headers=marks))
         await world.close(fence(1))
         clients, late = world.clients.values(), commit(fence(1))
-        answers += [await send(client, "commit", late) for client in clients]  # no such folder
+        # The folder of the commit does not exist.
+        answers += [await send(client, "commit", late) for client in clients]
         (world.root / folder_of(fence(1))).write_text("")
-        answers += [await send(client, "commit", late) for client in clients]  # it is no folder
+        # Now a regular file has the folder's name.
+        answers += [await send(client, "commit", late) for client in clients]
         return answers
 
     for answer in asyncio.run(main()):

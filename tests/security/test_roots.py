@@ -1,4 +1,4 @@
-"""Whoever may write to a snapshot root, and has no key: what he can bring about, and what not."""
+"""What an attacker can and cannot do with write access to a snapshot root but without the key."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ MARK = b"of others"
 
 
 def odd_manifests(good: bytes) -> list[bytes]:
-    """What keeps a parser busy, or trips it: in the place of a signed manifest."""
+    """Return replacements for a signed manifest, most of which would stall or crash a parser."""
     texts = [
         b"[" * 100_000,
         b'{"a":' * 100_000,
@@ -52,7 +52,7 @@ def odd_manifests(good: bytes) -> list[bytes]:
 
 
 @pytest.mark.tries("odd manifests, where a key is configured")
-def test_with_a_key_nothing_of_a_manifest_is_parsed_before_it_is_known_whose_it_is(
+def test_with_a_key_a_manifest_is_not_parsed_until_its_signature_is_verified(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tried: Callable[[], None]
 ) -> None:
     parsed, loads = list[bytes](), json.loads
@@ -64,7 +64,7 @@ def test_with_a_key_nothing_of_a_manifest_is_parsed_before_it_is_known_whose_it_
     async def attack(whole: Whole) -> None:
         good = whole.content[MANIFEST]
         trainer = whole.job.start_trainer()
-        planted = whole.root / "snapshot_000007-000001"  # newer than all that there is
+        planted = whole.root / "snapshot_000007-000001"  # This is newer than every real snapshot.
         planted.mkdir()
         for odd in odd_manifests(good):
             for folder in (whole.snapshot, planted):
@@ -88,7 +88,7 @@ def test_with_a_key_nothing_of_a_manifest_is_parsed_before_it_is_known_whose_it_
 
 
 def nest(folder: Path, levels: int) -> None:
-    """Too deep for a path, and for Python's stack."""
+    """Create nested folders, to exceed the maximum path length and Python's recursion limit."""
     folder.mkdir(exist_ok=True)
     fd = os.open(folder, os.O_RDONLY)
     for _ in range(levels):
@@ -101,11 +101,11 @@ def nest(folder: Path, levels: int) -> None:
 @pytest.fixture
 def to_nest_in(tmp_path: Path) -> Iterator[Path]:
     yield tmp_path / "root"
-    subprocess.run(["rm", "-rf", tmp_path / "root"], check=True)  # pytest could not
+    subprocess.run(["rm", "-rf", tmp_path / "root"], check=True)  # It is too deep for pytest.
 
 
 @pytest.mark.tries("folders in folders, without end")
-async def test_folders_nested_without_end_cost_one_snapshot_and_no_start(
+async def test_deeply_nested_folders_invalidate_one_snapshot_but_do_not_block_startup(
     to_nest_in: Path, tried: Callable[[], None]
 ) -> None:
     root = to_nest_in
@@ -126,10 +126,10 @@ async def test_folders_nested_without_end_cost_one_snapshot_and_no_start(
 
 
 @pytest.mark.tries("a history longer than any engine writes")
-def test_a_history_is_read_as_far_back_as_one_is_written(
+def test_only_the_tail_of_an_oversized_history_file_is_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tried: Callable[[], None]
 ) -> None:
-    """A restore looks there for what was saved last."""
+    """A restore reads this file to find the snapshot that was saved last."""
     monkeypatch.setattr(history, "LIMIT_BYTES", 100_000)
     saved = b'{"outcome": "saved", "snapshot": "%s"}\n'
     begin, end = (saved % name for name in (b"snapshot_000001-000001", b"snapshot_000001-000002"))
@@ -139,7 +139,7 @@ def test_a_history_is_read_as_far_back_as_one_is_written(
 
 
 @pytest.mark.tries("an object longer than its reader takes")
-def test_of_an_object_no_more_is_read_than_may_be_in_it(
+def test_an_oversized_bucket_object_is_not_read_in_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tried: Callable[[], None]
 ) -> None:
     monkeypatch.setattr(requests, "LIMIT_BYTES", 1000)
@@ -154,7 +154,7 @@ def test_of_an_object_no_more_is_read_than_may_be_in_it(
 
 
 @pytest.mark.tries("orders to a terminal, in a root's own files")
-async def test_what_a_root_says_of_itself_is_no_text_for_a_terminal(
+async def test_escape_sequences_in_the_lock_and_root_files_do_not_reach_error_messages(
     tmp_path: Path, tried: Callable[[], None]
 ) -> None:
     clear = "\x1b[2J"
@@ -180,7 +180,10 @@ async def test_what_a_root_says_of_itself_is_no_text_for_a_terminal(
 def started(
     root: Path, caplog: pytest.LogCaptureFixture, bucket: Any = None, **options: Any
 ) -> list[str]:
-    """What a start says of others, who may write there. bucket: of which the root is the copy."""
+    """Open the store and return its "others may write" warnings.
+
+    If `bucket` is given, `root` is the local copy of that bucket.
+    """
 
     async def start() -> None:
         store = BucketStore(bucket, root, **options) if bucket else FolderStore(root, **options)
@@ -194,7 +197,7 @@ def started(
 
 @pytest.mark.tries("a root that others may write to")
 @pytest.mark.parametrize("others", [0o777, 0o757, 0o1777])
-def test_a_root_that_others_may_write_to_is_used_and_named(
+def test_a_world_writable_root_is_used_with_a_warning(
     tmp_path: Path, others: int, caplog: pytest.LogCaptureFixture, tried: Callable[[], None]
 ) -> None:
     root = tmp_path / "volume" / "root"
@@ -229,10 +232,10 @@ def a_key(folder: Path) -> Path:
 
 
 @pytest.mark.tries("a folder above a root that others may rename")
-def test_whoever_may_put_another_root_in_its_place_is_named(
+def test_a_world_writable_parent_without_the_sticky_bit_causes_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, tried: Callable[[], None]
 ) -> None:
-    """Also through the folder of a link to it."""
+    """If the root is a symlink, the folder that contains the link is checked too."""
     volume, links = tmp_path / "volume", tmp_path / "links"
     for folder in (volume, links):
         folder.mkdir()
@@ -252,10 +255,10 @@ def test_whoever_may_put_another_root_in_its_place_is_named(
         tried()
 
 
-def test_what_was_opened_to_all_inside_a_root_is_closed_by_its_next_start(
+def test_opening_a_root_removes_write_access_for_others_from_its_files(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As after `chmod -R a+w`: what is its user's own gets its mode back."""
+    """After `chmod -R a+w`, the files that the user owns get their modes back."""
     started(tmp_path, caplog)
     shared = [tmp_path / name for name in ("lineage", "lock", "root.json")]
     for path in (tmp_path, *shared):
@@ -267,7 +270,7 @@ def test_what_was_opened_to_all_inside_a_root_is_closed_by_its_next_start(
 
 # -- what is written into --------------------------------------------------------------------------
 
-# Folders of a root that are not the unpublished one of the save under way.
+# Folders in a root other than the unpublished folder of the current save.
 NOT_ITS_OWN = {
     "a published snapshot without this part": "snapshot_000001-000001",
     "one that was put aside": "quarantine_snapshot_000001-000001",
@@ -282,10 +285,10 @@ SEALED, LINK = "tmp_000001-000003_aaaaaaaa", "tmp_000001-000003_bbbbbbbb"
 
 @pytest.mark.tries("a commit into a folder that is not its own")
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_server_writes_into_the_folder_of_the_save_under_way_alone(
+def test_a_server_only_writes_into_the_folder_of_the_current_save(
     tmp_path: Path, kind: str, tried: Callable[[], None]
 ) -> None:
-    """And whoever asks for more costs that save nothing."""
+    """Refused commits into other folders do not harm the current save."""
 
     async def main() -> None:
         world, by = GymHarness(tmp_path), fence(3)

@@ -1,4 +1,4 @@
-"""POST /run has a key; without one only this host may start rollouts (W13)."""
+"""POST /run needs the run token. If none is set, only this host may start rollouts (W13)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def post(server: AgentServer, client: tuple[str, int] = FROM_AFAR, **headers: st
     return asyncio.run(ask())
 
 
-def test_with_its_token_a_rollout_starts(tmp_path):
+def test_a_rollout_starts_with_the_run_token(tmp_path):
     answer = post(agent(tmp_path), authorization=f"Bearer {KEY}")
     assert answer.json()["result"] == "done"
 
@@ -49,7 +49,7 @@ def test_with_its_token_a_rollout_starts(tmp_path):
     ["", KEY, f"Bearer {TOKEN}", f"bearer {KEY}", f"Bearer {KEY} ", "Bearer schlüssel".encode()],
 )
 @pytest.mark.parametrize("client", [FROM_AFAR, ("127.0.0.1", 1)])
-def test_without_it_nothing_starts(tmp_path, given, client):
+def test_no_rollout_starts_without_the_run_token(tmp_path, given, client):
     server = agent(tmp_path)
     answer = post(server, client, **({"authorization": given} if given else {}))
     assert code(answer) == (401, "unauthorized")
@@ -57,7 +57,7 @@ def test_without_it_nothing_starts(tmp_path, given, client):
     assert server._rollouts.entries == {}
 
 
-def test_a_token_given_twice_is_none(tmp_path):
+def test_a_duplicate_authorization_header_is_refused(tmp_path):
     async def ask() -> httpx.Response:
         transport = httpx.ASGITransport(agent(tmp_path).app)
         headers = [("authorization", f"Bearer {KEY}")] * 2
@@ -67,7 +67,7 @@ def test_a_token_given_twice_is_none(tmp_path):
     assert code(asyncio.run(ask())) == (401, "unauthorized")
 
 
-def test_the_body_of_somebody_without_the_token_is_not_read(tmp_path):
+def test_the_body_of_an_unauthorized_request_is_not_read(tmp_path):
     async def ask() -> list[Any]:
         sent: list[Any] = []
 
@@ -89,11 +89,11 @@ def test_the_body_of_somebody_without_the_token_is_not_read(tmp_path):
 
 @pytest.mark.parametrize(("host", "status"), [("127.0.0.1", 200), ("::1", 200), ("10.0.0.7", 401)])
 def test_without_a_token_only_this_host_starts_rollouts(tmp_path, host, status):
-    """Also behind another server than ours, which may listen anywhere."""
+    """The app checks this itself, because a third-party server may listen on any address."""
     assert post(agent(tmp_path, None), (host, 1)).status_code == status
 
 
-def test_an_empty_token_is_a_mistake(tmp_path):
+def test_an_empty_run_token_is_refused(tmp_path):
     with pytest.raises(ValueError, match="the token is empty: make one with"):
         agent(tmp_path, "")
 
@@ -102,7 +102,7 @@ def test_an_empty_token_is_a_mistake(tmp_path):
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "10.0.0.5", "agent-0.cluster", ""])
-def test_without_a_token_it_listens_on_loopback_and_says_so(tmp_path, capsys, host):
+def test_without_a_run_token_the_server_falls_back_to_loopback_and_warns(tmp_path, capsys, host):
     assert allowed_host(agent(tmp_path, None).app, host) == "127.0.0.1"
     said = capsys.readouterr().err
     assert f"listening on 127.0.0.1 and not on {host}: " in said
@@ -111,19 +111,19 @@ def test_without_a_token_it_listens_on_loopback_and_says_so(tmp_path, capsys, ho
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2", "::1", "localhost"])
-def test_loopback_is_where_it_was_told_to_listen(tmp_path, capsys, host):
+def test_a_loopback_host_is_used_without_a_warning(tmp_path, capsys, host):
     assert allowed_host(agent(tmp_path, None).app, host) == host
     assert capsys.readouterr().err == ""
 
 
-def test_others_listen_where_they_are_told_to(tmp_path, capsys):
+def test_apps_that_are_not_loopback_only_listen_on_the_requested_host(tmp_path, capsys):
     policy = PolicyServer("p0", "http://up", Rows(), tmp_path, TOKEN)
     for app in (agent(tmp_path).app, policy.app, idle):
         assert allowed_host(app, "10.0.0.5") == "10.0.0.5"
     assert capsys.readouterr().err == ""
 
 
-def test_names_and_addresses_of_this_host():
+def test_is_loopback_accepts_only_loopback_names_and_addresses():
     here = ("127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1", "localhost")
     assert all(map(is_loopback, here))
     away = ("", "0.0.0.0", "::", "::ffff:10.0.0.1", "10.0.0.1", "localhost.evil.example")
@@ -134,7 +134,7 @@ def test_names_and_addresses_of_this_host():
 
 
 @pytest.mark.parametrize("run_token", [KEY, None, "another"])
-def test_the_actor_sends_it_with_run_and_nowhere_else(tmp_path, run_token):
+def test_the_coordinator_sends_the_run_token_only_to_the_run_endpoint(tmp_path, run_token):
     seen: list[tuple[str, str | None]] = []
     app = httpx.ASGITransport(agent(tmp_path).app)
 

@@ -1,4 +1,4 @@
-"""P11: what a program can reach from its sandbox. All targets are the test's own."""
+"""What a program can reach from its sandbox. The tests create all targets themselves (P11)."""
 
 import asyncio
 import contextlib
@@ -46,7 +46,7 @@ async def count(reader, writer):
 
 
 @needs_bubblewrap
-async def test_of_the_hosts_sockets_only_the_door_and_the_given_ports_answer(tmp_path):
+async def test_a_sandbox_reaches_only_the_gateway_and_the_allowed_ports_of_the_host(tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         servers = [await asyncio.start_server(count, "127.0.0.1", 0) for _ in range(3)]
         servers.append(await asyncio.start_unix_server(count, f"\0{os.getpid()}-quiesce-test"))
@@ -76,19 +76,20 @@ async def test_a_program_sees_nothing_of_the_server_or_of_other_sandboxes(tmp_pa
 
 
 @needs_bubblewrap
-async def test_a_program_can_change_nothing_of_the_host(tmp_path):
+async def test_a_program_cannot_modify_the_host(tmp_path):
     (shown := tmp_path / "shown").mkdir()
     async with opened("overlay", tmp_path, read_only=shown) as lab:
         box = await lab.start()
         assert (await box.program.run(["touch", f"{shown}/new"])).code == 1
         assert (await box.program.run(["unshare", "--user", "true"])).code == 1
-        assert (await box.program.run(["cat", "/proc/1/environ"])).code == 1  # the tool's
+        # Process 1 belongs to the sandbox tool, not to the program.
+        assert (await box.program.run(["cat", "/proc/1/environ"])).code == 1
         assert await box.sh("grep -Ec '^Cap(Prm|Eff|Amb):.0{16}' /proc/self/status") == "3\n"
         mounts = [line.split() for line in (await box.sh("cat /proc/self/mountinfo")).splitlines()]
         writable = {mount[4] for mount in mounts if mount[5].startswith("rw")}
         assert await box.sh("echo x > /dev/null; echo y > /dev/stdout") == "y\n"
     writable -= {"/workspace", "/home/agent", "/tmp", "/dev", "/dev/pts"}
-    if os.geteuid() != 0:  # these are root's
+    if os.geteuid() != 0:  # These mounts belong to root.
         writable = {path for path in writable if not path.startswith(("/dev/", "/proc"))}
     assert writable == set()
 
@@ -105,7 +106,7 @@ async def test_a_scratch_folder_that_others_could_see_is_refused(tmp_path):
 
 @needs_bubblewrap
 def test_the_server_needs_no_privilege(tmp_path):
-    """As another user without capabilities, who may still read this checkout."""
+    """The server runs as a non-root user without capabilities who can still read this checkout."""
     demoted = ["unshare", "--map-user=1234", "--map-group=1234"] * (os.geteuid() == 0)
     command = [*demoted, sys.executable, "-c", WITHOUT_ROOT, tmp_path]
     done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
@@ -113,9 +114,11 @@ def test_the_server_needs_no_privilege(tmp_path):
 
 
 @on_both
-async def test_a_program_that_kills_what_it_sees_ends_only_itself(kind, tmp_path):
+async def test_a_program_that_kills_all_visible_processes_affects_only_its_own_sandbox(
+    kind, tmp_path
+):
     async with opened(kind, tmp_path) as lab:
-        # First make sure whose processes these are.
+        # Before killing anything, check that the shell is not in the test's PID namespace.
         ours = f'test "$(readlink /proc/self/ns/pid)" != "{os.readlink("/proc/self/ns/pid")}" &&'
         box = await lab.start(command=["env", "-i", "sh", "-c", f"{ours} pkill -9 python; exit 3"])
         assert (await box.program.wait()).code == 3
@@ -126,7 +129,7 @@ async def test_a_program_that_kills_what_it_sees_ends_only_itself(kind, tmp_path
 
 @needs_containers
 async def test_the_servers_own_shells_are_never_replaced(tmp_path):
-    """A container plays both the server and the sandbox."""
+    """One container stands in for both the server and the sandbox."""
     script = (REPOSITORY / "participants/sandbox/inside/install.py").read_text()
     async with opened("exec", tmp_path) as lab:
         _, request = lab.sandbox._installation("/.quiesce")
@@ -142,7 +145,7 @@ async def test_the_servers_own_shells_are_never_replaced(tmp_path):
 
 @needs_containers
 async def test_a_container_that_shares_the_servers_home_is_refused(tmp_path, monkeypatch):
-    """Its files would go into snapshots, and a restore would write to them."""
+    """Otherwise the home folder's files would go into snapshots, and a restore would write them."""
     (home := tmp_path / "home").mkdir()
     monkeypatch.setenv("HOME", str(home))
     provider = Containers(tmp_path / "containers", tmp_path / "image", ["--bind", f"{home}:/root"])

@@ -1,5 +1,5 @@
-"""Tokens, keys and passwords are told to nobody: not to who reads an error or a log, not to other
-users of the machine, not to what a tool starts."""
+"""Tokens, keys and passwords do not leak into errors or logs, to other users of the machine, or to
+subprocesses that a tool starts."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ OURS = ("QUIESCE_TOKEN", "QUIESCE_RUN_TOKEN", "QUIESCE_KEY")
 
 
 async def nothing(scope: Any, receive: Any, send: Any) -> None:
-    """An app."""
+    """An ASGI app that does nothing."""
 
 
 def from_environment(name: str) -> Callable[[str], Any]:
@@ -96,11 +96,11 @@ TAKE_A_TOKEN: dict[str, tuple[str, Callable[[str], Any]]] = {
     ("form", "way_out"),
     [("{}\n", ".strip()"), ("{}\r\n", ".strip()"), (" {}", ".strip()"), ("{}\n{}", "make one")],
 )
-def test_a_token_that_could_not_be_sent_is_refused_at_once_and_not_said(
+def test_a_token_that_is_invalid_in_a_header_is_refused_early_without_leaking_it(
     where, form, way_out, monkeypatch, tried
 ):
-    """As `Path.read_text()` gives it."""
-    monkeypatch.setitem(sys.modules, "ray", ModuleType("ray"))  # it is not asked
+    """A token that was read with `Path.read_text()` often ends with a newline."""
+    monkeypatch.setitem(sys.modules, "ray", ModuleType("ray"))  # Ray is never called.
     argument, take = TAKE_A_TOKEN[where]
     with pytest.raises(ValueError, match=f"^{argument}: the token ") as refused:
         take(form.format(SECRET, SECRET))
@@ -118,9 +118,11 @@ def test_an_empty_token_is_refused_everywhere(where, monkeypatch):
 
 
 @pytest.mark.parametrize("token", ["two words", "a\tb", "schlüssel", "a\x01b", "~" * 4000, "%0A"])
-def test_every_token_that_a_header_can_carry_is_good(tmp_path, token):
-    """Over a socket, with the parser that comes with uvicorn: an app in this process takes any.
-    Name and password of a URL are not in its way."""
+def test_any_token_that_is_valid_in_a_header_is_accepted(tmp_path, token):
+    """This uses a socket and uvicorn's own parser, because an in-process app accepts any header.
+
+    A user name and password in the URL do not interfere with the token.
+    """
     server = ResourceServer("tools", nothing, root=tmp_path, token=token, mode="stateless")
 
     async def ask(url: str) -> str:
@@ -149,8 +151,8 @@ def test_every_token_that_a_header_can_carry_is_good(tmp_path, token):
         f"http://127.0.0.1:9?key={SECRET}",
     ],
 )
-def test_no_error_of_the_trainers_side_says_a_password(url, tried):
-    """Also where it has characters that belong in no URL: it is read as something else then."""
+def test_client_errors_and_reprs_do_not_leak_a_url_password(url, tried):
+    """This includes passwords with reserved characters, which make the URL parse differently."""
     shown = []
 
     async def ask() -> None:
@@ -171,8 +173,8 @@ def test_no_error_of_the_trainers_side_says_a_password(url, tried):
 
 
 @pytest.mark.tries("a password in a URL")
-def test_a_model_server_gets_its_password_and_no_log_does(tmp_path, caplog, tried):
-    """Name and password of its URL are sent, as HTTP clients do."""
+def test_a_url_password_is_sent_to_the_model_server_but_not_logged(tmp_path, caplog, tried):
+    """The URL's user name and password are sent as basic auth, as other HTTP clients do."""
     caplog.set_level(logging.DEBUG)
     seen = list[Any]()
     upstream = Upstream()
@@ -207,7 +209,7 @@ def test_a_model_server_gets_its_password_and_no_log_does(tmp_path, caplog, trie
 @pytest.mark.tries("a password in a URL")
 @pytest.mark.parametrize("made", [lambda url: PolicyServer("p", url, Rows(), "r", None),
                                   lambda url: HttpSink(url, "token")])  # fmt: skip
-def test_what_is_no_url_is_refused_without_its_password(made, tried):
+def test_an_invalid_url_is_refused_without_leaking_its_password(made, tried):
     with pytest.raises(ValueError, match=r"'http://\*\*\*@vllm' is not a URL: .* as %XX") as bad:
         made(f"http://me:{SECRET}/{SECRET}@vllm")
     assert SECRET not in str(bad.getrepr(chain=True, showlocals=False, style="short"))
@@ -217,7 +219,7 @@ def test_what_is_no_url_is_refused_without_its_password(made, tried):
 @pytest.mark.tries("a password in a URL")
 @pytest.mark.parametrize("url", [f"s3://ID:{SECRET}/{SECRET}@bucket/run7", f"ftp://me:{SECRET}@b"])
 @pytest.mark.parametrize("command", ["list", "show", "verify", "status", "trace"])
-def test_the_url_of_a_bucket_is_told_without_its_secret(tmp_path, url, command, capsys, tried):
+def test_errors_redact_the_secret_in_a_bucket_url(tmp_path, url, command, capsys, tried):
     with pytest.raises(ValueError, match="as a bucket") as bad:
         BucketStore(url, tmp_path)
     assert main([command, url]) == 1
@@ -227,7 +229,7 @@ def test_the_url_of_a_bucket_is_told_without_its_secret(tmp_path, url, command, 
     tried()
 
 
-def test_a_library_tells_of_a_url_without_its_password():
+def test_url_passwords_and_keys_are_redacted_in_log_text():
     said = f"GET http://me:{SECRET}@s3/b?list=2&X-Sig={SECRET}&api_key={SECRET} in 2 ms, a@b"
     left = "GET http://***@s3/b?list=2&X-Sig=***&api_key=*** in 2 ms, a@b"
     assert redacted(said) == left
@@ -238,15 +240,15 @@ def test_a_library_tells_of_a_url_without_its_password():
 
 @pytest.fixture
 def nobody_else() -> Iterator[None]:
-    """New files are open to everybody, unless who makes them says otherwise."""
+    """Clear the umask, so that new files are open to all users unless their creator sets a mode."""
     before = os.umask(0)
     yield
     os.umask(before)
 
 
 @pytest.mark.usefixtures("nobody_else")
-def test_only_its_owner_reads_the_tokens_of_a_demo(tmp_path, monkeypatch):
-    """Not even for an instant: `made` is the mode before the file has its name."""
+def test_the_demo_token_file_is_readable_only_by_its_owner(tmp_path, monkeypatch):
+    """The file is never readable by others. `made` records its mode before the rename."""
     made = list[int]()
     replace = type(tmp_path).replace
 
@@ -264,7 +266,7 @@ def test_only_its_owner_reads_the_tokens_of_a_demo(tmp_path, monkeypatch):
 
 
 def test_a_demos_tools_cannot_join_its_cluster(tmp_path, monkeypatch):
-    """Whoever has Ray's token runs what he likes on every node."""
+    """Anyone who has Ray's token can run arbitrary code on every node."""
     demo = Supervisor(Options(), tmp_path, Any)  # type: ignore[arg-type]
     given = dict[str, str]()
 
@@ -297,7 +299,7 @@ def seen_by_a_child() -> str:
 
 
 @pytest.mark.tries("a secret in the environment of what a tool starts")
-def test_what_a_served_tool_starts_does_not_find_our_secrets(monkeypatch, tried):
+def test_subprocesses_of_a_served_tool_do_not_inherit_quiesce_secrets(monkeypatch, tried):
     with_secrets(monkeypatch)
     seen = list[Any]()
 
@@ -309,13 +311,13 @@ def test_what_a_served_tool_starts_does_not_find_our_secrets(monkeypatch, tried)
     child, ours, key = seen
     assert SECRET not in child
     assert not ours.keys() & set(OURS)
-    assert key == SECRET.encode()  # a store that is made here signs as before
-    assert {os.environ[name] for name in OURS} == {SECRET}  # who serves again reads them again
+    assert key == SECRET.encode()  # A store created in this process still gets the signing key.
+    assert {os.environ[name] for name in OURS} == {SECRET}  # They are restored for the next server.
     tried()
 
 
-def test_a_server_beside_other_work_leaves_the_environment_alone(monkeypatch):
-    """The trainer may serve in a thread, and make its other servers and stores meanwhile."""
+def test_serving_in_a_thread_leaves_the_environment_unchanged(monkeypatch):
+    """The trainer may serve in a thread while it creates its other servers and stores."""
     with_secrets(monkeypatch)
     seen = list[str]()
 
@@ -330,8 +332,10 @@ def test_a_server_beside_other_work_leaves_the_environment_alone(monkeypatch):
 
 
 @pytest.mark.tries("a secret in the environment of what a tool starts")
-def test_what_a_stock_server_starts_does_not_find_our_secrets(monkeypatch, tmp_path, tried):
-    """Not even in its own setup; the wrapper finds them, for each server of the process."""
+def test_subprocesses_of_a_stock_nemo_server_do_not_inherit_quiesce_secrets(
+    monkeypatch, tmp_path, tried
+):
+    """This holds during the server's own setup too. Every wrapper in the process can read them."""
     with_secrets(monkeypatch)
     monkeypatch.setenv("QUIESCE_ROOT", str(tmp_path))
     package = ModuleType("nemo_gym")
@@ -357,26 +361,26 @@ def test_what_a_stock_server_starts_does_not_find_our_secrets(monkeypatch, tmp_p
 SAID = re.compile("(^|_)(token|key|secret|password|authorization|credentials?|url)$")
 NO_SECRETS = {
     "audit.Finish.token", "events.Effect.token", "frozenlake.LakeState.token",
-    "frozenlake.LakeSession.token",  # of the effect that a tool had last
+    "frozenlake.LakeSession.token",  # These identify a tool's last effect.
     "ledger.LedgerEntry.row_key", "records.RowRecord.key", "records.TypedRecord.key",
     "sink._OmittedPrefix.key", "sink._Head.key",
-    "wire.Continuation.capture_key", "sink._Captured.key",  # of rows
+    "wire.Continuation.capture_key", "sink._Captured.key",  # These are row keys.
     "packed_rows.WitnessRow.key", "packed_rows._Copy.key", "packed_rows._Copy.parent_key",
-    "packed_rows._Put.base_key",  # of rows in TransferQueue
-    "api.ModelApi.reply_key",  # of a field in a reply
-    "saved.LoggedCommand.key",  # of a command in its log
-    "scheduler.PendingEvent.key",  # of an event
-    "json_reader._Reader.key", "task_file.TaskFile.tasks_key",  # of the list of tasks
+    "packed_rows._Put.base_key",  # These are row keys in TransferQueue.
+    "api.ModelApi.reply_key",  # This names a field in a reply.
+    "saved.LoggedCommand.key",  # This identifies a command in its log.
+    "scheduler.PendingEvent.key",  # This is the key of an event.
+    "json_reader._Reader.key", "task_file.TaskFile.tasks_key",  # These name the list of tasks.
 }  # fmt: skip
 
 
 def fields_like_secrets() -> Iterator[tuple[str, Any]]:
-    """Of all attrs classes and dataclasses of the package."""
+    """Yield the fields named like secrets in all attrs classes and dataclasses of the package."""
     for found in pkgutil.walk_packages(quiesce.__path__, "quiesce."):
         try:
             module = importlib.import_module(found.name)
         except ModuleNotFoundError:
-            continue  # it needs a package that is not installed here
+            continue  # The module needs a package that is not installed.
         for kind in vars(module).values():
             if not inspect.isclass(kind) or kind.__module__ != found.name:
                 continue
@@ -391,8 +395,8 @@ def fields_like_secrets() -> Iterator[tuple[str, Any]]:
                     yield name, field
 
 
-def test_nobody_who_prints_an_object_prints_its_secrets():
-    """A new field that is named like a secret is left out of its repr, or is listed above."""
+def test_reprs_do_not_contain_secrets():
+    """A field that is named like a secret must be hidden in the repr or listed in `NO_SECRETS`."""
     fields = dict(fields_like_secrets())
     assert {"wrapping.NemoSettings.token", "spec.Spec.run_token", "client.GymServer.url"} <= set(
         fields

@@ -1,4 +1,4 @@
-"""Words of users, models, tools and other people's files stay text: in a terminal and in a log."""
+"""Untrusted text from users, models, tools and files is escaped in terminals and logs."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from tests.folders import root_with
 from tests.fresh import REPOSITORY
 from tests.unit.test_layout import TOPS, sources
 
-# What each does to whoever prints it as it is.
+# Each key says what its value does if it is printed unescaped.
 HARMFUL = {
     "clears the screen": "\x1b[2J\x1b[1;1H",
     "the same in one letter": "\x9b2J",
@@ -59,7 +59,7 @@ each_harmful = pytest.mark.parametrize("text", HARMFUL.values(), ids=HARMFUL)
 
 
 def harmful_in(said: str) -> list[str]:
-    """Letters that are not just shown, but for the ends of lines."""
+    """Return the control characters and other unsafe characters in the text, except newlines."""
     kinds = ("Cc", "Cs", "Zl", "Zp")
     found = (c for c in said if unicodedata.category(c) in kinds or c in TURNING)
     return [letter for letter in found if letter != "\n"]
@@ -67,7 +67,9 @@ def harmful_in(said: str) -> list[str]:
 
 @pytest.mark.tries("a word that is more than text, to be shown")
 @each_harmful
-def test_what_is_shown_is_one_line_of_text(text: str, tried: Callable[[], None]) -> None:
+def test_plain_escapes_control_characters_and_newlines(
+    text: str, tried: Callable[[], None]
+) -> None:
     shown = plain(f"{ORDINARY}{text}{ORDINARY}")
     assert harmful_in(shown) == []
     assert "\n" not in shown
@@ -82,14 +84,14 @@ def test_what_is_shown_is_one_line_of_text(text: str, tried: Callable[[], None])
 
 
 def filled_elsewhere(root: Path, text: str) -> None:
-    """A root with `text` wherever somebody else's may stand."""
+    """Create a root with `text` in every field that can hold untrusted text."""
 
     async def begin() -> None:
         await (await root_with(root, 1)).close()
 
     asyncio.run(begin())
     manifest = read_manifest(root / SNAPSHOT)
-    key = text.replace("\udcff", "?")  # neither a manifest nor a key has it
+    key = text.replace("\udcff", "?")  # Manifests and keys cannot contain a lone surrogate.
     facts = {key: {key: 3}, **manifest.facts}
     forged = evolve(manifest, created_at=key, facts=facts, config={key: key})
     (root / SNAPSHOT / "manifest.json").write_bytes(encode(forged))
@@ -98,7 +100,7 @@ def filled_elsewhere(root: Path, text: str) -> None:
 
 
 def history(root: Path, span: Mapping[str, Any], more: Mapping[str, Any] = {}) -> None:
-    """With one save."""
+    """Write a history file that records one save."""
     whole = {"who": "engine", "what": "cut", "at_s": 0.0, "took_s": 1.0, "problem": "", "by": ""}
     said = {"outcome": "saved", "snapshot": SNAPSHOT, "pause_s": 1.0, "trace": [whole | span]}
     (root / "attempts.jsonl").write_text(json.dumps(said | more) + "\n")
@@ -115,7 +117,7 @@ def status(root: Path, now: Mapping[str, Any], last: Mapping[str, Any] = {}) -> 
 
 
 def uses(root: Path, text: str) -> Mapping[str, list[list[str]]]:
-    """Of each subcommand: those that show what is in the root, or quote what they were given."""
+    """Map each subcommand to arguments that make it print the root's contents or echo its input."""
     at, snapshot, given = str(root), str(root / SNAPSHOT), text.replace("\0", "")
     reading = {
         "list": [[at]],
@@ -139,7 +141,10 @@ def run(given: list[str], capsys: pytest.CaptureFixture[str]) -> tuple[str, str]
 
 @pytest.fixture
 def plugin(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
-    """What understands every part, and says the text of it. It names what is not there, too."""
+    """Install an inspector that accepts every part and reports the given text about it.
+
+    The inspector also lists the text as a required item that is missing.
+    """
 
     def says(text: str) -> None:
         said = {text: text, "rollouts": {text: {text: text}}, "_needs": {text: {text: text}}}
@@ -150,7 +155,7 @@ def plugin(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
 
 @pytest.mark.tries("a word that is more than text, through a subcommand")
 @pytest.mark.integration
-def test_no_subcommand_prints_more_than_text(
+def test_no_subcommand_prints_control_characters_or_injected_lines(
     tmp_path: Path,
     plugin: Callable[[str], None],
     capsys: pytest.CaptureFixture[str],
@@ -174,7 +179,7 @@ def test_no_subcommand_prints_more_than_text(
 
 @pytest.mark.tries("a word that is more than text, as JSON")
 @each_harmful
-def test_json_is_harmless_in_a_terminal_and_whole(
+def test_json_output_is_terminal_safe_and_lossless(
     text: str,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
@@ -201,8 +206,8 @@ def _texts(value: Any) -> Iterator[str]:
             yield from _texts(member)
 
 
-def test_all_that_the_command_says_goes_one_way() -> None:
-    """Through `print_lines` and `print_json`; the demo has a display of its own."""
+def test_all_cli_output_goes_through_one_module() -> None:
+    """All output uses `print_lines` or `print_json`. The demo has its own display."""
     for path, tree in sources("quiesce/cli"):
         calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call)]
         printed = [ast.unparse(call) for call in calls if ast.unparse(call.func) == "print"]
@@ -225,7 +230,7 @@ def test_ordinary_text_of_any_language_is_shown_as_it_is(
 
 
 @pytest.mark.tries("a name without end")
-def test_a_long_name_is_cut_and_its_length_said(
+def test_a_long_name_is_truncated_and_its_length_is_shown(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], tried: Callable[[], None]
 ) -> None:
     root, name = tmp_path / "root", "x" * 10_000_000
@@ -246,7 +251,7 @@ ODD = (None, True, -1, 10**400, 1e308, "", "x", [], [[1]], {}, {"a": {"b": []}})
 @pytest.mark.tries("a value of another type, in a status or a history")
 @pytest.mark.parametrize("value", ODD, ids=repr)
 @pytest.mark.integration
-def test_odd_values_are_one_sentence_at_most(
+def test_malformed_values_cause_at_most_one_line_of_error_output(
     value: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str], tried: Callable[[], None]
 ) -> None:
     root = tmp_path / "root"
@@ -261,7 +266,7 @@ def test_odd_values_are_one_sentence_at_most(
         _, err = run(["trace", str(root), "--html", str(tmp_path / "page.html")], capsys)
         assert err.count("\n") <= 1
         tried()
-    history(root, {"at_s": 1e12, "took_s": -1e12})  # a bar that begins a year to the right
+    history(root, {"at_s": 1e12, "took_s": -1e12})  # This bar would start far off to the right.
     assert "at_s and took_s" in run(["trace", str(root)], capsys)[1]
     for key in ("outcome", "snapshot", "pause_s", "trace", "at", "durable"):
         for kind in ("saved", "restored"):
@@ -281,7 +286,7 @@ def test_odd_values_are_one_sentence_at_most(
         (None, "not a file"),
     ],
 )
-def test_a_status_that_is_none(
+def test_an_unreadable_status_file_causes_a_one_line_error(
     content: bytes | None, why: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if content is None:
@@ -337,7 +342,7 @@ def test_a_participant_with_an_impossible_name_is_refused(
 
 @pytest.mark.tries("a word that is more than text, in the demo")
 @each_harmful
-def test_the_demo_shows_text(
+def test_the_demo_escapes_control_characters_and_ignores_markup(
     text: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -367,7 +372,10 @@ def test_the_demo_shows_text(
 
 @cache
 def names_of_loggers() -> set[str]:
-    """Of the whole source. Each is made by the factory: a logger of others may be quietened."""
+    """Return the names of all loggers in the source, and check that each comes from the factory.
+
+    `getLogger` is allowed only for third-party loggers, which may need to be silenced.
+    """
     found = set()
     for path, tree in (one for top in TOPS for one in sources(top)):
         for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
@@ -385,7 +393,7 @@ def names_of_loggers() -> set[str]:
 
 @pytest.fixture
 def logged() -> Iterator[io.StringIO]:
-    """What somebody's handler writes, with a formatter of their own."""
+    """Capture the output of a user's log handler that has its own formatter."""
     written = io.StringIO()
     handler = logging.StreamHandler(written)
     handler.setFormatter(logging.Formatter("%(levelname)s %(name)s %(message)s"))
@@ -415,7 +423,7 @@ def test_every_message_of_every_logger_is_one_line(
 
 @pytest.mark.tries("a word that is more than text, in a traceback")
 @each_harmful
-def test_a_traceback_keeps_its_lines_and_nothing_else(
+def test_a_logged_traceback_keeps_newlines_but_no_other_control_characters(
     text: str, logged: io.StringIO, tried: Callable[[], None]
 ) -> None:
     try:
@@ -428,8 +436,8 @@ def test_a_traceback_keeps_its_lines_and_nothing_else(
     tried()
 
 
-def test_plain_records_stay_as_they_were(caplog: pytest.LogCaptureFixture) -> None:
-    """Some handlers group by the message without its arguments, or show the exception."""
+def test_harmless_log_records_are_not_modified(caplog: pytest.LogCaptureFixture) -> None:
+    """Some handlers group records by the unformatted message, or display the exception object."""
     error = ValueError(ORDINARY)
     logger("quiesce").error("%s", ORDINARY, exc_info=error)
     (record,) = caplog.records
@@ -438,7 +446,9 @@ def test_plain_records_stay_as_they_were(caplog: pytest.LogCaptureFixture) -> No
     assert record.exc_info[1] is error
 
 
-def test_an_argument_without_a_text_harms_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logging_an_argument_whose_str_fails_does_not_raise(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     class Odd:
         def __str__(self) -> str:
             raise KeyError
@@ -453,7 +463,7 @@ def test_an_argument_without_a_text_harms_nobody(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.tries("a word that is more than text, in an error")
 @each_harmful
 def test_an_error_is_printed_as_one_line(text: str, tried: Callable[[], None]) -> None:
-    """By the interpreter, too, when nobody catches it. Its attributes have what was said."""
+    """This also applies to uncaught errors. The attributes keep the original text."""
     refused = outcome.Refused(text, text)
     errors = [
         refused,
@@ -473,8 +483,8 @@ def test_an_error_is_printed_as_one_line(text: str, tried: Callable[[], None]) -
 
 
 @each_harmful
-def test_what_the_tools_for_authors_find_is_text(text: str) -> None:
-    """It quotes loops, models and servers, in several lines."""
+def test_reports_of_the_checking_tools_escape_control_characters(text: str) -> None:
+    """These reports quote agent loops, models and servers, and span several lines."""
     cut = RestoreResult(1, WRONG, text)
     for found in (
         SessionCheckFailed(f"one\n{text}"),
@@ -487,10 +497,10 @@ def test_what_the_tools_for_authors_find_is_text(text: str) -> None:
 
 @pytest.mark.tries("a word that is more than text, in a refused manifest")
 @each_harmful
-def test_what_led_to_a_refusal_is_text_too(
+def test_the_causes_of_a_snapshot_rejection_are_escaped_too(
     text: str, tmp_path: Path, tried: Callable[[], None]
 ) -> None:
-    """The interpreter prints the causes of an error before it."""
+    """The interpreter prints an exception's causes before the exception itself."""
     filled_elsewhere(tmp_path, HARMLESS)
     path, key = tmp_path / SNAPSHOT / "manifest.json", json.dumps(text)
     good = path.read_text()
@@ -506,7 +516,7 @@ def test_what_led_to_a_refusal_is_text_too(
 
 @pytest.mark.tries("a word that is more than text, from a participant")
 @each_harmful
-def test_what_a_participant_refuses_with_is_one_line_of_the_trainers_log(
+def test_a_participants_refusal_cannot_inject_lines_into_the_trainers_log(
     text: str, tmp_path: Path, logged: io.StringIO, tried: Callable[[], None]
 ) -> None:
     async def main() -> outcome.SaveOutcome:
@@ -529,7 +539,9 @@ def test_what_a_participant_refuses_with_is_one_line_of_the_trainers_log(
 
 
 @each_harmful
-def test_where_a_server_listens_is_one_line(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_warning_about_a_listen_address_is_one_line(
+    text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     class App:
         has_token, loopback_only = False, text
 
@@ -540,8 +552,8 @@ def test_where_a_server_listens_is_one_line(text: str, capsys: pytest.CaptureFix
     assert harmful_in(said) == []
 
 
-def test_what_an_app_raises_is_text_in_the_log_of_its_server(tmp_path: Path) -> None:
-    """Where nobody of ours catches it, uvicorn logs it."""
+def test_an_exception_from_an_app_is_escaped_in_the_server_log(tmp_path: Path) -> None:
+    """uvicorn logs the exceptions that quiesce does not catch."""
     words = "".join(HARMFUL.values())
     serving = f"""
 from quiesce.participants.gym.servers.serve import serve

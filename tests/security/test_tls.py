@@ -1,6 +1,6 @@
-"""TLS of everything that calls, and of `serve`: whom they believe, and what they show.
+"""TLS in all clients and in `serve`: which certificates they trust and which they present.
 
-All certificates are made here, and all servers are on loopback.
+The tests create all certificates, and all servers listen on loopback.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ LOCKED = KEY.private_bytes(
 
 
 def certificate(folder: Path, *names: str, by: trustme.CA = OURS, old: bool = False) -> str:
-    """The path of a new one, with its private key."""
+    """Write a new certificate with its private key, and return the path."""
     before, after = LONG_AGO if old else (None, None)
     made = by.issue_cert(*names, not_before=before, not_after=after)
     path = folder / f"{len(list(folder.iterdir()))}.pem"
@@ -68,7 +68,7 @@ def environment(monkeypatch) -> Any:
 
 @asynccontextmanager
 async def served(app: Any) -> AsyncIterator[str]:
-    """As `serve` does, in this event loop; the address without its scheme."""
+    """Serve the app as `serve` does, but in this event loop, and yield its `host:port`."""
     config = uvicorn.Config(app, port=0, lifespan="off", log_level="error", interface="asgi3")
     config.load()
     config.ssl = tls.server_context()
@@ -124,9 +124,7 @@ async def sink(url: str, root: Path) -> None:
 
 @pytest.mark.tries("a caller without a certificate that we believe")
 @pytest.mark.parametrize("call", [actor, agent, policy, sink])
-async def test_everything_of_ours_that_calls_shows_its_certificate(
-    tmp_path, ca, environment, call, tried
-):
+async def test_every_client_presents_its_certificate(tmp_path, ca, environment, call, tried):
     tools = ResourceServer("tools", DONE, root=tmp_path, token=TOKEN, mode="stateless").app
     ours, theirs = (certificate(tmp_path, "127.0.0.1", by=by) for by in (OURS, OTHERS))
     environment(ours, ca)
@@ -139,7 +137,7 @@ async def test_everything_of_ours_that_calls_shows_its_certificate(
             tried()
 
 
-def test_serve_speaks_https_and_asks_for_certificates(tmp_path, ca, environment):
+def test_serve_uses_https_and_requires_client_certificates(tmp_path, ca, environment):
     cert = certificate(tmp_path, "127.0.0.1")
     with process.served(tmp_path, **{tls.CERT: cert, tls.CA: ca}) as port:
         environment(cert, ca)
@@ -149,22 +147,20 @@ def test_serve_speaks_https_and_asks_for_certificates(tmp_path, ca, environment)
             asyncio.run(ask(f"https://127.0.0.1:{port}"))
 
 
-async def test_authorities_of_the_usual_variable_are_believed(
-    tmp_path, ca, environment, monkeypatch
-):
+async def test_authorities_in_ssl_cert_file_are_trusted(tmp_path, ca, environment, monkeypatch):
     environment(certificate(tmp_path, "127.0.0.1"), None)
     async with served(DONE) as address:
         environment(None, None)
         monkeypatch.setenv("SSL_CERT_FILE", ca)
-        tls._files.cache_clear()  # as in a process that was started with it
+        tls._files.cache_clear()  # Simulate a process that was started with the variable set.
         try:
             assert await ask(f"https://{address}") == "done"
         finally:
             tls._files.cache_clear()
 
 
-async def test_the_commands_of_the_page_make_good_certificates(tmp_path, environment):
-    """Also for Python 3.13, which looks closer."""
+async def test_the_documented_commands_create_valid_certificates(tmp_path, environment):
+    """They also pass the stricter verification that Python 3.13 uses."""
     play(REPOSITORY / "docs" / "reference" / "network.md", tmp_path)
     tools, trainer, ca = (str(tmp_path / name) for name in ("tools.pem", "trainer.pem", "ca.pem"))
     environment(tools, ca)
@@ -180,7 +176,7 @@ async def test_the_commands_of_the_page_make_good_certificates(tmp_path, environ
 
 
 @pytest.mark.tries("a server that is not the one that was meant")
-async def test_an_error_says_what_is_wrong_with_the_other_side(tmp_path, ca, environment, tried):
+async def test_a_tls_error_explains_what_is_wrong_with_the_server(tmp_path, ca, environment, tried):
     for cert, scheme, said in [
         (certificate(tmp_path, "127.0.0.1"), "http", "write https:// in its URL"),
         (None, "https", "speaks http: write http:// in its URL"),
@@ -206,14 +202,14 @@ async def test_an_error_says_what_is_wrong_with_the_other_side(tmp_path, ca, env
         (httpx.ReadTimeout, False),
     ],
 )
-def test_a_refused_certificate_is_heard_of_in_several_ways(kind, advised):
-    """By which of them is a matter of a millisecond."""
+def test_errors_that_may_mean_a_refused_client_certificate_get_a_hint(kind, advised):
+    """Timing decides which of these errors a client gets when its certificate is refused."""
     error = kind("Connection reset by peer")
     tls.explain(error, "https", has_responded=False)
     assert ("client certificate" in str(error)) is advised
 
 
-def test_wrong_files_are_refused_at_the_start(tmp_path, ca, environment):
+def test_invalid_certificate_files_are_refused_at_startup(tmp_path, ca, environment):
     other = OURS.issue_cert("b").private_key_pem.bytes()
     lone = OURS.issue_cert("c").cert_chain_pems[0].bytes()
     wrong = {"empty": b"", "lone": lone, "key": other, "two": other + lone, "locked": LOCKED + lone}
@@ -232,7 +228,7 @@ def test_wrong_files_are_refused_at_the_start(tmp_path, ca, environment):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-async def test_files_in_the_home_folder_as_windows_saves_them(
+async def test_windows_pem_files_in_the_home_folder_work_unless_they_are_utf16(
     encoding, tmp_path, ca, environment, monkeypatch
 ):
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -248,9 +244,7 @@ async def test_files_in_the_home_folder_as_windows_saves_them(
         assert await ask(f"https://{address}") == "done"
 
 
-async def test_a_renewed_certificate_is_taken_without_a_new_start(
-    tmp_path, ca, environment, caplog
-):
+async def test_a_renewed_certificate_is_used_without_a_restart(tmp_path, ca, environment, caplog):
     cert, newer = (certificate(tmp_path, "127.0.0.1", old=old) for old in (True, False))
     environment(cert, ca)
     async with served(DONE) as address:
@@ -259,7 +253,7 @@ async def test_a_renewed_certificate_is_taken_without_a_new_start(
         os.replace(newer, cert)
         assert await ask(f"https://{address}") == "done"
         assert caplog.messages == []
-        os.truncate(cert, 100)  # somebody writes the next one
+        os.truncate(cert, 100)  # The next certificate is only partly written.
         assert await ask(f"https://{address}") == "done"
         assert all(cert in message and "stay in use" in message for message in caplog.messages)
-        assert len(caplog.messages) == 2  # the server's, and ours
+        assert len(caplog.messages) == 2  # The server and the client each log one.

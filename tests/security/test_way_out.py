@@ -1,4 +1,4 @@
-"""What leaves a Gym server: whom it reaches, and with what."""
+"""Outbound requests of Gym servers: where they may go and what they may contain."""
 
 from __future__ import annotations
 
@@ -27,8 +27,10 @@ from tests.security.test_requests import PARSERS, raw
 
 @pytest.mark.tries("a foreign server that answers as ours")
 @pytest.mark.parametrize("header", [wire.REVISION, wire.ROW])
-def test_no_token_leaves_an_agent_server(tmp_path: Any, header: str, tried: Any) -> None:
-    """It calls whatever tools its loops use, and the token is good for the whole job."""
+def test_an_agent_server_never_sends_its_token_to_a_tool(
+    tmp_path: Any, header: str, tried: Any
+) -> None:
+    """The server calls any tool that its loops use, and the token is valid for the whole job."""
     heard: list[httpx.Request] = []
 
     def answer(request: httpx.Request) -> httpx.Response:
@@ -88,7 +90,7 @@ async def in_a_step(url: str, body: str) -> None:
 
 
 async def every_way(http: httpx.AsyncClient, send: Callable[[Send], Awaitable[None]]) -> None:
-    """Whatever a loop may send with."""
+    """Call `send` once for each kind of HTTP client and thread that a loop can use."""
     await send(lambda url, body: http.post(url, content=body))
     async with httpx.AsyncClient(verify=False) as own:
         await send(lambda url, body: own.post(url, content=body))
@@ -102,7 +104,7 @@ async def every_way(http: httpx.AsyncClient, send: Callable[[Send], Awaitable[No
 
 
 class Heard:
-    """An app that answers everything, and keeps what it was sent."""
+    """An app that records every request and responds with 200."""
 
     def __init__(self) -> None:
         self.requests: list[tuple[str, bytes]] = []
@@ -114,8 +116,11 @@ class Heard:
 
 
 def run_beside(tmp_path: Any, app: Any, loop: Any) -> wire.RunReply:
-    """A run whose task has the addresses of two servers with this app: of one that its agent server
-    knows as `tools`, and of another. The agent server `a` has it, too."""
+    """Run the loop with a task that holds the URLs of two servers that serve `app`.
+
+    The agent server knows one of them as `tools` and does not know the other. The agent server
+    itself, `a`, also serves `app`.
+    """
 
     async def main(urls: dict[str, str]) -> wire.RunReply:
         servers = {"policy": "http://policy", "tools": urls["tools"]}
@@ -132,8 +137,11 @@ def run_beside(tmp_path: Any, app: Any, loop: Any) -> wire.RunReply:
 
 
 def refused(tmp_path: Any, routes: list[str], body: str, tried: Any) -> list[Any]:
-    """Tries these routes in every way, of a neighbour by name and by address, of the agent server
-    itself, and of others. What has arrived."""
+    """Check that every client is refused these routes, and return the requests that arrived.
+
+    The targets are a known server (by name and by address), the agent server itself, and an
+    unknown server.
+    """
     heard = Heard()
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> list[str]:
@@ -162,17 +170,17 @@ def refused(tmp_path: Any, routes: list[str], body: str, tried: Any) -> list[Any
 
 
 @pytest.mark.tries("a control message by a loop")
-def test_no_loop_sends_a_control_message(tmp_path: Any, tried: Any) -> None:
-    """Servers without a token obey whoever is on their host, and a model may write its URLs."""
+def test_a_loop_cannot_send_control_messages(tmp_path: Any, tried: Any) -> None:
+    """Servers without a token obey any local caller, and a model may choose the loop's URLs."""
     assert refused(tmp_path, CONTROL_ROUTES, "{}", tried) == []
 
 
 @pytest.mark.tries("a control message by a loop")
-def test_no_loop_starts_rollouts(tmp_path: Any, tried: Any) -> None:
+def test_a_loop_cannot_start_rollouts(tmp_path: Any, tried: Any) -> None:
     assert refused(tmp_path, ["/run", "//run", "/x/%72un?y"], START, tried) == []
 
 
-def test_a_refusal_says_no_password(tmp_path: Any) -> None:
+def test_a_refusal_redacts_the_url_password(tmp_path: Any) -> None:
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> None:
         await http.post(task["tools"].replace("//", "//me:s3cr3t@") + wire.RETIRE, json={})
 
@@ -181,8 +189,8 @@ def test_a_refusal_says_no_password(tmp_path: Any) -> None:
 
 
 @pytest.mark.tries("a control message by a loop")
-def test_a_redirect_leads_to_no_control_route(tmp_path: Any, tried: Any) -> None:
-    """httpx and aiohttp follow it themselves, past whoever has looked at the first URL."""
+def test_a_redirect_to_a_control_route_is_refused(tmp_path: Any, tried: Any) -> None:
+    """httpx and aiohttp follow redirects internally, so checking the first URL is not enough."""
     heard: list[str] = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -204,7 +212,7 @@ def test_a_redirect_leads_to_no_control_route(tmp_path: Any, tried: Any) -> None
     tried()
 
 
-def test_environments_may_have_a_route_like_an_agent_servers(tmp_path: Any) -> None:
+def test_a_loop_may_call_an_environments_own_run_route(tmp_path: Any) -> None:
     heard, asked = Heard(), json.dumps({"sql": "SELECT 1"})
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> None:
@@ -237,7 +245,7 @@ OUTSIDE = [
     "/models/%2e%2e%2f%2e%2e%2ftenantB",
     "/models//../../tenantB/x",
 ]
-INSIDE = {  # as sent, and as it arrives
+INSIDE = {  # This maps each path as it is sent to the path that arrives.
     "/chat/completions": "/chat/completions",
     "/models/a%20b": "/models/a%20b",
     "/models/org%2Fname": "/models/org%2Fname",
@@ -251,7 +259,9 @@ INSIDE = {  # as sent, and as it arrives
 
 @pytest.mark.tries("a path that leaves a server's own")
 @pytest.mark.parametrize("parser", PARSERS)
-def test_a_policy_server_stays_below_its_upstream(tmp_path: Any, parser: str, tried: Any) -> None:
+def test_a_policy_server_refuses_paths_that_escape_its_upstream_prefix(
+    tmp_path: Any, parser: str, tried: Any
+) -> None:
     called: list[str] = []
 
     def answer(request: httpx.Request) -> httpx.Response:
@@ -273,7 +283,9 @@ def test_a_policy_server_stays_below_its_upstream(tmp_path: Any, parser: str, tr
 
 @pytest.mark.tries("a path that leaves a server's own")
 @pytest.mark.parametrize("address", ["http://tools", "http://gym:1/tenantA"])
-def test_a_loop_stays_below_the_path_of_a_server(tmp_path: Any, address: str, tried: Any) -> None:
+def test_a_loop_cannot_escape_the_path_prefix_of_a_server(
+    tmp_path: Any, address: str, tried: Any
+) -> None:
     called: list[str] = []
 
     def answer(request: httpx.Request) -> httpx.Response:
@@ -286,7 +298,7 @@ def test_a_loop_stays_below_the_path_of_a_server(tmp_path: Any, address: str, tr
         told = []
         for path in OUTSIDE:
             if "/../" in path:
-                continue  # httpx itself makes another URL of it
+                continue  # httpx normalizes this into a different URL.
             with pytest.raises(httpx.ConnectError) as caught:
                 await http.get(address + path)
             told.append(str(caught.value))

@@ -1,6 +1,6 @@
-"""Whose web pages may use the servers, and by which names they are called (W27).
+"""Which web page origins and host names the servers accept (W27).
 
-The headers are those that clients and browsers send; `HERE` stands for the address of the server.
+The headers are those that real clients and browsers send. `HERE` is the server's address.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ HONEST = {
     "the address bar": {**BROWSER, "sec-fetch-site": "none", "sec-fetch-mode": "navigate"},
     "its own page": {**BROWSER, "sec-fetch-site": "same-origin"},
     "its own page posts": {**BROWSER, "sec-fetch-site": "same-origin", "origin": f"http://{HERE}"},
-    "its own page, http": {**BROWSER, "origin": f"http://{HERE}"},  # no sec-fetch-* goes there
+    # Browsers send no sec-fetch-* headers over plain HTTP.
+    "its own page, http": {**BROWSER, "origin": f"http://{HERE}"},
     "websocket-client": {"origin": f"http://{HERE}"},
     "websocket-client, a proxy ends TLS": {"origin": f"https://{HERE}"},
     "its own page, a proxy renames it": {
@@ -66,7 +67,7 @@ FOREIGN = {
 
 
 class App:
-    """Lets every page in, as many do; `seen` counts who came."""
+    """An app that allows every origin, as many apps do. `seen` counts the requests."""
 
     def __init__(self) -> None:
         self.seen = 0
@@ -82,7 +83,7 @@ class App:
 
 
 class Stock:
-    """What `checkpointed_nemo_server` needs of a server of NeMo Gym."""
+    """The minimum of a NeMo Gym server that `checkpointed_nemo_server` needs."""
 
     def __init__(self, inner: App, host: str) -> None:
         self.inner = inner
@@ -106,7 +107,7 @@ def inner() -> App:
 
 @pytest.fixture
 def served(tmp_path, monkeypatch, inner) -> Any:
-    """The server of a kind, around `inner`."""
+    """Return a factory that builds a server of a given kind around `inner`."""
     monkeypatch.setenv("QUIESCE_ROOT", str(tmp_path))
     monkeypatch.setenv("QUIESCE_TOKEN", TOKEN)
 
@@ -131,7 +132,7 @@ def served(tmp_path, monkeypatch, inner) -> Any:
             case _:
                 server = types.SimpleNamespace(app=inner)
         if (names, host) == ((), "10.0.0.5") and server.app is not inner:
-            return server.app  # behind a server that is not ours
+            return server.app  # This is how a third-party ASGI server would run it.
         return SameOrigin(server.app, names, loopback=host == "127.0.0.1")
 
     return make
@@ -140,7 +141,10 @@ def served(tmp_path, monkeypatch, inner) -> Any:
 def ask(
     app: Any, headers: dict[str, str], method: str = "GET", kind: str = "http", scheme: str = "http"
 ) -> Any:
-    """(status, its JSON). A body is there; who asks for it of a foreign request fails."""
+    """Send a request and return (status, response body, whether the request body was read).
+
+    The body of a cross-origin request must stay unread.
+    """
 
     async def main() -> Any:
         sent, body = list[Any](), iter([{"type": "http.request", "body": b"{}"}])
@@ -172,7 +176,7 @@ def ask(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_clients_and_the_servers_own_page_come_in(served, inner, kind):
+def test_ordinary_clients_and_same_origin_pages_are_accepted(served, inner, kind):
     app = served(kind)
     for number, (who, headers) in enumerate(HONEST.items(), 1):
         status, said, _ = ask(app, headers)
@@ -181,8 +185,8 @@ def test_clients_and_the_servers_own_page_come_in(served, inner, kind):
 
 @pytest.mark.tries("a web page that uses a model or a tool")
 @pytest.mark.parametrize("kind", KINDS)
-def test_another_page_reaches_nothing(served, inner, kind, tried):
-    """Neither the app, which would let it in, nor a byte of a body."""
+def test_cross_origin_requests_are_refused(served, inner, kind, tried):
+    """The request never reaches the app, which would allow it, and its body is not read."""
     app = served(kind)
     for who, headers in FOREIGN.items():
         for method in METHODS:
@@ -196,7 +200,7 @@ def test_another_page_reaches_nothing(served, inner, kind, tried):
 
 
 @pytest.mark.parametrize("kind", ["policy", "agent"])
-def test_a_web_socket_that_leads_nowhere_is_refused(served, inner, kind):
+def test_policy_and_agent_servers_refuse_web_sockets(served, inner, kind):
     assert (ask(served(kind), {}, kind="websocket")[0], inner.seen) == (403, 0)
 
 
@@ -215,8 +219,10 @@ NAMES_OF_OTHERS = [
 
 @pytest.mark.tries("another name that leads to 127.0.0.1")
 @pytest.mark.parametrize("kind", KINDS)
-def test_on_loopback_a_name_is_one_that_nobody_else_can_own(served, inner, kind, tried):
-    """A page that calls a name of its own is no other page for the browser, wherever that leads."""
+def test_on_loopback_only_host_names_that_an_attacker_cannot_own_are_accepted(
+    served, inner, kind, tried
+):
+    """A browser treats a page's own host name as same-origin, whatever address it resolves to."""
     app = served(kind, host="127.0.0.1")
     for name in NAMES_OF_OTHERS:
         for headers in ({}, {"origin": f"http://{name}"}, {"sec-fetch-site": "same-origin"}):
@@ -228,20 +234,20 @@ def test_on_loopback_a_name_is_one_that_nobody_else_can_own(served, inner, kind,
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_elsewhere_any_name_is_good(served, kind):
+def test_on_other_addresses_any_host_name_is_accepted(served, kind):
     app = served(kind)
     for name in (*NAMES_OF_HERE, *NAMES_OF_OTHERS):
         assert ask(app, {"host": name})[0] == 200, name
 
 
-def test_this_machines_own_name_is_good(served, monkeypatch):
+def test_the_machines_own_host_name_is_accepted(served, monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "Node7.cluster.example")
     app = served("resource", host="127.0.0.1")
     assert ask(app, {"host": "node7.cluster.example:8000"})[0] == 200
 
 
-def test_a_server_is_called_by_the_name_that_it_was_given(monkeypatch, inner):
-    """A machine's whole name often leads to 127.0.1.1, and it does not call itself so."""
+def test_the_host_name_passed_to_serve_is_accepted(monkeypatch, inner):
+    """A machine's fully qualified name often resolves to 127.0.1.1 but is not its hostname."""
     served = []
 
     class Server:
@@ -268,7 +274,7 @@ def test_a_server_is_called_by_the_name_that_it_was_given(monkeypatch, inner):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_more_pages_and_names_can_be_named(served, kind):
+def test_names_allows_additional_origins_and_host_names(served, kind):
     names = ["Tools.example", "http://localhost:3000/"]
     app = served(kind, names, host="127.0.0.1")
     for host, origin, status in [
@@ -291,12 +297,12 @@ def test_more_pages_and_names_can_be_named(served, kind):
         ({"host": "tools.example"}, "'tools.example' .* in `names`"),
     ],
 )
-def test_who_is_refused_hears_what_to_do(served, headers, told):
+def test_a_refusal_explains_what_to_do(served, headers, told):
     said = ask(served("resource", host="127.0.0.1"), headers)[1]
     assert re.search(told, json.loads(said)["error"]["detail"])
 
 
-def test_over_https_a_page_that_came_by_http_is_another_one(served):
+def test_an_http_origin_is_cross_origin_for_an_https_server(served):
     app, page = served("resource"), {"host": "t.example", "origin": "http://t.example"}
     assert [ask(app, page, scheme=scheme)[0] for scheme in ("http", "https")] == [200, 403]
 
@@ -305,7 +311,7 @@ def test_over_https_a_page_that_came_by_http_is_another_one(served):
 
 
 @pytest.mark.tries("a web page that writes capture rows")
-def test_capture_rows_come_from_no_page(tried):
+def test_a_web_page_cannot_write_capture_rows(tried):
     rows = Rows()
     row = {"key": "p0_g0/call-1", "row": {"token_ids": [7]}}
     bearer = {"authorization": f"Bearer {TOKEN}"}
@@ -319,7 +325,7 @@ def test_capture_rows_come_from_no_page(tried):
                     )
                     assert code(answer) == (403, wire.FOREIGN)
                     tried()
-            # By whatever name it is called: a page has no token.
+            # A page has no token, so it is refused whichever host name it uses.
             page = await http.post("/capture", json=row, headers={"host": "evil.example"})
             assert (page.status_code, rows.rows) == (401, {})
             proxied = bearer | {"host": "trainer.example"}
@@ -328,7 +334,7 @@ def test_capture_rows_come_from_no_page(tried):
     asyncio.run(main())
 
 
-def test_serve_knows_where_it_listens(tmp_path):
+def test_serve_on_loopback_checks_the_host_and_origin_headers(tmp_path):
     with process.served(tmp_path) as port, httpx.Client(trust_env=False) as http:
         for headers, status in [
             ({}, 200),

@@ -1,8 +1,8 @@
-"""A deterministic simulation of whole jobs, with random operations and faults in combination.
+"""A deterministic simulation of complete jobs, which combines random operations and faults.
 
-python -m tests.simulation --seconds 180    fresh seeds, on all cores
-python -m tests.simulation --seeds 0:5000   these seeds
-python -m tests.simulation --replay 17      shrink a failing seed, and tell its story
+python -m tests.simulation --seconds 180    run fresh seeds on all cores
+python -m tests.simulation --seeds 0:5000   run these seeds
+python -m tests.simulation --replay 17      shrink a failing seed and print its event log
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def replay(given: str, *, is_verbose: bool, shrinks: bool) -> bool:
 
 
 def main() -> None:
-    if os.environ.get("PYTHONHASHSEED") != "0":  # The order of sets is part of a case.
+    if os.environ.get("PYTHONHASHSEED") != "0":  # A case depends on the iteration order of sets.
         os.execve(sys.executable, sys.orig_argv, {**os.environ, "PYTHONHASHSEED": "0"})
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter

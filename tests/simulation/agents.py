@@ -1,6 +1,6 @@
-"""The user's code: agent loops, a tool, and a program with its sandbox.
+"""The simulated user code: agent loops, a tool, and a program with its sandbox.
 
-Every rollout returns the tokens that it heard, and what its tool or its files held along the way.
+Every rollout returns the tokens that it received and the successive states of its tool or files.
 """
 
 from __future__ import annotations
@@ -94,12 +94,12 @@ class Tool:
 
 FIELDS = ("prompt", "generation", "turns")
 COMMAND = ["agent", *(f"{{{name}}}" for name in FIELDS)]
-GATEWAYS = {}  # by URL
+GATEWAYS = {}  # This maps each gateway's URL to its app.
 
 
 @contextlib.asynccontextmanager
 async def serving_in_memory(app, *_):
-    """Stands in for the socket of a program server's gateway, which virtual time cannot have."""
+    """Replace the socket of a program server's gateway, because sockets need real time."""
     GATEWAYS[url := f"http://gateway{len(GATEWAYS)}"] = app
     yield url
 
@@ -138,7 +138,7 @@ async def reward_of(finished):
 
 
 class Sandbox:
-    """Like a remote one, each of its calls takes a moment."""
+    """A fake sandbox whose calls take a short time, like those of a remote sandbox."""
 
     def __init__(self) -> None:
         self.programs: dict[str, Program] = {}

@@ -1,4 +1,4 @@
-"""A case is a job and the events that befall it. It is plain data, and follows from a seed."""
+"""A case is a job setup and a list of events. It is plain data, generated from a seed."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from msgspec import Struct
 
 
 class Setup(Struct, omit_defaults=True, frozen=True):
-    """The job. Shrinking tries the default of each field.
+    """The job's configuration. Shrinking tries the default of each field.
 
     Attributes:
-        style: How its rollouts work. "parallel" makes two model calls and two tool calls at once.
-        is_impatient: Leases and `lost_after_s` are short, and not the product's defaults.
+        style: How the rollouts work. "parallel" makes two model calls and two tool calls at once.
+        is_impatient: Leases and `lost_after_s` are shorter than the product's defaults.
         bad_prompt: The loop of the first prompt always raises.
         update_each_step: Each step is followed by a weight update.
         plane_survives: The data plane is not in the trainer's process.
-        has_relays: It saves as a job on a cluster does.
+        has_relays: The job saves through relays, as it would on a cluster.
     """
 
     style: Literal["plain", "stream", "parallel", "program", "local"] = "plain"
@@ -88,7 +88,7 @@ def case_of(seed: int) -> Case:
     dice = random.Random(seed)
     setup = _setup(dice)
     weights = OF_LOCAL if setup.style == "local" else OPERATIONS | CRASHES | FAULTS
-    # Each case goes without some kinds, so that the others meet more often.
+    # Each case omits some event kinds, so that the remaining ones coincide more often.
     kinds = [kind for kind in weights if dice.random() < 0.65] or ["save"]
     events, at_s = [], dice.uniform(0, 15)
     for kind in dice.choices(kinds, [weights[kind] for kind in kinds], k=dice.randint(3, 10)):

@@ -23,12 +23,12 @@ TRAINER = "trainer"
 
 
 class Wire(Network):
-    """A network that can be partitioned, and that watches the requests.
+    """A network that can be partitioned and that observes every request.
 
     Attributes:
         turns: How many model replies each history has received, by rollout, lineage and
             incarnation.
-        on_request: Each is called with the receiver, the path and the body of every request.
+        on_request: Listeners that are called with the receiver, path and body of every request.
     """
 
     def __init__(self, story: Story, *, is_verbose: bool) -> None:
@@ -86,7 +86,7 @@ class Wire(Network):
 
 
 class SimulatedCluster:
-    """Starts the servers, and knows since when each has been healthy."""
+    """Starts the servers and tracks how long each has been healthy."""
 
     def __init__(self, root: Path, setup: Setup, story: Story, *, is_verbose: bool = False) -> None:
         self.root, self.setup, self.story = root, setup, story
@@ -95,7 +95,7 @@ class SimulatedCluster:
         self.tool_delays_s: list[float] = []
         self.plane: MemoryDataPlane | None = None
         self.trainer_process: Process | None = None
-        self.troubled_at_s: dict[str, float] = {}  # when a fault of each server last began or ended
+        self.troubled_at_s: dict[str, float] = {}  # When a fault last began or ended, by server.
         self.handed_over = set[Process]()
 
     def process(self, name: str) -> Process:
@@ -111,7 +111,7 @@ class SimulatedCluster:
         return runs and is_calm and name not in self.wire.partitioned()
 
     def start(self, name: str) -> None:
-        """Start a server, in place of the one that has its address."""
+        """Start a server, killing any previous server at the same address."""
         if name in self.wire.hosts:
             self.process(name).kill()
             self.note_trouble(name)
@@ -130,7 +130,7 @@ class SimulatedCluster:
         return self.plane
 
     async def put(self, key, row) -> None:
-        """The policy servers' sink."""
+        """Store a capture row. The cluster acts as the policy servers' sink."""
         await asyncio.sleep(0.001)
         if self.trainer_process.state == "dead" and not self.setup.plane_survives:
             raise OSError("the data plane is gone")

@@ -13,7 +13,7 @@ from tests.fresh import REPOSITORY
 
 @pytest.fixture(scope="module")
 def simulator():
-    """Call a function in a process that is set up as `python -m tests.simulation` is."""
+    """Yield a caller that runs functions in a process set up like `python -m tests.simulation`."""
     with subprocess.Popen(
         [sys.executable, "-m", "tests.simulation.worker"],
         cwd=REPOSITORY,

@@ -1,4 +1,4 @@
-"""What can befall a job. Faults act from outside, and operations run in the trainer's process."""
+"""The events of a job. Faults act from outside, and operations run in the trainer's process."""
 
 from __future__ import annotations
 
@@ -34,8 +34,11 @@ async def restart(job: SimulatedJob, event: Event) -> None:
 
 @fault
 async def replace_host(job: SimulatedJob, event: Event) -> None:
-    """The host loses its power and closes no connection. TCP's keepalive ends those of agents
-    within 5 s. The trainer's last a minute, as they may behind a proxy."""
+    """Replace a host that lost power and so closed none of its connections.
+
+    TCP keepalive ends the agents' connections within 5 s. The trainer's connections stay open
+    for a minute, as they may behind a proxy.
+    """
     host = job.cluster.wire.hosts[name := job.server(event.server)]
     if host.process.state != "dead":
         host.process.at_death.remove(host._hang_up)
@@ -75,7 +78,7 @@ async def isolate(job: SimulatedJob, event: Event) -> None:
 
 @fault
 async def partition(job: SimulatedJob, event: Event) -> None:
-    """Between two hosts, in one direction or in both."""
+    """Partition two hosts, in one direction or in both."""
     one, other = job.server(event.server), job.server(event.other)
     links = [[(one, other)], [(other, one)], [(one, other), (other, one)]][event.pick % 3]
     await _partition(job, [one, other], links, event.for_s)
@@ -100,7 +103,7 @@ async def crash(job: SimulatedJob, event: Event) -> None:
 
 @fault
 async def crash_all(job: SimulatedJob, event: Event) -> None:
-    """Everything is started again, sometimes with other numbers of replicas."""
+    """Restart the trainer and all servers, sometimes with different numbers of replicas."""
     cluster = job.cluster
     job.restart_trainer(event.for_s)
     cluster.kill_all()
@@ -147,7 +150,7 @@ async def hand_over(job: SimulatedJob, event: Event) -> None:
         return
     job.story.counts["hand-overs"] += 1
     job.cluster.handed_over.add(process)
-    if job.cluster.process(name) is process:  # Its machine goes, and comes back later.
+    if job.cluster.process(name) is process:  # Its machine shuts down and comes back later.
         job.schedule(Event(1, "kill", server=name, for_s=10 * (event.pick + 1)))
 
 

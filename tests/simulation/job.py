@@ -1,4 +1,4 @@
-"""Plays one case of a job with servers, from its start to the oracle's verdict."""
+"""Runs one case of a job with servers, from its start to the oracle's checks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.simulation.story import Story, now_s
 from tests.simulation.trainer import Disk, SimulatedTrainer, until_death
 from tests.simulation.watch import Watch
 
-FINISH_S = 900.0  # after the last fault; an undisturbed job takes under a minute
+FINISH_S = 900.0  # This counts from the last fault. A job without faults takes under a minute.
 CLEAN_UP_S = 80.0
 
 
@@ -78,7 +78,7 @@ class SimulatedJob:
         return False
 
     def _revive(self, *, keep_dead_replicas: bool) -> None:
-        """A replica may stay dead for good, but a service may not. A restore needs them all."""
+        """Restart dead servers. A service needs one live replica, and a restore needs them all."""
         cluster = self.cluster
         for name in cluster.setup.servers:
             replicas = [it for it in cluster.setup.servers if it[:-2] == name[:-2]]
@@ -98,7 +98,7 @@ class SimulatedJob:
         self._events[-1].set_name(event.kind)
 
     def server(self, name: str) -> str:
-        """Return the server of the present setup that an event means."""
+        """Map the server name in an event to a server that exists in the current setup."""
         service, _, number = name.partition("/")
         replicas = [it for it in self.cluster.setup.servers if it.startswith(service)]
         if name == TRAINER:

@@ -1,4 +1,4 @@
-"""Plays one case of a trainer whose rollouts run in its own process, and judges it."""
+"""Runs and checks one case of a trainer whose rollouts run in its own process."""
 
 from __future__ import annotations
 
@@ -31,13 +31,15 @@ class Table:
 
 
 class LocalTrainer:
-    """Trains on one prompt in each step. Its attributes are what outlives its processes."""
+    """Trains on one prompt per step. Its attributes hold the state that survives a restart."""
 
     def __init__(self, root: Path, case: Case, story: Story) -> None:
         self._root, self._case, self._story, self._model = root, case, story, Model(story)
         self._checkpoints: list[int] = []
-        self._heard: dict[tuple[int, int], list[int]] = {}  # by each rollout, in any process
-        self._durable: dict[tuple[int, int], list[int]] = {}  # what it must never lose again
+        # The tokens that each rollout has received, in any process.
+        self._heard: dict[tuple[int, int], list[int]] = {}
+        # The tokens that each rollout must never lose again.
+        self._durable: dict[tuple[int, int], list[int]] = {}
         self._job = self._process = None
 
     async def play(self) -> None:

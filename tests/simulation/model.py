@@ -1,4 +1,4 @@
-"""The model. Each generation is one token that no other has, so a token names its whole origin."""
+"""The fake model. Each generation is one unique token, so a token identifies its origin."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class Generation:
 
     Attributes:
         context: The tokens that the model saw.
-        versions: The weights at its start and at its end.
-        server: The policy server's process that asked for it.
+        versions: The policy versions at the start and at the end of the generation.
+        server: The process of the policy server that requested it.
     """
 
     prompt: int

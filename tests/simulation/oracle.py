@@ -1,4 +1,4 @@
-"""Judges the training rows and what is left at the end.
+"""Checks the training rows and the state that remains at the end of a job.
 
 It knows only what the model has generated and what the user's code would have computed from that.
 """
@@ -53,7 +53,7 @@ def _check_row(cluster: SimulatedCluster, name: str, row: dict) -> None:
 def _check_label(
     cluster: SimulatedCluster, updates: list[Update], made: Generation, label: int
 ) -> None:
-    """A token has the version of its weights, or is labelled as unknown."""
+    """Check that a token is labelled with the version that generated it, or as unknown."""
     if label == -1 or set(made.versions) == {label}:
         return
     earlier = [update for update in updates if update.began_s <= made.ended_s]
@@ -86,10 +86,10 @@ def check_training(trainer: SimulatedTrainer, unwanted: set[int]) -> None:
 
 
 async def check_leftovers(trainer: SimulatedTrainer, inherited: set[str]) -> None:
-    """Check that no server that still runs holds anything.
+    """Check that no rows, files, holds or rollouts are left in the job or its running servers.
 
     Args:
-        inherited: The rows that a start from nothing found, and leaves alone.
+        inherited: The rows that already existed at a start without a snapshot, which keeps them.
     """
     cluster = trainer.cluster
     rows = {*await trainer.plane.keys(CAPTURE), *await trainer.plane.keys(TRAIN)}

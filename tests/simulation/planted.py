@@ -1,4 +1,4 @@
-"""Bugs to plant in the product, by the failure that the oracle must report for each."""
+"""Bugs to plant in the product, keyed by the failure that the oracle must report for each."""
 
 from __future__ import annotations
 

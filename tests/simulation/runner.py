@@ -1,4 +1,4 @@
-"""Runs a case in a process of its own, and shrinks one that fails."""
+"""Runs a case in its own process, and shrinks failing cases."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ MAX_CPU_S = 60
 
 
 def play(case: Case, *, is_verbose: bool = False, plant: Callable[[], None] | None = None) -> Story:
-    """Play a case in a child process, which takes the simulated processes with it when it exits.
+    """Run a case in a child process, so that the simulated processes end when it exits.
 
     Args:
-        plant: Changes the product in that process first.
+        plant: Called first in the child process, to plant a bug in the product.
     """
     reading, writing = os.pipe()
     if not (pid := os.fork()):

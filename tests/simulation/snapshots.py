@@ -1,4 +1,4 @@
-"""The part of the oracle that restores each snapshot elsewhere, and looks for every rollout."""
+"""The part of the oracle that restores snapshots on another cluster and checks their rollouts."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.story import Story
 from tests.simulation.trainer import Disk, SimulatedTrainer, until_death
 
-# Why the manual allows a snapshot to leave out a rollout that has turns.
+# The documented reasons for which a snapshot may leave out a rollout that has turns.
 LIMITS = {"not_parked": "a call outlasted the save", "two_owners": "two replicas had a rollout"}
 OTHER_COUNTS = ((1, 1, 1), (3, 1, 2))
-MAX_RESTORED = 3  # of one case
+MAX_RESTORED = 3  # This limits the snapshots that are restored per case.
 
 
 @define
@@ -26,8 +26,8 @@ class Cut:
     """The open rollouts at one cut.
 
     Attributes:
-        turns: How many each unfinished rollout had received.
-        finished: The rollouts whose rows had not been trained on.
+        turns: The number of model replies that each unfinished rollout had received.
+        finished: The finished rollouts whose rows had not been trained on.
     """
 
     turns: dict[str, int]
@@ -38,7 +38,7 @@ class Cut:
 
 
 class Witness(Participant):
-    """Notes what each snapshot has to contain."""
+    """A participant that records what each snapshot must contain."""
 
     name = "witness"
 

@@ -19,8 +19,8 @@ class Story:
 
     Attributes:
         failures: The detail of the first violation of each kind.
-        limits: How often the case met each limit that the manual documents.
-        counts: What it has exercised.
+        limits: How often the case ran into each documented limitation.
+        counts: How often the case exercised each kind of event or operation.
     """
 
     seed: int
@@ -44,5 +44,5 @@ class Story:
         self.limits[kind] += 1
 
     def duration_s(self, most_s: float, *key: object) -> float:
-        """Return a time that depends only on the seed and the key, so that shrinking keeps it."""
+        """Return a duration that depends only on the seed and key, so shrinking preserves it."""
         return most_s * random.Random(repr((self.seed, key))).uniform(0.25, 1)

@@ -1,4 +1,4 @@
-"""The simulation can fail, and a failure can be repeated and shrunk."""
+"""The simulation detects bugs, and a failure can be reproduced and shrunk."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shrunk cases that have each found a fault in the product."""
+"""Shrunk cases, each of which exposed a bug in the product."""
 
 from __future__ import annotations
 
@@ -17,5 +17,5 @@ pytestmark = pytest.mark.xdist_group("simulation")
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: str(case.seed))
-def test_the_oracle_finds_nothing(simulator, case):
+def test_a_regression_case_passes_the_oracle(simulator, case):
     assert simulator(play, case).failures == {}

@@ -25,11 +25,11 @@ KINDS = {"agent": "agent", "policy": "policy", "tools": "resource"}
 
 @define
 class Update:
-    """One change of the weights.
+    """One weight update.
 
     Attributes:
-        was_held: The pause has reported that it held everybody to its end.
-        told: The policy processes that have confirmed the new version.
+        was_held: The pause reported that all participants stayed held until it ended.
+        told: The policy server processes that confirmed the new version.
     """
 
     began_s: float
@@ -40,10 +40,10 @@ class Update:
 
 @define
 class Disk:
-    """What outlives the trainer's processes.
+    """The state that survives a restart of the trainer.
 
     Attributes:
-        checkpoints: By fingerprint, the groups that each was trained on, with their rows.
+        checkpoints: Maps each checkpoint's fingerprint to its trained groups and their rows.
     """
 
     checkpoints: dict[str, list[tuple[str, dict]]] = field(factory=lambda: {FIRST.fingerprint: []})
@@ -87,7 +87,8 @@ class SimulatedTrainer:
             group_size=GROUP_SIZE, max_start_overs=3,
         )  # fmt: skip
         store = FolderStore(cluster.root)
-        self.process.at_death.append(store._root.release)  # as the kernel does with its lock
+        # The kernel releases a process's file lock when the process dies.
+        self.process.at_death.append(store._root.release)
         config = Config(
             prepare_timeout_s=40, lease_s=lease_s, renew_every_s=lease_s / 3, restore_timeout_s=40,
             drain=setup.drain, release_at=setup.release_at, keep_latest=3,
@@ -117,7 +118,7 @@ class SimulatedTrainer:
         self.working, self.is_ready = asyncio.create_task(self._work()), True
 
     async def update(self, load_s: float | None) -> None:
-        """Load new weights. With `load_s=None`, only set the version of those that are loaded."""
+        """Load new weights. With `load_s=None`, only set the version of the current weights."""
         cluster, update = self.cluster, None
         with contextlib.suppress(PauseFailed):
             async with self.engine.paused("weights", generations=cluster.setup.generations) as held:

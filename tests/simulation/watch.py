@@ -1,4 +1,4 @@
-"""The part of the oracle that judges while the job runs: holds, start-overs and last saves."""
+"""The part of the oracle that checks holds, start-overs and `save_before` while the job runs."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 UNDISTURBED_HOLD_S = MODEL_S + 2 * TOOL_S + 1
 ALLOWED_DELAY_S = 10.0
-SETTLED_S = 30.0  # A server that has been healthy for so long is in use again.
+SETTLED_S = 30.0  # A server that has been healthy for this long is in use again.
 IN_THE_WAY = (SkipReason.PAUSED, SkipReason.ATTEMPT_IN_PROGRESS)
 
 
 class Watch:
     def __init__(self, job: SimulatedJob) -> None:
         self._job, self._cluster, self._story = job, job.cluster, job.story
-        self._lineages: dict[tuple[str, int], int] = {}  # by rollout and incarnation
+        self._lineages: dict[tuple[str, int], int] = {}  # The key is (rollout, incarnation).
         self._slow_tool_at_s = 0.0
         job.cluster.wire.on_request.append(self._on_request)
 
@@ -34,7 +34,7 @@ class Watch:
             self._job.in_background(self._check_hold(server, message["fence"]))
 
     async def _check_hold(self, name: str, fence: dict) -> None:
-        """A fault keeps a healthy server held for at most 10 s more."""
+        """Check that a fault extends the hold of a healthy server by at most 10 s."""
         cluster, trainer, began_s = self._cluster, self._job.trainer, now_s()
         gate = cluster.servers[name].gate
         while True:
@@ -52,7 +52,7 @@ class Watch:
                 return
 
     def _check_run(self, run: dict) -> None:
-        """No history with turns is thrown away while the trainer runs."""
+        """Check that no history with turns is discarded while the trainer keeps running."""
         name, incarnation = run["rollout_id"], run["incarnation"]
         before = self._lineages.get((name, incarnation), run["lineage"])
         self._lineages[name, incarnation] = max(before, run["lineage"])
@@ -69,9 +69,9 @@ class Watch:
             self._story.fail(f"start-over: {reason}", detail)
 
     def check_last_save(self, outcome, began_s: float, seconds: float) -> None:
-        """A notice yields a snapshot in time, if each service has a healthy replica."""
+        """Check that `save_before` saves in time if every service has a healthy replica."""
         cluster = self._cluster
-        if now_s() > began_s + seconds + 1.1:  # The release gets a second more.
+        if now_s() > began_s + seconds + 1.1:  # The release may take one extra second.
             self._story.fail("save_before was late", f"{now_s() - began_s:.1f} s of {seconds}")
         if isinstance(outcome, Saved) or outcome.reason in IN_THE_WAY or seconds < 10:
             return

@@ -1,4 +1,4 @@
-"""Makes the pickled calls on its input, and pickles their results to its output."""
+"""Reads pickled calls from stdin, runs them, and writes the pickled results to stdout."""
 
 from __future__ import annotations
 

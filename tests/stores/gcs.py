@@ -1,8 +1,8 @@
-"""`python -m tests.stores.gcs PORT BUCKET`: gcp-storage-emulator, made fit for obstore.
+"""`python -m tests.stores.gcs PORT BUCKET` runs gcp-storage-emulator, extended for obstore.
 
-obstore speaks the XML API of GCS, of which the emulator has only plain uploads and downloads. The
-condition of a put, ETags, the listing and the route for deletes are added here: the drills prove
-obstore's GCS client, and of Google's server only what is written below. Multipart is missing.
+obstore uses the XML API of GCS, for which the emulator has only plain uploads and downloads. This
+module adds conditional puts, ETags, listing and a delete route, but not multipart uploads. The
+drills therefore test obstore's GCS client against the behaviour below, not against Google's server.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ def put(request, response, storage) -> None:
         response.status = HTTPStatus.PRECONDITION_FAILED
         return
     same = {field: getattr(request, field) for field in ("base_url", "params", "get_header")}
-    objects.xml_upload(SimpleNamespace(**same, data=data), response, storage)  # even if empty
+    # Pass the data explicitly, so that an empty body is uploaded too.
+    objects.xml_upload(SimpleNamespace(**same, data=data), response, storage)
     response["ETag"] = '"1"'
 
 

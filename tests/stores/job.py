@@ -1,6 +1,6 @@
-"""`python -m tests.stores.job KIND PORT PREFIX DISKS`: two lives of a job, each on an empty disk.
+"""`python -m tests.stores.job KIND PORT PREFIX DISKS` runs a job twice, on two empty disks.
 
-It prints the step of each snapshot as soon as it knows that it is published.
+It prints the step of each snapshot as soon as it knows that the snapshot is published.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ STEPS = (1, 2)
 
 
 def client(kind: str, port: int, prefix: str) -> ObjectStore:
-    """Endpoint and credentials are given, so it looks for neither."""
+    """Return a client with an explicit endpoint and credentials, so that it looks up neither."""
     url, options = f"http://127.0.0.1:{port}", {"prefix": prefix, **QUICK_CLIENT}
     if kind == "s3":
         return S3Store(BUCKET, endpoint=url, access_key_id="id", secret_access_key=KEY, **options)
@@ -35,7 +35,7 @@ def client(kind: str, port: int, prefix: str) -> ObjectStore:
 
 
 async def life(objects: ObjectStore, disk: Path, step: int) -> int:
-    """Restores, saves `step` and prunes. The step that was restored; 0: none."""
+    """Restore, save `step` and prune. Return the restored step, or 0 if there was no snapshot."""
     store = BucketStore(objects, disk, keep_latest=1)
     try:
         await store.open()

@@ -1,4 +1,4 @@
-"""Between a job and its store: each request is handed to the test, which decides its fate."""
+"""A proxy between a job and its object store. The test decides what happens to each request."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Request:
     body: bytes
 
     def deliver(self) -> Answer:
-        """Unchanged, so that its signature holds."""
+        """Forward the request unchanged, so that its signature stays valid."""
         with closing(HTTPConnection("127.0.0.1", self.port)) as connection:
             connection.request(self.method, self.path, self.body or None, self.headers)
             answer = connection.getresponse()
@@ -33,13 +33,16 @@ class Request:
 
 
 def relay(port: int, fate: Callable[[Request], Answer | None]) -> AbstractContextManager[int]:
-    """Its own port. fate: called for one request at a time; None cuts the connection."""
+    """Start a proxy for `port`, as a context manager that yields the proxy's own port.
+
+    `fate` is called for one request at a time. If it returns None, the connection is closed.
+    """
     lock = threading.Lock()
 
     class Handler(BaseHTTPRequestHandler):
         def _relay(self) -> None:
             size_bytes = int(self.headers.get("content-length", 0))
-            with suppress(ConnectionError), lock:  # its sender may have been killed
+            with suppress(ConnectionError), lock:  # The sender may have been killed.
                 body = self.rfile.read(size_bytes)
                 request = Request(port, self.command, self.path, dict(self.headers), body)
                 if len(body) == size_bytes and (answer := fate(request)):

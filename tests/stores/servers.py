@@ -1,4 +1,4 @@
-"""Other people's object stores, each a process on a free port of this host."""
+"""Third-party object store emulators, each run as a process on a free local port."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ COMMANDS = {
 
 @contextmanager
 def running(kind: str, folder: Path) -> Iterator[int]:
-    """Its port. It has one empty bucket."""
+    """Run an emulator with one empty bucket, and yield its port."""
     if not AZURITE.exists():
         pytest.skip("needs the servers that make test-stores installs")
     with socket.create_server(("127.0.0.1", 0)) as free:

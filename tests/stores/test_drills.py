@@ -1,4 +1,4 @@
-"""A job on other people's servers: whatever becomes of a request, an empty disk restores (F9)."""
+"""A job on a third-party store restores on an empty disk, whatever happens to a request (F9)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.stores.relay import Answer, Request, relay
 from tests.stores.servers import NAMES, running
 
 pytestmark = pytest.mark.crashes
-STRIDE = 10  # of the requests at which a sample kills
+STRIDE = 10  # A sampled run kills the job at one in this many requests.
 
 
 @frozen
@@ -55,7 +55,7 @@ def place(server: Place) -> Place:
 
 @pytest.fixture
 def held(server: Place, pytestconfig: pytest.Config) -> Callable[..., None]:
-    """Counts what a drill has withstood, for the table of `--counts`."""
+    """Return a function that counts the faults that a drill survived, for the `--counts` table."""
 
     def count(drill: str, times: int = 1) -> None:
         pytestconfig.stash[KINDS][f"{NAMES[server.kind]:32}{drill}"] += times
@@ -68,8 +68,11 @@ def is_commit(request: Request) -> bool:
 
 
 def killed_at(number: int, place: Place, disks: Path) -> tuple[list[Request], int]:
-    """The requests that the job had on their way, undelivered, and how many of its commits
-    had arrived. None were on their way if it ended before that request."""
+    """Run the job and kill it at request `number`.
+
+    Return the undelivered requests that were in flight, and the number of commits that had arrived.
+    The list is empty if the job ended before that request.
+    """
     delivered, on_the_way = list[Request](), list[Request]()
 
     def fate(request: Request) -> Answer | None:
@@ -93,9 +96,7 @@ def killed_at(number: int, place: Place, disks: Path) -> tuple[list[Request], in
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("lands", ["at once", "after the next life"])
-async def test_killed_at_each_request_it_is_restored_on_an_empty_disk(
-    server, lands, tmp_path, held
-):
+async def test_a_job_killed_at_any_request_restores_on_an_empty_disk(server, lands, tmp_path, held):
     for number in sampling.numbers(partial(sampling.some, of=f"{server.kind} {lands}"), STRIDE):
         place, disks = server.new(), tmp_path / str(number)
         on_the_way, published = killed_at(number, place, disks)
@@ -114,8 +115,8 @@ async def test_killed_at_each_request_it_is_restored_on_an_empty_disk(
 
 
 @pytest.mark.parametrize("fault", ["answer lost", 409, 429, 503])
-async def test_a_fault_at_every_request_costs_nothing(place, fault, tmp_path, held):
-    """Each one fails when it is first sent. Only puts can conflict."""
+async def test_a_job_loses_nothing_when_every_request_fails_once(place, fault, tmp_path, held):
+    """Each request fails the first time it is sent. Only PUT requests can get a 409."""
     sent = Counter[tuple[str, str]]()
 
     def fate(request: Request) -> Answer | None:
@@ -138,7 +139,7 @@ async def test_a_fault_at_every_request_costs_nothing(place, fault, tmp_path, he
     assert await life(place.client(), tmp_path / "empty", 7) == STEPS[-1]
 
 
-def test_objects_that_are_gone_do_not_end_a_bulk_delete(place, held):
+def test_a_bulk_delete_continues_past_missing_objects(place, held):
     bucket, names = Bucket(place.client()), [f"data/{number:02}" for number in range(40)]
     for name in names[1::2]:
         assert bucket.create(name, b"data")
@@ -147,9 +148,9 @@ def test_objects_that_are_gone_do_not_end_a_bulk_delete(place, held):
     held("deleted in bulk, every other one gone before", len(names))
 
 
-def test_a_large_file_comes_back_whole(place, held):
+def test_a_large_file_is_downloaded_intact(place, held):
     bucket, data = Bucket(place.client()), random.Random(0).randbytes(PIECE_BYTES + 1000)
-    if place.kind == "gcs":  # the emulator takes no multipart upload
+    if place.kind == "gcs":  # The emulator does not support multipart uploads.
         place.client().put("large", data, use_multipart=False)
     else:
         bucket.upload("large", len(data), iter([data]))

@@ -14,7 +14,7 @@ collect_ignore_glob = [] if importlib.util.find_spec("harbor") else ["test_*.py"
 
 @pytest.fixture(scope="session", autouse=True)
 def image() -> Iterator[str]:
-    """The name of a Debian image. This process and its children find podman and runsc on PATH."""
+    """Yield the name of a Debian image, and put podman and runsc on the inherited PATH."""
     if Path("/proc/net/route").read_text().splitlines()[1:]:
         pytest.skip("needs a network namespace without routes: make test-terminal")
     with private_engines():

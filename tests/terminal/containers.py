@@ -17,7 +17,7 @@ import pytest
 INSTALLED = Path(__file__).parents[2] / ".venv-containers"
 PODMAN = INSTALLED / "podman"
 IMAGE = "localhost/terminal:1"
-# mini-swe-agent runs in a sandbox that has these folders of the host.
+# mini-swe-agent runs in a sandbox that mounts these host folders.
 MINI, MINI_FOLDERS = f"{sys.prefix}/bin/mini", (sys.prefix, sys.base_prefix)
 
 needs_tun = pytest.mark.skipif(not os.path.exists("/dev/net/tun"), reason="needs /dev/net/tun")
@@ -79,7 +79,7 @@ def private_engines() -> Iterator[None]:
 
 
 def _copy_image(store: Path) -> None:
-    """Layers never change, so hard links will do. Podman cannot mount from a shared store."""
+    """Hard-link the image's immutable layers, because Podman cannot mount from a shared store."""
     for index in ("overlay-images", "overlay-layers"):
         shutil.copytree(INSTALLED / "images" / index, store / index)
     flags = "-al" if store.stat().st_dev == INSTALLED.stat().st_dev else "-a"

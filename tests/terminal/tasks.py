@@ -24,7 +24,7 @@ from quiesce.rollouts import ToolCall
 from tests.terminal.containers import IMAGE
 
 TASKS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
-SLOW_COMMAND, SLOW_S = 4, 3  # it pauses halfway, so that a kill can fall inside it
+SLOW_COMMAND, SLOW_S = 4, 3  # This command pauses halfway, so that a kill can interrupt it.
 CONFIG = f"""[agent]
 timeout_sec = 3600
 [environment]
@@ -54,7 +54,7 @@ def write_tasks(folder: Path, names: Iterable[str] = TASKS) -> None:
 
 
 def next_command(name: str, ids: list[str], seen: str) -> str:
-    """Return the command after those with these ids, or "". `seen` is what they printed."""
+    """Return the next command, or "" at the end. `ids` and `seen` are earlier ids and output."""
     steps = [*TASKS[name]["steps"], f"printf '%s\\n' {' '.join(ids)} @id@ > /var/log/sent"]
     if len(ids) == len(steps):
         return ""
@@ -69,9 +69,9 @@ class SolvingModel:
     """An ASGI app that answers Terminus-2, mini-swe-agent and plain chats.
 
     Attributes:
-        limit: A request that follows this many commands waits.
-        waiting: For each task with a waiting request, the number of commands before it.
-        earliest: For each task, the fewest commands that any of its requests has followed.
+        limit: A request is held back once its conversation has this many commands.
+        waiting: For each task whose request is held back, the number of commands so far.
+        earliest: For each task, the lowest number of commands seen in any of its requests.
     """
 
     def __init__(self) -> None:

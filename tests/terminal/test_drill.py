@@ -1,4 +1,4 @@
-"""Plays many tasks in one job, kills the job three times, and counts what each restore kept."""
+"""Runs many tasks in one job, kills the job three times, and counts what each restore preserved."""
 
 import contextlib
 import json
@@ -24,14 +24,14 @@ IS_FULL = sampling.name() == sampling.ALL
 NAMES = os.environ.get("TASKS", "").split() or (list(TASKS) if IS_FULL else SAMPLE)
 TASKS_PER_JOB = 5 * (os.cpu_count() or 1)
 PATIENCE_S = 600
-INSIDE = SLOW_COMMAND - 0.5  # the number of commands while the slow one runs
-TURNS = 7  # five steps, the list of ids, and "done"
+INSIDE = SLOW_COMMAND - 0.5  # This command count means that the slow command is running.
+TURNS = 7  # There are five steps, the list of ids, and "done".
 
 
 class Drill:
-    """Runs an agent of trainer.py."""
+    """Runs one of the agents in trainer.py."""
 
-    # After how many commands it saves, and after how many it is killed.
+    # Each pair gives the number of commands before the save and before the kill.
     kills = ((2, 2), (3, INSIDE), (5, 6))
 
     def __init__(self, folder, names, agent, sandbox, url):
@@ -103,7 +103,7 @@ class HarborDrill(Drill):
         return [f"{sys.prefix}/bin/harbor", *line.split()]
 
     def save(self):
-        """Each model call starts a save, which the kill may interrupt."""
+        """Do nothing, because each model call starts a save, which the kill may interrupt."""
 
     def wrong(self):
         trials = [json.loads(path.read_text()) for path in self.folder.glob("jobs/j/*/result.json")]
@@ -145,7 +145,7 @@ def kill_and_finish(drill, model):
 
 
 CASES = [(Drill, "loop", "gvisor"), (Drill, "program", "container")]
-if IS_FULL:  # otherwise test_harbor.py covers Harbor
+if IS_FULL:  # Otherwise test_harbor.py covers Harbor.
     CASES += [
         (Drill, "program", "gvisor"),
         (Drill, "reexecuting-loop", "container"),

@@ -27,7 +27,7 @@ from tests.terminal.containers import IMAGE, needs_tun
 pytestmark = [pytest.mark.terminal, pytest.mark.sampled(10)]
 on_both = pytest.mark.parametrize("kind", [ContainerSandbox, GvisorSandbox])
 
-OUTSIDE = "192.0.2.1"  # a second address in the network namespace of the tests
+OUTSIDE = "192.0.2.1"  # This is a second address in the tests' network namespace.
 BLOCKED = """mkfifo fifo; cat fifo > from-fifo &
 perl -MIO::Socket -e '$s = IO::Socket::INET->new(Listen => 1, LocalAddr => "127.0.0.1:99");
     open F, ">listening"; print {$s->accept} "accepted"' &
@@ -71,7 +71,7 @@ def containers(scratch):
 
 @pytest.fixture(scope="module")
 def bare_image(tmp_path_factory):
-    """Only a shell and `id`, with a user, a working directory and a variable."""
+    """Build an image with only a shell and `id` that sets a user, a workdir and a variable."""
     archive, programs = tmp_path_factory.mktemp("bare") / "image.tar", ["/bin/sh", "/bin/id"]
     with tarfile.open(archive, "w", dereference=True) as tar:
         for path in {*programs, *re.findall(r"(/\S+) \(", output("ldd", *programs))}:
@@ -82,7 +82,7 @@ def bare_image(tmp_path_factory):
 
 
 @on_both
-async def test_each_task_has_its_image_which_needs_no_python(kind, tmp_path, bare_image):
+async def test_each_task_can_have_its_own_image_without_python(kind, tmp_path, bare_image):
     sandbox = kind(lambda task: task["image"], scratch=tmp_path)
     async with as_tool(sandbox, task={"image": bare_image}) as box:
         assert await box.sh("echo $(id -u) $(id -g) $PWD $OF_IMAGE") == "1234 56 /testbed yes\n"
@@ -99,7 +99,7 @@ async def test_each_task_has_its_image_which_needs_no_python(kind, tmp_path, bar
 
 
 @on_both
-async def test_the_whole_root_comes_back(kind, tmp_path):
+async def test_the_entire_root_file_system_is_restored(kind, tmp_path):
     look = """cat /usr/share/dpkg/f /dev/shm/f; ls /usr/share/dpkg /opt/apt /etc /; hostname
         grep database /etc/hosts; stat -c '%U %a' /home/ada /usr/bin/jq; id"""
     async with as_tool(kind(IMAGE, scratch=tmp_path)) as box:
@@ -118,7 +118,7 @@ async def test_a_container_with_many_files_saves_every_change(tmp_path):
 
 
 @on_both
-async def test_limits_hold_and_there_is_no_network(kind, tmp_path):
+async def test_resource_limits_are_enforced_and_there_is_no_network(kind, tmp_path):
     sandbox = kind(IMAGE, scratch=tmp_path, cpus=1, memory_bytes=256 << 20, max_processes=24)
     async with as_tool(sandbox) as box:
         assert not await box.sh("tail -n +2 /proc/net/route | grep -v ^lo || true")
@@ -133,7 +133,7 @@ async def test_limits_hold_and_there_is_no_network(kind, tmp_path):
 
 
 @on_both
-async def test_a_sandbox_that_dies_says_so(kind, tmp_path):
+async def test_calls_to_a_killed_sandbox_raise_sandbox_died(kind, tmp_path):
     async with as_tool(kind(IMAGE, scratch=tmp_path)) as box:
         running = asyncio.create_task(box.sh("touch started; sleep 9999"))
         await box.sh("until [ -e started ]; do sleep 0.05; done")
@@ -149,7 +149,7 @@ async def test_a_sandbox_that_dies_says_so(kind, tmp_path):
 
 
 @on_both
-async def test_a_dead_jobs_containers_are_removed_and_no_others(kind, tmp_path):
+async def test_only_the_containers_of_a_dead_job_are_removed(kind, tmp_path):
     async with as_tool(kind(IMAGE, scratch=tmp_path)) as living:
         own = containers(tmp_path)
         output(sys.executable, "-c", CRASH, kind.__name__, IMAGE, tmp_path)
@@ -161,7 +161,7 @@ async def test_a_dead_jobs_containers_are_removed_and_no_others(kind, tmp_path):
         await living.sh("true")
 
 
-async def test_tmux_and_a_server_come_back_and_checkpoints_share_chunks(tmp_path):
+async def test_tmux_and_a_server_are_restored_and_checkpoints_share_chunks(tmp_path):
     async with as_tool(GvisorSandbox(IMAGE, scratch=tmp_path)) as box:
         await box.sh("head -c 30M /dev/urandom > large")
         idle, contents = await box.save()
@@ -206,7 +206,7 @@ async def test_an_open_connection_to_the_host_prevents_a_checkpoint(tmp_path):
 
 @pytest.fixture
 async def outside_server():
-    """The port of a server that echoes a line, on OUTSIDE and on the host's loopback."""
+    """Yield the port of a line echo server that listens on OUTSIDE and on the host's loopback."""
 
     async def echo(reader, writer):
         writer.write(await reader.readline())
@@ -248,7 +248,9 @@ async def test_only_a_connection_that_leaves_gvisor_prevents_a_checkpoint(tmp_pa
                 assert "PONG" in await each.sh(use.format("localhost"))
 
 
-async def test_a_checkpoint_outlives_new_scripts_but_not_a_new_library(tmp_path, monkeypatch):
+async def test_a_checkpoint_restores_with_newer_scripts_but_not_with_a_newer_libc(
+    tmp_path, monkeypatch
+):
     def change(*suffixes):
         sources, digests = dict(runtime._sources()), dict(runtime._digests())
         for name in (name for name in sources if name.endswith(suffixes)):

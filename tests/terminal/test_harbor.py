@@ -20,7 +20,7 @@ from tests.terminal.containers import IMAGE, MINI_FOLDERS, needs_tun
 pytestmark = [pytest.mark.terminal, pytest.mark.timeout(1200)]
 HARBOR = f"{sys.prefix}/bin/harbor"
 RANDOM = "$(shuf -i 1-999999999 -n 1)"
-# Each start of Harbor takes many seconds, so these run only with SAMPLE=all.
+# Harbor takes many seconds to start, so tests with this marker run only with SAMPLE=all.
 rarely = pytest.mark.sampled(0)
 # The reward needs a value that is only in a process's memory and in the model's history.
 START = "mkfifo /pipe; (A={}; echo value=$A=; exec >/x 2>&1; while :; do echo $A >/pipe; done &)"
@@ -90,7 +90,7 @@ def harbor_run(folder, model, agent, environment):
     line += f" -e quiesce.harbor:{environment}Environment"
     if agent == "terminus-2":
         line += f" --ak api_base={model.url}"
-        if environment == "Container":  # on a busy machine, asciinema drops the first keys
+        if environment == "Container":  # On a busy machine, asciinema drops the first keys.
             line += " --ak record_terminal_session=false"
     else:
         line += f" --ak skip_install=true --ae PATH={sys.prefix}/bin:/usr/bin:/bin"
@@ -150,7 +150,8 @@ def test_a_resumed_job_continues_its_trial(typist, tmp_path, *, agent, environme
 def test_a_task_with_harbors_defaults_has_a_network_and_continues(typist, tmp_path):
     write_task(task := tmp_path / "task", f"grep eth0 /proc/net/route && {TEST}", image=False)
     (task / "task.toml").write_text("")
-    recipe = f"FROM {IMAGE}\nRUN --network=none echo given > seed\n"  # a bridge needs iptables
+    # The build uses no network, because a bridge would need iptables.
+    recipe = f"FROM {IMAGE}\nRUN --network=none echo given > seed\n"
     (task / "environment/Dockerfile").write_text(recipe)
     assert kill_and_resume(tmp_path, typist, "terminus-2", "Gvisor") == (1, None)
     assert typist.answered == [0, 1, 2]

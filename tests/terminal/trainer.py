@@ -1,4 +1,4 @@
-"""Plays the folder `tasks` in a Job. The arguments are the agent, the sandbox and the model's URL.
+"""Runs the folder `tasks` in a Job. The arguments are the agent, the sandbox and the model's URL.
 
 On SIGUSR1 it saves, and then creates the file `saved`.
 """
@@ -50,7 +50,7 @@ def agent_for(kind, sandbox, url, **options):
 
 async def play(kind, sandbox, url):
     async def save():
-        # A sandbox that is still being saved when one snapshot is taken is in the next.
+        # Save twice. A sandbox that is still being saved during one snapshot is in the next one.
         for _ in range(2):
             while not isinstance(await job.save(), Saved):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)

@@ -1,4 +1,4 @@
-"""Model servers that never sample the same token twice, and remember where each one came from."""
+"""Fake model servers that never sample the same token twice and record each token's origin."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ from quiesce.participants.gym.servers.policy.tokens.interface import (
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.reply import Reply
 
-LENGTH = 20  # tokens in a reply, at one per second
+LENGTH = 20  # A reply has this many tokens, generated at one per second.
 
 
 class Sampled(NamedTuple):
@@ -26,12 +26,12 @@ class Sampled(NamedTuple):
 
 
 class Models(httpx.AsyncBaseTransport):
-    """A token's id is its position in `sampled`, and its logprob is minus that id.
+    """Fake model servers. A token's id is its index in `sampled`, and its logprob is minus that id.
 
     Attributes:
-        faults: By the id of a token, how the stream ends after it.
-        statuses: Those of the next responses.
-        stale: By host, the version that it has instead of `version`.
+        faults: Maps a token id to the way in which the stream ends after that token.
+        statuses: The HTTP statuses of the next responses.
+        stale: Maps a host to the policy version that it serves instead of `version`.
     """
 
     def __init__(self):

@@ -41,7 +41,7 @@ class TokenPolicy:
         return await self.http.post(CHAT, headers=CALLER | dict(headers), json=body)
 
     async def interrupted(self):
-        """Leave the tokens 0 to 9 of an aborted call."""
+        """Make a call that is aborted after tokens 0 to 9, which the server retains."""
         self.models.faults = {9: "abort"}
         assert code(await self.call()) == (503, wire.GENERATION_ABORTED)
         return self
@@ -145,7 +145,9 @@ async def test_a_reply_that_cannot_be_parsed_is_a_failed_generation(tmp_path, mo
     assert code(await policy.call())[1] == wire.GENERATION_FAILED
 
 
-async def test_the_server_that_rollouts_have_moved_to_is_checked_too(tmp_path, monkeypatch):
+async def test_weight_update_checks_include_the_model_server_that_rollouts_moved_to(
+    tmp_path, monkeypatch
+):
     policy = TokenPolicy(tmp_path, ["http://a", "http://b"], reset_cache=False)
     policy.models.down, served, updates = {"a"}, [{"id": "old"}], policy.server._updates
     assert [(await policy.call()).is_success for _ in range(2)] == [False, True]

@@ -1,6 +1,6 @@
-"""G1 to G8, and G13: whole jobs in token mode, in simulated processes on virtual time.
+"""Complete jobs in token mode, in simulated processes on virtual time (G1 to G8, G13).
 
-All rollouts send the same request at every turn, so only their identity can keep them apart.
+All rollouts send the same request at every turn, so only their identity distinguishes them.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ class TokenJob(RecoveryJob):
         return json.loads(reply["choices"][0]["message"]["content"])
 
     async def play(self, tokens):
-        """Start, and return when each rollout has sampled so many tokens."""
+        """Start the job, and return when each rollout has sampled this many tokens."""
         await self.start_trainer().restore()
         await self.until_sampled(tokens)
         return self
@@ -146,7 +146,7 @@ async def test_parallel_calls_with_one_request_keep_their_own_tokens(root):
 
 
 @simulated
-async def test_a_replica_continues_what_a_lost_policy_server_had_saved(root):
+async def test_a_replica_continues_the_saved_calls_of_a_lost_policy_server(root):
     job = await TokenJob(root, TWO).play(5)
     await job.save()
     moved = job.servers["policy/1"].live_runs()
@@ -241,7 +241,7 @@ async def test_tokens_that_arrive_during_a_freeze_never_get_the_old_version(root
 
 
 @simulated
-async def test_a_prefix_from_weights_that_a_crash_lost_marks_its_call(root):
+async def test_a_call_with_tokens_from_weights_lost_in_a_crash_is_marked_rolled_back(root):
     job = await TokenJob(root).play(5)
     await job.update("abort", 1)
     await job.until_sampled(10)
@@ -262,7 +262,7 @@ async def test_an_append_only_rollout_stays_one_sequence_across_a_restore(root):
 
 
 @simulated
-async def test_aborting_updates_use_up_none_of_a_calls_tries(root, monkeypatch):
+async def test_aborting_updates_do_not_count_against_a_calls_retries(root, monkeypatch):
     monkeypatch.setattr(calls, "RETRY_PAUSES_S", (0.1, 0.1, None))
     job = await TokenJob(root).play(1)
     for version in range(1, 6):
@@ -277,7 +277,7 @@ MODES = pytest.mark.parametrize("mode", ["auto", "off"])
 
 
 class IdleJob(TokenJob):
-    """Its training rollouts are over, and a test plays further ones."""
+    """A job whose training rollouts have finished, so that a test can run further rollouts."""
 
     async def at_version(self, version):
         await self.play(0)
@@ -287,7 +287,7 @@ class IdleJob(TokenJob):
         return self
 
     async def origins(self):
-        """Play a rollout, and return the hosts of its tokens with their labels."""
+        """Run a rollout, and return the (host, policy version label) pairs of its tokens."""
         rl = self.trainer.rl
         runner = Runner(rl.gym, rl.plane, incarnation=rl.incarnation)
         history = await self.trainer.does(runner.run({}))
@@ -304,7 +304,7 @@ class IdleJob(TokenJob):
 async def test_a_replica_that_comes_back_waits_for_the_next_update(root, mode, updates_again):
     job = await IdleJob(root, hosts="ab", token_mode=mode).at_version(1)
     job.models.down = {"a"}
-    assert await job.origins() == {("b", -1)}  # It could have restarted unnoticed.
+    assert await job.origins() == {("b", -1)}  # The replica could have restarted unnoticed.
     await job.update("finish", 2)
     job.models.down = set()
     assert await job.origins() == {("b", 2)}

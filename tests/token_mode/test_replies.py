@@ -83,7 +83,7 @@ async def test_a_template_must_end_each_message_with_one_special_token(
     assert bool(caplog.records) == (found is None)
 
 
-async def test_a_stream_has_the_calls_that_its_parser_misses_in_a_single_chunk():
+async def test_tool_calls_that_the_stream_parser_misses_in_a_single_chunk_are_still_found():
     async def send(path, body):
         calls = [{"function": {"name": "look", "arguments": "{}"}}]
         if json.loads(body).get("stream"):
@@ -99,7 +99,7 @@ async def test_a_stream_has_the_calls_that_its_parser_misses_in_a_single_chunk()
 @pytest.mark.parametrize(
     ("owner", "advice"), [("vllm", "--enable-scale-out"), ("sglang", "--sampling-defaults")]
 )
-async def test_a_server_with_default_settings_is_told_which_flag_it_needs(owner, advice):
+async def test_the_error_for_a_server_with_default_settings_names_the_missing_flag(owner, advice):
     async def send(path, body=None):
         routes = {
             "/v1/models": {"data": [{"id": "demo", "owned_by": owner, "max_model_len": 99}]},
@@ -115,7 +115,7 @@ HERMES, QWEN3 = r"<tool_call>\n(.*)\n</tool_call>", r"<think>(\w*)(?:</think>)?"
 
 
 def vllm_with(tools, reasoning):
-    """Return the `send` of a vLLM whose parsers are these patterns, or None."""
+    """Return the `send` function of a fake vLLM. Each parser is a regex, or None if absent."""
 
     def parse(ids):
         text, parsed = "".join(map(chr, ids)), {}

@@ -1,9 +1,9 @@
-"""One trainer, killed and started again, with quiesce and alone.
+"""Kills and restarts one trainer, with and without quiesce.
 
     python -m tests.trainers.drill NAME [--short] [--keep FOLDER]
 
-The module in_NAME here has `live(probe)`: one life of the example, on the stand-in model.
-Every batch of the killed run must equal that of a run that nobody killed.
+The module in_NAME in this folder has `live(probe)`, which runs one attempt of the example on the
+stand-in model. Every batch of the killed run must equal that of an uninterrupted run.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from unittest.mock import patch
 from tests.trainers.probe import Probe
 from tests.trainers.stand_in import GROUPS, SIBLINGS, STEPS, write_tokenizer
 
-# Checkpoints are of steps 3, 6, 9 and 12.
+# The trainer writes checkpoints at steps 3, 6, 9 and 12.
 KILLS = [("generating", 5), ("checkpointing", 6), ("training", 8), ("saving", 9)]
 LIFE_TIMEOUT_S = 600.0
 
@@ -38,7 +38,10 @@ def be(live, folder, log, quiesce, kill):
 
 
 def run(live, folder, kills, *, quiesce):
-    """What each life told. Lives are forks, because importing a trainer takes longer than one."""
+    """Run one attempt per entry of `kills`, and return the events that each attempt logged.
+
+    Attempts are forked, because importing a trainer takes longer than running an attempt.
+    """
     write_tokenizer(folder / "model")
     lives = []
     for number, kill in enumerate(kills):
@@ -67,7 +70,7 @@ def turns_in(*lives):
 
 
 def redone(*lives):
-    """Turns and tokens that the last life generated again, and seconds to its first new turn."""
+    """Return the last attempt's regenerated turns and tokens, and seconds to its first new turn."""
     *before, last = lives
     known = set(turns_in(*before))
     again = [told for told in of("turn", last) if tuple(told["turn"]) in known]
@@ -84,12 +87,12 @@ def check(whole, lives):
     for told in of("learns", *lives):
         assert told["rows"] == expected[told["step"]], f"the batch of step {told['step']} differs"
     for life in lives:
-        # A rollout may have been saved between its model call and its move.
+        # A rollout may have been saved between its model call and its environment step.
         moves, turns = len(of("move", life)), len(of("turn", life))
         assert moves <= turns + 2 * GROUPS * SIBLINGS, "environments made saved moves again"
     newest = {}
     for life in lives:
-        # Only a rollout's newest reply can have been on its way to the log.
+        # Only a rollout's newest reply can have been lost before it reached the log.
         turns = [((group, member), turn) for group, member, turn in turns_in(life)]
         lost = [(name, turn) for name, turn in turns if turn < newest.get(name, 0)]
         assert not lost, f"finished turns were generated again: {lost}"
@@ -106,7 +109,7 @@ def check_bypass_is_reported(live, folder):
 
 
 def imported(name):
-    """Without its warnings about missing GPUs, which would land in the table."""
+    """Import a trainer's module, hiding its missing-GPU warnings, which would spoil the table."""
     errors = os.dup(2)
     with Path(os.devnull).open("wb") as nowhere:
         os.dup2(nowhere.fileno(), 2)
@@ -120,7 +123,7 @@ def imported(name):
 def drill(name, folder, *, short):
     module = imported(name)
     kills = [kill for kill in KILLS if not (short and kill[0] == "checkpointing")]
-    # Nobody kills it, and it runs without quiesce: recording changes nothing either.
+    # The reference run has no kills and no quiesce, which also shows that recording has no effect.
     (whole,) = run(module.live, folder / "whole", [None], quiesce=False)
     runs = {"quiesce": run(module.live, folder / "quiesce", [*kills, None], quiesce=True)}
     check(whole, runs["quiesce"])

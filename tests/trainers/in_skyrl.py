@@ -16,8 +16,9 @@ from unittest.mock import Mock
 
 import typing_extensions
 
-typing.TypedDict = typing_extensions.TypedDict  # pydantic refuses SkyRL's on Python 3.11
-sys.modules["skyrl.backends.skyrl_train.workers.fsdp.fsdp_worker"] = Mock()  # needs flash-attn
+typing.TypedDict = typing_extensions.TypedDict  # On Python 3.11, pydantic rejects SkyRL's choice.
+# The real module needs flash-attn.
+sys.modules["skyrl.backends.skyrl_train.workers.fsdp.fsdp_worker"] = Mock()
 sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "skyrl"))
 
 import datasets
@@ -48,21 +49,21 @@ class WatchedGame(game.Game):
 
 class EpochModel(Model):
     def _is_due(self, step, turn):
-        """SkyRL starts no rollout of the next epoch, so its last step cannot wait for those."""
+        """SkyRL starts no rollouts of the next epoch early, so a last step cannot wait for them."""
         if turn == TURNS - 1 and step * GROUPS % GAMES == 0:
             return self.served["version"] >= step - 1
         return super()._is_due(step, turn)
 
 
 class Servers:
-    """The inference client."""
+    """A stand-in for SkyRL's inference client."""
 
     def __init__(self, job):
         self.job = job
 
     async def generate(self, request, model):
         job, (prompt_ids,) = self.job, request["prompt_token_ids"]
-        if request["sampling_params"]["temperature"] == 0:  # evaluation
+        if request["sampling_params"]["temperature"] == 0:  # This is an evaluation request.
             return self.reply(5, 0.0)
         uid, member = request["session_ids"][0].split("_")
         turn = prompt_ids.count(job.tokenizer.eos_token_id) // 2
@@ -86,7 +87,10 @@ class Servers:
 
 
 class Workers:
-    """SkyRL's `WorkerDispatch`. The trainer trains and saves in threads, and loads on its loop."""
+    """A stand-in for SkyRL's `WorkerDispatch`.
+
+    The trainer trains and saves in threads, but loads checkpoints on its event loop.
+    """
 
     def __init__(self, model):
         self.model, self.loop, self.loaded = model, None, None
@@ -137,7 +141,7 @@ class OnCpu(BasePPOExp):
         self.shuffled = [row["uid"] for (row,) in loader]
 
     def get_train_dataset(self):
-        """SkyRL would start eight processes to read it."""
+        """Read the dataset in this process. SkyRL would start eight processes for it."""
         return PromptDataset(self.cfg.data.train_data, self.tokenizer, 512, num_workers=0)
 
     def get_eval_dataset(self):
@@ -173,9 +177,10 @@ class Alone(OnCpu):
 
 def live(probe, *more):
     folder, WatchedGame.probe = probe.folder, probe
-    multiprocessing.set_start_method("fork", force=True)  # a kill would leak spawn's semaphores
+    multiprocessing.set_start_method("fork", force=True)  # With spawn, a kill leaks semaphores.
     datasets.config.HF_DATASETS_CACHE = folder / "cache"
-    skyrl.train.trainer.run_on_each_node = Mock()  # would start Ray; the driver prunes as well
+    # The real function would start Ray. The driver prunes checkpoints too, so it is not needed.
+    skyrl.train.trainer.run_on_each_node = Mock()
     register(id="game", entry_point=f"{__name__}:WatchedGame")
     register(id="exam", entry_point="game:Game")
     games, exams = folder / "games.jsonl", folder / "exams.jsonl"

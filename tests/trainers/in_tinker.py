@@ -26,7 +26,7 @@ MODEL = "stand-in/cards"
 
 
 class Service:
-    """The service's client, its training client and its sampling client in one."""
+    """A stand-in for Tinker's service client, training client and sampling client."""
 
     def __init__(self, model, tokenizer):
         self.model, self.tokenizer, self.probe = model, tokenizer, model.probe

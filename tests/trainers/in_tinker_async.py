@@ -1,4 +1,4 @@
-"""The same with `async_config`."""
+"""The tinker-cookbook example of in_tinker.py, run with `async_config`."""
 
 from contextlib import suppress
 from functools import partial
@@ -14,8 +14,8 @@ live = partial(in_tinker.live, asynchronous=True)
 
 
 async def check_glue(folder):
-    """A group gets the config's rollout strategy, and one that fails is no longer owed."""
-    register_tokenizer(in_tinker.MODEL, lambda: None)  # so no environment can be created
+    """Check that a group gets the config's rollout strategy, and leaves `owed` if it fails."""
+    register_tokenizer(in_tinker.MODEL, lambda: None)  # This makes creating an environment fail.
     config = in_tinker.train.config_of(str(folder), in_tinker.MODEL, asynchronous=True)
     strategy = RetryOnFailure(max_retries=1)
     config = chz.replace(config, rollout_error_tolerance=strategy)

@@ -13,7 +13,7 @@ from unittest.mock import MagicMock
 
 from quiesce.demo import local_ray
 
-# Ray reads these when it is imported. Workers in process groups of their own would miss the kill.
+# Ray reads these on import. Workers in their own process groups would survive the kill.
 os.environ.update(local_ray.environment(), RAY_process_group_cleanup_enabled="0")
 os.environ.update(RAY_enable_worker_prestart="0", RAY_prestart_worker_first_driver="0")
 sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "verl"))
@@ -38,7 +38,8 @@ from tests.trainers.stand_in import CHECKPOINT_EVERY, GROUPS, SIBLINGS, Model
 TITLE = f"verl {version('verl')}"
 ROW = ["prompts", "responses", "response_mask", "rollout_log_probs", "rm_scores", "advantages"]
 SETTINGS = [
-    "algorithm.rollout_correction.bypass_mode=true",  # no forward pass for old log probabilities
+    # This skips the forward pass for the old log probabilities.
+    "algorithm.rollout_correction.bypass_mode=true",
     "data.shuffle=false",
     "data.dataloader_num_workers=0",
     "data.filter_overlong_prompts=false",
@@ -59,7 +60,7 @@ class Gpus(Model):
         await ray.get_actor("quiesce").tick.remote()
 
     async def answer(self, index, member, turn, prompt_ids):
-        # Of the groups with this index, one in each epoch, only one can be under way.
+        # Each epoch has one group with this index, and only one of them can be in flight.
         oldest = self.served["version"] * GROUPS
         group = oldest + (index - oldest) % train.GAMES
         card, logprob = await self.sample(group, member, turn, prompt_ids)
@@ -76,7 +77,7 @@ class Ticking(rollouts.Job):
 
 
 class Client(FullyAsyncLLMServerClient):
-    """verl's client, and the server that it is routed to."""
+    """verl's client, combined with a stand-in for the server that it is routed to."""
 
     def __init__(self, config, gpus):
         super().__init__(config)
@@ -90,7 +91,8 @@ class Client(FullyAsyncLLMServerClient):
 
     async def serve(self, prompt_ids, sampling_params, **_):
         text, logprob, weights = "I pass.", 0.0, 0
-        if sampling_params["temperature"]:  # 0 in validation, which has no place in the timetable
+        # The temperature is 0 in validation, which is not part of the model's schedule.
+        if sampling_params["temperature"]:
             turn = self.tokenizer.decode(prompt_ids).count("The sum is")
             asked = self.gpus.answer.remote(*sampling_params["seed"], turn, prompt_ids)
             text, logprob, weights = await asked
@@ -101,7 +103,7 @@ class Client(FullyAsyncLLMServerClient):
 
 
 class Rewards:
-    """The handle of verl's reward worker, which runs in its caller's process."""
+    """A stand-in for the handle of verl's reward worker. The worker runs in the calling process."""
 
     def __init__(self, config):
         self.config = config
@@ -113,7 +115,7 @@ class Rewards:
 
 
 def stand_ins(gpus):
-    """What `PPOTrainer` would start on GPUs, by the names under which it imports them."""
+    """Return stand-ins for the GPU components of `PPOTrainer`, keyed by their imported names."""
 
     def update_actor(batch):
         data = tq.kv_batch_get(batch.keys, batch.partition_id, select_fields=ROW)
@@ -147,14 +149,14 @@ def stand_ins(gpus):
 
 
 def watch(probe):
-    """For this process and its forks."""
+    """Patch verl and the example to report to the probe, in this process and its forks."""
     run, move, fit = ToolAgentLoop.run, game.Table.move, PPOTrainer.fit
 
     def seeded(loop, sampling_params, **row):
         return run(loop, sampling_params | {"seed": [row["index"], row["session_id"]]}, **row)
 
     async def strict(*arguments, run=rollouts.Loop.run, **row):
-        """verl reports a failure once the siblings are done, and those would wait forever."""
+        """Fail at once. verl would first wait for the siblings, which would never finish."""
         try:
             return await run(*arguments, **row)
         except Exception:
@@ -174,7 +176,7 @@ def watch(probe):
         buffer, sample = trainer.replay_buffer, trainer.replay_buffer.sample
 
         def in_order(**wanted):
-            """Rows come in the order of their ends, which would change how advantages round."""
+            """Sort the rows, because their completion order would change how advantages round."""
             batch, metrics = sample(**wanted)
             batch.reorder(sorted(range(len(batch)), key=batch.keys.__getitem__))
             return batch, metrics

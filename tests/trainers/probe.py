@@ -1,4 +1,4 @@
-"""Observes one life of a trainer, in all of its processes, and ends it at the ordered place."""
+"""Observes one attempt of a trainer, in all of its processes, and kills it at a chosen point."""
 
 import json
 import os
@@ -15,8 +15,13 @@ KILL_TURN = 4
 
 @frozen
 class Probe:
-    """folder: the run's, with the tokenizer in `model`. quiesce: False for the trainer alone.
-    kill: what the job is doing when it dies, and in which step."""
+    """Logs the events of one attempt, and kills it at the chosen point.
+
+    Attributes:
+        folder: The run's folder, which has the tokenizer in `model`.
+        quiesce: False if the trainer runs without quiesce.
+        kill: The activity and the step at which the job is killed.
+    """
 
     folder: Path
     log: Path
@@ -30,15 +35,15 @@ class Probe:
             log.write(line.encode())
 
     def begins(self):
-        """Imports and the start of Ray are over; nothing has been restored or loaded yet."""
+        """Log that imports and Ray's startup are done. Nothing has been restored or loaded yet."""
         self.tell("begins")
 
     def turn(self, group, member, turn, tokens):
-        """The model has generated this many tokens."""
+        """Log that the model has generated a turn with this many tokens."""
         self.tell("turn", turn=[group, member, turn], tokens=tokens)
 
     def move(self):
-        """An environment's step has really run."""
+        """Log that an environment step was actually executed."""
         self.tell("move")
 
     def reached(self, doing, step, turn=KILL_TURN):
@@ -47,8 +52,11 @@ class Probe:
             os.killpg(self.process_group, signal.SIGKILL)
 
     def watch_saves(self):
-        """In the engine's process: "saving" is the snapshot that follows the step's checkpoint,
-        with its parts written and no manifest yet."""
+        """Add the kill point "saving". Call this in the engine's process.
+
+        It lies in the snapshot that follows the step's checkpoint, after the parts are written and
+        before the manifest is.
+        """
         seal = FolderStore.seal
 
         async def watched(store, draft, body):

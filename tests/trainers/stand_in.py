@@ -1,8 +1,8 @@
-"""What stands in for the GPUs: a tokenizer, and a model whose answers depend on all it has learned.
+"""Stand-ins for the GPUs: a tokenizer, and a model whose replies depend on all of its training.
 
-An asynchronous trainer's batches depend on timing, so two runs can be compared only if the model
-keeps to a timetable. The first half of a rollout is sampled one step ahead, from the weights before
-those of its second half. Every weight update and checkpoint thus finds rollouts half done.
+An asynchronous trainer's batches depend on timing, so two runs are comparable only if the model
+follows a fixed schedule. The first half of a rollout is sampled one step ahead, from the weights
+before those of its second half. Every weight update and checkpoint thus finds rollouts half done.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast, Qwen2Config
 
 STEPS, CHECKPOINT_EVERY, GROUPS, SIBLINGS, TURNS = 12, 3, 2, 4, 6
-SNAPSHOT_EVERY_TURNS = 40  # in place of the timer; the turns in between are in the log
+SNAPSHOT_EVERY_TURNS = 40  # This replaces the timer. The turns in between are in the log.
 CHAT = (
     "{% for said in messages %}<|im_start|>{{ said.role }}\n{{ said.content }}<|im_end|>\n"
     "{% endfor %}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
@@ -21,7 +21,7 @@ CHAT = (
 
 
 def write_tokenizer(folder):
-    """A model folder without weights. Each byte is a token."""
+    """Write a model folder without weights, whose tokenizer has one token per byte."""
     special = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
     words = [*special, *sorted(pre_tokenizers.ByteLevel.alphabet())]
     tokenizer = Tokenizer(models.BPE({word: number for number, word in enumerate(words)}, []))
@@ -42,11 +42,14 @@ def digest(*values):
 
 
 class Model:
-    """Trainer and inference engine in one. Use it from one event loop.
+    """A stand-in for both the trainer and the inference engine. Use it from one event loop.
 
-    snapshot: a coroutine function that takes one; None for the trainer alone. ahead: whether the
-    trainer generates for the next step while it trains. Groups are counted from 0 in the data
-    set's order, steps from 1, and the weights after step n have version n.
+    Groups are counted from 0 in the data set's order, and steps from 1. The weights after step n
+    have version n.
+
+    Args:
+        snapshot: A coroutine function that takes a snapshot, or None for a run without quiesce.
+        ahead: Whether the trainer generates for the next step while it trains.
     """
 
     def __init__(self, probe, snapshot, *, ahead):
@@ -56,14 +59,14 @@ class Model:
         self.saving = asyncio.Lock()
 
     async def sample(self, group, member, turn, prompt_ids):
-        """A card from 1 to 9, and its log probability. Report the reply with `probe.turn`."""
+        """Return a card from 1 to 9 and its logprob. The caller reports it with `probe.turn`."""
         step = group // GROUPS + 1
         async with self.changed:
             if turn >= TURNS // 2:
                 self.half_done.add((group, member))
                 self.changed.notify_all()
             await self.changed.wait_for(lambda: self._is_due(step, turn))
-        async with self.saving:  # a real turn takes longer than a snapshot
+        async with self.saving:  # Wait for the snapshot, because a real turn takes longer than one.
             self.turns += 1
             if self.snapshot and self.turns % SNAPSHOT_EVERY_TURNS == 0:
                 await self.snapshot()
@@ -81,14 +84,14 @@ class Model:
         return self.served["version"] >= step - (2 if turn < TURNS // 2 else 1)
 
     async def learn(self, rows):
-        """One optimizer step. rows: all that reaches it of each rollout, as JSON, in any order."""
+        """Run one optimizer step. `rows` has each rollout's full input as JSON, in any order."""
         step, rows = self.trained["version"] + 1, sorted(rows, key=digest)
         self.probe.tell("learns", step=step, rows=rows)
         self.trained = {"version": step, "weights": digest(self.trained["weights"], rows)}
         self.probe.reached("training", step)
 
     async def sync(self):
-        """The inference engine gets the trainer's weights."""
+        """Copy the trainer's weights to the inference engine."""
         async with self.changed:
             self.served = self.trained
             self.changed.notify_all()
@@ -99,8 +102,8 @@ class Model:
 
     async def save(self, path):
         if self.ahead and self.snapshot:
-            # No checkpoint has the weights that first halves were sampled from, so a run that lost
-            # one of those turns could not be compared.
+            # No checkpoint has the weights that the first halves were sampled from, so a run that
+            # lost one of those turns could not be compared.
             await self.snapshot_now()
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps(self.trained))

@@ -1,6 +1,6 @@
-"""Ray workers that are forks of the caller, because importing a trainer takes longer than a life.
+"""Forks Ray workers from the caller, because importing a trainer takes longer than an attempt.
 
-Ray runs this file in place of Python. It hands its command line to the process that forks.
+Ray runs this file instead of Python. It passes its command line to the process that forks.
 """
 
 import gc
@@ -13,10 +13,10 @@ from multiprocessing import get_context
 
 
 def serve():
-    """Call it before `ray.init`. Returns the `py_executable` for Ray's runtime environment."""
+    """Start the fork server and return Ray's `py_executable`. Call this before `ray.init`."""
     name = f"warm_workers_{os.getpid()}"
     with socket.create_server(f"\0{name}", family=socket.AF_UNIX) as server:
-        gc.freeze()  # or each fork's first collection would copy the whole heap
+        gc.freeze()  # Otherwise each fork's first collection would copy the entire heap.
         get_context("fork").Process(target=fork_for_each, args=[server], daemon=True).start()
     return f"{sys.executable} -I -S {__file__} {name}"
 
@@ -36,4 +36,4 @@ if __name__ == "__main__":
     with socket.socket(socket.AF_UNIX) as line:
         line.connect(f"\0{sys.argv[1]}")
         line.sendall(json.dumps([sys.argv[2:], dict(os.environ)]).encode() + b"\n")
-        line.recv(1)  # Ray takes the end of this process for that of the worker
+        line.recv(1)  # Stay alive, because Ray treats this process's exit as the worker's exit.

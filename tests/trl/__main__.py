@@ -1,11 +1,11 @@
-"""GRPO with trl, killed while it generates and while it optimizes, with quiesce and without.
+"""GRPO with trl, killed while it generates and while it optimizes, with and without quiesce.
 
-    python -m tests.trl [--short] [FOLDER]     (make test-trl; the folder stays, to be looked at)
+    python -m tests.trl [--short] [FOLDER]     (make test-trl; FOLDER is kept for inspection)
 
-Three runs with the same seed: one that nobody disturbs; one that is killed twice and restored; one
-that is killed at the same places and has trl's own checkpoints alone. What reaches an optimizer
-step must be what reached it in the first run. Then the second run goes back to checkpoint 3
-on purpose. Prints the table of docs/guide/trl.md; ends with an error where something differs.
+There are three runs with the same seed. The first is undisturbed. The second is killed twice and
+restored. The third is killed at the same points and has only trl's own checkpoints. Every optimizer
+step must get the same input as in the first run. Then the second run deliberately goes back to
+checkpoint 3. The script prints the table of docs/guide/trl.md, and fails if anything differs.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.docs.snippets import play
 from tests.trl.probe import EXAMPLE
 from tests.trl.run import Events, ExampleRun
 
-# Checkpoints are of steps 3, 6 and 9: both deaths lose a step or more.
+# Checkpoints are written at steps 3, 6 and 9, so both kills lose at least one step.
 GENERATING_STEP, OPTIMIZING_STEP, FIRST_CHECKPOINT, SECOND_CHECKPOINT = 5, 8, 3, 6
 LOSS_TOLERANCE = 1e-6
 
@@ -101,7 +101,7 @@ def report(places: Sequence[dict[str, Any]], runs: dict[str, list[Redone]]) -> N
 
 
 def report_cost(run: ExampleRun) -> None:
-    """What snapshots cost a run that nobody kills; that it learns all the same."""
+    """Print the cost of snapshots in an undisturbed run, and check that its reward still rises."""
     rewards = [event["reward"] for event in of("logs", run.attempts[0])]
     print("\nreward by step:", *(f"{reward:.2f}" for reward in rewards))
     assert sum(rewards[-3:]) > sum(rewards[:3]), "the reward does not move"
@@ -117,8 +117,10 @@ def report_cost(run: ExampleRun) -> None:
 
 
 def follow_the_page(folder: Path) -> None:
-    """docs/guide/trl.md, as a reader would try it in a checkout; this environment is the one that
-    its first lines make."""
+    """Run the commands in docs/guide/trl.md as a reader would in a checkout.
+
+    The pip lines are skipped, because this environment is the one that they create.
+    """
     folder.mkdir()
     (folder / "examples").symlink_to(EXAMPLE.parent)
     play(
@@ -130,7 +132,7 @@ def follow_the_page(folder: Path) -> None:
 
 
 def main(folder: Path, *, short: bool) -> None:
-    model = Path(sys.prefix, "model")  # the Makefile has run model.py
+    model = Path(sys.prefix, "model")  # The Makefile has created it by running model.py.
     whole, saved, alone = (
         ExampleRun(folder / name, model) for name in ("whole", "killed", "alone")
     )

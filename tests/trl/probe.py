@@ -27,7 +27,7 @@ import train  # noqa: E402  after the path
 import weights  # noqa: E402
 
 BATCH = ("prompt_ids", "completion_ids", "completion_mask", "tool_mask", "advantages")
-EARLY = 26  # turns of a step, of 48: the first prompt has its rollouts finished, the second not
+EARLY = 26  # After 26 of a step's 48 turns, only the first prompt's rollouts have finished.
 
 
 @frozen(kw_only=True)
@@ -52,7 +52,7 @@ class Orders:
 
 
 class Probe(TrainerCallback):
-    """Writes what happens as it happens, and ends the process at the ordered place."""
+    """Logs events as they happen, and kills the process at the point that `Orders` specifies."""
 
     def __init__(self, orders: Orders, log: Path) -> None:
         self.orders = orders
@@ -71,7 +71,7 @@ class Probe(TrainerCallback):
     # -- what is wrapped -----------------------------------------------------------------------
 
     def sampling(self, complete: Callable[..., Any]) -> Callable[..., Any]:
-        """Each model call, whose seed names the turn: (training seed, step, rollout, turn)."""
+        """Log each model call. Its seed names the turn: (training seed, step, rollout, turn)."""
 
         def observed(model: Any, tokenizer: Any, asked: dict[str, Any]) -> Any:
             reply = complete(model, tokenizer, asked)
@@ -90,12 +90,12 @@ class Probe(TrainerCallback):
                 self.die()
         elif self.turn == EARLY:
             assert self.job is not None
-            assert isinstance(self.job.save(), Saved)  # it does not wait for this model call
+            assert isinstance(self.job.save(), Saved)  # The save does not wait for this model call.
         elif self.turn > EARLY:
             self.die()
 
     def learning(self, compute_loss: Callable[..., Any]) -> Callable[..., Any]:
-        """The batch that reaches the optimizer step, and its loss."""
+        """Wrap `compute_loss` to log the batch that reaches the optimizer step, and its loss."""
 
         def observed(model: Any, inputs: dict[str, Any], *more: Any, **named: Any) -> Any:
             loss = compute_loss(model, inputs, *more, **named)
@@ -122,7 +122,7 @@ class Probe(TrainerCallback):
             self.tell(event="logs", step=state.global_step, reward=float(logs["reward"]))
 
     def in_optimizer(self, *_: Any) -> None:
-        """The weights have changed in memory, and nobody has counted the step yet."""
+        """Kill the process, if ordered, after the weights change but before the step is counted."""
         if self.orders.kill == "optimizing" and self.step >= self.orders.kill_step:
             self.die()
 

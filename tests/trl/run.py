@@ -16,7 +16,7 @@ Events = list[dict[str, Any]]
 
 
 class ExampleRun:
-    """Its processes write to `<folder>/log.txt`. `attempts` has the events of each trainer."""
+    """One run of the example. It logs to `<folder>/log.txt`, and keeps events in `attempts`."""
 
     def __init__(self, folder: Path, model: Path) -> None:
         self.folder = folder

@@ -1,4 +1,4 @@
-"""Rules for the source beyond its layers, which import-linter checks (pyproject.toml)."""
+"""Rules for the source code, apart from the layers that import-linter checks (pyproject.toml)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from tests.fresh import REPOSITORY
 
 SERVERS = "participants/gym/servers"
-# Of packages outside: where each may be imported. Optional extras, and what has one place.
+# Where each third-party package may be imported: optional extras, and packages with a single use.
 PLACES = {
     "botocore": ("storage/bucket/requests",),
     "cloudpickle": ("participants/transfer_queue", "quiesce/jobs/serializing"),
@@ -35,7 +35,7 @@ PLACES = {
     "transitions": ("fsm/running/machine",),
     "uvicorn": (SERVERS, "participants/testing/in_process"),
 }
-# What decides never waits, looks at a clock or touches a file.
+# Modules with decision logic never wait, read a clock or touch a file.
 PURE = ("fsm/tables", "fsm/ports/outcome", "fsm/running/machine", "fsm/running/trace")
 WAITING = {"asyncio", "threading", "os", "time", "httpx", "ray", "pathlib", "socket"}
 TOPS = ("fsm", "storage", "participants", "quiesce")
@@ -44,7 +44,7 @@ MAX_FUNCTION_LINES = 60
 
 @cache
 def sources(folder: str) -> list[tuple[str, ast.Module]]:
-    """Without what is only linked there: `quiesce/fsm` is `fsm`."""
+    """Parse the modules in `folder`, skipping symlinks (`quiesce/fsm` is a link to `fsm`)."""
     found = []
     for path in sorted((REPOSITORY / folder).rglob("*.py")):
         if not any(parent.is_symlink() for parent in path.parents):
@@ -59,7 +59,8 @@ def imported(tree: ast.AST) -> tuple[str, ...]:
 
 
 def _imported(tree: ast.AST) -> Iterator[str]:
-    """As paths: `from quiesce.fsm import tables` is fsm/tables, `import ray.util` is ray/util."""
+    """Yield the imports as paths, such as fsm/tables for `from quiesce.fsm import tables` and
+    ray/util for `import ray.util`."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             names = [alias.name for alias in node.names]
@@ -89,21 +90,21 @@ def test_no_modules_import_each_other_in_a_cycle() -> None:
 
 
 @pytest.mark.parametrize("package", PLACES)
-def test_packages_with_a_place_are_imported_only_there(package: str) -> None:
+def test_restricted_packages_are_imported_only_where_allowed(package: str) -> None:
     for top in TOPS:
         for path, tree in sources(top):
             if below(package, tuple(name.partition("/")[0] for name in imported(tree))):
                 assert below(path, PLACES[package]), path
 
 
-def test_what_decides_never_waits() -> None:
+def test_decision_logic_imports_no_io_clock_or_concurrency_module() -> None:
     for path, tree in sources("fsm"):
         if below(path, PURE):
             assert not {name.partition("/")[0] for name in imported(tree)} & WAITING, path
 
 
 def test_only_storage_disk_touches_the_disk() -> None:
-    """So that a shim over one module sees every file operation."""
+    """This lets a shim over one module intercept every file operation."""
     for path, tree in sources("storage"):
         if not below(path, ("storage/disk",)):
             packages = {name.partition("/")[0] for name in imported(tree)}
@@ -113,21 +114,21 @@ def test_only_storage_disk_touches_the_disk() -> None:
             assert not [call for call in calls if call in text], path
 
 
-def test_functions_stay_readable() -> None:
+def test_no_function_exceeds_the_length_limit() -> None:
     long = []
     for top in TOPS:
         for path, tree in sources(top):
             for node in ast.walk(tree):
                 if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                     length = (node.end_lineno or node.lineno) - node.lineno + 1
-                    if ast.get_docstring(node) is not None:  # documentation is not complexity
+                    if ast.get_docstring(node) is not None:  # Docstrings do not count.
                         length -= (node.body[0].end_lineno or 0) - node.body[0].lineno + 1
                     if length > MAX_FUNCTION_LINES:
                         long.append(f"{path}: {node.name} has {length} lines")
     assert long == []
 
 
-def test_a_class_name_has_one_meaning() -> None:
+def test_public_class_names_are_unique() -> None:
     classes = [node for top in TOPS for _, tree in sources(top) for node in tree.body]
     names = Counter(node.name for node in classes if isinstance(node, ast.ClassDef))
     assert [name for name, count in names.items() if count > 1 and name[0] != "_"] == []

@@ -24,7 +24,7 @@ NOTES = {"path": Path(__file__).parent, "tasks": [{"prompt": "Take notes."}]}
 
 @pytest.fixture(autouse=True)
 def offline_uv(tmp_path, monkeypatch):
-    """verifiers has uv download a harness's packages. This one offers the locked ones instead."""
+    """Fake the uv with which verifiers downloads a harness's packages, to use the locked ones."""
     uv = tmp_path / ".local/bin/uv"
     uv.parent.mkdir(parents=True)
     uv.write_text(f"#!/bin/sh\necho --script\necho '{sys.executable}'\n")

@@ -26,7 +26,7 @@ def servers(tmp_path_factory):
 
 @pytest.fixture(scope="package")
 def checkpoints(tmp_path_factory):
-    """The folders of two models, by version."""
+    """The folders of two models, indexed by policy version."""
     other = tmp_path_factory.mktemp("weights") / "model"
     shutil.copytree(WITH_TORCH / "model", other)
     python = WITH_TORCH / "bin" / "python"

@@ -1,4 +1,4 @@
-"""Plays single model calls on a real vLLM, and steps in while they generate."""
+"""Helpers that play single model calls on a real vLLM and intervene during generation."""
 
 import asyncio
 import contextlib
@@ -19,9 +19,9 @@ from tests.jobs.support import descendants, python, wait_until_gone
 from tests.model_servers.servers import MODEL
 
 LIMIT_S, TOKEN = 600.0, "token"
-LONG = 600  # tokens: a reply that is still being generated when the test steps in
-TOLERANCE = 1e-4  # of a logprob, since a prefix is computed in one batch
-MESSAGES = [{"role": "user", "content": "Count with me. " * 80}]  # several blocks of the cache
+LONG = 600  # A reply of this many tokens is still being generated when the test intervenes.
+TOLERANCE = 1e-4  # Logprobs may differ by this much, because a prefix is computed in one batch.
+MESSAGES = [{"role": "user", "content": "Count with me. " * 80}]  # It fills several cache blocks.
 
 
 async def post(client, path, **body):

@@ -1,7 +1,7 @@
-"""Rollouts on a real vLLM, killed and restored: what is captured is what vLLM said.
+"""Rollouts on a real vLLM are killed and restored, and the captured tokens match vLLM's output.
 
-`make test-vllm` runs it, with random weights: a model as small as that answers at once, and how
-probable each of its tokens is depends on all that came before.
+`make test-vllm` runs these tests on a tiny model with random weights. It responds at once, and the
+probability of each token depends on all earlier tokens.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ from tests.drill import drill
 from tests.model_servers.servers import Servers, chosen
 from tests.nemo_gym.conftest import GYM_PYTHON
 
-LIMIT_S = 500.0  # for hangs
+LIMIT_S = 500.0  # This limit only catches hangs.
 COLUMNS = "prompt_token_ids", "token_ids", "logprobs"
-TOLERANCE = 1e-4  # of a logprob; one token less in the prompt moves most by thirty times that
+# The tolerance for a logprob. Dropping one prompt token changes most logprobs by 30 times as much.
+TOLERANCE = 1e-4
 pytestmark = [
     pytest.mark.timeout(LIMIT_S + 60),
     pytest.mark.skipif("vllm" not in chosen(), reason="run by make test-vllm"),
@@ -40,13 +41,13 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def vllm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """Its port. It outlives the drills, as a fleet outlives a trainer."""
+    """The port of a vLLM server that outlives the drills, as a fleet outlives a trainer."""
     with Servers(tmp_path_factory.mktemp("vllm"), max_tokens=16) as servers:
         yield servers.port("vllm")
 
 
 class OnVllm(Supervisor):
-    """The demo, with a model that is there already."""
+    """The demo's supervisor, using a model server that is already running."""
 
     def __init__(self, *given: Any, port: int) -> None:
         super().__init__(*given)
@@ -57,8 +58,8 @@ class OnVllm(Supervisor):
 
 
 def trained_on(env: str, vllm: int, folder: Path) -> list[dict[str, Any]]:
-    """Play, with one kill of everything but vLLM. Returns training rows of the last group: token
-    ids and logprobs of each turn, from before the kill and after it."""
+    """Run the demo, killing everything but vLLM once. Return the last group's training rows, which
+    have the token ids and logprobs of each turn before and after the kill."""
     options = Options(
         env=env, gym_python=os.environ[GYM_PYTHON], policy="scripted", data_plane="memory",
         rollouts=8, crashes=1, interval_s=1.0, plain=True, deadline_s=LIMIT_S,
@@ -75,7 +76,7 @@ def trained_on(env: str, vllm: int, folder: Path) -> list[dict[str, Any]]:
 
 
 def turns_of(row: Mapping[str, Any]) -> Iterator[tuple[list[int], list[int], list[float]]]:
-    """Of each model call: the prompt's ids, the reply's, and their logprobs."""
+    """Yield the prompt ids, the reply ids and the reply's logprobs of each model call."""
     prompts, ids, logprobs = (iter(row[name]) for name in COLUMNS)
     for prompt, said in zip(row["prompt_lengths"], row["choice_lengths"], strict=True):
         yield list(islice(prompts, prompt)), list(islice(ids, said)), list(islice(logprobs, said))
@@ -88,7 +89,7 @@ def asked(vllm: int, path: str, **body: Any) -> Any:
 
 
 def test_logprobs_are_those_that_vllm_gives_the_same_tokens(vllm: int, tmp_path: Path) -> None:
-    """On stock servers of NeMo Gym, whose vllm_model asks for the tokens."""
+    """This uses NeMo Gym's stock servers, whose vllm_model requests the tokens."""
     rows = trained_on("nemo-gym:conversation", vllm, tmp_path)
     turns = [turn for row in rows for turn in turns_of(row)]
     whole = [prompt + said for prompt, said, _ in turns]
@@ -100,9 +101,9 @@ def test_logprobs_are_those_that_vllm_gives_the_same_tokens(vllm: int, tmp_path:
         assert logprobs == pytest.approx(expected, abs=TOLERANCE)
 
 
-def test_ids_are_those_of_what_the_loop_was_told(vllm: int, tmp_path: Path) -> None:
-    """On our own servers, which ask for more than the loop did. Its moves are JSON by a grammar, so
-    that nobody can score them again."""
+def test_captured_ids_match_the_replies_that_the_loop_received(vllm: int, tmp_path: Path) -> None:
+    """This uses our own servers, which request more than the loop did. A grammar constrains the
+    moves to JSON, so their logprobs cannot be recomputed."""
     for row in trained_on("frozenlake", vllm, tmp_path):
         assert set(json.loads(row["missing"])) == {""}
         for (prompt, said, logprobs), chars in zip(

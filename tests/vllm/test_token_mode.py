@@ -27,7 +27,7 @@ from tests.vllm.support import (
     until_generated,
 )
 
-PREFIX = 64  # tokens that are generated before a test steps in
+PREFIX = 64  # This many tokens are generated before a test intervenes.
 # Without the penalty, random weights repeat one token, which would hide a misplaced cut.
 BODY = {
     "model": MODEL, "messages": MESSAGES, "max_tokens": LONG, "temperature": 0,

@@ -39,8 +39,10 @@ async def test_a_generation_that_the_trainers_pause_aborts_is_repeated(tmp_path,
 
 
 @pytest.mark.parametrize("resets", [True, False])
-async def test_the_default_update_leaves_no_old_prefix(tmp_path, worker, checkpoints, resets):
-    """Without the reset, this shows the fault that it prevents."""
+async def test_the_default_update_leaves_no_stale_prefix_in_the_cache(
+    tmp_path, worker, checkpoints, resets
+):
+    """The case without the cache reset shows the fault that the reset prevents."""
     async with job(tmp_path, worker.base_url, reset_cache=resets) as (engine, play, _):
         await play(SHORT_CALL)
         async with engine.paused("weights") as held:

@@ -26,7 +26,7 @@ from tests.vllm.support import (
 from tests.vllm.trainer import one_reply
 
 ROLLOUTS, LENGTH = 8, 500
-STREAMS, TOKENS_PER_S = 64, 100  # for the CPU time
+STREAMS, TOKENS_PER_S = 64, 100  # This is the load for measuring CPU time.
 MODES = "auto", "off"
 TOTAL = ROLLOUTS * LENGTH
 BODY = {

@@ -1,4 +1,4 @@
-"""What a job that crashed did otherwise than one that did not. Pure: sentences, or nothing."""
+"""Pure functions that describe how a job that crashed differs from one that did not."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from tests.crashes.parity.done import Done, Restart
 from tests.crashes.parity.played import Call
 from tests.harness.processes import LATENCY_S
 
-# A reply is there this long after it went out: from the model to the policy server, and on to the
-# agent.
+# The longest time that a reply is in flight, from the model through the policy server to the agent.
 UNDER_WAY_S = 3 * LATENCY_S[1]
 
 
@@ -29,7 +28,7 @@ def differences(whole: Done, again: Done) -> list[str]:
 
 
 def _audited(found: Mapping[str, Any]) -> list[str]:
-    """As at the end of the demo."""
+    """Run the audit that the demo runs at its end."""
     ends = [audit.Finish(**finish) for finish in found["finished"]]
     return [
         *audit.rollouts(found["drawn"], ends, found["dropped"]),
@@ -40,14 +39,14 @@ def _audited(found: Mapping[str, Any]) -> list[str]:
 
 
 def _prompts(whole: Mapping[str, Any], again: Mapping[str, Any]) -> Iterator[str]:
-    """The loader's order: which prompt each group got."""
+    """Compare the loader's order, that is, which prompt each group received."""
     for name, row in whole.items():
         if name in again and again[name].get("prompt") != row["prompt"]:
             yield f"{name} is of prompt {again[name].get('prompt')}, not {row['prompt']}"
 
 
 def _rows(whole: Mapping[str, Any], again: Mapping[str, Any]) -> Iterator[str]:
-    """Token ids, logprobs, rewards, histories."""
+    """Compare token ids, logprobs, rewards and histories."""
     yield from (f"{name} is not trained" for name in whole.keys() - again.keys())
     yield from (f"{name} is trained, too" for name in again.keys() - whole.keys())
     for name in whole.keys() & again.keys():
@@ -56,7 +55,7 @@ def _rows(whole: Mapping[str, Any], again: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _steps(whole: Done, again: Done) -> Iterator[str]:
-    """On policy each step sees the same rows in each life: its weights are the same, too."""
+    """On policy, a step sees the same rows in every attempt, so it must give the same weights."""
     if not whole.plan.on_policy:
         return
     for step, weights in {*again.steps, *again.undone} ^ set(whole.steps):
@@ -70,7 +69,7 @@ def _calls(whole: Iterable[Call], again: Iterable[Call]) -> Iterator[str]:
 
 
 def _asked_again(done: Done) -> Iterator[str]:
-    """Only what a crash has cost: turns that no snapshot had when it was restored."""
+    """Report repeated model calls, except for turns that the restored snapshot did not contain."""
     by_turn: dict[str, list[Call]] = {}
     for call in done.calls:
         by_turn.setdefault(call.about, []).append(call)
@@ -88,6 +87,6 @@ def _is_between(before: Call, restart: Restart, after: Call) -> bool:
 def _was_lost(call: Call, restart: Restart, drain: str) -> bool:
     if restart.cut is None:
         return True
-    if drain == "calls":  # the save waits for what was asked before it
+    if drain == "calls":  # The save waits for calls that were sent before it began.
         return call.asked_s >= restart.cut.began_s
     return call.answered_s >= restart.cut.began_s - UNDER_WAY_S

@@ -1,4 +1,4 @@
-"""What a job did, as data; and where each prompt is in a snapshot."""
+"""A record of what a job did, and a check that a snapshot accounts for every prompt."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.crashes.parity.played import Call
 
 @frozen
 class Cut:
-    """A snapshot. began_s: when its save did."""
+    """A snapshot and the time at which its save began."""
 
     snapshot: str
     began_s: float
@@ -29,7 +29,7 @@ class Cut:
 
 @frozen
 class Restart:
-    """cut: what was restored; None: nothing was there."""
+    """A crash and its restore. `cut` is the restored snapshot, or None if there was none."""
 
     crashed_s: float
     restored_s: float
@@ -38,11 +38,14 @@ class Restart:
 
 @frozen(kw_only=True)
 class Done:
-    """All that a job did, whole or in pieces.
+    """Everything that a job did, with or without crashes.
 
-    rows: what was trained, by rollout. steps, undone: step and fingerprint of the weights after it,
-    of those that stand and of those that a restore went back behind. found: what the demo's audit
-    looks at. drain: of its saves.
+    Attributes:
+        drain: The drain setting of its saves.
+        rows: The rows that were trained on, by rollout.
+        steps: The number and resulting weight fingerprint of each step that was kept.
+        undone: The same for each step that a restore rolled back.
+        found: The input for the demo's audit.
     """
 
     plan: Plan
@@ -56,7 +59,7 @@ class Done:
 
 
 async def gather(job: LearningJob, restarts: Sequence[Restart]) -> Done:
-    """When the job is over."""
+    """Collect the record of a finished job."""
     trainer, anchors = job.trainer, job.trainer.anchors
     steps = {step: anchors.read(step)["rows"] for step in anchors.steps()}
     left = await trainer.rows()
@@ -78,13 +81,13 @@ async def gather(job: LearningJob, restarts: Sequence[Restart]) -> Done:
 
 
 def _row(job: LearningJob, name: str, kept: Mapping[str, Any]) -> Mapping[str, Any]:
-    """What was seen, if it is what the step says that it learned from."""
+    """Return the row that the trainer saw if it matches the step's digest, or else that digest."""
     row = job.trained[name]
     return row if digest(row) == kept["digest"] else {"digest": kept["digest"]}
 
 
 def _checkpoints(folder: Path, kind: str) -> list[tuple[int, str]]:
-    """Step and fingerprint, from `step_000002.json` or `aside_000002_1.json`."""
+    """Read steps and fingerprints from files like `step_000002.json` or `aside_000002_1.json`."""
     return [
         (int(path.stem.split("_")[1]), json.loads(path.read_text())["sha256"])
         for path in sorted(folder.glob(f"{kind}_*.json"))
@@ -92,8 +95,8 @@ def _checkpoints(folder: Path, kind: str) -> list[tuple[int, str]]:
 
 
 def misplaced(job: LearningJob, snapshot: str) -> list[str]:
-    """Every prompt that was drawn is in one place, with all its siblings: in a step that the
-    snapshot's checkpoint contains, or in the ledger. Raises SnapshotRejected for a snapshot that
+    """Report rollouts of drawn prompts that are not in exactly one place: either in a step that
+    the snapshot's checkpoint contains, or in the ledger. Raise SnapshotRejected for a snapshot that
     `quiesce verify` refuses."""
     folder = job.root / snapshot
     verify(folder)

@@ -29,7 +29,7 @@ SERVICES: Servers = {
 
 
 def gym(at: str = "", **replicas: int) -> Servers:
-    """One of each, or so many; `at` is the end of their names."""
+    """Return one server per service, or as many as `replicas` sets. `at` is a name suffix."""
     return {
         f"{service}{at}/{number}" if service in replicas else f"{service}{at}": kind
         for service, kind in SERVICES.items()
@@ -55,9 +55,9 @@ class Learner(InProcessTrainer):
 
 @frozen(kw_only=True)
 class Plan:
-    """How a job learns. ahead: groups that are drawn before an earlier one is trained; if that are
-    more than a step uses, nobody can say which weights a turn is sampled from, and they stay the
-    same."""
+    """How a job trains. `ahead` is the number of groups drawn before an earlier one is trained on.
+    If that is more than a step uses, the weights behind a turn would be unpredictable, so the
+    model's weights stay fixed."""
 
     trainer: Callable[[LearningJob, Process, Path], Learner]
     groups_per_step: int = 2
@@ -69,7 +69,7 @@ class Plan:
 
 
 class LearningJob(InProcessJob):
-    """trained: rows by rollout, as a step saw them last."""
+    """A job that trains. `trained` maps each rollout to its row as a step last saw it."""
 
     trainer: Learner
     group_size = 2
@@ -97,13 +97,13 @@ class LearningJob(InProcessJob):
         return agent_server(name, loop, neighbours, self.root, self.network, policy=f"policy{at}")
 
     def rollouts(self, drawn: int) -> list[str]:
-        """Of the first prompts that the loader gave out."""
+        """Return the rollout ids of the first `drawn` prompts."""
         return [
             f"p{number}_g{member}" for number in range(drawn) for member in range(self.group_size)
         ]
 
     def restart_servers(self, *, elsewhere: bool = False) -> None:
-        """All at once. elsewhere: with another number of each."""
+        """Restart all servers at once. With `elsewhere`, change the numbers of replicas."""
         for host in self.network.hosts.values():
             host.process.kill()
         self.network.hosts.clear()

@@ -1,4 +1,4 @@
-"""Two ways to train: beside the rollouts, or by turns with them."""
+"""Two ways to train: concurrently with the rollouts, or alternating with them."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.crashes.parity.job import Learner, LearningJob, Plan
 from tests.harness.job import Actors, InProcessJob
 from tests.harness.processes import Process
 
-STEP_S = 1.0  # of the optimizer: its rows are claimed so long
+STEP_S = 1.0  # The duration of an optimizer step. Its rows stay claimed for this long.
 
 
 class Beside(Learner):
-    """Steps are made while the pump draws and sends rollouts. Each has a checkpoint."""
+    """Trains while the pump draws and sends rollouts, and writes a checkpoint for every step."""
 
     def __init__(self, job: LearningJob, process: Process, root: Path) -> None:
         super().__init__(job, process, root)
@@ -41,13 +41,13 @@ class Beside(Learner):
         await self.rl.tend()
 
     def _publish(self) -> None:
-        """Before anybody draws the next prompt."""
+        """Load the new weights into the models before the next prompt is drawn."""
         if self.job.plan.on_policy:
             self.job.models.load(self.optimizer.anchor)
 
 
 class Optimizer(TrainPump):
-    """Its steps take time, and it remembers what it learned from."""
+    """An optimizer whose steps take time, and which records the rows that it trained on."""
 
     seen: dict[str, dict[str, Any]]
     publish: Callable[[], None]
@@ -60,8 +60,8 @@ class Optimizer(TrainPump):
 
 
 class ByTurns(Learner):
-    """It asks for the rollouts of a step and waits. Every second step has a checkpoint, and the
-    last one: a crash costs the steps since, but not their rollouts."""
+    """Requests the rollouts of a step and waits for them. It checkpoints every second step and the
+    last one, so a crash loses the steps since the checkpoint but not their rollouts."""
 
     def _controller(self, job: InProcessJob, barrier: AsyncBarrier, gym: Actors) -> RlController:
         self._steps = StepRollouts(self.plane, barrier, gym, group_size=job.group_size)

@@ -1,4 +1,4 @@
-"""What is played: models whose answers depend on their weights, tools with sessions, a loop."""
+"""The job's workload: models whose replies depend on their weights, stateful tools, and a loop."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from quiesce.participants.gym.servers.resource.server import ResourceServer
 from tests.gym_world import Counter
 
 MAX_TURNS = 5
-SLOWEST_S = 3.0  # an answer of a model
+SLOWEST_S = 3.0  # The longest time that a model takes to reply.
 MOVES = {"sides": [4, 6, 20], "more": [True, True, True, False]}
 
 
 @define(eq=False)
 class Call:
-    """One call of a model. about: its conversation, which no other call of a whole run has."""
+    """One model call. `about` is its conversation, which is unique in a job without crashes."""
 
     about: str
     asked_s: float
@@ -41,7 +41,7 @@ class Call:
 
 
 class Models:
-    """Of a job: they share their weights. calls: of all its lives."""
+    """A job's models, which share their weights. `calls` lists the calls of all attempts."""
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
@@ -68,7 +68,7 @@ class Models:
 
 
 class Dice:
-    """A tool whose sessions are generators of random numbers, and the codec of them."""
+    """A tool whose sessions are random number generators. It is also their codec."""
 
     def __init__(self) -> None:
         self.sessions: dict[str, random.Random] = {}
@@ -96,12 +96,12 @@ class Dice:
 
 
 async def judge(request: Request) -> JSONResponse:
-    """Keeps nothing: the reward is a function of the history."""
+    """Compute the reward from the history, without keeping any state."""
     return JSONResponse({"reward": sum((await request.json())["history"]) / 100})
 
 
 def tools(name: str, root: Path, token: str) -> ResourceServer:
-    """One with a codec, one that is asked again, one that keeps nothing."""
+    """Return the named tool server: `dice` has a codec, `notes` replays, `judge` is stateless."""
     match service_of(name).partition(".")[0]:
         case "dice":
             dice = Dice()
@@ -113,8 +113,8 @@ def tools(name: str, root: Path, token: str) -> ResourceServer:
 
 
 async def play(task: dict[str, Any], http: httpx.AsyncClient, at: str = "") -> dict[str, Any]:
-    """Asks the model what to do, until it has enough: to roll dice, or to write down a number at
-    the same time. A judge says what it was worth. at: the end of the servers' names."""
+    """Follow the model's moves until it stops. Each move rolls dice, and may write down a number at
+    the same time. A judge then gives the reward. `at` is the suffix of the servers' names."""
     seen: list[int] = []
     for _ in range(MAX_TURNS):
         text = f"{task['say']}, sample {task['generation']}: {seen}"

@@ -22,13 +22,17 @@ NOTHING_NEW = Skipped(SkipReason.NOTHING_CHANGED)
 
 @frozen(kw_only=True)
 class Crash:
-    """It comes when the models have answered `turns` times since the restore before it, or the job
-    is over, and `after_s` later.
+    """A crash that happens `after_s` seconds after the models have replied `turns` times since the
+    previous restore, or after the job has ended.
 
-    saves: so many snapshots are taken first, a turn apart; without one, that of before is restored
-    once more. lost: so many answers after the last one are lost. in_save_s, in_restore_s: it comes
-    so long after another save began, and again in the restore that follows. dies: the trainer
-    alone, or everything, which may come back with another number of servers.
+    Attributes:
+        saves: The number of snapshots taken first, one turn apart. With 0, the previous snapshot is
+            restored again.
+        lost: The number of replies after the last snapshot, which the crash loses.
+        in_save_s: If set, begin another save and crash this long into it.
+        in_restore_s: If set, crash again this long into the restore that follows.
+        dies: Either the trainer alone or everything. With "moves", the job comes back with a
+            different number of servers.
     """
 
     turns: int
@@ -41,8 +45,8 @@ class Crash:
 
 
 def run(plan: Plan, crashes: Sequence[Crash] = (), config: Config = CONFIG, seed: int = 1) -> Done:
-    """seed: of how long each message takes. Raises what the job raises, AssertionError for a
-    snapshot that is wrong."""
+    """Run a job, with message latencies determined by `seed`. Raise the job's own errors, or
+    AssertionError for an incorrect snapshot."""
     done: list[Done] = []
     with disk() as folder:
 
@@ -56,7 +60,7 @@ def run(plan: Plan, crashes: Sequence[Crash] = (), config: Config = CONFIG, seed
 
 
 class _Story:
-    """cut: the newest snapshot."""
+    """Drives a job through its crashes. `_cut` is the newest snapshot."""
 
     def __init__(self, job: LearningJob) -> None:
         self.job, self.restarts = job, list[Restart]()
@@ -73,7 +77,7 @@ class _Story:
         await self.job.trainer.working
 
     async def _turns(self, count: int) -> None:
-        """The models have answered so many times more, or the job is over."""
+        """Wait until the models have replied `count` more times, or the job has ended."""
         models, working = self.job.models, self.job.trainer.working
         assert working is not None
         wanted = models.answered + count
@@ -97,12 +101,12 @@ class _Story:
         return trainer
 
     def _heard(self, outcome: object) -> None:
-        """Also of snapshots that the trainer takes with a checkpoint."""
+        """Record every snapshot, including those that the trainer takes with a checkpoint."""
         if isinstance(outcome, Saved):
             self._found(outcome.snapshot, _now_s() - sum(outcome.phases.values()))
 
     def _found(self, snapshot: str, began_s: float) -> None:
-        """No prompt may be missing in it."""
+        """Record a new snapshot and check that no prompt is missing from it."""
         assert self._cut is None or snapshot > self._cut.snapshot
         self._cut = Cut(snapshot, began_s)
         wrong = misplaced(self.job, snapshot)
@@ -134,14 +138,14 @@ class _Story:
     def _kill(self, crash: Crash) -> None:
         working = self.job.trainer.working
         if working is not None and working.done():
-            working.result()  # it may have failed before
+            working.result()  # Raise the error if it has already failed.
         self.job.trainer.process.kill()
         if crash.dies != "trainer":
             self.job.restart_servers(elsewhere=crash.dies == "everything, moves")
 
 
 def _was_overtaken(outcome: object) -> bool:
-    """By an optimizer step: the next attempt will do."""
+    """Return whether an optimizer step got in the way of the save, so that a retry will work."""
     if isinstance(outcome, Aborted):
         return outcome.reason is AbortReason.TRAINER_MOVED
     return outcome == Skipped(SkipReason.OPTIMIZER_COMMIT)

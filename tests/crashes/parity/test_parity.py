@@ -1,4 +1,4 @@
-"""A job that crashes does what one does that never crashed: the same rows, weights and calls."""
+"""A job that crashes has the same rows, weights and model calls as one that never crashes."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from tests.crashes.parity.played import play, tools
 from tests.crashes.parity.runs import Crash, run
 from tests.harness.job import CONFIG
 
-pytestmark = pytest.mark.timeout(900)  # of all cases one test runs a hundred jobs
-ALL_TURNS = {"beside": 36, "ahead": 35, "by turns": 34}  # of the whole job
+pytestmark = pytest.mark.timeout(900)  # Without sampling, one test runs a hundred jobs.
+ALL_TURNS = {"beside": 36, "ahead": 35, "by turns": 34}  # The total turns of each plan's job.
 TURNS = [(name, turn) for name, turns in ALL_TURNS.items() for turn in range(turns + 1)]
 CONFIGS = [
     evolve(CONFIG, drain=drain, release_at=release_at)
     for drain in ("calls", "none")
     for release_at in ("publish", "cut")
 ]
-# The reply of a turn is under way to the agent, it is there, or the next call has begun.
+# At these delays, the reply is in flight to the agent, has arrived, or the next call has begun.
 AFTER_S = (0.0, 0.003, 0.2)
 WAYS = [
     (config, Crash(turns=0, after_s=after_s, lost=lost, dies=dies))
@@ -45,8 +45,8 @@ def check(again: Done) -> None:
     assert not found, "\n".join(found)
 
 
-def test_the_loop_alone() -> None:
-    """If it is not restored exactly, no job is."""
+def test_the_loop_alone_is_restored_exactly() -> None:
+    """If the loop is not restored exactly, no job that uses it can be."""
     task = {"say": "hello", "generation": 0, "alone": False}
     services = [partial(tools, name) for name in ("dice", "notes", "judge")]
     says = [
@@ -58,9 +58,9 @@ def test_the_loop_alone() -> None:
 
 
 @pytest.mark.parametrize("name", PLANS)
-def test_the_whole_job(name: str) -> None:
-    """What the others are compared with. It has short and long rollouts, and is the same again
-    when messages take another time."""
+def test_the_baseline_job_is_deterministic(name: str) -> None:
+    """The other tests compare against this job. It has short and long rollouts, and gives the same
+    results with different message latencies."""
     lengths = [row["turns"] for row in whole(PLANS[name]).rows.values()]
     assert (sum(lengths), {1, 2, 5} - set(lengths)) == (ALL_TURNS[name], set())
     check(run(PLANS[name], seed=2))
@@ -69,7 +69,9 @@ def test_the_whole_job(name: str) -> None:
 @pytest.mark.tries("job crashed at a turn's end")
 @pytest.mark.sampled(15)
 @pytest.mark.parametrize(("name", "turn"), TURNS)
-def test_every_turn(name: str, turn: int, sample: Sample, tried: Callable[[], None]) -> None:
+def test_a_crash_at_any_turn_changes_no_result(
+    name: str, turn: int, sample: Sample, tried: Callable[[], None]
+) -> None:
     for config, crash in sample(WAYS, 1):
         check(run(PLANS[name], [evolve(crash, turns=turn)], config))
         tried()
@@ -77,8 +79,10 @@ def test_every_turn(name: str, turn: int, sample: Sample, tried: Callable[[], No
 
 @pytest.mark.tries("job crashed three times")
 @pytest.mark.parametrize("name", PLANS)
-def test_three_crashes(name: str, sample: Sample, tried: Callable[[], None]) -> None:
-    """Anywhere, also in a save and in a restore."""
+def test_three_crashes_change_no_result(
+    name: str, sample: Sample, tried: Callable[[], None]
+) -> None:
+    """The crashes happen at random points, including during a save and during a restore."""
     for seed in sample(range(50), 2):
         config, crashes = three(random.Random(seed))
         check(run(PLANS[name], crashes, config, seed))
@@ -102,7 +106,9 @@ def three(chance: random.Random) -> tuple[Config, list[Crash]]:
 
 @pytest.mark.tries("snapshot restored twice")
 @pytest.mark.parametrize("name", PLANS)
-def test_one_snapshot_twice(name: str, sample: Sample, tried: Callable[[], None]) -> None:
+def test_restoring_one_snapshot_twice_changes_no_result(
+    name: str, sample: Sample, tried: Callable[[], None]
+) -> None:
     for config, crash in sample(WAYS, 2):
         crashes = [evolve(crash, turns=10), evolve(crash, turns=3, saves=0, lost=0)]
         done = run(PLANS[name], crashes, config)

@@ -1,4 +1,4 @@
-"""The comparison can fail: each of these faults is planted, and named by it."""
+"""Checks that the parity comparison can fail, by planting faults that it must report."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def a_session_begins_anew(patch: Patch) -> None:
 
 
 def a_rollout_starts_over(patch: Patch) -> None:
-    """All rows are right, and what was played before the snapshot was for nothing."""
+    """All rows are still correct, but the turns played before the snapshot are wasted."""
     patch.setattr(GymPart, "read", lambda _: GymPart())
 
 
@@ -92,17 +92,17 @@ FAULTS = {
 }
 
 
-# What the newest snapshot holds then is another thing each time: a training row, or none.
+# The newest snapshot differs at each of these turns. Only some contain a training row.
 CRASHES = (11, 14, 17, 20)
 
 
 @pytest.mark.tries("difference planted")
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.__name__)
-def test_it_is_seen(
+def test_a_planted_fault_is_detected(
     fault: Callable[[Patch], None], monkeypatch: Patch, tried: Callable[[], None]
 ) -> None:
-    check(run(PLANS["ahead"]))  # before it is planted
+    check(run(PLANS["ahead"]))  # The comparison passes before the fault is planted.
     fault(monkeypatch)
     problems = list(map(problem_after, CRASHES))
     assert any(FAULTS[fault] in problem for problem in problems), problems

@@ -1,9 +1,9 @@
-"""SIGKILL of each kind of Gym server in each phase, while the job goes on.
+"""Send SIGKILL to each kind of Gym server in each phase, while the job keeps running.
 
-    python -m tests.kills.lost [words]     words: only drills whose names have all of them
+    python -m tests.kills.lost [words]     runs only the drills whose names contain all the words
 
-Prints what each loss cost, by kind of server and phase. Exit code 1 if anything is lost or doubled;
-the folder of such a drill is kept, with the logs.
+Prints the cost of each loss, by kind of server and phase. The exit code is 1 if anything is lost or
+duplicated. The folder of a failed drill is retained, with its logs.
 """
 
 from __future__ import annotations

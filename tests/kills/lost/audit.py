@@ -1,4 +1,4 @@
-"""What must hold when a life of the trainer has come to its end."""
+"""Invariants that must hold when a trainer process has finished the job."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ UNDISTURBED = list(itertools.accumulate(range(1, TURNS + 1)))
 
 
 def results(job: Folder) -> Iterator[str]:
-    """Each rollout was trained once, as if nothing had been lost, on the tokens that it heard."""
+    """Check that each rollout was trained once, with an undisturbed result and its own tokens."""
     anchors = Anchors(job.anchors)
     rows = [row for step in anchors.steps() for row in anchors.read(step)["rows"].items()]
     if (names := sorted(name for name, _ in rows)) != ROLLOUTS:
@@ -35,8 +35,10 @@ def results(job: Folder) -> Iterator[str]:
 
 
 def run_numbers(job: Folder) -> Iterator[str]:
-    """Of the first life. Runs count up from 0, only the last is sealed, and no run applies an
-    effect after a later one has."""
+    """Check the run numbers of the first trainer process, and yield each problem.
+
+    Runs count up from 0, only the last is sealed, and no run applies an effect after a later one.
+    """
     sent, sealed, effects = (_runs(job, event) for event in ("sent", "sealed", "effect"))
     for name in ROLLOUTS:
         if sent[name] != list(range(len(sent[name]))) or sealed[name] != sent[name][-1:]:
@@ -57,6 +59,6 @@ def redone(job: Folder, event: str) -> int:
 def _runs(job: Folder, event: str) -> dict[str, list[Any]]:
     runs = defaultdict[str, list[Any]](list)
     for one in job.noted(event):
-        if "run" in one:  # a program's command does not know it
+        if "run" in one:  # A program's command does not know its run number.
             runs[one["rollout"]].append(one["run"])
     return runs

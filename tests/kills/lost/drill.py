@@ -1,5 +1,8 @@
-"""One drill: play, save, play on, lose a server at a labelled place, save again, finish, count.
-Then a new trainer restores that last snapshot, and finishes once more."""
+"""A drill that kills one server of a running job, and counts what that costs.
+
+The job plays, saves, plays on, loses a server at a labelled place, saves again and finishes.
+A new trainer then restores the last snapshot, and finishes once more.
+"""
 
 from __future__ import annotations
 
@@ -27,17 +30,17 @@ ForkServer = subprocess.Popen[bytes]
 
 SERVICES = {"agent": "agent", "resource": "tools", "policy": "policy", "program": "agent"}
 PLAYING, IN_A_SAVE = "playing", ("precopy", "prepare", "drain", "commit", "resume")
-# While rollouts play, the kill comes when this service is at that place.
+# For kills outside a save: each place, and the service that triggers the kill when it gets there.
 PLACES = {
-    "generating": None,  # every rollout waits for the model
+    "generating": None,  # Every rollout is waiting for the model.
     "completions.answered": "policy",
     "add.asked": "tools",
     "add.answered": "tools",
     "run.answered": "agent",
 }
-SAVED_AT, LOST_AT = 2, 4  # turns
+SAVED_AT, LOST_AT = 2, 4  # These are turn numbers.
 STUCK_S = 120.0
-# Servers import these when they start, which would be half of a drill's work.
+# The fork server preloads these, because importing them in each server would double a drill's work.
 IMPORTED = (
     "anyio._backends._asyncio",
     "httpcore",
@@ -48,8 +51,11 @@ IMPORTED = (
 
 @frozen
 class Loss:
-    """kind: a key of SERVICES. replica: the server stays dead, and another one takes over. Else a
-    new one is started at its address."""
+    """The loss of one server at a labelled place.
+
+    `kind` is a key of SERVICES. With `replica`, the server stays dead and another one takes over.
+    Otherwise a new server is started at its address.
+    """
 
     kind: str
     place: str
@@ -78,8 +84,11 @@ LOSSES = [
 
 @frozen
 class Cost:
-    """turns, tool_calls: made beyond those of an undisturbed job. left_out: rollouts that start
-    over when the later snapshot is restored."""
+    """The cost of a loss.
+
+    `turns` and `tool_calls` count the calls beyond those of an undisturbed job. `left_out` counts
+    the rollouts that start over when the later snapshot is restored.
+    """
 
     turns: int = 0
     tool_calls: int = 0
@@ -90,7 +99,7 @@ class Cost:
 
 @contextlib.contextmanager
 def forkserver(logs: Path, module: str = processes.__name__) -> Iterator[ForkServer]:
-    """For any number of drills."""
+    """Start a fork server that any number of drills can share."""
     group = ProcessGroup(logs)
     try:
         yield group.start_forkserver(module, IMPORTED, env={}, python=sys.executable)
@@ -99,7 +108,7 @@ def forkserver(logs: Path, module: str = processes.__name__) -> Iterator[ForkSer
 
 
 class PacedJob:
-    """The processes of one job. Its rollouts take a turn only when that is allowed."""
+    """The processes of a job whose rollouts take a turn only when the drill allows it."""
 
     def __init__(self, path: Path, **settings: object) -> None:
         (path / "job.json").write_text(json.dumps(settings), encoding="utf-8")
@@ -133,7 +142,7 @@ class PacedJob:
         return Cost(turns, tool_calls, start_overs, left_out, tuple(problems))
 
     def _restore(self) -> Iterator[str]:
-        """Onto new servers: nothing may come from their memory."""
+        """Restore onto new servers, so that nothing comes from their memory. Yield each problem."""
         job, newest = self.folder, read_catalog(self.folder.root).newest
         self.processes.kill()
         if said := _verify(job.root):
@@ -179,7 +188,7 @@ class Drill(PacedJob):
         self._victim = self._first_of(SERVICES[loss.kind])
 
     def run(self) -> Cost:
-        """Raises AssertionError if a process fails, or the job is stuck."""
+        """Run the drill. Raise AssertionError if a process fails or the job is stuck."""
         try:
             if self._loss.kind == "program":
                 self.folder.programs.touch()
@@ -190,8 +199,11 @@ class Drill(PacedJob):
             self.processes.kill()
 
     def _lose(self) -> None:
-        """After a kill in a save the next attempt follows at once, beside the recovery. After any
-        other, the rollouts first play on."""
+        """Kill the server, and wait for a snapshot from after the loss.
+
+        After a kill during a save, the next attempt follows at once, concurrently with the
+        recovery. After any other kill, the rollouts first play on.
+        """
         job, loss = self.folder, self._loss
         if witness := PLACES.get(loss.place, SERVICES[loss.kind]):
             places = Places(job.path, self._first_of(witness))
@@ -208,7 +220,7 @@ class Drill(PacedJob):
         if loss.phase == PLAYING:
             job.allow(1)
             self.all_ask_for(job.allowed if job.allowed < TURNS else TURNS - 1)
-        elif loss.phase == "resume":  # that snapshot is of before the loss
+        elif loss.phase == "resume":  # That snapshot was taken before the loss.
             self.until(lambda: not job.save.exists(), "the end of the save")
             job.allow(1)
         if loss.phase in (PLAYING, "resume"):
@@ -224,7 +236,7 @@ class Drill(PacedJob):
 
 
 def _verify(root: Path) -> str:
-    """What `quiesce verify` finds wrong."""
+    """Return the output of `quiesce verify` if it fails, or else an empty string."""
     with contextlib.redirect_stdout(io.StringIO()) as said, contextlib.redirect_stderr(said):
         code = cli.main(["verify", str(root)])
     return said.getvalue() if code else ""

@@ -1,7 +1,9 @@
-"""The processes of a job that loses a server. The drill paces them: the model answers only the
-turns that it has allowed, and the trainer saves only when it is told to.
+"""The processes of a job that loses a server.
 
-A fork server imports this once and forks each process off: `main([name, folder])`.
+The drill sets the pace: the model answers only the turns that the drill has allowed, and the
+trainer saves only on request.
+
+A fork server imports this module once, and each forked process calls `main([name, folder])`.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ from tests.kills.processes import TOKEN, JobFolder
 from tests.program_world import Box, DictSandbox
 
 TURNS, GROUP = 8, 2
-FIRST, PROMPTS = 4, 5  # those that play at once, and all: one is drawn after the loss
+FIRST, PROMPTS = 4, 5  # FIRST prompts play at once. The remaining one is drawn after the loss.
 LOOK_EVERY_S = 0.01
 RETRY_DELAY_S = 0.01
 ROOT_VARIABLE = "ROOT_ON_THIS_HOST"
@@ -65,7 +67,7 @@ ROOT_VARIABLE = "ROOT_ON_THIS_HOST"
 
 @frozen
 class Folder(JobFolder):
-    """What a drill and its processes tell each other."""
+    """The files through which a drill and its processes communicate."""
 
     addresses: dict[str, str] = field(factory=dict)
     lost_after_s: float = 2.0
@@ -87,17 +89,19 @@ class Folder(JobFolder):
 
     @property
     def programs(self) -> Path:
-        """If it is there, the agent servers are program servers."""
+        """If this file exists, the agent servers are program servers."""
         return self.path / "programs"
 
     @property
     def save(self) -> Path:
-        """The trainer tries to save for as long as it is there, and then removes it. A number in
-        it is a deadline in seconds."""
+        """While this file exists, the trainer tries to save. It removes the file on success.
+
+        A number in the file is a deadline in seconds.
+        """
         return self.path / "save"
 
     def allow(self, turns: int) -> None:
-        """So many more. The drill and the trainer both do it, so the number is a file's size."""
+        """Allow more turns. The count is a file's size, so the drill and the trainer can add."""
         with (self.path / "allowed").open("ab") as file:
             file.write(b"." * turns)
 
@@ -106,7 +110,7 @@ class Folder(JobFolder):
         return (self.path / "allowed").stat().st_size
 
     def note(self, event: str, **data: Any) -> None:
-        """Outside of every process and snapshot: what was really done."""
+        """Record what really happened, in a log that no kill or restore can undo."""
         log = EventLog(self.path / "events.jsonl", shared=True)
         log.write(event, **data)
         log.close()
@@ -123,8 +127,11 @@ def rollout_of(task: Any) -> str:
 
 
 async def converse(task: Any, think: Any, add: Any) -> dict[str, Any]:
-    """counts: show an effect that was applied twice, or not at all. heard: no two generations say
-    the same, so these show which ones the training row has to have."""
+    """Play one rollout, and return what the audit needs.
+
+    `counts` reveals a tool effect that was applied twice or not at all. `heard` lists the model's
+    replies. Each is unique, so they identify the generations that the training row must contain.
+    """
     messages: list[dict[str, str]] = []
     counts: list[int] = []
     for turn in range(TURNS):
@@ -144,7 +151,7 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
 
 
 def program_server(job: Folder, name: str, others: dict[str, str]) -> ProgramServer:
-    """Its programs count in their files, with a command."""
+    """Return a server whose programs run a command to update a counter in their files."""
     results: dict[str, Any] = {}
 
     async def program(box: Box) -> None:
@@ -209,7 +216,7 @@ def server(job: Folder, name: str) -> Any:
 
 
 class Pacing(Participant):
-    """A save waits for the generations under way: they end while it drains."""
+    """Lets the generations in flight finish during the drain, because a save waits for them."""
 
     name, calls = "pacing", frozenset({"gym"})
 
@@ -222,7 +229,7 @@ class Pacing(Participant):
 
 
 class Books(RlController):
-    """Notes each run that is sent, and each that is sealed."""
+    """A controller that logs each run that it sends or seals."""
 
     job: Folder
 
@@ -258,7 +265,7 @@ async def save_when_told(job: Folder, engine: Engine) -> None:
 
 
 async def train(job: Folder) -> None:
-    """One life. It leaves the ledger's totals, and whatever is left that should not be."""
+    """Run one trainer process. At the end, record the ledger's total and any leftovers."""
     plane, barrier = MemoryDataPlane(), AsyncBarrier()
     servers = [GymServer(kind, name, job.url(name)) for name, kind in job.servers.items()]
     actor = GymCoordinator(servers, TOKEN, run_token=TOKEN, lost_after_s=job.lost_after_s)
@@ -287,7 +294,7 @@ async def train(job: Folder) -> None:
         left += [*await plane.keys(TRAIN), *await plane.keys(CAPTURE)]
         said = {"from": restored.snapshot, "trained": rl.ledger.totals.trained, "left": left}
         write_atomically(job.ended, json.dumps(said))
-        await saving  # the drill ends this process
+        await saving  # The drill ends this process.
 
 
 def main(arguments: list[str]) -> None:

@@ -13,6 +13,6 @@ if __name__ == "__main__":
     settings = llm.parameters(int(port), llm.weights())
     settings.n_ctx, settings.offline = int(context_tokens), True
     settings.use_jinja, settings.chat_template = True, Path(template).read_text()
-    settings.cache_prompt = False  # a reply says how much of its prompt was cached
+    settings.cache_prompt = False  # Replies would differ, as they report the cached prompt length.
     server = xllamacpp.Server(settings)
     signal.pause()

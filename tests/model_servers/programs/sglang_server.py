@@ -1,8 +1,8 @@
 """SGLang's own HTTP server, tokenizer and parsers, with a script in place of its GPU processes.
 
-It takes the arguments of `sglang serve`. Whatever the prompt, the script says `GREETING`, or `CALL`
-if the prompt has tools. It begins with `THOUGHT` if reasoning is required, and it continues a reply
-that the prompt has begun.
+It takes the arguments of `sglang serve`. The script always generates `GREETING`, or `CALL` if the
+prompt has tools. It begins with `THOUGHT` if reasoning is required, and it continues a reply that
+the prompt has begun.
 """
 
 import asyncio
@@ -14,10 +14,10 @@ from unittest.mock import MagicMock
 import msgspec
 from transformers.utils import is_torchvision_available
 
-GREETING = "Hello 🦀 there"  # the crab is several tokens, of which only the last gives a text
+GREETING = "Hello 🦀 there"  # The crab is several tokens, and only the last one produces text.
 CALL = '<tool_call>\n{"name": "look", "arguments": {"where": "left"}}\n</tool_call>'
 THOUGHT = "<think>\nWhere to?\n</think>\n\n"
-# Imported on the way to the HTTP server, but only images, sound and GPUs need them.
+# The HTTP server imports these indirectly, but only images, sound and GPUs need them.
 UNUSED = (
     "sglang.srt.entrypoints.openai.serving_transcription",
     "sglang.srt.managers.data_parallel_controller",
@@ -30,7 +30,7 @@ UNUSED = (
     "torchvision.transforms.functional",
 )
 
-is_torchvision_available()  # transformers remembers that it is not
+is_torchvision_available()  # Make transformers cache that it is missing, before it is mocked.
 sys.modules.update({name: MagicMock() for name in UNUSED})
 
 from sglang.srt.entrypoints import engine, http_server  # noqa: E402
@@ -58,13 +58,13 @@ class Scripted(TokenizerManager):
     async def _generate(self, request):
         state = self.rid_to_state[request.rid]
         for step in self._steps(request):
-            state.output_ids = [*state.output_ids]  # an event on its way still has the old list
+            state.output_ids = [*state.output_ids]  # An event in flight still uses the old list.
             await self._handle_batch_output(step)
             while state.out_list and not state.finished:  # noqa: ASYNC110
-                await asyncio.sleep(0.001)  # tokens that wait would be merged into one event
+                await asyncio.sleep(0.001)  # Queued tokens would be merged into one event.
 
     def _steps(self, request):
-        """What the detokenizer would send, token by token."""
+        """Yield the outputs that the detokenizer would send, token by token."""
         tokenizer, end = self.tokenizer, self.tokenizer.eos_token_id
         script = CALL if "<tools>" in tokenizer.decode(list(request.input_ids)) else GREETING
         ids = [*tokenizer.encode(THOUGHT * request.require_reasoning + script), end]

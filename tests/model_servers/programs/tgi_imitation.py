@@ -1,5 +1,7 @@
-"""Not TGI, which no package index has: our imitation of its own API, written from the OpenAPI
-document and the router's source of release 3.3. Arguments: port, context."""
+"""An imitation of TGI's native API, because no package index has TGI. Arguments: port, context.
+
+It was written from the OpenAPI document and the router's source of release 3.3.
+"""
 
 import json
 import sys

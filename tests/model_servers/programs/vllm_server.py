@@ -6,7 +6,7 @@ would be cut in different places.
 
 import asyncio
 
-if __name__ == "__main__":  # vLLM's other processes import this module
+if __name__ == "__main__":  # vLLM's other processes import this module.
     from vllm.entrypoints.launchers.api_server.entry import main
     from vllm.v1.engine import async_llm
 

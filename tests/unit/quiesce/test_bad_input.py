@@ -1,4 +1,4 @@
-"""Bad input gets one clear message that names the thing and the way out, and changes nothing."""
+"""Bad input changes nothing, and gets one clear message that names the problem and the fix."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.quiesce.cli.test_command import saved
 
 
 def tree(root: Path) -> dict[str, bytes]:
-    """Every file of the snapshots below root: what must not change."""
+    """Return the content of every snapshot file below `root`, to check that nothing changes."""
     return {
         str(path.relative_to(root)): path.read_bytes()
         for path in sorted(root.rglob("snapshot_*/**/*"))
@@ -25,7 +25,7 @@ def tree(root: Path) -> dict[str, bytes]:
     }
 
 
-def test_a_root_that_is_not_writable_pauses_nobody(tmp_path: Path) -> None:
+def test_an_unwritable_root_fails_before_any_participant_is_paused(tmp_path: Path) -> None:
     blocked = tmp_path / "file"
     blocked.write_text("not a folder")
 
@@ -78,7 +78,7 @@ def test_another_schema_is_refused(tmp_path: Path) -> None:
         restoring(root, [MemoryParticipant("sandboxes")])
 
 
-def test_two_engines_on_one_root(tmp_path: Path) -> None:
+def test_a_second_engine_on_the_same_root_is_refused(tmp_path: Path) -> None:
     async def main() -> None:
         first = Engine(Config(), FolderStore(tmp_path / "root"), [MemoryParticipant()])
         await first.open()
@@ -98,7 +98,7 @@ def test_two_engines_on_one_root(tmp_path: Path) -> None:
         ([("a", {"b"}), ("b", {"a"})], "in a circle: a, b"),
     ],
 )
-def test_participants_that_do_not_fit_together(
+def test_duplicate_unknown_and_circular_participants_are_rejected(
     participants: list[object], message: str, tmp_path: Path
 ) -> None:
     made = [
@@ -137,7 +137,7 @@ def test_a_full_disk_in_a_part_aborts_and_names_the_participant(tmp_path: Path) 
 
 @pytest.mark.parametrize("counts", ["0x1", "2", "2x3x1x1", "2x", "1x2 ", "a"])
 @pytest.mark.parametrize("option", ["--servers", "--restore-onto"])
-def test_the_demo_takes_numbers_of_servers(
+def test_the_demo_rejects_malformed_server_counts(
     option: str, counts: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     from quiesce.cli import main
@@ -147,7 +147,9 @@ def test_the_demo_takes_numbers_of_servers(
 
 
 @pytest.mark.parametrize("rollouts", ["0", "3", "18", "-4"])
-def test_the_demo_takes_whole_groups(rollouts: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_demo_requires_complete_groups(
+    rollouts: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     from quiesce.cli import main
 
     assert main(["demo", "--rollouts", rollouts]) == 2

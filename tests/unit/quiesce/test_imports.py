@@ -1,4 +1,4 @@
-"""What an import costs."""
+"""The modules that importing quiesce loads, and the ones that it defers."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ EXTRAS = ("obstore", "ray", "starlette", "tensordict", "torch", "transfer_queue"
 
 
 def test_the_public_package_needs_no_extra() -> None:
-    """In a process of its own: nothing of an optional extra is loaded by `import quiesce`."""
+    """In a fresh process, `import quiesce` loads no module of an optional extra."""
     code = (
         "import sys, quiesce, quiesce.cli, quiesce.gym, quiesce.controller\n"
-        "import quiesce.participants.gym.participant\n"  # what `quiesce verify` loads
+        "import quiesce.participants.gym.participant\n"  # `quiesce verify` loads this module.
         f"print([name for name in {EXTRAS} if name in sys.modules])"
     )
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert ran.stdout.strip() == "[]"
 
 
-def test_the_demo_costs_other_commands_nothing() -> None:
-    """`quiesce ls` lists the demo among the commands; only running it loads what it needs."""
+def test_other_commands_do_not_import_the_demos_dependencies() -> None:
+    """`quiesce ls` registers the demo command, but only running the demo loads its dependencies."""
     code = (
         "import sys, quiesce.cli\n"
         "quiesce.cli.main(['ls', '/nowhere'])\n"

@@ -15,7 +15,8 @@ async def draw(job, group):
 
 @pytest.fixture
 async def drawn(tmp_path):
-    """By step. Each checkpoint, of steps 2 and 4, has a snapshot with the next step's rollout."""
+    """Train for five steps, and return each step's rollout result. Checkpoints 2 and 4 each have
+    a snapshot that contains the next step's rollout."""
     checkpoints, drawn = [], {}
     job = LocalJob(tmp_path, lambda: checkpoints)
     async with job.running() as resumed:

@@ -1,5 +1,7 @@
-"""What semantic versioning covers (docs/guide/compatibility.md):
-a name that goes is a major version."""
+"""The names that semantic versioning covers (docs/guide/compatibility.md).
+
+Removing one requires a new major version.
+"""
 
 from __future__ import annotations
 
@@ -51,11 +53,11 @@ PUBLIC = {
         "TransferQueue TransferQueuePlane TransferQueueRows TransferQueueSink connect start stop"
     ),
 }
-UNDOCUMENTED = {"SaveOutcome", "Records", "Row", "CAPTURE", "TRAIN"}  # aliases and constants
+UNDOCUMENTED = {"SaveOutcome", "Records", "Row", "CAPTURE", "TRAIN"}  # Aliases and constants.
 
 
 def declared(module: str) -> list[str]:
-    """`__all__`, read and not imported: `transfer_queue` needs its extra."""
+    """Read `__all__` from the source, because importing `transfer_queue` needs its extra."""
     path = ROOT / module.replace(".", "/")
     source = path.with_suffix(".py") if path.with_suffix(".py").exists() else path / "__init__.py"
     for node in ast.parse(source.read_text(encoding="utf-8")).body:
@@ -65,12 +67,12 @@ def declared(module: str) -> list[str]:
 
 
 @pytest.mark.parametrize("module", PUBLIC)
-def test_public_names_are_these(module: str) -> None:
+def test_each_module_exports_exactly_the_listed_names(module: str) -> None:
     assert sorted(declared(module)) == sorted(PUBLIC[module].split())
 
 
 @pytest.mark.parametrize("module", ["quiesce", "quiesce.controller", "quiesce.gym"])
-def test_every_public_name_is_there_and_says_what_it_is(module: str) -> None:
+def test_every_public_name_exists_and_has_a_docstring(module: str) -> None:
     imported = importlib.import_module(module)
     for name in declared(module):
         value = getattr(imported, name)
@@ -78,24 +80,24 @@ def test_every_public_name_is_there_and_says_what_it_is(module: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["Engine", "BlockingEngine"])
-def test_every_word_of_an_engine_has_a_docstring(name: str) -> None:
+def test_every_public_member_of_an_engine_has_a_docstring(name: str) -> None:
     engine = getattr(importlib.import_module("quiesce"), name)
     words = [word for word in dir(engine) if not word.startswith("_")]
     assert [word for word in words if not (getattr(engine, word).__doc__ or "").strip()] == []
 
 
-def test_both_engines_have_the_same_words() -> None:
+def test_both_engines_have_the_same_public_members_with_known_exceptions() -> None:
     from quiesce import BlockingEngine, Engine
 
     words = {
         kind: {word for word in dir(kind) if not word.startswith("_")}
         for kind in (Engine, BlockingEngine)
     }
-    # A thread is asked for its errors, lets others in, and opens by itself; the loop's owner sees
-    # more of it.
+    # BlockingEngine has its own thread, so it needs methods to check for errors and to run code
+    # there, and it opens by itself. Engine exposes more state to the owner of its event loop.
     assert words[BlockingEngine] - words[Engine] == {"check", "call", "entered"}
     assert words[Engine] - words[BlockingEngine] == {"open", "activity", "cut_over", "handed_over"}
 
 
-def test_annotations_are_announced() -> None:
+def test_the_package_has_a_py_typed_marker() -> None:
     assert (ROOT / "quiesce/py.typed").exists()

@@ -1,4 +1,4 @@
-"""What every store promises: the same tests on folders, in memory, and in buckets."""
+"""The contract of every store. The same tests run on folders, in memory and on buckets."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Start = Callable[..., Store]
 
 @pytest.fixture(params=["folder", "memory", "bucket", "s3"])
 async def start(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Start]:
-    """Each `start()` is a controller that starts on the same root."""
+    """A store factory. Each `start()` call represents a new controller on the same root."""
     root, made, closing = tmp_path / "root", [], ExitStack()
     stores: dict[str, Callable[..., Store]] = {
         "folder": partial(FolderStore, root),
@@ -63,7 +63,7 @@ async def opened(start: Start, **options: Any) -> Store:
     return store
 
 
-async def test_a_saved_snapshot_comes_back_whole(start: Start) -> None:
+async def test_a_saved_snapshot_is_read_back_intact(start: Start) -> None:
     store = await opened(start)
     first, second = await save(store, 1), await save(store, 2)
     assert first < second
@@ -83,7 +83,7 @@ async def test_a_saved_snapshot_comes_back_whole(start: Start) -> None:
 
 @pytest.fixture
 def few_descriptors(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """As a process has that has opened much else; and a quick disk."""
+    """Leave few file descriptors free, as in a process with many open files, and skip fsyncs."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     monkeypatch.setattr(os, "fsync", lambda _: None)
     monkeypatch.setattr(parts, "MAX_OPEN", 16)
@@ -98,7 +98,7 @@ def few_descriptors(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 async def test_a_part_may_have_more_files_than_a_process_may_open(
     start: Start, buffer_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And write to all of them in turn, whether what is written fills their buffers or not."""
+    """It can write to all of them in turn, whether or not the writes fill their buffers."""
     monkeypatch.setattr(parts, "BUFFER_BYTES", buffer_bytes)
     store, names = await opened(start), [f"rollout-{number}" for number in range(120)]
     draft = await store.begin(await store.fence())
@@ -119,11 +119,11 @@ async def test_a_part_may_have_more_files_than_a_process_may_open(
     assert [next(part.records(f"{name}.ledger")) for name in names[:40]] == names[:40]
 
 
-async def test_an_empty_root_has_nothing(start: Start) -> None:
+async def test_an_empty_root_has_no_snapshot(start: Start) -> None:
     assert await newest(await opened(start)) is None
 
 
-async def test_fences_rise_with_every_start(start: Start) -> None:
+async def test_fences_increase_within_and_across_starts(start: Start) -> None:
     store = await opened(start)
     fences = [await store.fence(), await store.fence()]
     await store.close()
@@ -135,16 +135,16 @@ async def test_fences_rise_with_every_start(start: Start) -> None:
         await store.begin(fences[0])
 
 
-async def test_one_writer_per_root(start: Start) -> None:
+async def test_a_root_has_only_one_writer_at_a_time(start: Start) -> None:
     store = await opened(start)
     with pytest.raises(BlockingIOError, match="in use by"):
         await start().open()
-    await save(store)  # the failed start took nothing from the first one
+    await save(store)  # The failed start did not affect the first store.
     await store.close()
     await opened(start)
 
 
-async def test_a_cold_start_over_snapshots_is_never_silent(start: Start) -> None:
+async def test_a_fresh_start_on_a_root_with_snapshots_must_be_explicit(start: Start) -> None:
     store = await opened(start)
     await save(store)
     await store.close()
@@ -160,10 +160,10 @@ async def test_a_cold_start_over_snapshots_is_never_silent(start: Start) -> None
     assert saved.id == new
 
 
-async def test_going_on_from_an_older_one_leaves_the_newer_one_behind(
+async def test_continuing_from_an_older_snapshot_abandons_the_newer_one(
     start: Start,
 ) -> None:
-    """F6: a record of what was restored decides, not the greatest name."""
+    """The record of the restore determines the newest snapshot, not the highest id (F6)."""
     store = await opened(start)
     await save(store, 1)
     older = await newest(store)
@@ -184,7 +184,7 @@ async def test_going_on_from_an_older_one_leaves_the_newer_one_behind(
         (TOPOLOGY, {"tq": 1, "new": 4}, "not in the snapshot; .* format version 4"),
     ],
 )
-async def test_what_does_not_fit_is_refused(
+async def test_a_snapshot_with_another_topology_or_format_is_refused(
     start: Start, topology: Any, formats: Any, why: str
 ) -> None:
     store = await opened(start)
@@ -192,7 +192,7 @@ async def test_what_does_not_fit_is_refused(
     for if_bad in ("raise", "older"):
         with pytest.raises(SnapshotRejected, match=why):
             await store.newest(topology, formats, if_bad=if_bad)
-    assert await newest(store) is not None  # nothing was put aside
+    assert await newest(store) is not None  # Nothing was quarantined.
 
 
 async def test_discard_is_safe_to_repeat_and_after_publish(start: Start) -> None:
@@ -211,7 +211,7 @@ async def test_discard_is_safe_to_repeat_and_after_publish(start: Start) -> None
     assert await newest(store) is not None
 
 
-async def test_publishing_twice_gives_the_same_answer(start: Start) -> None:
+async def test_publishing_twice_gives_the_same_result(start: Start) -> None:
     store = await opened(start)
     draft = await sealed(store)
     assert await store.publish(draft) == await store.publish(draft) == Publication(True, True)
@@ -242,8 +242,8 @@ async def test_an_error_in_a_part_poisons_the_draft(start: Start) -> None:
         await store.seal(draft, {})
 
 
-async def test_nothing_goes_into_a_snapshot_after_its_seal(start: Start) -> None:
-    """F5.4: its writer would hear of no error, and a restore refuse all of it."""
+async def test_a_part_cannot_be_added_after_the_seal(start: Start) -> None:
+    """Otherwise the writer would see no error, and a restore would refuse the snapshot (F5.4)."""
 
     async def late(draft: Draft) -> None:
         async with draft.part("late") as part:
@@ -261,7 +261,7 @@ async def test_nothing_goes_into_a_snapshot_after_its_seal(start: Start) -> None
     assert saved.id == draft.id
 
 
-async def test_a_part_that_is_still_written_stops_the_seal(start: Start) -> None:
+async def test_a_part_that_is_still_being_written_fails_the_seal(start: Start) -> None:
     store = await opened(start)
     draft = await store.begin(await store.fence())
     async with draft.part("late") as part:
@@ -272,7 +272,7 @@ async def test_a_part_that_is_still_written_stops_the_seal(start: Start) -> None
         await store.publish(draft)
 
 
-async def test_a_file_that_was_promised_must_be_there(start: Start) -> None:
+async def test_a_registered_file_must_exist_at_the_seal(start: Start) -> None:
     store = await opened(start)
     draft = await store.begin(await store.fence())
     entry = FileEntry("gym/agent/agent0/x.json", 1, "00")
@@ -301,7 +301,9 @@ async def test_pruning_with_a_negative_count_is_refused_and_deletes_nothing(star
     assert len(published(store)) == 2
 
 
-async def test_a_new_start_may_prune_what_is_whole(start: Start) -> None:
+async def test_a_newly_opened_store_may_prune_if_the_newest_snapshot_is_intact(
+    start: Start,
+) -> None:
     store = await opened(start)
     await save(store, 1)
     await save(store, 2)
@@ -315,7 +317,7 @@ async def test_a_new_start_may_prune_what_is_whole(start: Start) -> None:
 
 
 def put(store: Store, snapshot: str) -> None:
-    """What a copy, another tool or a torn leftover puts into a root."""
+    """Add an empty snapshot, as a copy, another tool or an interrupted write might leave."""
     if isinstance(store, FolderStore):
         (store.root / snapshot).mkdir()
     else:
@@ -323,15 +325,15 @@ def put(store: Store, snapshot: str) -> None:
         store.disk.snapshots[snapshot] = {}
 
 
-async def test_ids_that_others_have_cost_no_attempt_and_are_named_once(
+async def test_ids_that_are_already_taken_fail_no_save_and_are_logged_once(
     start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """F6.8: past all of them, in one look."""
+    """One check of the root skips past all of the taken ids (F6.8)."""
     store = await opened(start)
     assert await save(store) == "snapshot_000001-000001"
     for number in (2, 3, 9):
         put(store, f"snapshot_000001-{number:06}")
-    put(store, "snapshot_000004-000001")  # nobody goes on from there
+    put(store, "snapshot_000004-000001")  # An id of another incarnation does not affect ours.
     assert await save(store) == "snapshot_000001-000010"
     assert await save(store) == "snapshot_000001-000011"
     (said,) = [r.getMessage() for r in caplog.records if "has an id" in r.getMessage()]
@@ -342,7 +344,7 @@ async def test_ids_that_others_have_cost_no_attempt_and_are_named_once(
     assert saved.id == "snapshot_000001-000011", "ours are newer than theirs"
 
 
-async def test_an_id_that_nothing_can_follow_does_not_use_up_the_ids(
+async def test_a_folder_with_the_largest_possible_id_does_not_exhaust_the_ids(
     start: Start,
 ) -> None:
     store = await opened(start)
@@ -354,7 +356,7 @@ async def test_an_id_that_nothing_can_follow_does_not_use_up_the_ids(
 
 
 async def handed_over(start: Start) -> tuple[Fence, str]:
-    """The fence of a restore whose process let the root go, and the snapshot that it restores."""
+    """Begin a restore and release the root. Return its fence and the snapshot to restore."""
     old = await opened(start)
     await save(old, 1)
     snapshot = await save(old, 2)
@@ -365,8 +367,8 @@ async def handed_over(start: Start) -> tuple[Fence, str]:
     return fence, snapshot
 
 
-async def test_another_process_goes_on_in_the_same_incarnation(start: Start) -> None:
-    """F6.6."""
+async def test_another_process_continues_a_restore_in_the_same_incarnation(start: Start) -> None:
+    """The second process reads the snapshot, finishes the restore, and can then save (F6.6)."""
     fence, snapshot = await handed_over(start)
     second = start()
     saved = await second.take_over(fence, snapshot)
@@ -379,7 +381,7 @@ async def test_another_process_goes_on_in_the_same_incarnation(start: Start) -> 
     assert later > snapshot
 
 
-async def test_only_one_process_goes_on(start: Start) -> None:
+async def test_only_one_process_can_take_over_a_restore(start: Start) -> None:
     fence, snapshot = await handed_over(start)
     second = start()
     saved = await second.take_over(fence, snapshot)
@@ -391,7 +393,7 @@ async def test_only_one_process_goes_on(start: Start) -> None:
         await start().take_over(fence, snapshot)
 
 
-async def test_a_controller_that_began_since_is_not_overtaken(start: Start) -> None:
+async def test_take_over_is_refused_if_another_controller_has_started_since(start: Start) -> None:
     fence, snapshot = await handed_over(start)
     await (await opened(start)).close()
     with pytest.raises(ValueError, match="start 3 has opened the root"):
@@ -402,7 +404,7 @@ async def test_a_controller_that_began_since_is_not_overtaken(start: Start) -> N
     assert store.incarnation == 4, "a refusal lets the root go again"
 
 
-async def test_taking_over_gets_its_snapshot_or_nothing(start: Start) -> None:
+async def test_take_over_without_a_snapshot_returns_none(start: Start) -> None:
     fence, _ = await handed_over(start)
     store = start()
     assert await store.take_over(fence, None) is None

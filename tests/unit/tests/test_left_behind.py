@@ -42,7 +42,7 @@ signal.pause()
 
 @contextmanager
 def running(script: str, folder: Path) -> Iterator[subprocess.Popen[str]]:
-    """Killed in the end."""
+    """Run a script in a subprocess, and kill it when the block exits."""
     with subprocess.Popen(
         [sys.executable, "-c", script],
         cwd=folder,
@@ -56,17 +56,17 @@ def running(script: str, folder: Path) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
-def test_what_a_forkserver_forked_ends_with_whoever_started_it(tmp_path: Path) -> None:
+def test_a_forkservers_child_exits_when_the_forkservers_owner_is_killed(tmp_path: Path) -> None:
     (tmp_path / "sleeper.py").write_text(SLEEPER)
     os.mkfifo(tmp_path / "alive")
     with running(FORKS, tmp_path):
-        alive = (tmp_path / "alive").open()  # waits until the other one has it open
+        alive = (tmp_path / "alive").open()  # This blocks until the child opens the FIFO.
     with alive:
-        assert alive.read() == ""  # ... and this, until it has not
+        assert alive.read() == ""  # This blocks until the child's end of the FIFO is closed.
 
 
-def test_what_is_mounted_is_seen_by_nobody_else(tmp_path: Path) -> None:
-    """So it is gone with the last process that sees it."""
+def test_a_test_runs_mounts_are_invisible_to_other_processes(tmp_path: Path) -> None:
+    """A mount therefore disappears with the last process that can see it."""
     with running(MOUNTS, tmp_path) as process:
         assert process.stdout is not None
         if process.stdout.readline() != "mounted\n":

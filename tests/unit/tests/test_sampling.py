@@ -1,4 +1,4 @@
-"""A sample can be repeated, and the next commit has another one."""
+"""A sample of test cases is reproducible, and each commit gets a different one."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def sample_of(monkeypatch: pytest.MonkeyPatch):
     return choose
 
 
-def test_it_follows_from_its_name(sample_of) -> None:
+def test_a_sample_is_determined_by_its_name(sample_of) -> None:
     first, other = sample_of("4f2a91c"), sample_of("5081d3e")
     assert first == sample_of("4f2a91c") == sorted(first)
     assert len(first) == 5
@@ -32,11 +32,11 @@ def test_it_follows_from_its_name(sample_of) -> None:
     assert sample_of(sampling.ALL) == sample_of("4f2a91c", 100) == [*CASES]
 
 
-def test_after_some_commits_every_case_had_its_turn(sample_of) -> None:
+def test_every_case_is_sampled_within_200_commits(sample_of) -> None:
     assert {case for commit in range(200) for case in sample_of(str(commit))} == {*CASES}
 
 
-def test_of_numbers_without_end_each_nth(sample_of) -> None:
+def test_an_endless_sequence_is_sampled_at_every_nth_number(sample_of) -> None:
     sample_of("4f2a91c")
     first, *others = islice(sampling.numbers(partial(sampling.some, of="a test"), 10), 4)
     assert 1 <= first <= 10
@@ -68,7 +68,7 @@ def test_tests_of_one_group_share_a_count(sample_of) -> None:
     ("name", "one_in", "counts"),
     [("4f2a91c", 4, [3, 1, 9]), ("4f2a91c", 1, [9, 1, 9]), (sampling.ALL, 4, [9, 1, 9])],
 )
-def test_one_in_n_leaves_every_file_a_share(sample_of, name: str, one_in: int, counts) -> None:
+def test_one_in_n_keeps_some_tests_of_every_file(sample_of, name: str, one_in: int, counts) -> None:
     sample_of(name)
     files = {"tests/test_many.py": 9, "tests/test_one.py": 1, "tests/released/test_roots.py": 9}
     items = [

@@ -1,4 +1,4 @@
-"""CI notices a skip that nobody expected."""
+"""CI detects unexpected skips."""
 
 from __future__ import annotations
 
@@ -19,5 +19,7 @@ TORCH = ("tests/unit/test_x.py", 9, "Skipped: could not import 'torch'")
         ((str(participant.__file__), 84, "it has no hook 'renew'"), "", True),
     ],
 )
-def test_what_is_expected(skip: tuple[str, int, str], allowed: str, fine: bool) -> None:
+def test_only_allowed_skips_and_conformance_skips_are_expected(
+    skip: tuple[str, int, str], allowed: str, fine: bool
+) -> None:
     assert expected(skip, allowed) is fine

@@ -1,4 +1,4 @@
-"""`Config` accepts values that have one meaning, and names everything else."""
+"""`Config` accepts unambiguous values, and rejects the others with an error that names the key."""
 
 import inspect
 import pickle
@@ -46,7 +46,7 @@ def test_every_count_is_read_as_an_int(make, value):
 
 
 @pytest.mark.parametrize("value", [True, [], "", "1,5", "1M", float("nan"), 0, -1, 1e9, 10**400])
-def test_every_key_rejects_nonsense_by_name(make, value):
+def test_an_invalid_value_is_rejected_with_the_name_of_its_key(make, value):
     for name in KEYS:
         with pytest.raises(BadInput, match=f"{name} must be"):
             make({name: value})
@@ -65,7 +65,7 @@ def test_the_interval_can_be_automatic(make, value):
     assert (config.snapshot_attempt_interval_s, config.max_lost_share) == ("auto", 0.05)
 
 
-def test_every_problem_is_named_at_once(make):
+def test_all_problems_are_reported_at_once(make):
     with pytest.raises(BadInput) as error:
         make({"release_at": "Publish", "keep_latest": 1.9, "interval": 30, "lease_s": "2d"})
     assert error.value.problems == [
@@ -76,7 +76,7 @@ def test_every_problem_is_named_at_once(make):
     ]
 
 
-def test_a_key_that_resembles_none_lists_them_all():
+def test_an_unknown_key_without_a_close_match_lists_all_keys():
     with pytest.raises(BadInput, match=f"unknown key '7' .known: {', '.join(KEYS)}"):
         Config.from_mapping({7: 1})
 
@@ -86,7 +86,7 @@ def test_a_lease_must_outlast_late_renewals(make):
         make({"lease_s": 20})
 
 
-def test_only_a_mapping_is_a_configuration():
+def test_from_mapping_rejects_a_string():
     with pytest.raises(BadInput, match="expected a mapping, got str"):
         Config.from_mapping("quiesce.yaml")
 

@@ -1,4 +1,4 @@
-"""Install commands by origin. tests/integration/test_installed.py runs them."""
+"""The install command for each package origin. tests/integration/test_installed.py runs them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Requires-Dist: ray; extra == "tq"
 
 
 def arguments(folder: Path, *origins: dict[str, Any] | None) -> list[str]:
-    """What is installed for the extra `demo`, with one distribution on the path per origin."""
+    """Return the install arguments for the extra `demo`, given one distribution per origin."""
     sites = [folder / f"site-{number}" for number in range(len(origins))]
     for site, origin in zip(sites, origins, strict=True):
         (info := site / "quiesce-1.dist-info").mkdir(parents=True)
@@ -64,7 +64,9 @@ def test_a_local_git_address_gets_the_host_that_older_pips_need(host: str, tmp_p
         {"url": "https://me:secret@host.invalid/q.git", **GIT},
     ],
 )
-def test_an_unusable_source_gives_the_packages(origin: Any, tmp_path: Path) -> None:
+def test_an_unusable_source_falls_back_to_installing_the_dependencies(
+    origin: Any, tmp_path: Path
+) -> None:
     assert arguments(tmp_path, origin) == ["rich>=13", "uvicorn"]
 
 

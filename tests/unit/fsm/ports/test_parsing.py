@@ -1,4 +1,4 @@
-"""Durations and names as people write them."""
+"""Parsing of durations, numbers and names as users type them."""
 
 import pytest
 
@@ -19,14 +19,14 @@ from quiesce.fsm.ports.parsing import duration_s, nearest, number
         ("2-01:00:05", 176_405),
     ],
 )
-def test_a_duration_with_one_meaning_is_read(text, seconds):
+def test_an_unambiguous_duration_is_parsed(text, seconds):
     assert duration_s(text) == seconds
 
 
 @pytest.mark.parametrize(
     "text", ["", "8", "h", "1M", "1:30", "1,500s", "-5s", "1h30", "2 months", "9" * 400 + "s"]
 )
-def test_anything_else_is_no_duration(text):
+def test_an_ambiguous_or_invalid_duration_gives_none(text):
     assert duration_s(text) is None
 
 
@@ -38,5 +38,5 @@ def test_only_finite_numbers_are_read():
     ("typed", "meant"),
     [("interval", "snapshot_attempt_interval_s"), ("KEEP_LAST", "keep_latest"), ("x", None)],
 )
-def test_the_nearest_name(typed, meant):
+def test_nearest_suggests_a_similar_name_or_none(typed, meant):
     assert nearest(typed, ["keep_latest", "snapshot_attempt_interval_s"]) == meant

@@ -1,4 +1,4 @@
-"""What a snapshot keeps of a value: all that it says, or a refusal that says where (S12)."""
+"""A snapshot either stores a value without loss or refuses it and reports its path (S12)."""
 
 from __future__ import annotations
 
@@ -51,12 +51,13 @@ def circle() -> list[Any]:
         ({"turns": {7: {b"1"}}}, "turns[7]", "set"),
         ([object()], "[0]", "object"),
         ({"digits": 10**5000}, "digits", "int"),
-        ({"text": "\ud83d\ude00"}, "text", "str"),  # two halves would come back as one letter
+        # The two surrogates would be read back as one character.
+        ({"text": "\ud83d\ude00"}, "text", "str"),
         ({1, 2}, "", "set"),
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, str) else None,
 )
-def test_what_would_not_come_back_is_refused_with_the_path_of_keys(
+def test_a_value_that_cannot_round_trip_is_refused_with_its_key_path(
     value: object, where: str, why: str
 ) -> None:
     with pytest.raises(BadValue) as refused:
@@ -72,24 +73,24 @@ def nested(depth: int) -> list[Any]:
     return value
 
 
-def test_nesting_has_one_limit_that_every_reader_keeps() -> None:
+def test_a_value_round_trips_at_the_nesting_limit_and_is_refused_beyond_it() -> None:
     assert strict_loads(encoded(nested(MAX_NESTING), "state").encode()) == nested(MAX_NESTING)
     with pytest.raises(BadValue, match=rf"\[0\].*nested more than {MAX_NESTING} deep"):
         encoded(nested(MAX_NESTING + 1), "state")
 
 
-def test_the_culprit_is_found_behind_values_of_subclasses() -> None:
+def test_the_bad_value_is_located_after_instances_of_subclasses() -> None:
     with pytest.raises(BadValue, match=r"^state: b\[1\]: nan;"):
         encoded({"a": Phase.WARM_UP, "b": [{"c": (1, Phase.WARM_UP)}, math.nan]}, "state")
 
 
-def test_what_contains_itself_is_refused_with_the_beginning_of_its_path() -> None:
+def test_a_circular_value_is_refused_with_the_start_of_its_path() -> None:
     with pytest.raises(BadValue, match=r"^state: round\[0\]\[0\].*: it .* contains itself$"):
         encoded({"round": circle()}, "state")
 
 
 @given(VALUES)
-def test_what_is_not_refused_says_the_same_in_json(value: object) -> None:
+def test_an_accepted_value_round_trips_to_the_same_json(value: object) -> None:
     try:
         text = encoded(value, "it")
     except BadValue:
@@ -117,7 +118,7 @@ class Place(NamedTuple):
 
 
 class Reward(float):
-    """As numpy's float64 is one."""
+    """A subclass of float, like numpy's float64."""
 
 
 @pytest.mark.parametrize(
@@ -133,7 +134,9 @@ class Reward(float):
     ],
     ids=repr,
 )
-def test_what_json_says_in_its_own_way_is_kept(value: object, read: object) -> None:
+def test_tuples_enums_and_non_string_keys_are_converted_to_plain_json(
+    value: object, read: object
+) -> None:
     found = json.loads(encoded(value, "it"))
     assert found == read
     assert repr(found) == repr(read), "of plain types"

@@ -1,4 +1,4 @@
-"""Parsing survives another parse in its middle."""
+"""Parsing still works if another parse interrupts it."""
 
 import ast
 import gc
@@ -6,10 +6,10 @@ import gc
 from quiesce.fsm.ports.syntax import statements_of
 
 
-def test_a_parse_that_another_one_interrupts_succeeds():
+def test_a_parse_succeeds_when_another_parse_interrupts_it():
     others = ["y = 1"]
 
-    def parse_another(*_):  # a collection is what lets other threads run during a parse
+    def parse_another(*_):  # Other threads can run during a parse when the GC collects.
         if others:
             ast.parse(others.pop())
 

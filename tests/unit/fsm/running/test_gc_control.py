@@ -1,4 +1,4 @@
-"""Full garbage collections are put off while somebody waits for us (H12)."""
+"""Full garbage collections are deferred while others are waiting for this process (H12)."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ USUAL = gc.get_threshold()
 
 @pytest.fixture(autouse=True)
 def nobody_else() -> None:
-    """Other tests drop servers that are still held."""
+    """Release holders left by other tests, which discard servers that are still held."""
     for holder in list(gc_control._deferring):
         gc_control.resume_collections(holder)
 
 
 class Holder:
-    """Somebody who is held."""
+    """An object on whose behalf collections are deferred."""
 
     itself: Holder
 
 
 def put_off() -> bool:
-    """Would a full collection take a million of the smaller ones?"""
-    assert gc.get_threshold()[:2] == USUAL[:2]  # young objects are collected as always
+    """Return whether a full collection would need more than a million smaller ones first."""
+    assert gc.get_threshold()[:2] == USUAL[:2]  # Young objects are collected as usual.
     return gc.get_threshold()[2] > 1_000_000
 
 
-def test_until_the_last_one_goes_on():
+def test_collections_are_deferred_until_the_last_holder_resumes():
     first, second = Holder(), Holder()
     gc_control.defer_collections(first)
     gc_control.defer_collections(second)
@@ -45,7 +45,7 @@ def test_until_the_last_one_goes_on():
     assert gc.get_threshold() == USUAL
 
 
-def test_garbage_does_not_grow_without_limit_while_somebody_is_held():
+def test_garbage_stays_bounded_during_a_hold():
     left = weakref.WeakSet[Holder]()
     held = Holder()
     gc_control.defer_collections(held, held=True)
@@ -59,7 +59,7 @@ def test_garbage_does_not_grow_without_limit_while_somebody_is_held():
     assert gc.get_threshold() == USUAL
 
 
-def test_one_that_vanished_does_not_put_them_off_for_good():
+def test_a_garbage_collected_holder_does_not_defer_collections_forever():
     gc_control.defer_collections(Holder())
     gc.collect()
     with gc_control.collections_deferred():
@@ -67,7 +67,7 @@ def test_one_that_vanished_does_not_put_them_off_for_good():
     assert gc.get_threshold() == USUAL
 
 
-def test_a_restore_is_undisturbed():
+def test_collections_are_deferred_during_a_restore():
     seen = []
 
     class Seeing(Participant):
@@ -87,7 +87,7 @@ def test_a_restore_is_undisturbed():
     assert gc.get_threshold() == USUAL
 
 
-def test_a_save_is_undisturbed_from_its_preflight_on():
+def test_full_collections_are_deferred_from_the_preflight_of_a_save():
     seen = []
 
     class Seeing(Participant):

@@ -19,7 +19,7 @@ HOUR_S = 3600
 
 
 class Fleet(Participant):
-    """Rollouts, of which the share `waiting` waits for the pause. None reports no share."""
+    """Simulated rollouts. `waiting` is the share that waits for a pause, or None to report none."""
 
     name = "fleet"
 
@@ -31,7 +31,7 @@ class Fleet(Participant):
         await asyncio.sleep(self.precopy_s)
 
     async def prepare(self, attempt: Attempt) -> None:
-        """Only a participant that has been stopped is resumed."""
+        """Do nothing. The hook must exist, because only a stopped participant is resumed."""
 
     async def drain(self, attempt: Attempt) -> None:
         self.lost_s += self.pause_s * (1 if self.waiting is None else self.waiting)
@@ -63,7 +63,7 @@ class IntervalHarness:
         self._saved_at_s.append(now_s())
 
     async def gaps_s(self, seconds: float) -> list[float]:
-        """Wait, and return the times between the snapshots, from the last one before."""
+        """Wait, and return the gaps between snapshots, starting at the last one before the wait."""
         del self._saved_at_s[:-1]
         await asyncio.sleep(seconds)
         return [later - earlier for earlier, later in pairwise(self._saved_at_s)]
@@ -82,7 +82,9 @@ class IntervalHarness:
         (0.1, None, {"max_backoff_s": 0.2}, 0.3),
     ],
 )
-def test_it_settles_where_the_lost_time_is_the_stated_share(pause_s, waiting, keys, gap_s):
+def test_the_interval_settles_where_lost_time_matches_the_configured_share(
+    pause_s, waiting, keys, gap_s
+):
     async def main():
         job = IntervalHarness(Fleet(pause_s, waiting), **keys)
         async with job.engine.running():
@@ -91,7 +93,7 @@ def test_it_settles_where_the_lost_time_is_the_stated_share(pause_s, waiting, ke
     run(main())
 
 
-def test_a_precopy_counts_for_as_many_rollouts_as_the_pause():
+def test_precopy_time_is_weighted_by_the_same_waiting_share_as_the_pause():
     async def main():
         job = IntervalHarness(fleet := Fleet(0.1, 0.5))
         fleet.precopy_s = 0.3
@@ -114,7 +116,7 @@ def test_one_slow_save_delays_the_next_ones_by_seconds():
     run(main())
 
 
-def test_cheap_saves_pay_for_one_that_is_a_little_expensive():
+def test_cheap_saves_offset_one_slightly_expensive_save():
     async def main():
         job = IntervalHarness(fleet := Fleet(0.1, 0.0))
         async with job.engine.running():
@@ -127,7 +129,7 @@ def test_cheap_saves_pay_for_one_that_is_a_little_expensive():
     run(main())
 
 
-def test_saves_that_meet_a_slow_tool_now_and_then_keep_to_the_share():
+def test_lost_time_stays_within_the_share_when_some_saves_wait_for_a_slow_tool():
     class Unlucky(Fleet):
         saves = 0
 
@@ -148,7 +150,7 @@ def test_saves_that_meet_a_slow_tool_now_and_then_keep_to_the_share():
 @pytest.mark.parametrize(
     ("release_at", "slow_gap_s", "back_s"), [("cut", 40, 80), ("publish", 320, 480)]
 )
-def test_it_backs_off_on_a_slow_store_and_returns_when_that_recovers(
+def test_the_interval_grows_on_a_slow_store_and_shrinks_when_the_store_recovers(
     release_at, slow_gap_s, back_s
 ):
     async def main():

@@ -86,7 +86,7 @@ async def test_a_trainer_that_counts_from_zero_is_warned_and_keeps_its_saved_ste
     assert trainer.rl.conservation()["trained"] == 8
 
 
-async def test_a_discarded_step_is_counted_if_the_trainer_plays_it_again(trainer, caplog):
+async def test_a_discarded_step_counts_as_redone_if_the_trainer_plays_it_again(trainer, caplog):
     """No save saw the anchor before step 0 claimed its rows, so the anchor may contain them."""
     await trainer.play(0)
     trainer = await trainer.save_and_restart()
@@ -103,7 +103,7 @@ async def test_a_discarded_step_is_counted_if_the_trainer_plays_it_again(trainer
     assert trainer.redone() == {"turns_redone/step_mismatch": 8}
 
 
-async def test_an_asynchronous_trainer_is_charged_when_it_claims_a_discarded_step(trainer):
+async def test_a_discarded_step_counts_as_redone_if_an_asynchronous_trainer_claims_it(trainer):
     await trainer.play(0)
     trainer = await trainer.save_and_restart()
     assert await trainer.rl.claim(0, 2) is None
@@ -119,7 +119,7 @@ async def test_a_checkpoint_that_was_not_committed_yet_contains_its_step(trainer
     assert (trainer.rl.conservation()["trained"], trainer.redone()) == (2, {})
 
 
-async def test_a_kept_step_that_the_trainer_passes_over_is_dropped(trainer):
+async def test_a_retained_step_that_the_trainer_skips_is_dropped(trainer):
     await trainer.play(1)
     await trainer.checkpoint(1, anchor=2)
     await trainer.play(2)

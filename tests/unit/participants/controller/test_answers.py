@@ -1,5 +1,8 @@
-"""What one rollout's answer says ends no other one: real connections, and servers that answer
-whatever an ingress, a restart or another version makes of it."""
+"""A bad response for one rollout does not end the others.
+
+The tests use real connections, and responses that an ingress, a restart or another version of the
+server could produce.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from tests.waiting import hung_up, settle
 
-Answer = Callable[[dict[str, Any]], bytes]  # to the body of a request
+Answer = Callable[[dict[str, Any]], bytes]  # This maps a request body to a raw HTTP response.
 PAGE = b"<html><h1>404: no such service</h1></html>"
 
 
@@ -73,7 +76,7 @@ ODD: dict[str, Answer] = {
     "another rollout's": lambda request: http(result(request, rollout_id="p9_g9")),
 }
 
-# Results that no training row can be made of.
+# Results that cannot be turned into a training row.
 UNFIT: dict[str, dict[str, Any]] = {
     "no reward": {"result": {}},
     "a text": {"result": "done"},
@@ -83,7 +86,7 @@ UNFIT: dict[str, dict[str, Any]] = {
 
 
 class Server:
-    """Answers POST /run; `odd` says what p1_g0 hears, so many times."""
+    """Serves POST /run. The first `times` requests for p1_g0 get the response from `odd`."""
 
     def __init__(self, odd: Answer, times: int) -> None:
         self.odd, self.times = odd, times
@@ -114,7 +117,7 @@ class Server:
 
 @asynccontextmanager
 async def job(server: Server, **options: Any) -> AsyncIterator[RlController]:
-    """Three prompts, one rollout each, over HTTP."""
+    """Yield a controller that runs three prompts, with one rollout each, over HTTP."""
     listener = await asyncio.start_server(server.handle, "127.0.0.1", 0)
     url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
     gym, tasks = GymCoordinator([GymServer("agent", "a0", url)], None), [{"n": n} for n in range(3)]
@@ -129,7 +132,7 @@ async def job(server: Server, **options: Any) -> AsyncIterator[RlController]:
 
 
 async def play(rl: RlController, **options: Any) -> None:
-    """To the end, without a pause."""
+    """Run the pump until it finishes, skipping its sleeps."""
 
     async def at_once(_: float) -> None:
         await settle(1)
@@ -138,7 +141,9 @@ async def play(rl: RlController, **options: Any) -> None:
 
 
 @pytest.mark.parametrize("odd", ODD)
-async def test_an_odd_answer_is_asked_for_again(odd: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_request_is_retried_after_a_malformed_response(
+    odd: str, caplog: pytest.LogCaptureFixture
+) -> None:
     server = Server(ODD[odd], times=3)
     async with job(server) as rl:
         await play(rl)
@@ -150,19 +155,19 @@ async def test_an_odd_answer_is_asked_for_again(odd: str, caplog: pytest.LogCapt
 
 
 @pytest.mark.parametrize("odd", ODD)
-async def test_one_that_never_gets_a_result_costs_its_own_group(odd: str) -> None:
+async def test_a_rollout_that_never_gets_a_result_drops_only_its_own_group(odd: str) -> None:
     server = Server(ODD[odd], times=1_000)
     async with job(server, max_start_overs=1) as rl:
         await play(rl, send_attempts=2)
         assert rl.ledger.totals.dropped == {GAVE_UP: 1}
         assert rl.conservation()["buffered"] == 2
-    # What looks like a failed connection gets another round, because the server may just be back.
+    # An apparent connection failure gets an extra round, because the server may have just returned.
     is_broken = odd in ("nothing", "a login page", "too large", "no zip", "no HTTP")
     assert server.asked.count("p1_g0") == (8 if is_broken else 4)
 
 
 @pytest.mark.parametrize("unfit", UNFIT)
-async def test_a_result_that_makes_no_row_costs_its_own_group(unfit: str) -> None:
+async def test_a_result_that_cannot_become_a_row_drops_only_its_own_group(unfit: str) -> None:
     server = Server(lambda request: http(result(request, **UNFIT[unfit])), times=1_000)
     async with job(server, max_start_overs=1) as rl:
         await play(rl)

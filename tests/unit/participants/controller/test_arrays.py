@@ -83,12 +83,12 @@ def test_a_sequence_is_never_truncated():
 
 
 @pytest.mark.parametrize("wrong", [{"p0_g0": {}}, [[{}]]])
-def test_a_dict_of_rows_or_a_list_of_groups_is_explained(wrong):
+def test_a_dict_of_rows_or_a_list_of_groups_raises_a_clear_error(wrong):
     with pytest.raises(ValueError, match="not a training row or a rollout"):
         packed_batch(wrong)
 
 
-def test_a_batch_for_a_trainer_that_computes_logprobs_and_rewards():
+def test_missing_logprobs_and_rewards_become_nan_if_logprobs_are_not_needed():
     without = row(Call([1], [[8]], "logprobs"))
     del without["reward"]
     batch = packed_batch([without], need_logprobs=False)

@@ -1,4 +1,4 @@
-"""RlController: each change whole or not at all, and its bookkeeping across restores."""
+"""RlController applies each change atomically and keeps its state consistent across restores."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from tests.controller_support import ControllerHarness, play, restore, send_all,
 
 
 async def nothing() -> None:
-    """An anchor that is durable at once."""
+    """Stand in for a checkpoint write that is durable immediately."""
 
 
 async def buffered(job: ControllerHarness, groups: int = 1) -> None:
-    """Draw, play and seal whole groups."""
+    """Draw, play and seal complete groups."""
     for _ in range(groups):
         await job.rl.draw()
     for request in await send_all(job):
@@ -49,7 +49,7 @@ async def test_a_rollout_from_its_prompt_to_a_trained_step() -> None:
     assert (counts["drawn"], counts["trained"], counts["buffered"]) == (2, 1, 1)
 
 
-async def test_siblings_are_spread_and_told_apart() -> None:
+async def test_siblings_are_spread_over_servers_and_numbered() -> None:
     job = world(group_size=3)
     await job.rl.draw()
     await job.rl.draw()
@@ -61,7 +61,7 @@ async def test_siblings_are_spread_and_told_apart() -> None:
     ]
 
 
-async def test_a_row_that_could_not_be_put_seals_nothing() -> None:
+async def test_a_rollout_is_not_sealed_if_storing_its_row_fails() -> None:
     job = world()
     await job.rl.draw()
     (request, _) = await send_all(job)
@@ -76,13 +76,13 @@ async def test_a_row_that_could_not_be_put_seals_nothing() -> None:
     assert await job.rl.finish(request, job.gym.reply(request)) is False, "once"
 
 
-async def test_capture_rows_that_could_not_be_cleared_stay_owed() -> None:
+async def test_a_failed_clear_of_capture_rows_is_retried_later() -> None:
     job = world()
     await job.rl.draw()
     first, second = await send_all(job)
     await job.gym.turn(first.rollout_id)
     job.gym.end(first.rollout_id)
-    job.plane.fail(3)  # get, put, clear
+    job.plane.fail(3)  # The calls are get, put and clear, so the clear fails.
     assert await job.rl.finish(first, job.gym.reply(first))
     assert set(await job.plane.keys(CAPTURE)) == {"p0_g0/call-0"}
     await play(job, second)
@@ -90,7 +90,7 @@ async def test_capture_rows_that_could_not_be_cleared_stay_owed() -> None:
     assert job.rl.ledger.uncleared() == ()
 
 
-async def test_a_missing_capture_row_is_refused_by_name() -> None:
+async def test_the_refusal_for_a_missing_capture_row_names_the_row() -> None:
     job = world()
     await job.rl.draw()
     (request, _) = await send_all(job)
@@ -114,7 +114,7 @@ async def test_a_result_without_a_reward_makes_no_row(reward: object) -> None:
     assert await job.plane.keys(TRAIN) == {}
 
 
-async def test_an_anchor_that_failed_leaves_the_step_claimed() -> None:
+async def test_a_failed_checkpoint_write_leaves_the_step_claimed() -> None:
     job = world()
     await buffered(job)
     await job.rl.claim(1, 1)
@@ -173,8 +173,8 @@ async def test_waiting_at_the_gate_may_be_cancelled() -> None:
     assert job.rl.ledger.get("p0_g0").state == "reserved"
 
 
-async def test_a_silent_server_gets_nothing() -> None:
-    """What has a history there waits, the rest goes elsewhere."""
+async def test_nothing_is_sent_to_an_unavailable_server() -> None:
+    """A rollout whose history is on that server waits, and the others go to another server."""
     job = world()
     await job.rl.draw()
     await send_all(job)
@@ -192,7 +192,7 @@ async def test_a_silent_server_gets_nothing() -> None:
     assert again.rl.ledger.get("p0_g0").server == "agent/0"
 
 
-async def test_acks_that_do_not_go_through_stay_owed() -> None:
+async def test_failed_acks_stay_pending_across_a_restore() -> None:
     job = world()
     await buffered(job)
     job.rl.stop_dispatch()
@@ -204,7 +204,7 @@ async def test_acks_that_do_not_go_through_stay_owed() -> None:
     assert len(again.gym.acknowledged) == 2
 
 
-async def test_one_message_that_does_not_go_through_keeps_back_no_other(
+async def test_a_failed_ack_batch_does_not_block_the_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(cleanup, "ACK_BATCH", 1)
@@ -215,7 +215,7 @@ async def test_one_message_that_does_not_go_through_keeps_back_no_other(
     assert await job.rl.flush_acks(1.0) == 0
 
 
-async def test_a_flush_is_given_up_when_dispatch_stops() -> None:
+async def test_an_ack_flush_is_abandoned_when_dispatch_stops() -> None:
     job = world()
     await buffered(job)
     asked = asyncio.Event()
@@ -233,8 +233,8 @@ async def test_a_flush_is_given_up_when_dispatch_stops() -> None:
     assert len(job.rl.ledger.unacknowledged()) == 2
 
 
-async def test_rows_of_a_history_that_is_thrown_away_stay_until_the_new_run_is_over() -> None:
-    """Gym names them until that run has arrived there: a cut in between would miss them."""
+async def test_rows_of_a_discarded_history_are_retained_until_the_new_run_ends() -> None:
+    """Gym references the rows until the new run arrives, so a cut before then needs them."""
 
     job = world(group_size=1)
     await job.rl.draw()
@@ -250,7 +250,7 @@ async def test_rows_of_a_history_that_is_thrown_away_stay_until_the_new_run_is_o
     assert job.rl.ledger.uncleared() == ()
 
 
-async def test_start_overs_are_bounded_and_the_group_is_dropped_then() -> None:
+async def test_a_group_is_dropped_when_a_rollout_exceeds_max_start_overs() -> None:
     job = world(max_start_overs=1)
     await job.rl.draw()
     first, second = await send_all(job)
@@ -265,7 +265,7 @@ async def test_start_overs_are_bounded_and_the_group_is_dropped_then() -> None:
     assert job.rl.conservation()["dropped"] == 1
     assert job.gym.retired == ["p0_g0"]
     assert await job.plane.keys(TRAIN) == {}, "its sibling's row leaves too"
-    await job.rl.start_over(again, "late")  # its group is gone: nothing happens
+    await job.rl.start_over(again, "late")  # The group is gone, so nothing happens.
     await job.rl.drop("p0", "late")
 
 
@@ -279,10 +279,10 @@ async def test_a_prompt_that_is_put_back_is_drawn_again() -> None:
     assert [entry.prompt for entry in again.rl.ledger.entries()] == [0, 0, 1, 1]
 
 
-async def test_capture_rows_that_no_history_names_leave_with_their_group() -> None:
+async def test_unreferenced_capture_rows_are_cleared_when_their_group_is_trained() -> None:
     job = world()
     await buffered(job, 2)
-    await job.plane.put("p0_g0/call-9", {"tokens": [1]})  # of a call that was given up
+    await job.plane.put("p0_g0/call-9", {"tokens": [1]})  # This row is from an abandoned call.
     await job.plane.put("p1_g0-a3/call-0", {"tokens": [1]})
     await job.rl.claim(1, 1)
     await job.rl.commit(1, nothing)
@@ -300,7 +300,7 @@ async def test_a_buffered_group_that_is_dropped_is_not_claimed() -> None:
         await job.rl.drop("p1", "stale")
 
 
-async def test_a_row_of_a_group_dropped_meanwhile_does_not_stay() -> None:
+async def test_a_row_is_removed_if_its_group_is_dropped_while_it_is_being_stored() -> None:
     job = world()
     await job.rl.draw()
     (request, _) = await send_all(job)
@@ -320,7 +320,7 @@ async def test_a_row_of_a_group_dropped_meanwhile_does_not_stay() -> None:
 # -- restore -----------------------------------------------------------------------------------
 
 
-async def test_each_part_of_a_snapshot_comes_back_and_restoring_twice_gives_the_same_run() -> None:
+async def test_rollouts_in_each_state_are_restored_and_restoring_twice_gives_the_same_run() -> None:
     job = world(tasks=4)
     await buffered(job)
     await job.rl.draw()
@@ -376,7 +376,7 @@ async def test_a_snapshot_before_the_runs_are_sent_again_loses_no_continuation()
     await job.gym.turn("p0_g0")
     second = await restore(job.save())
     for run in second.gym.runs.values():
-        run.attempt_index = 1  # as Gym sets them up
+        run.attempt_index = 1  # Gym does this when it restores the runs.
     third = await restore(second.save(), incarnation=3)
     assert third.loaded.answered == ()
     assert third.loaded.continued == ("p0_g0", "p0_g1")
@@ -399,9 +399,13 @@ async def test_claims_that_the_anchor_does_not_contain_are_buffered_again() -> N
 
 
 @pytest.mark.parametrize("save_period", [1, 2, 3])
-async def test_any_save_period(save_period: int) -> None:
-    """R6: rows stay until a checkpoint has their step; whichever step the trainer is at, a restore
-    gives back exactly the rows of steps that the checkpoint does not contain."""
+async def test_a_restore_returns_the_steps_after_the_checkpoint_for_any_save_period(
+    save_period: int,
+) -> None:
+    """Rows are retained until a checkpoint contains their step.
+
+    At any step, a restore returns exactly the rows of the steps that the checkpoint lacks (R6).
+    """
 
     job = world(tasks=7)
     await buffered(job, 7)
@@ -419,7 +423,7 @@ async def test_any_save_period(save_period: int) -> None:
         assert following == [(f"p{number}",) for number in range(anchor, 7)], "in their order"
 
 
-async def test_a_checkpoint_of_steps_that_claimed_nothing_is_a_bug() -> None:
+async def test_committing_a_step_that_claimed_nothing_raises_an_invariant_error() -> None:
     job = world()
     await buffered(job)
     await job.rl.claim(1, 1)
@@ -453,8 +457,8 @@ async def test_a_rollout_whose_rows_are_gone_starts_over_and_is_counted() -> Non
     assert again.rl.ledger.get("p0_g1").start_overs == 0
 
 
-async def test_a_snapshot_that_lacks_rows_which_it_names_is_refused() -> None:
-    """Unlike rows of a data plane that was not saved: those may be gone since."""
+async def test_a_snapshot_that_lacks_a_referenced_row_is_refused() -> None:
+    """If the data plane was not saved, missing rows are allowed: they may have gone since."""
 
     def rows(train: frozenset[str]) -> dict[str, Any]:
         return {"_train": dict.fromkeys(train), "_capture": []}
@@ -469,7 +473,7 @@ async def test_a_snapshot_that_lacks_rows_which_it_names_is_refused() -> None:
         await world().rl.load(saved.records, less)
 
 
-async def test_a_restore_gives_up_a_group_that_started_over_too_often() -> None:
+async def test_a_restore_drops_a_group_that_started_over_too_often() -> None:
     job = world(max_start_overs=0)
     await job.rl.draw()
     first, second = await send_all(job)
@@ -482,7 +486,7 @@ async def test_a_restore_gives_up_a_group_that_started_over_too_often() -> None:
     assert await again.rl.draw() == "p1"
 
 
-async def test_what_has_finished_is_not_given_up_when_the_limit_is_lower() -> None:
+async def test_a_trained_group_is_not_dropped_by_a_restore_with_a_lower_start_over_limit() -> None:
     job = world()
     await job.rl.draw()
     first, second = await send_all(job)
@@ -496,7 +500,7 @@ async def test_what_has_finished_is_not_given_up_when_the_limit_is_lower() -> No
     assert len(again.rl.ledger.unacknowledged()) == 2, "its ACKs"
 
 
-async def test_a_lost_training_row_is_made_again() -> None:
+async def test_a_rollout_whose_training_row_is_lost_starts_over() -> None:
     job = world()
     await buffered(job)
     await job.plane.clear(TRAIN, ["p0_g1"])
@@ -509,7 +513,7 @@ async def test_a_lost_training_row_is_made_again() -> None:
 
 
 @pytest.mark.parametrize("name", ["ledger", "totals", "loader", "replay"])
-async def test_records_that_cannot_be_used_change_nothing(name: str) -> None:
+async def test_a_load_with_missing_records_fails_and_changes_nothing(name: str) -> None:
     job = world()
     await buffered(job, 2)
     saved = job.save()
@@ -520,7 +524,7 @@ async def test_records_that_cannot_be_used_change_nothing(name: str) -> None:
     assert fresh.rl.conservation()["drawn"] == 0
 
 
-async def test_books_that_do_not_balance_are_refused() -> None:
+async def test_saved_state_with_inconsistent_counts_is_refused() -> None:
     job = world()
     await buffered(job, 2)
     saved = job.save()
@@ -547,8 +551,8 @@ CHANGES: dict[str, tuple[Callable[[RlController], Coroutine[Any, Any, Any]], str
 
 
 @pytest.mark.parametrize("change", CHANGES)
-async def test_what_was_asked_for_before_a_restore_has_no_effect_after_it(change: str) -> None:
-    """Whether it waits at the gate, at the barrier or for the data plane."""
+async def test_an_operation_requested_before_a_restore_has_no_effect_after_it(change: str) -> None:
+    """This holds whether it waits at the gate, at the barrier or for the data plane."""
     job = world(tasks=5)
     await buffered(job, 2)
     await job.rl.claim(1, 1)
@@ -583,13 +587,13 @@ async def test_what_was_asked_for_before_a_restore_has_no_effect_after_it(change
 
 
 async def ended(job: ControllerHarness, over: asyncio.Event) -> None:
-    """A change that takes until then."""
+    """Hold a mutation open until `over` is set."""
     async with job.rl.mutation("finish"):
         await over.wait()
 
 
 async def refusal_of(change: Coroutine[Any, Any, Any]) -> str | None:
-    """Its code; None where there was nothing to be done."""
+    """Return the refusal's code, or None if the operation had nothing to do."""
     try:
         assert await change is None
     except Refused as refusal:
@@ -613,7 +617,7 @@ async def test_a_drop_that_waited_while_a_restore_was_rolled_back_is_carried_out
     assert job.gym.retired == ["p0_g0", "p0_g1"]
 
 
-async def test_changes_know_what_is_worth_a_snapshot() -> None:
+async def test_changes_reflects_new_draws_and_turns() -> None:
     job, turns = world(), [0]
     quiet = job.rl.changes()
     await job.rl.draw()
@@ -626,6 +630,6 @@ async def test_changes_know_what_is_worth_a_snapshot() -> None:
     assert counted.rl.changes() != before
 
 
-def test_bad_arguments() -> None:
+def test_a_group_size_of_zero_is_refused() -> None:
     with pytest.raises(ValueError, match="group_size"):
         world(group_size=0)

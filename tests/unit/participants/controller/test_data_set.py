@@ -1,4 +1,4 @@
-"""A place in a list says in which list (R11)."""
+"""A saved loader position identifies the data set that it belongs to (R11)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SAME = {
 
 
 class Lazy:
-    """A billion rows, each with what differs from reading to reading."""
+    """A data set of a billion rows, some of whose values differ on every read."""
 
     reads = 0
 
@@ -62,11 +62,11 @@ def test_another_data_set_of_the_same_length_is_refused(kind):
 
 
 @pytest.mark.parametrize("kind", SAME)
-def test_the_same_prompts_in_another_form_are_taken(kind):
+def test_the_same_prompts_in_another_form_are_accepted(kind):
     assert next_after_one(ListLoader(ROWS), ListLoader(SAME[kind])) == 1
 
 
-def test_a_lazy_data_set_is_known_by_what_is_stable_in_a_few_rows():
+def test_a_lazy_data_set_is_identified_by_the_stable_columns_of_a_few_rows():
     rows = Lazy()
     assert next_after_one(ListLoader(Lazy()), ListLoader(rows)) == 1
     assert rows.reads == 2 * SAMPLE_ROWS
@@ -77,12 +77,12 @@ def test_digests_are_the_same_in_every_process_and_release():
     assert column_digests(rows)["n"].startswith("9c7bd45eb6e98cb3")
 
 
-def test_a_row_that_cannot_be_read_stops_no_start(caplog):
+def test_an_unreadable_row_falls_back_to_comparing_lengths(caplog):
     assert next_after_one(ListLoader(ROWS), ListLoader(dict(enumerate(ROWS, 1)))) == 1
     assert "only by its length" in caplog.text
 
 
-def test_a_name_stands_for_the_rows():
+def test_a_named_data_set_is_identified_without_reading_its_rows():
     rows = Lazy()
     assert next_after_one(ListLoader(rows, name="v1"), ListLoader(rows, name="v1")) == 1
     with pytest.raises(ValueError, match="its name was 'v1', and is 'v2'"):
@@ -90,13 +90,13 @@ def test_a_name_stands_for_the_rows():
     assert rows.reads == 0
 
 
-def test_a_data_set_that_was_named_since_is_known_by_its_rows():
+def test_a_data_set_named_after_the_save_is_identified_by_its_rows():
     assert next_after_one(ListLoader(ROWS), ListLoader(ROWS, name="v1")) == 1
     with pytest.raises(ValueError, match="another data set"):
         next_after_one(ListLoader(ROWS), ListLoader(ROWS[::-1], name="v1"))
 
 
-def test_a_place_that_names_no_list_is_taken_and_names_it_from_then_on():
+def test_a_position_without_a_data_set_identity_is_accepted_and_gains_one():
     state = {"length": 10, "drawn": 3, "epoch": 0, "next": 3, "ended": False, "spare": []}
     loader = ListLoader(ROWS)
     loader.load_state_dict(state)
@@ -104,26 +104,26 @@ def test_a_place_that_names_no_list_is_taken_and_names_it_from_then_on():
     assert all(map(ListPosition.matches, (state, loader.state_dict())))
 
 
-def test_the_place_is_kept_on_purpose_only_in_a_list_of_the_same_length():
+def test_if_other_continue_keeps_the_position_only_for_a_list_of_the_same_length():
     edited = OTHER["the last one"]
     assert next_after_one(ListLoader(ROWS), ListLoader(edited, if_other="continue")) == 1
     with pytest.raises(ValueError, match="this list has 9"):
         next_after_one(ListLoader(ROWS), ListLoader(edited[1:], if_other="continue"))
 
 
-def test_a_list_that_has_ended_goes_on_with_more_epochs():
+def test_an_exhausted_loader_continues_when_restored_with_more_epochs():
     assert next_after_one(ListLoader(ROWS[:1]), ListLoader(ROWS[:1], epochs=2)) == 0
 
 
 @pytest.mark.parametrize("option", ["name", "if_other"])
-def test_a_wrong_option_is_named(option):
+def test_the_error_for_an_invalid_option_names_it(option):
     with pytest.raises(ValueError, match=option):
         ListLoader(ROWS, **{option: 1})
 
 
 @pytest.fixture
 async def disk() -> MemoryDisk:
-    """Its snapshot has a finished group and one that is half way."""
+    """Return a disk whose snapshot has one finished group and one half-finished group."""
     disk = MemoryDisk()
     job = await started(disk)
     await job.rl.draw()
@@ -142,7 +142,7 @@ def with_other_data(disk: MemoryDisk, **options: str) -> ControllerProcess:
     return job
 
 
-async def test_a_refused_restore_says_what_to_do_and_loses_nothing(disk):
+async def test_a_refused_restore_suggests_if_other_and_loses_nothing(disk):
     job = with_other_data(disk)
     with pytest.raises(SnapshotRejected, match='if_other="start"') as refusal:
         await job.engine.restore(if_bad="older", if_none="start")
@@ -151,7 +151,7 @@ async def test_a_refused_restore_says_what_to_do_and_loses_nothing(disk):
     assert (await started(disk)).rl.open_groups == 2
 
 
-async def test_another_data_set_begins_at_its_first_prompt_on_purpose_and_only_once(disk):
+async def test_if_other_start_begins_a_new_data_set_at_its_first_prompt_only_once(disk):
     job = with_other_data(disk, if_other="start")
     await job.engine.restore()
     assert job.rl.ledger.totals.dropped == {"other_prompts": 2}

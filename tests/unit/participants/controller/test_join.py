@@ -1,4 +1,4 @@
-"""The join over the full product of what it looks at."""
+"""How a restore joins the ledger with Gym's part and the rows, for every combination of inputs."""
 
 from __future__ import annotations
 
@@ -28,13 +28,22 @@ from quiesce.participants.gym.protocol import merge, wire
 NAME, ROW = "p2_g1", "p2_g1/call-7"
 STATES = ("reserved", "expecting", "dispatched", "sealed", "claimed", "trained", "dropped", None)
 PARTS = (None, "continuation", "finished")
-RUNS = (2, 3, 4)  # Gym's; the ledger has 3
-OWNERS = ("agent-0", "agent-1")  # Gym's; the ledger has agent-0
+RUNS = (2, 3, 4)  # These are the run numbers in Gym's part. The ledger has 3.
+OWNERS = ("agent-0", "agent-1")  # These are the owners in Gym's part. The ledger has agent-0.
 
 
 class Case(NamedTuple):
-    """state: of the ledger entry, None: unknown there. part, run, owner: of Gym's part. out: Gym
-    left the rollout out. capture, train: do its rows exist?"""
+    """One combination of inputs.
+
+    Attributes:
+        state: The state of the ledger entry, or None if the ledger has no entry.
+        part: What Gym's part holds for the rollout, or None.
+        run: The run number in Gym's part.
+        owner: The server in Gym's part.
+        out: Whether Gym left the rollout out.
+        capture: Whether the rollout's capture row exists.
+        train: Whether the rollout's training row exists.
+    """
 
     state: str | None
     part: str | None
@@ -62,7 +71,7 @@ def entry(state: str, **changes: object) -> LedgerEntry:
 
 
 def gym_of(case: Case) -> dict[str, dict[str, object]]:
-    """As the Gym participant's `restore` gives it."""
+    """Return the facts that the Gym participant's `restore` would return for this case."""
     part = {"server": case.owner, "attempt_index": case.run}
     return {
         "_continuations": {NAME: part | {"last_call": "call-7"}} if case.part else {},
@@ -73,12 +82,12 @@ def gym_of(case: Case) -> dict[str, dict[str, object]]:
 
 
 def resolved(case: Case) -> tuple[LedgerEntry | None, Loaded]:
-    """The entry after the restore, and what the others are told."""
-    # What nothing is owed for has left the ledger.
+    """Return the entry after the restore, and the result that the other participants receive."""
+    # A dropped entry stays in the ledger only while it has cleanup pending.
     owed = (ROW,) if case.state == "dropped" else ()
     entries = [entry(case.state, rows=owed)] if case.state else []
     replay = TrainingQueue(("p2",) if case.state == "sealed" else ())
-    if case.state == "claimed":  # of a step that the anchor does not contain
+    if case.state == "claimed":  # The claim is for a step that the anchor does not contain.
         replay = TrainingQueue(claims={"1": ("p2",)})
     books, loaded = resolve(
         ControllerState(RolloutLedger(entries, Totals()), replay),
@@ -92,7 +101,7 @@ def resolved(case: Case) -> tuple[LedgerEntry | None, Loaded]:
 
 
 def expected(case: Case) -> str:
-    """The table of the design, read from top to bottom: a word, or why it starts over."""
+    """Apply the design's decision table in order. Return the outcome or the start-over reason."""
     if case.state in ("trained", "dropped"):
         return "kept"
     if case.state in ("sealed", "claimed"):
@@ -113,7 +122,7 @@ def expected(case: Case) -> str:
 
 
 @pytest.mark.parametrize("state", STATES)
-def test_every_combination(state: str | None) -> None:
+def test_every_combination_resolves_as_the_decision_table_specifies(state: str | None) -> None:
     for case in [case for case in PRODUCT if case.state == state]:
         after, loaded = resolved(case)
         in_gym = case.part is not None or case.out
@@ -139,7 +148,7 @@ def test_every_combination(state: str | None) -> None:
             assert after.start_overs == loses, case
 
 
-def test_sentences_for_people() -> None:
+def test_each_restore_decision_has_a_readable_description() -> None:
     sent, gym = entry("dispatched", attempt_index=0), GymPart.read(gym_of(PRODUCT[0]))
     assert _describe_decision(sent, sent.next_run("continuation", "call-7")) == (
         "p2_g1: run 0 → run 1, continues after call-7"
@@ -164,10 +173,10 @@ def test_sentences_for_people() -> None:
     assert _describe_decision(sent, dropped) == "p2_g1: dropped, its group started over too often"
 
 
-OUT = {"p0_g2": wire.TWO_OWNERS, "p0_g4": "uncertain"}  # by the manifest's word
+OUT = {"p0_g2": wire.TWO_OWNERS, "p0_g4": "uncertain"}  # The manifest lists these as left out.
 
 
-def test_facts_as_the_gym_participant_gives_them() -> None:
+def test_gym_part_reads_the_restore_facts_of_the_gym_participant() -> None:
     line = wire.Continuation(1, "p0_g0", 1, "p0_g0", None, {})
     doubled = wire.Continuation(1, "p0_g2", 0, "p0_g2", "call-1", {})
     agent = wire.Report(

@@ -1,4 +1,4 @@
-"""The recovery ledger: every change needs a slot, entries leave only when nothing is owed."""
+"""The ledger: every change needs a permit, and an entry stays until its cleanup is complete."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def sealed(ledger: RolloutLedger, *names: str) -> RolloutLedger:
     return ledger
 
 
-def test_a_change_outside_of_its_mutation_is_a_bug() -> None:
+def test_a_change_with_a_wrong_or_closed_permit_raises_an_invariant_error() -> None:
     ledger, slot = reserved("p0"), MutationPermit("dispatch")
     with pytest.raises(InvariantError, match=r"'dispatch'.*'claim'"):
         ledger.claim(slot, "p0")
@@ -36,7 +36,7 @@ def test_a_change_outside_of_its_mutation_is_a_bug() -> None:
     assert ledger.get("p0_g0").state == "reserved"
 
 
-def test_groups_are_counted_by_where_they_are() -> None:
+def test_groups_are_counted_by_state() -> None:
     ledger = reserved("p0", "p1", "p2", "p3")
     sealed(ledger, "p0_g0", "p0_g1", "p1_g0")
     ledger.drop(MutationPermit("drop"), "p3", "stale", {})
@@ -50,7 +50,7 @@ def test_groups_are_counted_by_where_they_are() -> None:
     }
 
 
-def test_siblings_that_contradict_are_a_bug() -> None:
+def test_siblings_in_conflicting_states_raise_an_invariant_error() -> None:
     ledger = sealed(reserved("p0"), "p0_g0", "p0_g1")
     ledger.claim(MutationPermit("claim"), "p0")
     half = [rollout for rollout in ledger.entries() if rollout.generation == 0]
@@ -60,7 +60,7 @@ def test_siblings_that_contradict_are_a_bug() -> None:
 
 
 @pytest.mark.parametrize("change", ["seal", "claim", "train"])
-def test_a_state_follows_only_its_own_predecessor(change: str) -> None:
+def test_a_reserved_rollout_cannot_be_sealed_claimed_or_trained(change: str) -> None:
     ledger = reserved("p0")
     with pytest.raises(InvariantError, match="p0_g0 is reserved"):
         if change == "seal":
@@ -78,7 +78,7 @@ def test_steps_are_trained_in_order() -> None:
         ledger.train(MutationPermit("optimizer_commit"), ["p0"], 2, {})
 
 
-def test_a_trained_rollout_leaves_when_acknowledged_and_cleared() -> None:
+def test_a_trained_rollout_is_removed_once_acknowledged_and_cleared() -> None:
     ledger = sealed(reserved("p0"), "p0_g0", "p0_g1")
     ledger.claim(MutationPermit("claim"), "p0")
     ledger.train(MutationPermit("optimizer_commit"), ["p0"], 1, {})
@@ -90,7 +90,7 @@ def test_a_trained_rollout_leaves_when_acknowledged_and_cleared() -> None:
     assert ledger.count_by_state()["trained"] == 1
 
 
-def test_clearing_keeps_what_was_named_since() -> None:
+def test_clearing_keeps_rows_that_were_added_after_the_clear_began() -> None:
     ledger = sealed(reserved("p0"), "p0_g0", "p0_g1")
     before = ledger.uncleared()
     ledger.drop(MutationPermit("drop"), "p0", "stale", {"p0_g0": ("p0_g0/call-9",)})
@@ -99,7 +99,7 @@ def test_clearing_keeps_what_was_named_since() -> None:
     assert ledger.get("p0_g0").row_key == "p0_g0", "its training row was not cleared by that"
 
 
-def test_an_ack_of_an_earlier_run_does_not_count() -> None:
+def test_an_ack_for_another_run_or_rollout_is_ignored() -> None:
     ledger = sealed(reserved("p0"), "p0_g0")
     ledger.acknowledged(
         MutationPermit("acknowledge"), [ResultRef("p0_g0", 7, ""), ResultRef("nobody", 0, "")]
@@ -132,7 +132,7 @@ def test_records_survive_json() -> None:
     assert again.unacknowledged() == ledger.unacknowledged()
 
 
-def test_bad_records_are_named() -> None:
+def test_invalid_records_are_refused_with_the_reason() -> None:
     records = reserved("p0").records()
     totals = strict.write(reserved("p0").totals)
     with pytest.raises(ValueError, match="p0_g0 is in the ledger twice"):

@@ -1,4 +1,4 @@
-"""The loader's position and the training queue, and that both survive being saved."""
+"""The loader's position and the training queue, including saving and restoring them."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def test_epochs_end_and_the_end_is_part_of_the_state() -> None:
     assert (again.draw(), again.exhausted, again.drawn) == (None, True, 6)
 
 
-def test_without_epochs_it_never_ends() -> None:
+def test_a_loader_without_an_epoch_limit_never_ends() -> None:
     assert drawn(ListLoader(TASKS, None), 8) == [0, 1, 2, 0, 1, 2, 0, 1]
 
 
 @pytest.mark.parametrize("at", range(7))
-def test_a_restored_loader_goes_on_as_the_uninterrupted_one(at: int) -> None:
+def test_a_restored_loader_continues_like_an_uninterrupted_one(at: int) -> None:
     loader, whole = ListLoader(TASKS, 2), ListLoader(TASKS, 2)
     assert drawn(loader, at) == drawn(whole, at)
     if at > 2:
@@ -51,7 +51,7 @@ def test_a_prompt_put_back_at_the_end_is_still_drawn() -> None:
     assert (loader.draw(), loader.exhausted, loader.drawn) == (0, True, 2)
 
 
-def test_a_place_of_another_list_is_refused() -> None:
+def test_a_position_that_does_not_fit_the_list_is_refused() -> None:
     state = ListLoader(TASKS).state_dict()
     with pytest.raises(ValueError, match=r"3 prompts.* 2"):
         ListLoader(TASKS[:2]).load_state_dict(state)
@@ -62,7 +62,7 @@ def test_a_place_of_another_list_is_refused() -> None:
         ListLoader(TASKS).load_state_dict(state | {"drawn": "3"})
 
 
-def test_bad_arguments_of_the_loader() -> None:
+def test_the_loader_refuses_invalid_arguments() -> None:
     with pytest.raises(ValueError, match="at least one task"):
         ListLoader([])
     with pytest.raises(ValueError, match="one epoch"):
@@ -78,7 +78,7 @@ def replay(*groups: str) -> TrainingQueue:
     return index
 
 
-def test_first_complete_is_first_claimed() -> None:
+def test_groups_are_claimed_in_completion_order() -> None:
     index = replay("p1", "p0", "p2")
     assert index.claim(1, 2) == ("p1", "p0")
     assert (index.buffered, index.claims) == (("p2",), {"1": ("p1", "p0")})
@@ -97,7 +97,7 @@ def test_a_group_is_buffered_once_and_claimed_once() -> None:
         index.claim(1, 1)
 
 
-def test_undone_claims_come_back_in_front_in_their_order() -> None:
+def test_rolled_back_claims_return_to_the_front_of_the_queue_in_order() -> None:
     index = replay("p0", "p1", "p2", "p3")
     for step in (1, 2, 3):
         index.claim(step, 1)

@@ -21,7 +21,7 @@ from tests.unit.participants.controller.test_steps import asked, begin, opened, 
 def break_runs(
     job: ControllerHarness, when: Callable[[RunRequest], bool], cause: Any = "model_server"
 ) -> None:
-    """These runs swallow an outage, and return a reward of 0."""
+    """Make the runs that match `when` swallow an outage and return a reward of 0."""
     reply = job.gym.reply
     failed = {"result": {"reward": 0.0}, "error": str(Outage(cause))}
     job.gym.reply = lambda request: evolve(reply(request), **(failed if when(request) else {}))
@@ -37,7 +37,7 @@ def now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-def test_an_outage_of_twenty_minutes_costs_no_group() -> None:
+def test_no_group_is_lost_in_a_twenty_minute_outage() -> None:
     async def main() -> None:
         job, steps = opened(max_start_overs=0)
         break_runs(job, lambda _: now_s() < 1200)
@@ -47,7 +47,7 @@ def test_an_outage_of_twenty_minutes_costs_no_group() -> None:
     run(main())
 
 
-def test_an_outage_without_an_end_is_given_up() -> None:
+def test_retries_stop_at_the_limits_if_an_outage_never_ends() -> None:
     async def main() -> None:
         job, steps = opened(max_start_overs=1, max_outages=3)
         break_runs(job, lambda request: request.rollout_id == "p0_g0")
@@ -68,7 +68,7 @@ def test_a_sandbox_that_fails_on_one_server_is_tried_on_the_next() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_group_lacks_as_many_members_as_it_may_and_is_refilled_beyond(seed: int) -> None:
+def test_a_group_masks_up_to_max_masked_rollouts_and_reruns_the_rest(seed: int) -> None:
     async def main() -> None:
         job, steps = opened(plane=SlowPlane(), max_masked=1)
         break_runs(job, lambda asked: asked.rollout_id < "p1" and not asked.attempt_index)
@@ -86,7 +86,7 @@ def test_a_group_lacks_as_many_members_as_it_may_and_is_refilled_beyond(seed: in
     run(main(), seed=seed)
 
 
-def test_a_restored_group_knows_what_it_lacks() -> None:
+def test_masked_rollouts_still_count_toward_max_masked_after_a_restore() -> None:
     async def main() -> None:
         job, steps = opened(max_masked=1)
         break_runs(job, lambda _: True)
@@ -101,7 +101,7 @@ def test_a_restored_group_knows_what_it_lacks() -> None:
     run(main())
 
 
-async def test_a_pump_of_your_own_cannot_finish_an_outage_or_mask_a_result() -> None:
+async def test_a_custom_pump_cannot_finish_an_outage_or_mask_a_good_result() -> None:
     job = world(max_masked=1)
     await job.rl.draw()
     request, _ = await send_all(job)
@@ -114,6 +114,6 @@ async def test_a_pump_of_your_own_cannot_finish_an_outage_or_mask_a_result() -> 
 
 
 @pytest.mark.parametrize("limit", [{"max_masked": 2}, {"max_masked": -1}, {"max_outages": -1}])
-def test_a_limit_that_makes_no_sense_is_refused(limit: dict[str, int]) -> None:
+def test_an_out_of_range_limit_is_refused(limit: dict[str, int]) -> None:
     with pytest.raises(ValueError, match=f"{next(iter(limit))} is"):
         begin(**limit)

@@ -43,7 +43,7 @@ from tests.controller_support import (
 
 
 class GymPart(Participant):
-    """Saves and restores a FakeGym. silent: servers whose release is not confirmed."""
+    """Saves and restores a FakeGym. `silent` lists servers that do not confirm their release."""
 
     name = "gym"
 
@@ -83,7 +83,7 @@ class GymPart(Participant):
 
 
 class ControllerProcess:
-    """One process of the trainer: controller, participants, engine."""
+    """One trainer process, with its controller, participants and engine."""
 
     def __init__(self, disk: MemoryDisk, **options: Any) -> None:
         self.world: ControllerHarness = world(tasks=4, opened=False, **options)
@@ -114,7 +114,7 @@ def disk() -> MemoryDisk:
     return MemoryDisk()
 
 
-async def test_what_is_saved_comes_back_and_says_so(disk: MemoryDisk) -> None:
+async def test_saved_rollouts_are_restored_and_reported_in_the_facts(disk: MemoryDisk) -> None:
     job = await started(disk)
     assert not job.rl.gate.closed
     assert job.rl.incarnation == 1
@@ -151,8 +151,8 @@ async def test_what_is_saved_comes_back_and_says_so(disk: MemoryDisk) -> None:
     assert set(await again.world.plane.keys(TRAIN)) == {"p0_g0", "p0_g1", "p1_g0", "p1_g1"}
 
 
-async def test_a_result_that_gym_still_keeps_does_not_stop_the_cut(disk: MemoryDisk) -> None:
-    """Its capture rows are cleared here before its ACK goes out."""
+async def test_an_unacknowledged_result_in_gym_does_not_block_the_cut(disk: MemoryDisk) -> None:
+    """The controller clears the result's capture rows before it sends the ACK."""
 
     job = await started(disk)
     await job.rl.draw()
@@ -169,7 +169,7 @@ async def test_a_result_that_gym_still_keeps_does_not_stop_the_cut(disk: MemoryD
     assert [ack.rollout_id for ack in again.rl.ledger.unacknowledged()] == ["p0_g0"]
 
 
-async def test_an_attempt_is_skipped_only_if_nothing_changed_since_one_that_was_published(
+async def test_a_save_is_skipped_only_if_nothing_changed_since_the_last_published_one(
     disk: MemoryDisk,
 ) -> None:
     job = await started(disk)
@@ -184,14 +184,16 @@ async def test_an_attempt_is_skipped_only_if_nothing_changed_since_one_that_was_
     assert isinstance(await job.engine.save(), Saved), "turns may have finished in Gym"
 
 
-async def test_an_optimizer_commit_is_left_alone(disk: MemoryDisk) -> None:
+async def test_a_save_is_skipped_during_an_optimizer_commit(disk: MemoryDisk) -> None:
     job = await started(disk)
     job.rl.committing = True
     assert (await job.engine.save()).reason is SkipReason.OPTIMIZER_COMMIT
     assert not job.rl.gate.closed
 
 
-async def test_silent_servers_get_nothing_until_they_have_confirmed(disk: MemoryDisk) -> None:
+async def test_the_gate_stays_closed_for_a_server_until_it_confirms_its_release(
+    disk: MemoryDisk,
+) -> None:
     job = await started(disk)
     await job.rl.draw()
     job.gym_part.silent = frozenset({"agent-1"})
@@ -204,7 +206,7 @@ async def test_silent_servers_get_nothing_until_they_have_confirmed(disk: Memory
     assert job.rl.gate.allows("agent-1")
 
 
-async def test_a_failed_restore_puts_the_bookkeeping_back_and_stays_closed(
+async def test_a_failed_restore_rolls_back_the_state_and_keeps_the_gate_closed(
     disk: MemoryDisk,
 ) -> None:
     job = await started(disk)
@@ -224,9 +226,9 @@ async def test_a_failed_restore_puts_the_bookkeeping_back_and_stays_closed(
     assert again.rl.ledger.get("p0_g0").attempt_index == 1, "run n+1 again (R3)"
 
 
-async def test_a_result_that_comes_in_before_a_restore_fails_stays(disk: MemoryDisk) -> None:
+async def test_a_result_that_arrives_before_a_restore_fails_is_retained(disk: MemoryDisk) -> None:
     job = ControllerProcess(disk)
-    parts = [job.gym_part, Controller(job.rl, calls=["gym"])]  # rows are kept elsewhere
+    parts = [job.gym_part, Controller(job.rl, calls=["gym"])]  # The rows are stored elsewhere.
     job.engine = SnapshotEngine(EngineConfig(), job.store, parts)
     await job.engine.restore(if_none="start")
     await job.rl.draw()
@@ -246,7 +248,7 @@ async def test_a_result_that_comes_in_before_a_restore_fails_stays(disk: MemoryD
 
 
 @pytest.mark.parametrize("name", ["ledger", "totals"])
-async def test_records_that_are_not_whole_are_rejected(disk: MemoryDisk, name: str) -> None:
+async def test_incomplete_records_are_rejected(disk: MemoryDisk, name: str) -> None:
     class Half(Controller):
         async def cut(self, attempt: Attempt) -> Mapping[str, Any]:
             async with attempt.part() as part:
@@ -262,7 +264,7 @@ async def test_records_that_are_not_whole_are_rejected(disk: MemoryDisk, name: s
         await job.engine.restore()
 
 
-async def test_inspect_tells_where_every_prompt_was(disk: MemoryDisk) -> None:
+async def test_inspect_reports_the_counts_of_groups_and_records(disk: MemoryDisk) -> None:
     job = await started(disk)
     await job.rl.draw()
     await job.engine.save()
@@ -274,15 +276,15 @@ async def test_inspect_tells_where_every_prompt_was(disk: MemoryDisk) -> None:
     assert seen["records"]["ledger"] == 2
 
 
-# A step that becomes durable while an attempt is under way ends it.
+# A save is aborted if a step becomes durable while the save is in flight.
 EXPECTED = {AbortReason.TRAINER_MOVED, SkipReason.NOTHING_CHANGED, SkipReason.OPTIMIZER_COMMIT}
 
 
 @pytest.mark.parametrize("crash_after", [1, 2, 3, 5, 8, 13])
-async def test_pumps_run_on_under_snapshots_and_after_a_crash(
+async def test_pumps_continue_through_snapshots_and_crashes(
     disk: MemoryDisk, crash_after: int, tmp_path: Path
 ) -> None:
-    """Saves at any moment, a crash after one of them: every rollout is trained once."""
+    """Every rollout is trained once, despite saves at arbitrary moments and crashes after them."""
 
     async def life(disk: MemoryDisk, saves: int | None) -> None:
         job = ControllerProcess(disk)
@@ -315,7 +317,7 @@ async def test_pumps_run_on_under_snapshots_and_after_a_crash(
 
 
 class Foreign:
-    """A trainer with its own controller: five calls, nothing else."""
+    """A trainer's own controller, which implements only the five required methods."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []
@@ -340,7 +342,7 @@ class Foreign:
         return Loaded(decisions=tuple(f"{name}: continues" for name in self.rollouts))
 
 
-async def test_a_trainer_with_its_own_controller(disk: MemoryDisk) -> None:
+async def test_a_custom_controller_is_saved_and_restored(disk: MemoryDisk) -> None:
     rl = Foreign()
     store = MemoryStore(disk)
     engine = SnapshotEngine(EngineConfig(), store, [Controller(rl, calls=())])

@@ -1,4 +1,4 @@
-"""The pumps: everything drawn is trained once, whatever the servers answer."""
+"""The pumps train on every drawn prompt exactly once, whatever the servers respond."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def rollout_pump(job: ControllerHarness, **options: int) -> RolloutPump:
 
 
 async def run_all(job: ControllerHarness, anchors: Anchors, **options: int) -> TrainPump:
-    """Until everything is drawn, played and trained."""
+    """Run both pumps until every prompt has been drawn, rolled out and trained on."""
     trainer = TrainPump(job.rl, anchors, groups_per_step=2)
     trainer.load(None)
     async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
@@ -59,7 +59,7 @@ async def assert_clean(job: ControllerHarness) -> None:
     assert job.gym.runs == {}
 
 
-async def test_everything_drawn_is_trained_once(tmp_path: Path) -> None:
+async def test_every_drawn_prompt_is_trained_on_once(tmp_path: Path) -> None:
     job, anchors = world(tasks=5), Anchors(tmp_path)
     job.gym.auto = True
     trainer = await run_all(job, anchors)
@@ -80,7 +80,7 @@ async def test_a_lost_run_starts_over_with_a_new_number(code: str, tmp_path: Pat
     await assert_clean(job)
 
 
-async def test_a_server_that_is_away_is_asked_again_for_the_same_run(tmp_path: Path) -> None:
+async def test_the_same_run_is_resent_to_an_unreachable_server(tmp_path: Path) -> None:
     job = world(tasks=1, group_size=1)
     job.gym.auto = True
     job.gym.failures = [Unavailable("agent-0"), Unavailable("agent-0")]
@@ -88,7 +88,7 @@ async def test_a_server_that_is_away_is_asked_again_for_the_same_run(tmp_path: P
     assert [ask.attempt_index for ask in job.gym.asked] == [0, 0, 0]
 
 
-async def test_nobody_is_asked_again_while_dispatch_is_stopped() -> None:
+async def test_no_request_is_resent_while_dispatch_is_stopped() -> None:
     job = world(tasks=1, group_size=1)
     job.gym.failures = [Unavailable("agent-0")]
     pump = asyncio.create_task(rollout_pump(job).run())
@@ -102,7 +102,7 @@ async def test_nobody_is_asked_again_while_dispatch_is_stopped() -> None:
     assert [ask.attempt_index for ask in job.gym.asked] == [0, 0]
 
 
-async def test_no_answer_for_too_long_starts_over_and_then_gives_up() -> None:
+async def test_an_unanswered_rollout_starts_over_and_is_finally_dropped() -> None:
     job = world(tasks=1, group_size=1, max_start_overs=1)
     job.gym.failures = [Unavailable("agent-0")] * 4
     await rollout_pump(job, send_attempts=2).run()
@@ -111,10 +111,13 @@ async def test_no_answer_for_too_long_starts_over_and_then_gives_up() -> None:
 
 
 @pytest.mark.parametrize("silent", [False, True])
-async def test_a_server_that_stays_away_costs_no_group(
+async def test_no_group_is_dropped_when_a_server_stays_unreachable(
     silent: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every group has a sibling there. silent: it has not confirmed the end of a save either."""
+    """Every group has a sibling on the unreachable server.
+
+    With `silent`, that server has not confirmed the end of a save either.
+    """
     job = world(tasks=3)
     job.gym.auto, run = True, job.gym.run_rollout
 
@@ -132,10 +135,10 @@ async def test_a_server_that_stays_away_costs_no_group(
     assert job.rl.conservation()["buffered"] == 3
 
 
-async def test_loops_that_fail_start_over_more_and_more_slowly(
+async def test_failing_agent_loops_start_over_with_exponential_backoff(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A tool that is broken for a moment must not cost every group its start-overs."""
+    """A briefly broken tool must not use up the start-overs of every group."""
     waited_s: list[float] = []
 
     async def failing(_: str, request: RunRequest) -> RunReply:
@@ -160,7 +163,7 @@ async def test_loops_that_fail_start_over_more_and_more_slowly(
     assert waited_s == [0.25, 0.5, 1.0, 2.0]
 
 
-async def test_acks_that_fail_all_night_are_told_once_and_tried_more_slowly(
+async def test_failing_acks_are_logged_once_and_retried_with_backoff(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     slept: list[float] = []
@@ -185,8 +188,8 @@ async def test_acks_that_fail_all_night_are_told_once_and_tried_more_slowly(
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_every_prompt_is_accounted_for_whatever_comes(seed: int) -> None:
-    """Odd answers, a pump that is cancelled at any moment, restores that are rolled back."""
+async def test_every_prompt_is_accounted_for_under_random_faults(seed: int) -> None:
+    """The faults are bad responses, cancellations of the pump, and rolled-back restores."""
     chance = random.Random(seed)
     job = world(tasks=6, max_start_overs=1)
     job.gym.auto = True
@@ -206,7 +209,7 @@ async def test_every_prompt_is_accounted_for_whatever_comes(seed: int) -> None:
     assert counts["drawn"] == 6 == counts["buffered"] + counts["dropped"]
 
 
-async def test_reasons_of_a_start_over_are_kept() -> None:
+async def test_the_ledger_records_why_a_rollout_started_over() -> None:
     job = world(tasks=1, group_size=1)
     job.gym.failures = [Unavailable("agent-0")]
     pump = asyncio.create_task(rollout_pump(job, send_attempts=1).run())
@@ -241,7 +244,7 @@ async def test_a_failing_data_plane_loses_no_result(tmp_path: Path) -> None:
     [Refused("busy"), Refused("checkpoint_parked"), Refused("unauthorized"), KeyError("x")],
     ids=repr,
 )
-async def test_whatever_says_nothing_about_the_run_is_asked_again(
+async def test_the_same_run_is_resent_after_an_error_that_is_unrelated_to_it(
     error: Exception, tmp_path: Path
 ) -> None:
     job = world(tasks=1, group_size=1)
@@ -250,8 +253,8 @@ async def test_whatever_says_nothing_about_the_run_is_asked_again(
     assert [ask.attempt_index for ask in job.gym.asked] == [0, 0]
 
 
-async def test_a_wrong_token_ends_a_job_in_which_nothing_was_ever_answered() -> None:
-    """Else every group would be given up for it."""
+async def test_a_wrong_token_ends_the_job_if_no_request_has_ever_succeeded() -> None:
+    """Otherwise the wrong token would cause every group to be dropped."""
     job = world(tasks=2, group_size=1)
     job.gym.auto, job.gym.failures = True, [Refused("unauthorized")] * 1000
     with pytest.raises(ExceptionGroup) as ended:
@@ -263,12 +266,12 @@ async def test_a_wrong_token_ends_a_job_in_which_nothing_was_ever_answered() -> 
 async def test_a_start_over_waits_for_the_data_plane() -> None:
     job = world(tasks=1, group_size=1)
     job.gym.auto, job.gym.failures = True, [Refused("lineage_lost")]
-    job.plane.fail(1)  # the listing of its rows
+    job.plane.fail(1)  # This fails the call that lists the rollout's rows.
     await rollout_pump(job).run()
     assert [ask.attempt_index for ask in job.gym.asked] == [0, 1]
 
 
-async def test_a_row_that_the_data_plane_never_takes_costs_its_own_group() -> None:
+async def test_a_row_that_the_data_plane_always_rejects_drops_only_its_group() -> None:
     job = world(tasks=3)
     job.gym.auto, put = True, job.plane.put_rows
 
@@ -283,7 +286,7 @@ async def test_a_row_that_the_data_plane_never_takes_costs_its_own_group() -> No
     assert job.rl.conservation()["buffered"] == 2
 
 
-async def test_a_data_plane_that_stays_away_is_raised_and_no_result_is_thrown_away(
+async def test_a_lasting_data_plane_outage_raises_and_loses_no_result(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def away() -> None:
@@ -304,7 +307,7 @@ async def test_a_data_plane_that_stays_away_is_raised_and_no_result_is_thrown_aw
     assert job.rl.conservation()["buffered"] == 1
 
 
-async def test_troubles_of_a_server_are_counted_and_said_once(
+async def test_server_errors_are_counted_and_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     job = world(tasks=9, group_size=1, servers=["agent"])
@@ -336,7 +339,7 @@ async def test_a_bug_in_the_bookkeeping_is_raised(monkeypatch: pytest.MonkeyPatc
     assert raised.group_contains(InvariantError, match="no training row")
 
 
-async def test_a_prompt_that_cannot_be_loaded_costs_its_own_group(
+async def test_a_prompt_that_cannot_be_loaded_drops_only_its_group(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     job = world(tasks=3)
@@ -351,7 +354,7 @@ async def test_a_prompt_that_cannot_be_loaded_costs_its_own_group(
     assert job.rl.conservation()["buffered"] == 2
 
 
-async def test_a_row_of_somebody_else_among_the_captured_ones_stops_no_start_over() -> None:
+async def test_a_foreign_row_in_the_capture_partition_does_not_block_a_start_over() -> None:
     job = world(tasks=1, group_size=1)
     await job.plane.put("notes", {"tokens": [1]})
     job.gym.auto, job.gym.failures = True, [Refused("lineage_lost")]
@@ -360,8 +363,8 @@ async def test_a_row_of_somebody_else_among_the_captured_ones_stops_no_start_ove
     assert set(await job.plane.keys(CAPTURE)) == {"notes"}
 
 
-async def test_acks_may_fail_for_days() -> None:
-    """As often as no float holds a pause that doubles each time."""
+async def test_the_ack_backoff_does_not_overflow_after_many_failures() -> None:
+    """A delay that doubled after each of these failures would overflow a float."""
     job = world(tasks=1)  # the sibling stays in flight
     job.gym.ack_failures = [TimeoutError() for _ in range(1_100)]
     running = asyncio.create_task(rollout_pump(job).run())
@@ -380,7 +383,7 @@ async def stopped(running: asyncio.Task[None]) -> None:
     await asyncio.wait({running})
 
 
-async def test_a_pump_that_is_started_again_goes_on_with_what_is_in_flight() -> None:
+async def test_a_restarted_pump_continues_the_runs_in_flight() -> None:
     job = world(tasks=3)
     running = asyncio.create_task(rollout_pump(job, max_open_groups=3).run())
     await until(lambda: len(job.gym.runs) == 4)
@@ -394,7 +397,7 @@ async def test_a_pump_that_is_started_again_goes_on_with_what_is_in_flight() -> 
 
 @pytest.mark.parametrize("cancelled", [True, False])
 async def test_after_a_restore_that_was_rolled_back_everything_finishes(cancelled: bool) -> None:
-    """Also if the pump was not cancelled, and answers came in between."""
+    """This also holds if the pump was not cancelled and a result arrived before the rollback."""
     job = world(tasks=2)
     running = asyncio.create_task(rollout_pump(job).run())
     await until(lambda: len(job.gym.runs) == 4)
@@ -437,7 +440,7 @@ async def test_in_flight_and_open_groups_are_bounded() -> None:
     await asyncio.gather(pump, return_exceptions=True)
 
 
-async def test_a_stopped_pump_sends_nothing_and_goes_on_when_opened(tmp_path: Path) -> None:
+async def test_a_pump_sends_nothing_until_dispatch_is_opened(tmp_path: Path) -> None:
     job = world(tasks=2, opened=False)
     job.gym.auto = True
     everything = asyncio.create_task(run_all(job, Anchors(tmp_path)))
@@ -456,7 +459,7 @@ async def test_crash_and_restore_train_everything_once(tmp_path: Path) -> None:
     await trainer.run(steps=1)
     await until(lambda: len(job.rl.replay.buffered) >= 1)
     saved, anchor = job.save(), trainer.anchor
-    await trainer.run(steps=2)  # lost by the crash: the snapshot's anchor is step 1
+    await trainer.run(steps=2)  # The crash loses this, because the snapshot's anchor is step 1.
     pump.cancel()
     await asyncio.gather(pump, return_exceptions=True)
 
@@ -477,7 +480,7 @@ def test_advantages_are_relative_to_the_group() -> None:
     assert sum(advantages([0.0, 0.5, 2.5])) == pytest.approx(0.0)
 
 
-def test_anchors_are_whole_or_refused(tmp_path: Path) -> None:
+def test_conflicting_missing_or_corrupt_anchors_are_refused(tmp_path: Path) -> None:
     anchors = Anchors(tmp_path)
     assert anchors.newest() == Anchor(0, "bootstrap")
     first = anchors.write(1, {"rows": {}})
@@ -494,14 +497,14 @@ def test_anchors_are_whole_or_refused(tmp_path: Path) -> None:
         anchors.newest()
 
 
-def test_a_half_written_anchor_is_no_step(tmp_path: Path) -> None:
+def test_a_half_written_anchor_is_deleted_and_not_counted_as_a_step(tmp_path: Path) -> None:
     (tmp_path / "tmp_step_000001.json").write_text("{")
     anchors = Anchors(tmp_path)
     assert (anchors.steps(), list(tmp_path.iterdir())) == ([], [])
     assert anchors.write(1, {}).step == 1
 
 
-def test_setting_aside_twice_keeps_both(tmp_path: Path) -> None:
+def test_setting_the_same_step_aside_twice_keeps_both_files(tmp_path: Path) -> None:
     anchors = Anchors(tmp_path)
     for body in ({"n": 1}, {"n": 2}):
         anchors.write(1, body)
@@ -520,7 +523,7 @@ def test_a_trainer_refuses_a_checkpoint_of_another_step(tmp_path: Path) -> None:
         trainer.load(None)
 
 
-def test_bad_arguments(tmp_path: Path) -> None:
+def test_the_pumps_reject_limits_below_one(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="at least 1"):
         RolloutPump(world().rl, concurrency=0, max_open_groups=1)
     with pytest.raises(ValueError, match="groups_per_step"):

@@ -42,7 +42,7 @@ async def test_a_task_stays_with_the_replicas_of_its_agent_when_it_starts_over(f
         ({}, "raised KeyError('agent')"),
     ],
 )
-async def test_a_task_without_an_agent_costs_only_its_own_group(task, why, caplog):
+async def test_a_task_without_an_agent_drops_only_its_group(task, why, caplog):
     job = routing(task, MAIL)
     await rollout_pump(job).run()
     assert caplog.messages == [f"p0 (prompt 0) is dropped: route(task): {why}"]

@@ -1,4 +1,4 @@
-"""Rollouts of one step at a time: only those, in the trainer's order, and none of them twice."""
+"""StepRollouts plays only the current step's rollouts, in the trainer's order, once each."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def tasks(step: int) -> list[dict[str, Any]]:
 def begin(
     plane: MemoryDataPlane | None = None, **options: Any
 ) -> tuple[ControllerHarness, StepRollouts]:
-    """Two prompts a step, two siblings each; dispatch is closed."""
+    """Build a job with two siblings per prompt and with dispatch still closed."""
     plane, barrier = plane or MemoryDataPlane(), AsyncBarrier()
     gym = FakeGym(plane)
     gym.auto = True
@@ -48,7 +48,7 @@ def opened(**options: Any) -> tuple[ControllerHarness, StepRollouts]:
 
 
 async def again(saved: Saved) -> tuple[ControllerHarness, StepRollouts]:
-    """Another trainer process, after the restore of this snapshot."""
+    """Simulate a new trainer process that has restored this snapshot."""
     new, steps = begin(MemoryDataPlane())
     await restored_into(new, saved)
     return new, steps
@@ -74,15 +74,15 @@ async def test_a_step_gets_its_own_rollouts_in_the_order_of_its_prompts() -> Non
     ]
 
 
-async def test_a_run_that_has_checkpoints_and_no_snapshot_yet_begins_after_them() -> None:
+async def test_a_job_with_checkpoints_but_no_snapshot_can_begin_at_a_later_step() -> None:
     _, steps = opened()
     await steps.play(9, tasks(9))
     await steps.saved(9)
     assert steps.rl.step == 9
 
 
-async def test_after_a_restore_finished_rollouts_are_there_at_once() -> None:
-    """The checkpoint is of step 1, the snapshot of the middle of step 3."""
+async def test_finished_rollouts_are_not_regenerated_after_a_restore() -> None:
+    """The checkpoint is from step 1, and the snapshot is from the middle of step 3."""
 
     job, steps = opened()
     await steps.play(1, tasks(1))
@@ -104,8 +104,8 @@ async def test_after_a_restore_finished_rollouts_are_there_at_once() -> None:
     assert await new.plane.keys(TRAIN) == {}
 
 
-async def test_a_lost_row_is_made_again_and_goes_to_its_own_step() -> None:
-    """The oldest complete groups would be those of step 2 then."""
+async def test_a_lost_row_is_regenerated_for_its_own_step() -> None:
+    """Taking the oldest complete groups would wrongly give step 1 a group of step 2."""
 
     job, steps = opened()
     first = names(await steps.play(1, tasks(1)))
@@ -118,10 +118,10 @@ async def test_a_lost_row_is_made_again_and_goes_to_its_own_step() -> None:
     assert asked(new) == ["p0_g0"]
 
 
-async def test_rollouts_of_prompts_that_do_not_come_again_are_dropped(
+async def test_restored_rollouts_are_dropped_if_the_step_has_different_prompts(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Somebody goes back because of a wrong data mix, or a data loader shuffles anew."""
+    """This happens when a user goes back to fix the data mix, or a data loader reshuffles."""
 
     job, steps = opened()
     await steps.play(1, tasks(1))
@@ -135,7 +135,7 @@ async def test_rollouts_of_prompts_that_do_not_come_again_are_dropped(
 
 
 async def test_a_second_batch_of_a_step_is_refused() -> None:
-    """An evaluation comes between two steps, through the same function."""
+    """This happens when an evaluation between two steps uses the same function."""
 
     _, steps = opened()
     first = await steps.play(1, tasks(1))
@@ -151,8 +151,8 @@ async def test_a_rollout_that_never_finishes_is_an_error_and_not_a_hole_in_the_b
         await steps.play(1, tasks(1))
 
 
-async def test_a_step_that_was_cancelled_goes_on_when_it_is_asked_for_again() -> None:
-    """After a time-out, say."""
+async def test_a_cancelled_step_continues_when_it_is_played_again() -> None:
+    """A timeout, for example, can cancel a step."""
     job, steps = opened()
     job.gym.auto = False
     playing = asyncio.create_task(steps.play(1, tasks(1)))
@@ -169,10 +169,10 @@ async def test_a_step_that_was_cancelled_goes_on_when_it_is_asked_for_again() ->
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-async def test_what_was_given_up_begins_anew_when_the_step_is_asked_for_again(
+async def test_a_dropped_group_is_restarted_when_the_step_is_played_again(
     restarted: bool,
 ) -> None:
-    """A tool was down for longer than anybody waits, and is repaired."""
+    """This happens when a tool is repaired only after the retries have run out."""
     job, steps = opened(max_start_overs=0)
     for _ in range(2):
         job.gym.failures = [Refused("uncertain", "its session is lost")]
@@ -196,7 +196,7 @@ async def test_what_was_given_up_begins_anew_when_the_step_is_asked_for_again(
     assert (counts["drawn"], counts["trained"], counts["dropped"]) == (6, 4, 2)
 
 
-async def test_what_was_given_up_and_has_other_prompts_since_stays_dropped() -> None:
+async def test_a_dropped_group_stays_dropped_if_the_step_has_different_prompts() -> None:
     job, steps = opened(max_start_overs=0)
     job.gym.failures = [Refused("uncertain")]
     with pytest.raises(Refused, match="gave_up"):
@@ -208,8 +208,8 @@ async def test_what_was_given_up_and_has_other_prompts_since_stays_dropped() -> 
 
 @pytest.mark.sampled(8)
 @pytest.mark.parametrize("seed", range(20))
-async def test_every_step_gets_its_rows_however_often_it_is_asked_for(seed: int) -> None:
-    """Odd answers, time-outs at any moment, rollouts that are given up, and crashes."""
+async def test_every_step_gets_its_rows_however_often_it_is_retried(seed: int) -> None:
+    """The faults are bad responses, timeouts at random moments, dropped groups and crashes."""
     chance, step, saved = random.Random(seed), 1, 0
     job, steps = opened(max_start_overs=0)
     answer_oddly(job.gym, chance)
@@ -233,7 +233,7 @@ async def test_every_step_gets_its_rows_however_often_it_is_asked_for(seed: int)
     assert counts["trained"] == 6 == counts["drawn"] - counts["dropped"]
 
 
-async def test_a_step_inside_a_pause_says_why_it_waits(caplog):
+async def test_a_step_inside_a_pause_logs_why_it_waits(caplog):
     _, steps = opened()
     with inside_pause(Fence("trainer", 1, 1)):
         await steps.play(1, tasks(1))

@@ -1,4 +1,4 @@
-"""From a rollout's replies, through capture and assembly, to the sequences to train on (T2)."""
+"""Turning a rollout's replies into training sequences, through capture and assembly (T2)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,11 @@ RELEASED_COLUMNS = {
 
 @frozen
 class Call:
-    """lacks: what its reply leaves out. nan_at: a position in each choice."""
+    """One model call.
+
+    `lacks` names a field that its reply omits. `nan_at` is the position in each choice whose
+    logprob is NaN.
+    """
 
     prompt: list[int]
     choices: list[list[int]]
@@ -38,7 +42,7 @@ class Call:
     images: tuple[str, ...] = ()
 
     def logprob(self, number, choice, position):
-        """Each token of a rollout has its own."""
+        """Return a logprob that is unique to this token within the rollout."""
         return math.nan if position == self.nan_at else -(1 + 100 * number + 10 * choice + position)
 
     def version(self, number, position):
@@ -78,7 +82,7 @@ def assembled(captured):
 
 
 def row(*calls):
-    """calls: each a Call, or a prompt and one choice."""
+    """Assemble a training row. Each call is a `Call`, or a pair of a prompt and one choice."""
     calls = [call if isinstance(call, Call) else Call(call[0], [call[1]]) for call in calls]
     return assembled([call.captured(number) for number, call in enumerate(calls)])
 
@@ -86,14 +90,14 @@ def row(*calls):
 GROWING = ([1, 2], [8]), ([1, 2, 8, 3], [8, 16]), ([1, 2, 8, 3, 8, 16], [24])
 
 
-def test_what_the_environment_wrote_is_masked():
+def test_tokens_written_by_the_environment_are_masked():
     made = trajectory(row(*GROWING))
     assert made == Trajectory([1, 2], [8, 3, 8, 16, 24], [-1, 0, -101, -102, -201], [1, 0, 1, 1, 1])
     assert (made.policy_versions, made.calls) == ([4, 5, 5, 5, 6], [0, 1, 1, 1, 2])
     assert trajectories(row(*GROWING)) == [made]
 
 
-def test_rows_of_the_last_release_give_the_same():
+def test_rows_of_the_last_release_give_the_same_trajectory():
     now = row(*GROWING)
     then = {name: now[name] for name in (*RELEASED_COLUMNS, "turns")}
     assert (trajectory(then), trajectory(then).policy_versions) == (
@@ -128,7 +132,7 @@ def test_a_masked_row_has_no_sequences():
 
 
 @pytest.mark.parametrize("released", [False, True])
-def test_a_reply_without_logprobs_shifts_no_others(released):
+def test_a_reply_without_logprobs_does_not_shift_later_logprobs(released):
     made = row(Call([1, 2], [[8]], "logprobs"), *GROWING[1:])
     made = {name: made[name] for name in (*RELEASED_COLUMNS, "turns")} if released else made
     assert trajectory(made).logprobs == [0, 0, -101, -102, -201]
@@ -162,7 +166,7 @@ IDS = st.lists(st.sampled_from([1, 2]), max_size=3)
 
 @st.composite
 def rollouts(draw, lacking):
-    """Few distinct tokens, so that prompts and choices often coincide."""
+    """Generate calls from few distinct tokens, so that prompts and choices often coincide."""
     calls, contexts = [], [[1]]
     for _ in range(draw(st.integers(1, 4))):
         prompt = [*draw(st.sampled_from(contexts)), *draw(IDS)]
@@ -199,7 +203,9 @@ def test_ids_mask_logprobs_and_versions_line_up(calls):
 
 @given(rollouts([None]))
 def test_there_are_as_few_sequences_as_possible(calls):
-    """By Dilworth's theorem, that is the most generations of which no two can share one."""
+    """By Dilworth's theorem, the minimum is the size of the largest set of generations in which
+    no two can share a sequence.
+    """
     generations = [
         (call.prompt, call.prompt + ids) for call in calls for ids in call.choices if ids
     ]

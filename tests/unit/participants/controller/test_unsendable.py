@@ -1,4 +1,4 @@
-"""What can never be sent costs its own group, at once, and is named (W39)."""
+"""A task or result that can never be sent is reported, and only its group is dropped (W39)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.unit.participants.controller.test_steps import asked, opened, tasks
 
 NAN_REWARD = f"{wire.UNSENDABLE}: result.reward: nan"
 TOO_LARGE = json.dumps({"error": {"code": wire.TOO_LARGE, "detail": "64 MiB"}}).encode()
-HOPELESS = {  # by what the log says
+HOPELESS = {  # Each key is the text that the log must contain.
     "result.reward: nan": lambda request: http(result(request, result=None, error=NAN_REWARD)),
     "`reward`: [0.5]": lambda request: http(result(request, result={"reward": [0.5]})),
     "`reward`: True": lambda request: http(result(request, result={"reward": True})),
@@ -39,7 +39,7 @@ def with_values(*values: object, epochs: int | None = 1, **options: object) -> C
     return trainer
 
 
-async def test_a_prompt_without_json_is_named_once_and_the_others_go_on(caplog):
+async def test_a_non_json_prompt_is_logged_once_and_the_other_prompts_continue(caplog):
     trainer = with_values(math.nan, np.int64(3))
     await rollout_pump(trainer).run()
     assert asked(trainer) == ["p1_g0", "p1_g1"]
@@ -49,20 +49,20 @@ async def test_a_prompt_without_json_is_named_once_and_the_others_go_on(caplog):
 
 
 @pytest.mark.parametrize("epochs", [1, None])
-async def test_a_data_set_of_which_nothing_can_be_sent_is_raised(epochs):
+async def test_a_data_set_without_any_sendable_task_raises(epochs):
     with pytest.raises(ExceptionGroup) as raised:
         await rollout_pump(with_values(b"", b"", epochs=epochs)).run()
     assert raised.group_contains(ValueError, match="data set.*task.value")
 
 
-async def test_bad_prompts_among_good_ones_end_nothing_however_many():
+async def test_many_bad_prompts_among_good_ones_do_not_end_the_job():
     trainer = with_values(0, *[math.nan] * (MAX_BAD_TASKS // 2), epochs=3)
     await rollout_pump(trainer, max_open_groups=9).run()
     assert trainer.rl.conservation()["buffered"] == 3
 
 
 @pytest.mark.parametrize("said", HOPELESS)
-async def test_what_can_never_be_sent_is_not_generated_again(said, caplog):
+async def test_a_rollout_with_an_unsendable_task_or_result_is_not_retried(said, caplog):
     server = Server(HOPELESS[said], times=1_000)
     async with job(server) as rl:
         await play(rl)
@@ -71,7 +71,7 @@ async def test_what_can_never_be_sent_is_not_generated_again(said, caplog):
     assert said in caplog.text
 
 
-async def test_no_sibling_begins_anew_while_its_group_is_dropped():
+async def test_no_sibling_restarts_while_its_group_is_being_dropped():
     trainer = world(tasks=1)
     keys = trainer.plane.keys
 
@@ -100,13 +100,13 @@ async def test_a_trainers_own_loader_and_rows_may_use_numpy():
     assert trainer.save().records["ledger"][0]["prompt"] == 0
 
 
-async def test_an_assemble_that_fails_costs_its_own_group():
+async def test_a_failing_assemble_function_drops_the_group():
     trainer = with_values(0, assemble=lambda _, reply: reply.result["score"], max_start_overs=0)
     await rollout_pump(trainer).run()
     assert trainer.rl.ledger.totals.dropped == {GAVE_UP: 1}
 
 
-async def test_a_step_refuses_a_task_by_key_before_anything_is_drawn():
+async def test_a_step_names_the_non_json_key_of_a_task_before_anything_is_drawn():
     trainer, steps = opened()
     with pytest.raises(ValueError, match=r"task 1 of step 1 is not JSON: task\.n: inf"):
         await steps.play(1, [{"n": 0}, {"n": math.inf}])
@@ -116,7 +116,7 @@ async def test_a_step_refuses_a_task_by_key_before_anything_is_drawn():
     assert trainer.save().records["totals"][0]["trained_step"] == 0
 
 
-async def test_a_step_says_which_value_of_a_result_cannot_be_sent(monkeypatch):
+async def test_a_step_reports_which_value_of_a_result_cannot_be_sent(monkeypatch):
     trainer, steps = opened()
     reply = trainer.gym.reply
     with monkeypatch.context() as patch:

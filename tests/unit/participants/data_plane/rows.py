@@ -1,4 +1,4 @@
-"""Rows for tests of packing: realistic ones, and any that a data plane takes."""
+"""Rows for the packing tests: realistic ones, and arbitrary ones that a data plane accepts."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""participants/data_plane/barrier.py: many mutations, or one cut (S3)."""
+"""AsyncBarrier admits either many mutations or one cut at a time (S3)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.waiting import settle
 
 
 class Mutator:
-    """A task inside one mutation until told to finish."""
+    """A task that stays inside a mutation until `finish` is set."""
 
     def __init__(self, barrier: AsyncBarrier, kind: str = "put") -> None:
         self.inside, self.finish = asyncio.Event(), asyncio.Event()
@@ -27,7 +27,7 @@ class Mutator:
 
 
 class Cutter:
-    """A task inside one cut until told to finish."""
+    """A task that stays inside a cut until `finish` is set."""
 
     def __init__(self, barrier: AsyncBarrier) -> None:
         self.inside, self.finish = asyncio.Event(), asyncio.Event()
@@ -44,7 +44,7 @@ class Cutter:
 async def barrier() -> AsyncIterator[AsyncBarrier]:
     barrier = AsyncBarrier()
     yield barrier
-    async with asyncio.timeout(5), barrier.cut():  # nothing is left inside
+    async with asyncio.timeout(5), barrier.cut():  # Check that no task still holds the barrier.
         assert barrier.running == ()
 
 
@@ -95,7 +95,7 @@ async def test_back_to_back_cuts_do_not_starve_a_mutation(barrier: AsyncBarrier)
         order.append("cut 1")
         task = asyncio.create_task(mutate())
         await settle()
-    async with barrier.cut():  # asked for before the mutation's task could run again
+    async with barrier.cut():  # This is requested before the mutation's task can run again.
         order.append("cut 2")
     await task
     assert order == ["cut 1", "mutation", "cut 2"]
@@ -143,7 +143,7 @@ async def test_a_mutation_inside_a_mutation_joins_it_even_while_a_cut_waits(
     await cut.task
 
 
-async def test_a_child_task_does_not_inherit_the_place_inside(barrier: AsyncBarrier) -> None:
+async def test_a_child_task_does_not_inherit_its_parents_mutation(barrier: AsyncBarrier) -> None:
     async with barrier.mutation("outer"):
         cut = Cutter(barrier)
         await settle()
@@ -156,7 +156,7 @@ async def test_a_child_task_does_not_inherit_the_place_inside(barrier: AsyncBarr
     assert barrier.mutations == 2
 
 
-async def test_a_failed_mutation_counts_and_leaves(barrier: AsyncBarrier) -> None:
+async def test_a_failed_mutation_is_counted_and_releases_the_barrier(barrier: AsyncBarrier) -> None:
     with pytest.raises(OSError, match="disk"):
         async with barrier.mutation("put"):
             raise OSError("disk")
@@ -185,13 +185,13 @@ async def test_cancellation_leaves_nothing_behind(barrier: AsyncBarrier, who: st
     assert barrier.mutations == (1 if who == "waiting" else 2)
 
 
-async def test_a_mutation_cancelled_in_the_instant_it_is_let_in_gives_its_place_back(
+async def test_a_mutation_cancelled_just_as_it_is_admitted_releases_the_barrier(
     barrier: AsyncBarrier,
 ) -> None:
     async with barrier.cut():
         waiting = Mutator(barrier)
         await settle()
-    waiting.task.cancel()  # let in by the cut's end, but its task has not run yet
+    waiting.task.cancel()  # The end of the cut admitted it, but its task has not run yet.
     with pytest.raises(asyncio.CancelledError):
         await waiting.task
     assert barrier.mutations == 0

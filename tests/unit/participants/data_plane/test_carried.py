@@ -1,5 +1,6 @@
-"""Token-capture rows are written once and carried from snapshot to snapshot; what may have changed
-is written anew (F8)."""
+"""Token-capture rows are written once and carried from snapshot to snapshot. Rows that may have
+changed are rewritten (F8).
+"""
 
 from __future__ import annotations
 
@@ -10,11 +11,11 @@ from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 
-COUNT = 200  # rows of 1 kB: more than is written anew each time
+COUNT = 200  # At 1 kB a row, this is too much data to be simply rewritten by every save.
 
 
 class Histories(Participant):
-    """Names rows, as Gym does, and the rest of the join."""
+    """A stand-in for Gym that reports which capture rows each rollout refers to."""
 
     name = "gym"
 
@@ -26,7 +27,7 @@ class Histories(Participant):
 
 
 class Keeps(Participant):
-    """Stands for the controller: every row stays."""
+    """A stand-in for the controller that keeps every row in a restore."""
 
     name, calls, restore_step = "controller", frozenset({"gym", "data_plane"}), "load_controller"
 
@@ -49,17 +50,17 @@ def row(value: int) -> dict[str, Any]:
     return {"logprobs": [value + 0.1] * 125}
 
 
-async def test_rows_come_back_whatever_became_of_them_between_snapshots(tmp_path):
+async def test_a_save_rereads_only_rows_that_may_have_changed_and_all_are_restored(tmp_path):
     plane, gym = Plane(), Histories()
     engine = Engine(Config(), FolderStore(tmp_path), [gym, DataPlanePart(plane), Keeps()])
     for number in range(COUNT):
         await plane.put(f"p{number}/call-1", row(number))
         gym.named[f"p{number}"] = [f"p{number}/call-1"]
-    await plane.put("stray/call-1", row(1))  # its call was given up: nobody names it
+    await plane.put("stray/call-1", row(1))  # Its call was abandoned, so no rollout refers to it.
     await engine.save()
     assert len(plane.read) == COUNT + 1
     plane.read.clear()
-    await plane.put("stray/call-1", row(2))  # asked again: another answer
+    await plane.put("stray/call-1", row(2))  # The call was resent and got a different response.
     await plane.put("new/call-1", row(3))
     await plane.put_rows(TRAIN, {"p0": row(4)}, {"group": "p0"})
     await plane.clear(CAPTURE, gym.named.pop("p0"))

@@ -1,4 +1,4 @@
-"""MemoryDataPlane behaves like a DataPlane, and breaks only when told to."""
+"""MemoryDataPlane conforms to DataPlane, and fails only when a test injects a fault."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class TestMemoryDataPlane(DataPlaneConformance):
 
         asyncio.run(whole())
 
-    def test_a_writer_that_dies_before_the_tag_leaves_a_half_born_key(self) -> None:
+    def test_a_writer_that_dies_before_the_tag_leaves_an_uncommitted_key(self) -> None:
         async def main(plane: MemoryDataPlane) -> None:
             plane.lose_next_tag()
             with pytest.raises(OSError, match=r"\['a'\] in 'train' died before the tag"):
@@ -28,7 +28,7 @@ class TestMemoryDataPlane(DataPlaneConformance):
             assert await plane.half_born(TRAIN) == ["a"]
             with pytest.raises(KeyError, match="'a'"):
                 await plane.get_rows(TRAIN, ["a"])
-            await plane.put_rows(TRAIN, {"a": {"x": 2}}, {"len": 1})  # the repeat heals it
+            await plane.put_rows(TRAIN, {"a": {"x": 2}}, {"len": 1})  # The retry commits the key.
             assert await plane.half_born(TRAIN) == []
 
         self.run(main)

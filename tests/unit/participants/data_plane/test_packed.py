@@ -1,4 +1,4 @@
-"""Packed rows hold exactly what plain rows hold, and each token once."""
+"""Packed rows hold exactly the same data as plain rows, but store each token only once."""
 
 import asyncio
 import copy

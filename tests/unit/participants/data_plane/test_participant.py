@@ -1,4 +1,4 @@
-"""DataPlanePart: what the cut demands, what a restore may touch (S3, R1, R5)."""
+"""What DataPlanePart requires during the cut, and what it may change in a restore (S3, R1, R5)."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def everything(plane: MemoryDataPlane) -> dict[str, Any]:
     return {"keys": keys, "rows": rows}
 
 
-async def test_every_row_and_tag_comes_back_into_an_empty_plane(
+async def test_every_row_and_tag_is_restored_into_an_empty_plane(
     store: MemoryStore, plane: MemoryDataPlane
 ) -> None:
     await fill(plane)
@@ -74,7 +74,9 @@ async def test_every_row_and_tag_comes_back_into_an_empty_plane(
     }
 
 
-async def test_more_rows_than_one_batch(store: MemoryStore, plane: MemoryDataPlane) -> None:
+async def test_rows_that_span_several_batches_are_all_restored(
+    store: MemoryStore, plane: MemoryDataPlane
+) -> None:
     rows = {f"k{i}": {"x": i} for i in range(2 * BATCH_ROWS + 1)}
     await plane.put_rows(TRAIN, rows, {})
     await save(store, DataPlanePart(plane), {})
@@ -86,7 +88,7 @@ async def test_more_rows_than_one_batch(store: MemoryStore, plane: MemoryDataPla
 async def test_a_parked_rollout_without_one_of_its_rows_is_left_out(
     store: MemoryStore, plane: MemoryDataPlane
 ) -> None:
-    """S13: the others are saved."""
+    """The cut still succeeds, so that the other rollouts are saved (S13)."""
     part = DataPlanePart(plane)
     await fill(plane)
     await plane.clear(CAPTURE, ["p1_g0/call-2"])
@@ -94,7 +96,7 @@ async def test_a_parked_rollout_without_one_of_its_rows_is_left_out(
     assert (await part.cut(seen))["restarts"] == {"p1_g0": "row_missing"}
 
 
-async def test_a_training_row_that_the_ledger_names_must_be_there(
+async def test_the_cut_is_refused_if_a_training_row_in_the_ledger_is_missing(
     store: MemoryStore, plane: MemoryDataPlane
 ) -> None:
     await fill(plane)
@@ -104,7 +106,7 @@ async def test_a_training_row_that_the_ledger_names_must_be_there(
         await part.cut(seen)
 
 
-async def test_a_half_born_row_that_a_rollout_names_is_missing(
+async def test_an_uncommitted_row_of_a_rollout_counts_as_missing(
     store: MemoryStore, plane: MemoryDataPlane
 ) -> None:
     part = DataPlanePart(plane)
@@ -115,7 +117,7 @@ async def test_a_half_born_row_that_a_rollout_names_is_missing(
     assert (await part.cut(seen))["restarts"] == {"p1_g0": "row_missing"}
 
 
-async def test_half_born_rows_are_listed_and_not_saved(
+async def test_uncommitted_rows_are_reported_but_not_saved(
     store: MemoryStore, plane: MemoryDataPlane
 ) -> None:
     await fill(plane)
@@ -130,7 +132,7 @@ async def test_half_born_rows_are_listed_and_not_saved(
     assert (await other.restore((await newest(store, other))[0]))["train_rows"] == 2
 
 
-async def test_a_row_that_comes_during_the_cut_ends_the_attempt(
+async def test_a_row_added_during_the_cut_fails_the_save(
     store: MemoryStore, plane: MemoryDataPlane
 ) -> None:
     await fill(plane)
@@ -141,7 +143,7 @@ async def test_a_row_that_comes_during_the_cut_ends_the_attempt(
         plane.pause = None
         await plane.put("p9/call-0", ROW)
 
-    async def first_read() -> None:  # of the rows, after the listing
+    async def first_read() -> None:  # Acts on the first read of rows, after the listing.
         if plane.calls == calls + 4:
             await stray_writer()
 
@@ -151,7 +153,7 @@ async def test_a_row_that_comes_during_the_cut_ends_the_attempt(
         await part.cut(seen)
 
 
-async def test_a_row_that_goes_during_the_cut_ends_the_attempt_and_not_the_trainer(
+async def test_a_row_deleted_during_the_cut_fails_the_save_but_not_the_trainer(
     store: MemoryStore, plane: MemoryDataPlane
 ) -> None:
     await fill(plane)
@@ -159,7 +161,7 @@ async def test_a_row_that_goes_during_the_cut_ends_the_attempt_and_not_the_train
     seen, _, _ = await attempt(store, part, GYM)
 
     async def stray_clear() -> None:
-        if plane.calls == calls + 4:  # listed, and not read yet
+        if plane.calls == calls + 4:  # The rows have been listed, but not read yet.
             plane.pause = None
             await plane.clear(TRAIN, ["p0_g0"])
 
@@ -179,13 +181,13 @@ async def put_old(plane: MemoryDataPlane, partition: str, left: str) -> None:
 
 
 @pytest.mark.parametrize("rolled_back", [False, True])
-async def test_rows_of_a_trainer_that_died_make_way(
+async def test_a_restore_replaces_a_dead_trainers_rows_and_a_rollback_puts_them_back(
     store: MemoryStore,
     plane: MemoryDataPlane,
     rolled_back: bool,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """R9: a plain restore into a plane that lived on does what going back on purpose does."""
+    """A plain restore into a surviving data plane acts like going back on purpose (R9)."""
     await fill(plane)
     await save(store, DataPlanePart(plane), GYM)
     other = DataPlanePart(MemoryDataPlane())
@@ -230,7 +232,7 @@ async def test_a_subclass_may_store_rows_in_its_own_way(plane, tmp_path):
         plane = MemoryDataPlane()
 
 
-async def test_a_start_from_nothing_says_what_the_plane_holds(
+async def test_a_fresh_start_warns_about_rows_already_in_the_plane(
     plane: MemoryDataPlane, caplog: pytest.LogCaptureFixture
 ) -> None:
     engine = Engine(Config(), MemoryStore(), [DataPlanePart(plane)])
@@ -247,10 +249,10 @@ async def test_a_start_from_nothing_says_what_the_plane_holds(
 
 
 @pytest.mark.parametrize("left", ["committed", "half_born"])
-async def test_capture_rows_of_policy_servers_that_lived_on_make_way(
+async def test_a_restore_clears_the_capture_rows_of_surviving_policy_servers(
     store: MemoryStore, plane: MemoryDataPlane, left: str
 ) -> None:
-    """R4: their runs end with this restore, and Gym is fenced when it loads."""
+    """The runs that wrote them end with this restore, and Gym is fenced when it loads (R4)."""
 
     await fill(plane)
     await save(store, DataPlanePart(plane), GYM)
@@ -262,14 +264,14 @@ async def test_capture_rows_of_policy_servers_that_lived_on_make_way(
     assert await other.plane.half_born(CAPTURE) == []
 
 
-async def test_rollback_empties_what_a_failed_load_put_and_the_next_restore_works(
+async def test_rollback_clears_the_rows_of_a_failed_load_and_the_next_restore_works(
     store: MemoryStore, plane: MemoryDataPlane
 ) -> None:
     await fill(plane)
     await save(store, DataPlanePart(plane), GYM)
     other = DataPlanePart(MemoryDataPlane())
     restore, _ = await newest(store, other)
-    other.plane.fail(6)  # 4 calls to see that it is empty, then the second put
+    other.plane.fail(6)  # Four calls check that the plane is empty. The sixth is the second put.
     with pytest.raises(OSError, match="the data plane failed"):
         await other.restore(restore)
     assert await other.plane.keys(TRAIN)
@@ -280,7 +282,7 @@ async def test_rollback_empties_what_a_failed_load_put_and_the_next_restore_work
     assert await everything(other.plane) == await everything(plane)
 
 
-async def test_a_rollback_of_a_restore_that_did_not_come_so_far_touches_nothing(
+async def test_rolling_back_a_restore_that_failed_before_loading_changes_nothing(
     store: MemoryStore, plane: MemoryDataPlane
 ) -> None:
     await fill(plane)
@@ -294,8 +296,8 @@ async def test_a_rollback_of_a_restore_that_did_not_come_so_far_touches_nothing(
     assert len(await plane.keys(TRAIN)) == 2
 
 
-async def test_a_tag_that_is_not_equal_to_itself_does_not_end_the_cut(store: MemoryStore) -> None:
-    """A data plane elsewhere answers each time with a NaN of its own."""
+async def test_a_nan_in_a_tag_does_not_fail_the_cut(store: MemoryStore) -> None:
+    """A remote data plane returns a new NaN object each time, so its tags never compare equal."""
 
     class Remote(MemoryDataPlane):
         async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
@@ -306,7 +308,7 @@ async def test_a_tag_that_is_not_equal_to_itself_does_not_end_the_cut(store: Mem
     assert (await save(store, DataPlanePart(plane), GYM))["train_rows"] == 2
 
 
-async def test_reconcile_keeps_exactly_what_the_join_keeps(
+async def test_reconcile_keeps_exactly_the_rows_that_the_controller_keeps(
     store: MemoryStore, plane: MemoryDataPlane
 ) -> None:
     await fill(plane)
@@ -328,7 +330,7 @@ async def test_reconcile_keeps_exactly_what_the_join_keeps(
 
 
 @pytest.mark.parametrize(("partition", "kept"), [(TRAIN, "keep_train"), (CAPTURE, "keep_capture")])
-async def test_a_kept_row_that_is_not_there_is_named_before_anything_is_cleared(
+async def test_reconcile_reports_a_missing_row_before_it_clears_anything(
     store: MemoryStore, plane: MemoryDataPlane, partition: str, kept: str
 ) -> None:
     await fill(plane)
@@ -343,7 +345,7 @@ async def test_a_kept_row_that_is_not_there_is_named_before_anything_is_cleared(
     assert await everything(plane) == before
 
 
-async def test_a_record_that_is_none_is_refused_with_file_and_line(
+async def test_a_malformed_record_is_refused_with_file_and_line(
     store: MemoryStore, plane: MemoryDataPlane
 ) -> None:
     class Wrong(DataPlanePart):

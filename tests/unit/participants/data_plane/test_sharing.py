@@ -21,7 +21,7 @@ from tests.unit.participants.data_plane.test_carried import Histories, Keeps, Pl
 
 
 class Counting(MemoryDataPlane):
-    """Notes which rows are read before the pause, and which in it."""
+    """A data plane that records which rows are read before the pause and which during it."""
 
     def __init__(self):
         super().__init__()
@@ -38,7 +38,7 @@ class Counting(MemoryDataPlane):
 
 
 class Pausing(Participant):
-    """Lets a test change rows between the precopy and the cut."""
+    """A participant that lets a test change rows between the precopy and the cut."""
 
     name = "pausing"
 
@@ -61,7 +61,7 @@ class DataPlaneHarness:
         self.engine = Engine(Config(), FolderStore(root), parts)
 
     async def save(self):
-        """Return the bytes of the data plane's part, and of its new files."""
+        """Save, and return the size in bytes of the data plane's part and of its new files."""
         before = {file.stat().st_ino for file in self.root.glob("snapshot_*/data_plane/*")}
         saved = await self.engine.save()
         assert isinstance(saved, Saved), saved
@@ -101,7 +101,7 @@ async def fill(plane, rollouts=6, turns=30):
 
 
 @pytest.mark.parametrize("kind", [MemoryDataPlane, Plane])
-async def test_a_snapshot_grows_with_the_tokens_on_any_plane(tmp_path, kind):
+async def test_snapshot_size_is_linear_in_the_number_of_tokens_on_any_plane(tmp_path, kind):
     sizes = []
     for turns in (6, 60):
         async with restored(tmp_path / str(turns), kind()) as job:
@@ -126,7 +126,7 @@ async def test_only_what_changes_after_the_precopy_is_written_in_the_pause(tmp_p
         assert await content(again.plane) == await content(plane)
 
 
-async def test_a_rollout_that_ends_during_the_precopy_costs_the_others_nothing(tmp_path):
+async def test_a_row_cleared_during_the_precopy_causes_no_reads_in_the_pause(tmp_path):
     async with restored(tmp_path) as job:
         await fill(job.plane)
         job.plane.on_read = lambda: job.plane.clear(TRAIN, ["p2"])
@@ -224,7 +224,7 @@ def test_encoding_keeps_every_value(row):
     assert repr(unpack_row(plain | decoded)) == repr(row)
 
 
-def test_a_chunk_with_other_tokens_than_its_id_says_is_refused():
+def test_a_chunk_whose_tokens_do_not_match_its_id_is_refused():
     _, _, chunks = encoded(ROWS[0])
     chunks[0]["tokens"]["data"] = "AAAA"
     with pytest.raises(ValueError, match="does not match its id"):

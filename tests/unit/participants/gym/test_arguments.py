@@ -172,7 +172,7 @@ async def test_a_server_that_cannot_write_stops_the_start(tmp_path, monkeypatch)
 
 
 @pytest.mark.parametrize("root", ["~/ours", "ours"])
-async def test_a_root_is_resolved_when_the_server_is_made(root, tmp_path, monkeypatch):
+async def test_a_root_is_resolved_when_the_server_is_created(root, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     server = policy(root=root)

@@ -1,4 +1,4 @@
-"""What `show` and `verify` read from Gym's folder, without any server: of a real snapshot."""
+"""How `show` and `verify` read Gym's folder of a real snapshot, without any server."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def real() -> SavedPart:
 
 @frozen
 class Part:
-    """The real one, where it is not `changed`."""
+    """The real snapshot's Gym part, with the records in `changed` replaced."""
 
     changed: dict[str, list[Any]] = field(factory=dict)
     more: tuple[FileEntry, ...] = ()
@@ -45,7 +45,7 @@ def inspected(*more: FileEntry, **changed: list[Any]) -> Any:
     return Gym.inspect(Part(changed, more))  # type: ignore[arg-type]
 
 
-def test_where_each_rollout_stands() -> None:
+def test_inspect_reports_the_position_of_each_rollout() -> None:
     found = inspected()
     assert found["rollouts"]["p1_g0"] == {
         "server": "agent.0",
@@ -72,7 +72,7 @@ def test_where_each_rollout_stands() -> None:
         ),
     ],
 )
-def test_what_its_server_would_refuse_is_refused(
+def test_inspect_rejects_records_that_their_server_would_reject(
     name: str, change: Callable[[Any], Any], words: str
 ) -> None:
     place = name.rpartition("/")[0]
@@ -80,7 +80,7 @@ def test_what_its_server_would_refuse_is_refused(
         inspected(**{name: [record | change(record) for record in real().records(name)]})
 
 
-def test_parts_of_servers_that_are_not_ours_are_left_alone() -> None:
+def test_inspect_ignores_the_parts_of_third_party_servers() -> None:
     assert inspected(entry("gym/resource/numbers/number.jsonl")) == inspected()
 
 
@@ -116,7 +116,7 @@ def test_a_session_is_found_on_whichever_replica_has_it() -> None:
     assert merge.revision_mismatches(reports(P7, b=4), {}) == said
 
 
-def test_it_is_read_where_no_server_is_installed() -> None:
+def test_the_participant_can_be_imported_without_the_server_extra() -> None:
     """The base installation has none of the packages that the extra `server` brings."""
     absent = (
         "import sys; sys.modules |= dict.fromkeys(('httptools', 'orjson', 'starlette', 'uvicorn'))"

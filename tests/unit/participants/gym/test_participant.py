@@ -1,4 +1,4 @@
-"""The Gym participant: hooks, facts, holds that do not stand, several actors."""
+"""The Gym participant: hooks, reported facts, lost holds and several actors."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ A0_FILE, TOOLS_FILE = "gym/agent/a0/continuations.jsonl", "gym/resource/tools/se
 
 @pytest.fixture
 def anyio_backend() -> Any:
-    """Nothing here waits for the clock, and a deadline passes only when nobody has work."""
+    """Use virtual time: no test really waits, and deadlines pass only when all tasks are idle."""
     return "asyncio", {"loop_factory": VirtualTimeLoop}
 
 
@@ -63,7 +63,7 @@ async def saved_until_commit(gym: ScriptedGym, draft: Draft) -> tuple[Gym, Any, 
     return participant, attempt, await participant.commit(attempt)
 
 
-async def test_topology_leaves_out_what_lives() -> None:
+async def test_the_topology_omits_runtime_state() -> None:
     gym = five_servers()
     before = await Gym([actor_of(gym)]).describe()
     gym["a0"].capabilities = {"phase": "held", "instance": "two", "live_runs": 9}
@@ -76,7 +76,7 @@ async def test_topology_leaves_out_what_lives() -> None:
     }
 
 
-async def test_a_pause_asks_nobody_what_was_said_before_it() -> None:
+async def test_describe_uses_the_cached_topology_during_a_pause() -> None:
     gym = five_servers()
     participant, attempt = Gym([actor_of(gym)]), attempt_of(Operation())
     before = await participant.describe()
@@ -89,7 +89,7 @@ async def test_a_pause_asks_nobody_what_was_said_before_it() -> None:
     assert len(gym.order(["capabilities"])) == len(gym.by_name)
 
 
-async def test_a_save_notes_files_and_says_what_is_in_it() -> None:
+async def test_a_save_registers_its_files_and_reports_its_contents() -> None:
     draft, gym = Draft(), with_state(five_servers())
     gym["a0"].part.records = {"continuations": [{}]}
     gym["tools"].part.records = {"sessions": [{}]}
@@ -111,8 +111,8 @@ async def test_a_save_notes_files_and_says_what_is_in_it() -> None:
     assert phases(gym) == {hold.OPEN}
 
 
-async def test_files_that_no_server_of_ours_would_name_are_a_bad_answer() -> None:
-    """And no bug of the trainer's process, which would end it."""
+async def test_an_invalid_file_list_from_a_server_is_refused_as_a_bad_answer() -> None:
+    """The error must not count as a bug in the trainer, which would end the trainer's process."""
 
     class Odd(Draft):
         def note(self, files: tuple[FileEntry, ...]) -> None:
@@ -123,16 +123,16 @@ async def test_files_that_no_server_of_ours_would_name_are_a_bad_answer() -> Non
     assert caught.value.code == wire.BAD_ANSWER
 
 
-async def test_a_message_carries_what_the_attempt_says() -> None:
+async def test_a_message_carries_the_fence_lease_and_timeout_of_the_attempt() -> None:
     gym = five_servers()
     await Gym([actor_of(gym)]).prepare(attempt_of(Operation(left_s=100.0, lease_s=42.0)))
     message = gym["p0"].received[-1]
     assert (message.fence, message.lease_s) == (FENCE, 42.0)
-    # A little less than the step has, so that the answer still arrives in time.
+    # The timeout is a little shorter than the step's, so that the response arrives in time.
     assert message.timeout_s == pytest.approx(99.0, abs=0.5)
 
 
-async def test_a_hold_that_moved_after_its_commit_is_lost() -> None:
+async def test_a_hold_is_lost_if_the_server_changes_after_its_commit() -> None:
     gym = with_state(five_servers())
     participant, attempt, _ = await saved_until_commit(gym, Draft())
     gym["tools"].gate.touch()
@@ -141,7 +141,7 @@ async def test_a_hold_that_moved_after_its_commit_is_lost() -> None:
     assert caught.value.code == "hold_lost"
 
 
-async def test_a_hold_that_lapsed_is_lost() -> None:
+async def test_a_hold_is_lost_when_its_lease_expires() -> None:
     gym = five_servers()
     participant, attempt, _ = await saved_until_commit(gym, Draft())
     gym["a1"].lapse()
@@ -150,7 +150,7 @@ async def test_a_hold_that_lapsed_is_lost() -> None:
     assert caught.value.code == wire.LEASE_EXPIRED
 
 
-async def test_a_server_that_started_afresh_has_lost_its_hold() -> None:
+async def test_a_restarted_server_has_lost_its_hold() -> None:
     gym = five_servers()
     participant, attempt, _ = await saved_until_commit(gym, Draft())
     gym["a1"].restart()
@@ -166,12 +166,14 @@ async def test_a_server_that_started_afresh_has_lost_its_hold() -> None:
         (wire.Report(hold.COMMITTED, FENCE, moved=True), "a1 has changed"),
     ],
 )
-def test_a_hold_that_does_not_stand_is_named(report: wire.Report, words: str) -> None:
+def test_an_invalid_hold_is_reported_with_its_server_and_reason(
+    report: wire.Report, words: str
+) -> None:
     (problem,) = merge.hold_problems({"a1": report}, FENCE, frozenset({hold.COMMITTED}))
     assert words in problem
 
 
-async def test_an_abort_reports_the_silent_of_every_actor() -> None:
+async def test_an_abort_reports_the_unreleased_servers_of_every_actor() -> None:
     gyms = [ScriptedGym(("policy", f"p{i}"), ("agent", f"a{i}")) for i in range(2)]
     participant = Gym([actor_of(gym) for gym in gyms])
     attempt = attempt_of(Operation())
@@ -187,13 +189,13 @@ async def test_an_abort_reports_the_silent_of_every_actor() -> None:
     assert phases(gyms[0]) | phases(gyms[1]) == {hold.OPEN}
 
 
-async def test_a_server_of_two_actors_is_refused() -> None:
+async def test_a_server_shared_by_two_actors_is_refused() -> None:
     gym = five_servers()
     with pytest.raises(Refused, match="service 'a0'"):
         await Gym([actor_of(gym), actor_of(gym)]).describe()
 
 
-def test_no_actor_is_a_wrong_call() -> None:
+def test_at_least_one_actor_is_required() -> None:
     with pytest.raises(ValueError, match="at least one"):
         Gym([])
 
@@ -246,7 +248,7 @@ async def test_a_restore_stages_then_discards_then_activates() -> None:
     assert phases(gym) == {hold.OPEN}
 
 
-async def test_nothing_left_over_means_no_message() -> None:
+async def test_no_discard_is_sent_when_there_is_nothing_to_discard() -> None:
     gym = five_servers()
     participant, restore = Gym([actor_of(gym)]), restore_of(Operation(), Snapshot())
     await participant.fence(restore)
@@ -296,7 +298,7 @@ async def test_a_restore_waits_for_a_call_that_outlasts_a_lease() -> None:
     assert phases(gym) == {hold.FENCED}
 
 
-async def test_a_restore_whose_lease_ended_is_not_taken_for_activated() -> None:
+async def test_a_restore_whose_lease_expired_does_not_count_as_activated() -> None:
     gym = five_servers()
     participant, restore = Gym([actor_of(gym)]), restore_of(Operation(), Snapshot())
     await participant.fence(restore)
@@ -310,7 +312,7 @@ async def test_a_restore_whose_lease_ended_is_not_taken_for_activated() -> None:
 # -- Ray handles -------------------------------------------------------------------------------
 
 
-async def test_status_is_told_who_is_waited_for() -> None:
+async def test_the_status_lists_the_rollouts_that_a_save_waits_for() -> None:
     gym, operation = five_servers(), Operation()
     gym["a0"].part.moving = ("p7_g2",)
     participant, attempt = Gym([actor_of(gym)]), attempt_of(operation)
@@ -319,7 +321,7 @@ async def test_status_is_told_who_is_waited_for() -> None:
     assert operation.waited_for == ["a0: p7_g2"]
 
 
-async def test_a_server_that_does_not_answer_is_named_while_it_is_waited_for() -> None:
+async def test_the_status_names_a_server_that_is_slow_to_respond() -> None:
     gym, operation = five_servers(), Operation(left_s=60)
     gym["a1"].faults.append(Fault("prepare", "late"))
     preparing = asyncio.create_task(Gym([actor_of(gym)]).prepare(attempt_of(operation)))
@@ -329,5 +331,5 @@ async def test_a_server_that_does_not_answer_is_named_while_it_is_waited_for() -
     await preparing
 
 
-def test_the_token_is_not_in_what_an_actor_shows() -> None:
+def test_the_repr_of_an_actor_omits_the_token() -> None:
     assert TOKEN not in repr(actor_of(five_servers()))

@@ -1,4 +1,4 @@
-"""U2, U3, U6 to U8: weight updates with the real engine and the real servers, on virtual time."""
+"""Weight updates with the real engine and the real servers, on virtual time (U2, U3, U6 to U8)."""
 
 from __future__ import annotations
 
@@ -33,9 +33,12 @@ def anyio_backend() -> Any:
 
 
 class Model:
-    """Generates a token a second, which is the version of its weights, unless it is paused.
-    Without the mode that keeps them, a pause aborts the generations, as vLLM's and SGLang's do.
-    statuses: of the next calls of a route, instead of its work."""
+    """A model server that generates one token per second unless it is paused.
+
+    Each token id is the current version of the weights. A pause must use a mode that preserves
+    generations, because vLLM and SGLang abort them otherwise. `statuses` maps a route to the
+    status codes that its next calls return instead of doing their work.
+    """
 
     def __init__(self) -> None:
         self.weights, self.generating, self.generations = 3, 0, 0
@@ -94,7 +97,7 @@ class WeightUpdateHarness(GymHarness):
         return run
 
     def labels(self) -> Iterator[tuple[int, set[int]]]:
-        """Of each call: what its row says, and which weights made its tokens."""
+        """Yield each call's recorded policy version and the versions that generated its tokens."""
         return ((row["policy_version"], set(row["token_ids"])) for row in self.sink.rows.values())
 
     def held(self) -> list[str]:
@@ -115,7 +118,7 @@ class WeightUpdateHarness(GymHarness):
         ("freeze", "sglang", [(-1, {3, 4}), (4, {4})]),
     ],
 )
-async def test_a_call_has_the_version_that_generated_it_or_none(
+async def test_a_call_is_labelled_with_its_policy_version_unless_it_spans_an_update(
     tmp_path, generations, routes, labels
 ):
     job = WeightUpdateHarness(tmp_path, routes=routes)
@@ -137,7 +140,7 @@ async def test_a_call_has_the_version_that_generated_it_or_none(
 
 
 @MODES
-async def test_a_tool_that_hangs_does_not_keep_the_weights_old(tmp_path, generations) -> None:
+async def test_a_hanging_tool_does_not_block_a_weight_update(tmp_path, generations) -> None:
     job = WeightUpdateHarness(tmp_path)
     job.counter.open.clear()
     run = await job.in_a_generation()
@@ -150,7 +153,7 @@ async def test_a_tool_that_hangs_does_not_keep_the_weights_old(tmp_path, generat
     assert reply_of(await run).turns == 2
 
 
-async def test_a_generation_that_does_not_finish_in_time_gets_no_new_weights(tmp_path) -> None:
+async def test_the_pause_fails_if_a_generation_does_not_finish_in_time(tmp_path) -> None:
     job = WeightUpdateHarness(tmp_path)
     run = await job.in_a_generation()
     with pytest.raises(PauseFailed, match="the model server http://model has not answered p7_g2"):
@@ -204,7 +207,7 @@ async def test_an_agent_server_need_not_be_able_to_stop_clocks(tmp_path) -> None
 # -- the model server goes on ----------------------------------------------------------------------
 
 
-async def test_the_model_server_goes_on_when_the_trainer_falls_silent(tmp_path) -> None:
+async def test_the_model_server_resumes_when_the_trainers_lease_expires(tmp_path) -> None:
     job = WeightUpdateHarness(tmp_path)
     run = await job.in_a_generation()
     async with job.engine.paused("weights", generations="freeze") as pause:
@@ -217,7 +220,7 @@ async def test_the_model_server_goes_on_when_the_trainer_falls_silent(tmp_path) 
     assert "did not answer" in pause.lost.detail
 
 
-async def test_a_newer_hold_continues_the_model_server_before_it_freezes_it(tmp_path) -> None:
+async def test_a_newer_hold_resumes_the_model_server_before_freezing_it_again(tmp_path) -> None:
     job = WeightUpdateHarness(tmp_path)
     for number in (1, 2):
         await job.close(fence(number), drain="none")
@@ -228,7 +231,7 @@ async def test_a_newer_hold_continues_the_model_server_before_it_freezes_it(tmp_
     assert code(late) == (409, wire.INVALID_PHASE)
 
 
-async def test_a_model_server_that_does_not_go_on_is_named_and_asked_until_it_does(tmp_path):
+async def test_a_failed_resume_of_the_model_server_is_reported_and_retried(tmp_path):
     job = WeightUpdateHarness(tmp_path)
     run = await job.in_a_generation()
     async with job.engine.paused("weights", generations="freeze") as pause:
@@ -245,9 +248,7 @@ async def test_a_model_server_that_does_not_go_on_is_named_and_asked_until_it_do
         ("vllm", 500, "POST /pause: HTTP 500"),
     ],
 )
-async def test_a_model_server_that_cannot_freeze_gets_no_new_weights(
-    tmp_path, routes, answer, said
-):
+async def test_the_pause_fails_if_the_model_server_cannot_freeze(tmp_path, routes, answer, said):
     job = WeightUpdateHarness(tmp_path, routes=routes)
     run = await job.in_a_generation()
     job.model.statuses = {"/pause": [answer], "/resume": [404] * 100 * (answer == 404)}
@@ -258,7 +259,7 @@ async def test_a_model_server_that_cannot_freeze_gets_no_new_weights(
     assert reply_of(await run).error is None
 
 
-async def test_routes_of_ones_own_stand_beside_v1_and_carry_their_headers(tmp_path) -> None:
+async def test_custom_pause_routes_are_siblings_of_v1_and_carry_their_headers(tmp_path) -> None:
     job, key = WeightUpdateHarness(tmp_path), {"authorization": "Bearer admin"}
     routes = PauseRoutes("/pause_generation", "/continue_generation", {"mode": "in_place"}, key)
     policy = PolicyServer(
@@ -275,7 +276,7 @@ async def test_routes_of_ones_own_stand_beside_v1_and_carry_their_headers(tmp_pa
     assert "admin" not in repr(routes)
 
 
-def test_wrong_routes_are_refused_at_the_start(tmp_path) -> None:
+def test_invalid_pause_routes_are_rejected_at_construction(tmp_path) -> None:
     with pytest.raises(ValueError, match="pause_routes must be 'vllm' or 'sglang'"):
         WeightUpdateHarness(tmp_path, routes="tgi")
     with pytest.raises(ValueError, match="paths such as '/pause', not 'pause'"):
@@ -289,20 +290,22 @@ async def test_the_model_stays_frozen_when_another_server_is_lost(tmp_path) -> N
     job = WeightUpdateHarness(tmp_path)
     await job.in_a_generation()
     async with job.engine.paused("weights", generations="freeze") as pause:
-        job.network.apps["resource"] = InProcess(GymHarness(tmp_path).resource.app)  # started anew
+        # Simulate a restart of the resource server.
+        job.network.apps["resource"] = InProcess(GymHarness(tmp_path).resource.app)
 
         async def far_away(*call: Any) -> None:
             await asyncio.sleep(1)
             await job.policy.app(*call)
 
-        job.network.apps["policy"] = httpx.ASGITransport(far_away)  # it ends with its caller
+        # With this transport, cancelling the caller also cancels the request handler.
+        job.network.apps["policy"] = httpx.ASGITransport(far_away)
         await asyncio.sleep(LONG_S)
         assert job.held() == ["policy", "agent"]
         assert not job.model.running.is_set()
     assert "tools" in pause.lost.detail
 
 
-async def test_a_group_may_be_dropped_inside_of_the_block(tmp_path) -> None:
+async def test_a_group_may_be_dropped_during_a_pause(tmp_path) -> None:
     job = WeightUpdateHarness(tmp_path)
     await job.in_a_generation()
     async with job.engine.paused("weights") as pause:
@@ -310,7 +313,7 @@ async def test_a_group_may_be_dropped_inside_of_the_block(tmp_path) -> None:
     assert pause.lost is None
 
 
-async def test_a_policy_server_that_was_started_anew_gets_the_version(tmp_path) -> None:
+async def test_a_restarted_policy_server_gets_the_policy_version(tmp_path) -> None:
     job = WeightUpdateHarness(tmp_path)
     async with job.engine.paused("weights") as pause:
         job.cut_off("policy")

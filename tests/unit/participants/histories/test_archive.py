@@ -1,4 +1,4 @@
-"""Finished rollouts in files: exact, small, and never at the cost of a rollout."""
+"""The archive of finished rollouts: exact, compact, and never the cause of a failed rollout."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def ids_in(folder: Path) -> list[str]:
 
 
 def rows_of(turns: int, conversations: int = 1) -> dict[str, Any]:
-    """Each call's prompt is all that was said before it in its conversation."""
+    """Return rows in which each call's prompt holds all earlier tokens of its conversation."""
     dice, said, rows = random.Random(1), [[] for _ in range(conversations)], {}
     for turn in range(turns):
         ids, new = said[turn % conversations], dice.choices(range(50_000), k=100)
@@ -49,7 +49,7 @@ def rows_of(turns: int, conversations: int = 1) -> dict[str, Any]:
 
 
 def answered_with(rows: dict[str, Any]) -> History:
-    """As vLLM answers: each reply has its prompt's ids, too."""
+    """Return a history whose replies also contain their prompt's token ids, as vLLM's do."""
     calls = [
         model_call([], {"choices": [row], "none": {"prompt_token_ids": []}})
         for row in rows.values()
@@ -57,7 +57,7 @@ def answered_with(rows: dict[str, Any]) -> History:
     return history_of(calls, finished=True, rows=rows)
 
 
-async def test_a_history_comes_back_exactly(tmp_path: Path) -> None:
+async def test_an_archived_history_is_read_back_exactly(tmp_path: Path) -> None:
     odd = {"logprobs": [-math.inf, -0.0, 1e-300], "missing": "\ud800", "top": [[1, 2], [3, 4]]}
     rows = {**rows_of(3), "odd": odd, "empty": {"prompt_token_ids": []}}
     kept = [
@@ -73,7 +73,7 @@ async def test_a_history_comes_back_exactly(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("conversations", [1, 3])
-async def test_token_ids_take_room_in_proportion_to_the_turns(
+async def test_the_space_for_token_ids_grows_linearly_with_the_turns(
     tmp_path: Path, conversations
 ) -> None:
     sizes = []
@@ -95,7 +95,7 @@ async def test_files_are_rotated_and_any_may_be_deleted(tmp_path: Path) -> None:
     assert ids_in(tmp_path) == ["p2", "p3", "p5"]
 
 
-async def test_incarnations_and_processes_have_files_of_their_own(tmp_path: Path) -> None:
+async def test_each_incarnation_and_process_writes_its_own_file(tmp_path: Path) -> None:
     one, other = RolloutArchive(tmp_path), RolloutArchive(tmp_path)
     for number, (keeper, incarnation) in enumerate([(one, 1), (other, 1), (one, 2)]):
         await keeper.keep(ended(f"p{number}"), incarnation)
@@ -104,7 +104,9 @@ async def test_incarnations_and_processes_have_files_of_their_own(tmp_path: Path
     ]  # fmt: skip
 
 
-async def test_a_full_disk_costs_one_warning_and_no_other_line(tmp_path, monkeypatch, caplog):
+async def test_a_full_disk_warns_once_and_does_not_damage_other_records(
+    tmp_path, monkeypatch, caplog
+):
     def half(fd: int, data: bytes, _: object) -> None:
         os.write(fd, data[: len(data) // 2])
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -153,7 +155,7 @@ async def test_a_cancelled_call_does_not_disturb_the_next(tmp_path: Path) -> Non
     assert ids_in(tmp_path) == ["p0", "p1"]
 
 
-async def test_a_volume_that_is_not_mounted_is_not_replaced(tmp_path: Path, caplog) -> None:
+async def test_the_folder_of_an_unmounted_volume_is_not_created(tmp_path: Path, caplog) -> None:
     await RolloutArchive(tmp_path / "volume" / "rollouts").keep(ended(), 1)
     assert os.listdir(tmp_path) == []
     assert "No such file or directory" in caplog.text
@@ -163,7 +165,7 @@ async def test_a_volume_that_is_not_mounted_is_not_replaced(tmp_path: Path, capl
     ("access", "modes"),
     [("private", (0o700, 0o600)), ("group", (0o2750, 0o640)), ("group_write", (0o2770, 0o660))],
 )
-async def test_files_are_for_whom_the_root_is(tmp_path: Path, access, modes) -> None:
+async def test_files_get_the_same_access_as_the_root(tmp_path: Path, access, modes) -> None:
     store, folder = FolderStore(tmp_path / "root", access=access), tmp_path / "root" / "rollouts"
     await store.open()
     await RolloutArchive(folder).keep(ended(), 1)
@@ -172,7 +174,7 @@ async def test_files_are_for_whom_the_root_is(tmp_path: Path, access, modes) -> 
 
 
 async def test_the_store_and_its_commands_leave_the_folder_alone(tmp_path: Path, caplog) -> None:
-    """It is there before the root is first opened."""
+    """The archive folder exists before the root is first opened."""
     await RolloutArchive(tmp_path / "rollouts").keep(ended(), 1)
     for _ in range(2):
         store = FolderStore(tmp_path)

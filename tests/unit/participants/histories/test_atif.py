@@ -1,4 +1,4 @@
-"""Conversations as ATIF. tests/environments has Harbor validate these documents too."""
+"""Export of conversations as ATIF. In tests/environments, Harbor validates these documents too."""
 
 from quiesce.participants.histories.atif import trajectory
 from quiesce.participants.histories.conversation import conversation
@@ -41,13 +41,13 @@ def test_results_go_to_the_step_of_their_own_conversation():
     assert "observation" not in sub_agent
 
 
-def test_arguments_that_are_no_json_object_are_kept_as_text():
+def test_arguments_that_are_not_a_json_object_are_preserved_as_text():
     good, bad = steps()[2]["tool_calls"]
     assert good["arguments"] == {"n": 1}
     assert (bad["arguments"], bad["extra"]) == ({}, {"raw_arguments": "{oops"})
 
 
-def test_what_the_model_did_not_generate_is_marked():
+def test_copied_context_and_orphaned_tool_results_are_marked():
     *_, copied, orphan, reply = steps()
     assert (copied["is_copied_context"], "is_copied_context" in reply) == (True, False)
     assert (orphan["source"], orphan["extra"]) == ("user", {"role": "tool"})

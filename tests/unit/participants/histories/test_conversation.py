@@ -1,4 +1,4 @@
-"""A history as a conversation: each thing is said once, and nothing that is new is left out."""
+"""A history shown as a conversation: each message appears once, and no new one is omitted."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def stream(*events: Any) -> bytes:
     return b"".join(map(event_of, events))
 
 
-def test_a_loop_on_real_servers_is_told_turn_by_turn(tmp_path: Path) -> None:
+def test_a_loop_on_real_servers_is_shown_turn_by_turn(tmp_path: Path) -> None:
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
         messages = [SYSTEM, says("user", step(lambda text: text.upper())(task["question"]))]
         for _ in range(2):
@@ -88,7 +88,7 @@ def test_a_loop_on_real_servers_is_told_turn_by_turn(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("streamed", [False, True])
 @pytest.mark.parametrize("api", APIS, ids=lambda api: api.name)
-def test_each_api_is_read(api: ModelApi, streamed: bool) -> None:
+def test_the_requests_and_replies_of_each_api_are_parsed(api: ModelApi, streamed: bool) -> None:
     calls = [ToolCall("add", n=1)] if api.name in WITH_TOOLS else []
     generation = Generation(1, "model", "one two", calls)
     reply = stream(*api.events(generation)) if streamed else api.reply(generation)
@@ -139,7 +139,7 @@ def test_anthropics_results_are_tool_messages_and_moved_cache_marks_change_nothi
 
 
 @pytest.mark.parametrize("stored", [False, True])
-def test_responses_go_on_by_their_items_or_by_their_id(stored: bool) -> None:
+def test_responses_api_turns_continue_by_items_or_by_previous_response_id(stored: bool) -> None:
     output = [
         {"type": "reasoning", "summary": [{"text": "Hm."}]},
         {"type": "function_call", "call_id": "a", "name": "add", "arguments": "{}"},
@@ -155,7 +155,7 @@ def test_responses_go_on_by_their_items_or_by_their_id(stored: bool) -> None:
     assert (heard(second), second["continues"], second["dropped"]) == ([("tool", "2")], 1, 0)
 
 
-def test_a_prompt_that_is_one_text_shows_what_was_appended() -> None:
+def test_a_plain_text_prompt_shows_only_the_appended_text() -> None:
     prompts = "Rules.\nQ: 1\nA:", "Rules.\nQ: 1\nA: one\nQ: 2\nA:", "Rules.\nQ: 3\nA:"
     reply = {"choices": [{"text": " one"}]}
     _, second, third = turns(*(model_call({"prompt": p}, reply, "/completions") for p in prompts))
@@ -174,7 +174,7 @@ def test_token_ids_are_shown_only_where_an_api_has_no_text() -> None:
     assert heard(second) == [("prompt", "5 ")]
 
 
-def test_sub_agents_go_on_from_their_own_turns() -> None:
+def test_sub_agents_continue_from_their_own_turns() -> None:
     other = [says("user", "Search.")]
     told = turns(
         model_call([SYSTEM, ASKS], "I ask."),
@@ -186,7 +186,7 @@ def test_sub_agents_go_on_from_their_own_turns() -> None:
     assert list(map(heard, told[2:])) == [[("user", "Wait.")], [("user", "Here.")]]
 
 
-def test_a_shortened_history_is_noticed_and_what_repeats_an_old_message_is_still_new() -> None:
+def test_dropped_messages_are_detected_and_a_repeated_message_still_counts_as_new() -> None:
     left, wall = says("assistant", "left"), says("user", "A wall.")
     told = turns(
         model_call([SYSTEM, ASKS, left, wall], "left"),
@@ -205,7 +205,7 @@ def test_a_loop_without_a_history_shows_each_observation() -> None:
     ]
 
 
-def test_a_result_that_comes_back_as_a_message_is_marked() -> None:
+def test_a_tool_result_repeated_in_a_message_is_marked() -> None:
     messages = [ASKS, says("assistant", "Look."), says("user", f"Output: {LONG}Go on.")]
     _, second = turns(
         model_call([ASKS], "Look."), tool_call({}, {"out": LONG}), model_call(messages, "Done.")
@@ -213,7 +213,7 @@ def test_a_result_that_comes_back_as_a_message_is_marked() -> None:
     assert second["messages"][0]["repeats"] == {"call": 2, "start": 8, "end": 7 + len(LONG)}
 
 
-def test_calls_that_are_no_turns_have_their_state_and_times() -> None:
+def test_calls_that_are_not_turns_show_their_state_and_times() -> None:
     history = history_of([
         model_call([ASKS], "", outcome=Reply(503, (), b"busy")),
         model_call([ASKS], "Look."),
@@ -233,7 +233,7 @@ def test_calls_that_are_no_turns_have_their_state_and_times() -> None:
     assert (told["began"], told["took_s"]) == ("1970-01-01T00:00:01+00:00", 9)
 
 
-def test_a_fork_says_where_it_left_and_what_it_was_given() -> None:
+def test_a_fork_shows_its_parent_its_shared_turns_and_its_supplied_reply() -> None:
     reply = {"choices": [{"text": "up"}], "usage": {"prompt_tokens": 3, "completion_tokens": 1}}
     action = Reply(200, (SUPPLIED,), json.dumps(reply).encode())
     history = history_of([
@@ -247,7 +247,7 @@ def test_a_fork_says_where_it_left_and_what_it_was_given() -> None:
     assert told["tokens"] == {"prompt": 3, "generated": 1}
 
 
-def test_a_program_has_its_requests_and_what_its_commands_printed() -> None:
+def test_a_program_shows_its_requests_and_the_output_of_its_commands() -> None:
     talk, messages = ProgramJournal(History(rollout_id="p").journal), [ASKS]
     reply = Reply(200, (), json.dumps({"content": [{"type": "text", "text": "ls"}]}).encode())
     for _ in range(2):
@@ -263,7 +263,7 @@ def test_a_program_has_its_requests_and_what_its_commands_printed() -> None:
     assert (command["kind"], command["status"], command["result"]) == ("command", 3, "a\nb\n")
 
 
-def test_images_and_base64_are_named() -> None:
+def test_images_and_base64_are_replaced_by_placeholders() -> None:
     data = base64.b64encode(bytes(range(256)) * 6).decode()
     parts = [
         {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{data}"}},
@@ -275,7 +275,7 @@ def test_images_and_base64_are_named() -> None:
     assert turn["calls"][0]["result"] == '{"png": "[2,048 characters of base64]"}'
 
 
-def test_what_is_not_on_record_is_said() -> None:
+def test_notes_report_a_missing_journal_and_missing_or_unreadable_requests() -> None:
     assert conversation(History(rollout_id="p"))["notes"] == [NO_JOURNAL]
     told = conversation(history_of([model_call([], "Yes.") | {"request": ()}]))
     assert told["notes"] == [NO_REQUESTS]
@@ -302,7 +302,9 @@ ODD = st.recursive(
 
 @settings(max_examples=60, deadline=None)
 @given(ODD, st.lists(ODD, max_size=3), st.sampled_from([api.path for api in APIS]))
-def test_nothing_malformed_is_an_error(request: Any, events: list[Any], path: str) -> None:
+def test_malformed_requests_and_replies_do_not_raise(
+    request: Any, events: list[Any], path: str
+) -> None:
     streamed = "".join(f"data: {json.dumps(event)}\n\n" for event in events).encode()
     bodies = [streamed, *(json.dumps(event).encode() for event in events)]
     history = history_of(model_call(request, body, path) for body in bodies)
@@ -311,7 +313,7 @@ def test_nothing_malformed_is_an_error(request: Any, events: list[Any], path: st
     assert told["tokens"] == tokens(history)
 
 
-def test_it_needs_no_server_library() -> None:
+def test_the_module_imports_no_server_library() -> None:
     code = """import sys, quiesce.participants.histories.conversation
 assert not {"starlette", "uvicorn"} & sys.modules.keys()"""
     subprocess.run([sys.executable, "-c", code], check=True, cwd=REPOSITORY)

@@ -1,4 +1,4 @@
-"""Histories to look at: of loops that ran on real servers, and of exchanges that are made up."""
+"""Builders of sample histories, from loops run on real servers or from made-up exchanges."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def played(root: Path, loop: Loop, model: Model, *resources: MakeResource) -> Hi
 
 
 def model_call(request: Any, reply: Any, route: str = CHAT, **more: Any) -> dict[str, Any]:
-    """reply: a text for a chat completion, else bytes or JSON."""
+    """Return a model call. A str `reply` becomes a chat completion; others are bytes or JSON."""
     if isinstance(reply, str):
         reply = {"choices": [{"message": says("assistant", reply)}]}
     return tool_call({"messages": request} if isinstance(request, list) else request, reply) | {

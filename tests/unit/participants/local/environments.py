@@ -1,4 +1,4 @@
-"""Counters that keep their total in many ways. Each `step(points)` returns the running total."""
+"""Counters that store their total in many ways. Each `step(points)` returns the running total."""
 
 import copyreg
 import dataclasses
@@ -22,13 +22,13 @@ from gymnasium.utils import EzPickle
 from quiesce.local import checkpointed
 
 GAME = "import sys\ntotal = 0\nfor line in sys.stdin: print(total := total + int(line), flush=True)"
-TOTALS, STEPS, CLEANUPS = defaultdict(int), [], []  # STEPS: every step that really ran
+TOTALS, STEPS, CLEANUPS = defaultdict(int), [], []  # STEPS lists every step that really ran.
 PRIZES = {points: points for points in range(5000)}
 total = 0
 
 
 def new_process():
-    """Forget what a crash would."""
+    """Reset the state that a crash would lose."""
     global total  # noqa: PLW0603
     total = InClass.total = 0
     TOTALS.clear()
@@ -231,7 +231,7 @@ class InSeededGenerator:
 
 
 def own(kind, **options):
-    """A subclass that is the session itself."""
+    """Return a subclass of `kind` that is itself the session, without a wrapper."""
     return checkpointed("step", **options)(type(kind.__name__, (kind,), {"__module__": __name__}))
 
 
@@ -266,7 +266,7 @@ class Card:
 
 
 class Ordinary(Tally):
-    """Unseeded, so that only its saved state can continue it."""
+    """A counter with unseeded generators, so only its saved state can continue it."""
 
     log = logging.getLogger(__name__)
 

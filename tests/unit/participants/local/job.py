@@ -1,4 +1,4 @@
-"""A trainer that plays in its own process, small enough to be killed at every call."""
+"""A trainer that plays rollouts in its own process, small enough to be killed at every call."""
 
 import asyncio
 import random
@@ -13,7 +13,10 @@ TURNS = 3
 
 @checkpointed("reset", "step")
 class Dice:
-    """Unseeded, so only a saved session can go on. moves: of all dice, in this process."""
+    """An unseeded environment, so only a saved session can continue it.
+
+    `moves` counts the steps of all instances in this process.
+    """
 
     moves = 0
 
@@ -29,7 +32,10 @@ class Dice:
 
 
 class LocalRolloutsHarness:
-    """asked: the model calls that went out. The model never gives the same reply twice."""
+    """An engine with local rollouts, and a model that never gives the same reply twice.
+
+    `asked` lists the prompts that really reached the model.
+    """
 
     replies = count()
 
@@ -65,7 +71,7 @@ class LocalRolloutsHarness:
 
 @asynccontextmanager
 async def life(store, if_diverged="start_over", **options):
-    """Restored; what still runs at the end dies without another save."""
+    """Yield a restored job. On exit, cancel its remaining tasks without saving, like a crash."""
     living, before = LocalRolloutsHarness(store, **options), asyncio.all_tasks()
     Dice.moves = 0
     await living.engine.restore(if_none="start", if_diverged=if_diverged)

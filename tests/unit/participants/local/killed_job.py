@@ -1,7 +1,7 @@
-"""A job for SIGKILL: `python -m tests.unit.participants.local.killed_job ROOT`.
+"""A job to kill with SIGKILL: `python -m tests.unit.participants.local.killed_job ROOT`.
 
-It prints a line when a call is made, and another when the loop has got that turn. The model's
-replies are random, so that a turn which is made twice shows.
+It prints one line when a model call is made, and another when the loop receives the reply. The
+replies are random, so a turn that is generated twice can be detected.
 """
 
 import asyncio
@@ -51,7 +51,7 @@ async def rollout(name):
 
 
 async def main(root):
-    write_ahead.PATIENCE_S = 600.0  # a busy machine must not look like a slow disk
+    write_ahead.PATIENCE_S = 600.0  # A busy machine must not be mistaken for a slow disk.
     job = LocalJob(root, list, Config(snapshot_attempt_interval_s=0.03), write_ahead=True)
     async with job.running():
         await asyncio.gather(*(play(job, "g", n, partial(rollout, n)) for n in range(ROLLOUTS)))

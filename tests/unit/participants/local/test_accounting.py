@@ -1,4 +1,4 @@
-"""What is reported about local rollouts: time held, calls lost, and wrong step numbers."""
+"""Reporting on local rollouts: time held, calls lost, and wrong step numbers."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ from tests.unit.participants.local.job import life
 
 
 class SlowWriter(Participant):
-    """It holds nothing."""
+    """A participant with a slow commit that does not hold any rollouts."""
 
     name, fails = "slow", False
 
@@ -65,13 +65,13 @@ async def test_a_save_counts_as_held_only_the_rollouts_that_it_holds(store, capl
     await engine.close()
 
 
-async def test_a_crash_costs_the_calls_since_the_snapshot_once(tmp_path):
+async def test_calls_lost_in_a_crash_are_counted_once(tmp_path):
     async with life(FolderStore(tmp_path)) as first:
         first.tasks = [asyncio.create_task(talk(first.rollouts, name)) for name in "ab"]
         await asyncio.sleep(2.5)
         await first.save()
         await asyncio.sleep(10)
-        first.rollouts.forget(["b"])  # the trainer has its result, and does not play it again
+        first.rollouts.forget(["b"])  # The trainer has b's result and will not play it again.
     for _ in range(2):
         async with life(FolderStore(tmp_path)) as later:
             assert later.engine.status()["costs"]["turns_redone/restore"] == 4
@@ -109,7 +109,7 @@ async def test_a_step_may_be_reported_after_its_checkpoint(store, caplog):
     assert not warned(caplog)
 
 
-async def test_an_anchor_of_another_step_than_the_last_saved_is_reported(store, caplog):
+async def test_an_anchor_that_differs_from_the_last_saved_step_warns_once(store, caplog):
     rollouts = LocalRollouts()
     engine = Engine(Config(), store, [rollouts], anchor=lambda: Anchor(2, "weights"))
     for step, warnings in ((None, 0), (1, 1), (1, 1)):
@@ -133,7 +133,7 @@ async def test_a_finished_job_lists_its_rollouts_as_finished_and_with_their_call
     assert "the trainer has stopped" in told(["rollouts", str(tmp_path), "--snapshot", early])[1]
 
 
-async def test_the_block_of_a_job_may_close_the_engine_itself(tmp_path):
+async def test_the_engine_may_be_closed_inside_the_running_block(tmp_path):
     job = LocalJob(tmp_path, list)
     async with job.running():
         saved = await job.engine.save()

@@ -1,4 +1,4 @@
-"""An asynchronous trainer: workers put finished rollouts into a queue, and each step takes two."""
+"""Catch-up of an asynchronous trainer: workers queue finished rollouts, and each step takes two."""
 
 import asyncio
 
@@ -15,7 +15,11 @@ BATCH, WORKERS, STEPS = 2, 3, 5
 
 
 class AsynchronousTrainer:
-    """batches: by step, each rollout's group and the weights that its turns were sampled from."""
+    """A trainer whose workers keep playing rollouts while it trains.
+
+    `batches` maps each step to its rollouts, each as its group and the policy versions that its
+    turns were sampled from.
+    """
 
     def __init__(self, living, turns_s, trained=()):
         self.living, self.turns_s, self.batches = living, turns_s, dict(trained)
@@ -77,7 +81,7 @@ def test_repeated_steps_get_the_same_batches_and_weights_never_go_back(
 
 
 async def two_steps_and_one_unfinished(store):
-    """b is consumed by step 1, a by step 2; then d and c finish, and e does not."""
+    """Save a job: step 1 consumed b, step 2 consumed a, d and then c finished, and e did not."""
     async with life(store) as first:
         for group in "badc":
             await first.play(group=group)
@@ -95,7 +99,7 @@ def begun(living, groups):
     return ended
 
 
-async def test_rollouts_come_back_step_by_step_and_then_in_their_old_order(store):
+async def test_restored_rollouts_finish_step_by_step_and_then_in_their_original_order(store):
     await two_steps_and_one_unfinished(store)
     async with life(store) as second:
         ended = begun(second, "abcde")
@@ -121,14 +125,14 @@ async def test_a_rollout_that_the_snapshot_lacks_ends_the_catch_up(store, caplog
 @pytest.mark.parametrize(
     ("groups", "awaited"), [("ae", "rollout b/0"), ("abe", "consumed(1, ...)")]
 )
-async def test_nobody_waits_for_ever(store, caplog, groups, awaited):
+async def test_a_stalled_catch_up_times_out(store, caplog, groups, awaited):
     await two_steps_and_one_unfinished(store)
     async with life(store, catch_up_timeout_s="1m") as second:
-        await asyncio.sleep(600)  # the trainer loads its weights
+        await asyncio.sleep(600)  # The trainer loads its weights.
         ended = begun(second, groups)
         await asyncio.sleep(59)
         assert "a" not in ended
-        second.rollouts.saved(0)  # no progress, so the wait is not prolonged
+        second.rollouts.saved(0)  # This is not progress, so it does not extend the wait.
         await asyncio.sleep(30)
         assert sorted(ended) == list(groups)
         await second.save()
@@ -139,7 +143,7 @@ async def test_nobody_waits_for_ever(store, caplog, groups, awaited):
     assert caplog.messages == []
 
 
-async def test_with_fewer_workers_the_gpus_do_not_idle_for_the_whole_timeout(store, caplog):
+async def test_with_fewer_workers_the_catch_up_stops_waiting_after_five_minutes(store, caplog):
     await two_steps_and_one_unfinished(store)
     async with life(store) as second:
         await asyncio.wait_for(second.play(group="a"), 301)
@@ -158,14 +162,14 @@ async def test_the_wait_does_not_count_against_the_time_limits_of_a_loop(store):
     assert len(second.asked) == 2
 
 
-async def test_nobody_waits_for_a_group_that_had_a_failure(store, caplog):
+async def test_the_catch_up_does_not_wait_for_a_group_that_had_a_failure(store, caplog):
     async def fails():
         raise ConnectionError
 
     async with life(store) as first:
         with pytest.raises(ConnectionError):
             await first.play(fails)
-        await first.play(member=1)  # in its place
+        await first.play(member=1)  # This replaces the failed rollout.
         await first.play(group="other")
         await first.save()
     async with life(store) as second:
@@ -200,7 +204,7 @@ async def test_histories_stay_until_a_checkpoint_contains_their_step(store):
     assert set(first.rollouts._histories) == {"b/0", "c/0"}
 
 
-async def test_rollouts_that_the_trainer_never_comes_back_to_are_dropped(store):
+async def test_restored_rollouts_that_the_trainer_never_plays_again_are_dropped(store):
     await two_steps_and_one_unfinished(store)
     async with life(store) as second:
         await second.play(group="z")

@@ -56,7 +56,7 @@ async def test_prompt_ids_in_replies_are_stored_about_once(store, loop, conversa
         assert await second.play(loop) == before
 
 
-async def test_a_save_after_one_more_turn_writes_about_one_turn_also_after_a_restore(tmp_path):
+async def test_a_save_after_one_more_turn_writes_about_one_turn_even_after_a_restore(tmp_path):
     def files():
         found = (path.stat() for path in tmp_path.glob("snapshot_*/local_rollouts/*"))
         return {one.st_ino: one.st_size for one in found}
@@ -76,7 +76,7 @@ async def test_a_save_after_one_more_turn_writes_about_one_turn_also_after_a_res
         assert await third.play(lambda: converse(102)) == [*before, after[-1]]
 
 
-async def test_a_reply_that_is_rejected_after_a_restore_stays_the_base_of_others(store):
+async def test_replies_encoded_against_a_rejected_reply_still_decode_after_a_restore(store):
     async def loop(rejected=None):
         def call():
             return asyncio.sleep(0, shared + random.randbytes(8))

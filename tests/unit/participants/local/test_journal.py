@@ -1,4 +1,4 @@
-"""What local rollouts gain from their journal: reading, keeping, going back, forks and replay."""
+"""The journal of local rollouts: reading, archiving, going back, forks and replay."""
 
 import asyncio
 import contextlib
@@ -51,7 +51,7 @@ class Tokens:
     ],
 )
 @pytest.mark.parametrize("container", [list, np.array])
-async def test_token_ids_are_read_as_turns_with_only_what_is_new(request_of, container):
+async def test_token_ids_are_read_as_turns_that_show_only_the_new_tokens(request_of, container):
     async def loop():
         ids = [10, 11, 12]
         for new in ([20, 21], [30]):
@@ -143,7 +143,7 @@ async def test_going_back_keeps_the_matching_calls_and_their_random_state(
     assert third.rollouts.history("g", 0).turns == len(changed)
 
 
-async def test_a_session_does_not_go_back_to_between_calls_that_overlapped(store):
+async def test_a_session_cannot_go_back_to_a_point_between_overlapping_calls(store):
     async def loop(second):
         dice = Dice()
         dice.reset()
@@ -291,7 +291,7 @@ def test_the_replay_check_finds_a_change_without_making_a_call(tmp_path, change,
     assert (verdict.outcome, verdict.call, REAL_CALLS) == (outcome, call, [])
 
 
-def test_a_run_that_raised_is_kept_with_its_error(tmp_path):
+def test_a_run_that_raised_is_archived_with_its_error(tmp_path):
     history = kept(tmp_path / "kept", game, fails=True)
     assert (history.end, history.error, history.turns) == ("agent_error", "RuntimeError: broken", 3)
     assert asyncio.run(replay(history, game))
@@ -315,7 +315,7 @@ def test_the_replay_check_gives_up_on_a_loop_that_hangs(tmp_path):
     assert verdict.outcome == "timed_out"
 
 
-def test_a_kept_parent_needs_its_labels_and_then_forks(tmp_path):
+def test_forking_a_kept_rollout_requires_reading_it_as_forkable(tmp_path):
     fork = partial(play, LocalRollouts(), "fork", 0, partial(game, {"fails": False}), turn=2)
     with pytest.raises(ValueError, match="forkable=True"):
         asyncio.run(fork(parent=kept(tmp_path / "kept", game)))
@@ -341,7 +341,7 @@ class Grader:
 
 
 @pytest.mark.parametrize("first_action", [1, 2])
-async def test_a_changed_session_outdates_the_calls_that_are_given_it(store, first_action):
+async def test_a_changed_session_invalidates_calls_that_take_it_as_an_argument(store, first_action):
     async def loop(*actions):
         tally, grader = Tally(), Grader()
         for action in actions:
@@ -368,7 +368,7 @@ async def test_a_fork_does_not_go_back_into_its_shared_session_calls(store, acti
             await living.play(partial(loop, actions), "fork", parent=parent)
 
 
-def test_keeping_does_not_save_the_error_that_ended_the_loop(tmp_path):
+def test_archiving_does_not_save_the_loops_final_error_for_replay(tmp_path):
     async def loop():
         tally = Tally()
         tally.step(await ask("once"))
@@ -385,7 +385,7 @@ def test_keeping_does_not_save_the_error_that_ended_the_loop(tmp_path):
 
 
 @pytest.mark.parametrize("task", [{"secret_word": "apple"}, "Find the secret number if x=5"])
-async def test_a_task_is_recorded_as_it_is(task):
+async def test_a_task_is_recorded_without_redaction(task):
     rollouts = LocalRollouts()
     await play(rollouts, "g", 0, partial(answer, 1), task=task)
     assert rollouts.history("g", 0).task == task
@@ -407,7 +407,7 @@ def test_the_replay_check_waits_for_jobs_in_threads(tmp_path):
     assert REAL_CALLS == []
 
 
-def test_the_replay_check_skips_a_rollout_that_went_on_after_a_cancelled_call(tmp_path):
+def test_the_replay_check_skips_a_rollout_that_continued_after_a_cancelled_call(tmp_path):
     async def loop(task):
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(recorded("slow", asyncio.Event().wait), 0.05)

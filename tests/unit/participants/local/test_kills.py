@@ -11,7 +11,7 @@ from tests.unit.participants.local import killed_job
 KILLS = 3
 
 
-def test_no_finished_turn_is_made_again_or_changed_after_sigkill(tmp_path):
+def test_no_finished_turn_is_regenerated_or_changed_after_sigkill(tmp_path):
     turns = {}
     for calls in [*(random.randint(1, 30) for _ in range(KILLS)), None]:
         command = [sys.executable, "-m", killed_job.__name__, str(tmp_path)]

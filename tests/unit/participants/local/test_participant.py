@@ -75,7 +75,7 @@ async def test_an_option_that_does_nothing_warns_once(store, caplog, use):
     assert f'="{use.__name__}") does not' in warning
 
 
-async def test_a_restore_that_is_handed_over_keeps_the_histories(tmp_path):
+async def test_a_split_restore_preserves_the_histories(tmp_path):
     async with life(FolderStore(tmp_path)) as first:
         before = await first.play()
         await first.save()
@@ -89,7 +89,7 @@ async def test_a_restore_that_is_handed_over_keeps_the_histories(tmp_path):
     await trainer.engine.close()
 
 
-async def test_no_restore_replaces_a_rollout_that_is_being_played(store):
+async def test_a_restore_is_refused_while_a_rollout_is_running(store):
     async with life(store) as living:
         playing = living.play()
         await living.save()
@@ -99,7 +99,7 @@ async def test_no_restore_replaces_a_rollout_that_is_being_played(store):
 
 
 class Stored(Participant):
-    """Writes the part as a release did."""
+    """A participant that writes the part in the format of an earlier release."""
 
     name = "local_rollouts"
 
@@ -121,7 +121,7 @@ async def stored(history):
 
 
 @pytest.mark.parametrize("file", ["format_1.json", "format_1_states.json"])
-async def test_what_an_earlier_release_stored_is_replayed_and_saved_again(caplog, file):
+async def test_a_history_from_an_earlier_release_is_replayed_and_saved_again(caplog, file):
     released = json.loads(Path(__file__).with_name(file).read_text())
     store = await stored(released["history"])
     for _ in range(2):
@@ -183,7 +183,7 @@ async def test_a_damaged_history_is_refused():
             pass
 
 
-def test_show_tells_what_is_saved(tmp_path):
+def test_show_summarizes_the_saved_rollouts(tmp_path):
     async def job():
         async with life(FolderStore(tmp_path)) as living:
             for group in "ab":

@@ -10,7 +10,7 @@ from tests.unit.participants.local.job import TURNS, Dice, life
 
 
 async def saved_at(store, seconds, loop=lambda living: living.game()):
-    """Plays to the end, with one save on the way."""
+    """Play a rollout to its end, saving once after `seconds`, and return its result."""
     async with life(store) as first:
         playing = first.play(lambda: loop(first))
         await asyncio.sleep(seconds)
@@ -19,7 +19,7 @@ async def saved_at(store, seconds, loop=lambda living: living.game()):
 
 
 @pytest.mark.parametrize("calls", range(2 * TURNS + 1))
-async def test_a_rollout_goes_on_after_its_last_saved_call(store, calls):
+async def test_a_rollout_continues_after_its_last_saved_call(store, calls):
     before = await saved_at(store, calls + 0.5)
     async with life(store) as second:
         after = await second.play()
@@ -105,7 +105,7 @@ async def test_tasks_of_the_run_that_started_over_leave_no_trace(store):
         assert await third.play(lambda: loop(third, "new")) == after
 
 
-async def test_a_loop_may_change_the_reply_that_it_got(store):
+async def test_mutating_a_reply_does_not_change_the_recorded_reply(store):
     async def appends(_):
         reply = await recorded("x", lambda: asyncio.sleep(0, [1]))
         reply.append(2)
@@ -116,7 +116,7 @@ async def test_a_loop_may_change_the_reply_that_it_got(store):
         assert await second.play(lambda: appends(second)) == [1, 2]
 
 
-async def test_a_call_that_was_under_way_is_made_again_beside_a_saved_session(store, caplog):
+async def test_a_call_in_flight_is_repeated_while_a_parallel_session_is_restored(store, caplog):
     async def beside(living):
         return await asyncio.gather(living.game(), living.model("slow", 100))
 
@@ -126,7 +126,7 @@ async def test_a_call_that_was_under_way_is_made_again_beside_a_saved_session(st
     assert (second.asked, caplog.messages) == (["slow"], [])
 
 
-async def test_without_a_session_a_changed_loop_keeps_the_calls_that_agree(store, caplog):
+async def test_without_a_session_a_changed_loop_keeps_the_matching_calls(store, caplog):
     async def talks(living, second):
         return [await living.model("first"), await living.model(second)]
 
@@ -137,7 +137,7 @@ async def test_without_a_session_a_changed_loop_keeps_the_calls_that_agree(store
     assert "saved replies are not used" in caplog.text
 
 
-async def test_the_order_of_keys_is_no_change(store):
+async def test_the_order_of_keys_does_not_change_a_request(store):
     def asks(living, request):
         return asyncio.gather(living.model(request), living.model({"bias": {7: 1.0}}))
 
@@ -150,7 +150,7 @@ async def test_the_order_of_keys_is_no_change(store):
     ("changed", "why"),
     [({"prompt": "roll"}, "Dice.step is not called as"), ({"turns": 1}, "it ends earlier")],
 )
-async def test_a_loop_that_leaves_its_session_halfway_starts_over(store, caplog, changed, why):
+async def test_a_loop_that_diverges_from_its_saved_session_starts_over(store, caplog, changed, why):
     async def forgiving(living):
         try:
             return await living.game(**changed)
@@ -167,7 +167,7 @@ async def test_a_loop_that_leaves_its_session_halfway_starts_over(store, caplog,
         assert await third.play(lambda: forgiving(third)) == after
 
 
-async def test_another_task_drops_the_history(store, caplog):
+async def test_a_changed_task_drops_the_history(store, caplog):
     before = await saved_at(store, 9)
     async with life(store) as second:
         assert (await second.play(task={"level": np.arange(2)}))[1] != before[1]
@@ -204,7 +204,7 @@ async def test_a_failure_that_the_loop_survived_is_raised_again(store):
         assert await second.play(Flaky(9).retries) == ("away 503", "card")
 
 
-async def test_a_failure_that_ended_the_loop_costs_no_saved_turn(store):
+async def test_a_failure_that_ended_the_loop_loses_no_saved_turn(store):
     async def loop(living, failures):
         return await living.model("first"), await recorded("x", Flaky(failures).generate)
 
@@ -217,13 +217,13 @@ async def test_a_failure_that_ended_the_loop_costs_no_saved_turn(store):
     assert second.asked == []
 
 
-async def test_a_saved_failure_does_not_end_every_later_life(store):
+async def test_a_saved_failure_does_not_end_every_later_attempt(store):
     await saved_at(store, 9, lambda _: Flaky(1).retries())
     async with life(store) as second:
         assert await second.play(lambda: recorded("x", Flaky(0).generate)) == "card"
 
 
-async def test_a_reply_that_cannot_be_pickled_is_asked_for_again(store, caplog):
+async def test_a_reply_that_cannot_be_pickled_is_requested_again(store, caplog):
     async def locks(_):
         return [await recorded("x", lambda: asyncio.sleep(0, threading.Lock())) for _ in range(2)]
 
@@ -267,7 +267,7 @@ async def test_outside_of_play_nothing_is_recorded(store):
         assert await living.game() != await living.game()
 
 
-async def test_a_name_is_played_once(store):
+async def test_a_rollout_name_cannot_be_played_twice(store):
     async with life(store) as living:
         first = living.play()
         for _ in ("while it runs", "and after its end"):
@@ -276,7 +276,7 @@ async def test_a_name_is_played_once(store):
             await first
 
 
-async def test_wrong_arguments_are_named(store):
+async def test_invalid_arguments_are_rejected_with_advice(store):
     async with life(store) as living:
         for arguments, advice in [
             ((living.rollouts, 7, 0, living.game), "group must be a str"),

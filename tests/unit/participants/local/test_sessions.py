@@ -17,7 +17,7 @@ from tests.unit.participants.local.job import Dice, life
 
 class Counter:
     def __init__(self):
-        self.total, self.again = 0, self.add  # it refers to itself
+        self.total, self.again = 0, self.add  # The bound method is a reference to the instance.
 
     def add(self, amount):
         self.total += amount + random.random()
@@ -80,7 +80,7 @@ class Replacing(Locked):
 
 
 class Wrapping(Locked):
-    """As pydantic does."""
+    """A session whose pickled state wraps its `__dict__`, as a pydantic model's does."""
 
     def __getstate__(self):
         return {"__dict__": vars(self)}
@@ -90,7 +90,7 @@ class Wrapping(Locked):
 
 
 async def twice(store, loop, changed=None):
-    """What it gives before a save, and after the restore."""
+    """Return the loop's result before a save, and its result after the restore."""
     async with life(store) as first:
         before = await first.play(loop)
         await first.save()
@@ -99,7 +99,7 @@ async def twice(store, loop, changed=None):
 
 
 @pytest.mark.parametrize("kind", [Plain, Slotted, Locked, WithCodec, Nested, Doubling])
-async def test_a_session_comes_back_with_its_replies(store, kind, caplog):
+async def test_a_session_is_restored_with_its_replies(store, kind, caplog):
     async def loop():
         counter = kind()
         return counter.add(1), counter.add(amount=2), counter.total
@@ -109,7 +109,9 @@ async def test_a_session_comes_back_with_its_replies(store, kind, caplog):
 
 
 @pytest.mark.parametrize("kind", [Locked, LockedToo, Replacing, Wrapping])
-async def test_a_session_refers_to_itself_and_keeps_what_was_left_out(store, kind, caplog):
+async def test_a_restored_session_keeps_self_references_and_left_out_attributes(
+    store, kind, caplog
+):
     async def loop():
         counter = kind()
         lock = counter.lock
@@ -131,7 +133,7 @@ class Quiz:
         return self.question, len(self.board)
 
 
-async def test_a_session_belongs_to_what_it_was_made_of(store):
+async def test_a_saved_session_is_matched_by_its_constructor_arguments(store):
     async def asks(quiz, seconds):
         await asyncio.sleep(seconds)
         return quiz.ask()[0], hasattr(quiz, "bonus")
@@ -156,7 +158,7 @@ async def test_sessions_that_share_an_object_are_played_again(store, caplog):
     assert "'board' is shared with another session" in caplog.text
 
 
-async def test_replies_that_repeat_the_conversation_do_not_grow_with_its_square(store):
+async def test_replies_that_repeat_the_conversation_do_not_take_quadratic_space(store):
     @checkpointed("step")
     class Chat:
         def __init__(self):
@@ -183,7 +185,7 @@ async def test_replies_that_repeat_the_conversation_do_not_grow_with_its_square(
 
 
 @given(st.lists(st.binary(max_size=200), max_size=8), st.data())
-def test_a_delta_gives_back_its_bytes(pieces, data):
+def test_a_delta_decodes_to_the_original_bytes(pieces, data):
     old = b"".join(pieces)
     new = b"".join(data.draw(st.lists(st.sampled_from([*pieces, b"new"]))))
     assert binary_deltas.decode(binary_deltas.encode(new, old), old) == new
@@ -234,7 +236,7 @@ async def test_arguments_that_cannot_be_compared_are_trusted_only_until_a_new_re
     assert after > 100
 
 
-async def test_a_start_over_resets_an_environment_that_was_made_outside(store):
+async def test_a_start_over_resets_an_environment_created_outside_the_loop(store):
     async def loop(outer, amount):
         inner = Slotted()
         return outer.add(10), inner.add(1), inner.add(amount)
@@ -272,7 +274,7 @@ async def test_a_shared_tool_saves_the_state_that_it_is_given_between_calls(stor
     assert caplog.messages == []
 
 
-async def test_a_call_that_was_cut_off_is_in_no_saved_state(store):
+async def test_the_effects_of_a_cancelled_call_are_not_saved(store):
     tool = SharedTool()
 
     async def loop(limit_s):
@@ -316,7 +318,9 @@ async def test_a_session_that_cannot_be_pickled_is_played_again(store, caplog):
     assert "'lock' cannot be pickled" in said
 
 
-async def test_a_state_that_cannot_be_loaded_costs_only_its_rollout(store, caplog, monkeypatch):
+async def test_a_rollout_starts_over_if_its_saved_state_cannot_be_loaded(
+    store, caplog, monkeypatch
+):
     async def loop():
         return WithCodec().add(1)
 
@@ -353,6 +357,6 @@ async def test_an_environment_outlives_its_rollout(store):
         (lambda: checkpointed("step")(Counter), "Counter has no plain method 'step'"),
     ],
 )
-def test_a_wrong_line_is_refused(wrap, advice):
+def test_invalid_use_of_the_checkpointed_decorator_is_rejected(wrap, advice):
     with pytest.raises(ValueError, match=advice):
         wrap()

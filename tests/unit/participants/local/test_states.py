@@ -77,7 +77,7 @@ class Riddle:
         return self.secret[0]
 
 
-async def test_another_reply_starts_the_rollout_over(store, caplog):
+async def test_a_different_reply_on_a_rerun_starts_the_rollout_over(store, caplog):
     before, after, rollouts = await restored(store, lambda: five_steps(Riddle()))
     assert len(set(after)) == 1
     assert after != before
@@ -131,7 +131,7 @@ class TellsAProgram(Tally):
 
 
 @pytest.mark.parametrize(("kind", "steps"), [(AsksAProgram, 5), (TellsAProgram, 2)])
-async def test_steps_run_again_only_if_they_learn_from_another_process(store, kind, steps):
+async def test_steps_run_again_only_if_they_read_from_another_process(store, kind, steps):
     await restored(store, lambda: five_steps(kind()))
     assert len(STEPS) == steps
 
@@ -292,7 +292,7 @@ class Board:
         return self.cells, self.players[0]["moves"]
 
 
-async def test_constants_and_returned_arrays_cost_no_step(store):
+async def test_shared_constants_and_returned_arrays_do_not_force_a_rerun(store):
     async def loop():
         env, seen = Board(rules := {"size": 3}), []
         for number in range(5):
@@ -335,7 +335,7 @@ class Mover(Tally):
         return super().step(move.points)
 
 
-async def test_an_argument_that_is_no_json_is_compared_too(store):
+async def test_an_argument_that_is_not_json_is_compared_too(store):
     async def loop(points):
         env = Mover()
         return [env.step(Move(points * await turn(number))) for number in range(5)]

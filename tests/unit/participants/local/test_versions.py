@@ -36,7 +36,7 @@ async def saved_with_versions_3_and_4(store):
         await first.save()
 
 
-async def test_a_job_that_sets_no_version_keeps_0(store, caplog):
+async def test_a_job_that_sets_no_version_labels_every_call_with_0(store, caplog):
     async with life(store) as first:
         first.play(lambda: talk(first))
         await asyncio.sleep(2.5)
@@ -53,7 +53,7 @@ async def test_a_job_that_sets_no_version_keeps_0(store, caplog):
 async def test_a_call_that_overlaps_an_update_has_no_version(store, generations, version, expected):
     async with life(store) as living:
         playing = living.play(lambda: talk(living))
-        await asyncio.sleep(1.95)  # the second call ends before the version is set
+        await asyncio.sleep(1.95)  # The second call ends before the version is set.
         await update(living, version, generations)
         await playing
     assert labels(living)[0] == expected
@@ -71,7 +71,7 @@ async def test_a_rollout_that_ends_during_an_update_has_no_version_yet(store):
 
 
 class Handle:
-    """Pickles arguments and results, as the handle of a Ray actor does."""
+    """A fake Ray actor handle, which pickles arguments and results as a real one does."""
 
     def __init__(self, actor):
         self._actor = actor
@@ -119,7 +119,9 @@ async def test_labels_survive_a_second_restore(store):
 
 
 @pytest.mark.parametrize("sets_it_at_startup", [True, False])
-async def test_a_repeated_step_does_not_bring_its_old_weights_back(store, sets_it_at_startup):
+async def test_turns_from_before_a_repeated_step_stay_marked_as_rolled_back(
+    store, sets_it_at_startup
+):
     async def train(living, steps):
         for step in steps:
             await living.play(lambda: talk(living, 1), str(step))

@@ -49,7 +49,7 @@ async def calls_to_finish(root, **options):
 
 
 async def crash_after_two_calls(root, **options):
-    """The snapshot has the first of them."""
+    """Crash after two calls, of which the snapshot contains only the first."""
     async with logged(root, **options) as living:
         living.play(lambda: talk(living))
         await asyncio.sleep(1.5)
@@ -73,7 +73,7 @@ async def test_no_call_is_made_twice_in_crashes_before_the_first_snapshot(tmp_pa
 
 
 @pytest.mark.parametrize("in_thread", [False, True])
-async def test_a_turn_is_on_the_disk_before_the_loop_goes_on(tmp_path, in_thread):
+async def test_a_turn_is_on_disk_before_the_loop_continues(tmp_path, in_thread):
     async def loop(living, crash):
         dice, seen = Dice(), []
         if in_thread:
@@ -98,7 +98,7 @@ async def test_a_turn_is_on_the_disk_before_the_loop_goes_on(tmp_path, in_thread
 
 
 @pytest.mark.parametrize("damage", ["cut", "flipped"])
-async def test_damage_at_any_byte_leaves_an_earlier_cut(tmp_path, damage):
+async def test_damage_at_any_byte_restores_the_log_up_to_the_last_intact_record(tmp_path, damage):
     async with logged(tmp_path) as living:
         await living.play(lambda: living.game(turns=1))
     (path,), store = log_files(tmp_path), living.engine.store
@@ -121,7 +121,7 @@ async def test_damage_at_any_byte_leaves_an_earlier_cut(tmp_path, damage):
     assert restored(whole).histories == list(living.rollouts._histories.values())
 
 
-async def test_the_log_goes_on_after_a_torn_record(tmp_path, caplog):
+async def test_logging_continues_after_a_torn_record(tmp_path, caplog):
     await crash_after_two_calls(tmp_path)
     with log_files(tmp_path)[-1].open("ab") as file:
         file.write((100).to_bytes(8) + b"torn")
@@ -147,7 +147,7 @@ async def test_a_published_snapshot_trims_the_log(tmp_path):
     assert log_files(tmp_path) == []
 
 
-async def test_a_job_without_the_option_uses_the_log_and_trims_it(tmp_path):
+async def test_a_job_without_write_ahead_still_uses_and_trims_an_existing_log(tmp_path):
     await crash_after_two_calls(tmp_path)
     async with life(FolderStore(tmp_path)) as living:
         await living.play(lambda: talk(living))
@@ -155,7 +155,7 @@ async def test_a_job_without_the_option_uses_the_log_and_trims_it(tmp_path):
     assert (living.asked, log_files(tmp_path)) == ([2, 3], [])
 
 
-async def test_going_back_abandons_the_log_for_good(tmp_path):
+async def test_going_back_abandons_the_log_permanently(tmp_path):
     saved = await crash_after_two_calls(tmp_path)
     going_back = LocalRolloutsHarness(FolderStore(tmp_path))
     await going_back.engine.restore(snapshot=saved.snapshot)
@@ -178,7 +178,7 @@ async def test_the_log_of_a_damaged_snapshot_is_not_applied_to_an_older_one(tmp_
     assert second.asked == [1, 2, 3]
 
 
-async def test_a_restore_that_is_handed_over_uses_the_log(tmp_path):
+async def test_a_split_restore_uses_the_log(tmp_path):
     await crash_after_two_calls(tmp_path)
     driver, trainer = (
         LocalRolloutsHarness(FolderStore(tmp_path), write_ahead=True) for _ in range(2)
@@ -205,7 +205,9 @@ async def test_a_process_that_has_lost_the_root_cannot_change_the_log(tmp_path):
 @pytest.mark.parametrize(
     ("writers_key", "asked"), [(KEY, [2, 3]), (None, [0, 1, 2, 3]), (KEY[::-1], [0, 1, 2, 3])]
 )
-async def test_a_signed_root_takes_only_a_log_with_its_key(tmp_path, caplog, writers_key, asked):
+async def test_a_signed_root_accepts_only_a_log_signed_with_its_key(
+    tmp_path, caplog, writers_key, asked
+):
     async with logged(tmp_path, key=writers_key) as writer:
         writer.play(lambda: talk(writer))
         await asyncio.sleep(2.5)
@@ -236,7 +238,7 @@ def test_commands_work_on_a_root_with_a_log_and_leave_it_alone(tmp_path):
 
 
 @pytest.mark.parametrize(("saves", "asked"), [(False, [1, 2, 3]), (True, [])])
-async def test_rollouts_go_on_with_a_full_disk_and_the_log_resumes_at_a_snapshot(
+async def test_rollouts_continue_on_a_full_disk_and_the_log_resumes_at_a_snapshot(
     tmp_path, monkeypatch, caplog, *, saves, asked
 ):
     def full(*_):
@@ -273,7 +275,7 @@ async def test_rollouts_wait_once_for_a_disk_that_hangs(tmp_path, monkeypatch, c
     assert (len(caplog.messages), await calls_to_finish(tmp_path)) == (1, [])
 
 
-async def test_the_option_warns_if_it_has_no_effect(store, caplog):
+async def test_write_ahead_warns_if_it_has_no_effect(store, caplog):
     async with life(store, write_ahead=True) as living:
         await living.play()
     assert "write_ahead=True has no effect" in caplog.text
@@ -358,7 +360,7 @@ async def test_a_cancelled_rollout_counts_as_failed_only_if_the_trainer_moves_on
 @asynccontextmanager
 async def crashing_job(root, checkpoints, step):
     job = LocalJob(root, lambda: checkpoints, write_ahead=True)
-    with pytest.raises(ExceptionGroup) as raised:  # an error skips the last snapshot
+    with pytest.raises(ExceptionGroup) as raised:  # An error skips the final snapshot.
         async with job.running(step) as resumed:
             yield job, resumed
             raise ConnectionAbortedError
@@ -369,7 +371,7 @@ async def crashing_job(root, checkpoints, step):
     ("checkpoints", "chosen", "resumed", "kept"),
     [([1, 2], None, 2, "3"), ([1, 2], 2, 2, "3"), ([1, 2], 1, 1, "2"), ([1], None, 1, "2")],
 )
-async def test_a_checkpoint_without_its_snapshot_loses_nothing_to_either_choice(
+async def test_no_rollout_is_lost_resuming_from_or_before_a_checkpoint_with_no_snapshot(
     tmp_path, *, checkpoints, chosen, resumed, kept
 ):
     def draw(job, group):

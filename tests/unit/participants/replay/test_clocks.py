@@ -1,4 +1,4 @@
-"""All clocks of a rollout stand still while it is parked or saved, the calendar too (H6)."""
+"""All clocks of a rollout, including the wall clock, stop while it is parked or saved (H6)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def looks() -> dict[str, float]:
 
 
 async def ages(task: dict[str, Any], http: Any) -> dict[str, float]:
-    """How old it is, by each of its clocks, after two calls and ten seconds of its own."""
+    """Return the time elapsed on each clock after two model calls and a ten-second sleep."""
     born = looks()
     await http.post("http://policy/v1/chat/completions", json=ASK)
     await asyncio.sleep(WORK_S)
@@ -41,11 +41,11 @@ def check(age: dict[str, float]) -> None:
     assert age == {name: pytest.approx(WORK_S, abs=1) for name in looks()}
 
 
-def test_a_loop_has_not_aged_by_a_pause_nor_by_the_time_until_its_restore(tmp_path: Any) -> None:
+def test_a_loops_clocks_skip_a_pause_and_the_time_until_its_restore(tmp_path: Any) -> None:
     async def main() -> None:
         world = GymHarness(tmp_path, ages)
         running = world.start()
-        await asyncio.sleep(1)  # it has asked, and sleeps
+        await asyncio.sleep(1)  # The loop has made its first call and is sleeping.
         snapshot, saved = await world.save(fence(1))
         await asyncio.sleep(PAUSE_S)
         await world.release(fence(1))
@@ -65,7 +65,7 @@ def test_a_loop_has_not_aged_by_a_pause_nor_by_the_time_until_its_restore(tmp_pa
 
 
 def test_a_step_sees_the_real_time(tmp_path: Any) -> None:
-    """For a signature, or a date for people."""
+    """A step may need the real time for a signature, or for a date that people read."""
 
     async def asks_the_time(task: dict[str, Any], http: Any) -> list[float]:
         await asyncio.sleep(PAUSE_S)
@@ -75,6 +75,6 @@ def test_a_step_sees_the_real_time(tmp_path: Any) -> None:
         began = time.time()
         of_the_run, real = (await GymHarness(tmp_path, asks_the_time).run()).result
         assert began <= real <= time.time()
-        assert of_the_run - real > PAUSE_S / 2  # its time jumps in this test
+        assert of_the_run - real > PAUSE_S / 2  # The run's clock follows the test's virtual time.
 
     run(main())

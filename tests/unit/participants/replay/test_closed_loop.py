@@ -8,7 +8,7 @@ import pytest
 from quiesce.participants.replay.context import submit_to_loop
 
 
-def test_its_call_fails_without_leaving_a_coroutine_behind():
+def test_submitting_to_a_closed_loop_fails_and_closes_the_coroutine():
     loop, call = asyncio.new_event_loop(), asyncio.sleep(0)
     loop.close()
     with pytest.raises(RuntimeError):

@@ -1,4 +1,4 @@
-"""Waiting runs stay out of the garbage collector's way (H19), and ended ones are freed (H20)."""
+"""Waiting runs cause little garbage collection (H19), and ended runs are freed (H20)."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def small_heap() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def few_are_many(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Growth is no reason to collect, unless a test lowers its limit."""
-    for holder in list(gc_control._deferring):  # other tests drop servers that are still held
+    """Lower the run limits. Memory growth triggers no collection unless a test lowers its limit."""
+    for holder in list(gc_control._deferring):  # Other tests discard servers that are still held.
         gc_control.resume_collections(holder)
     monkeypatch.setattr(scheduler, "GC_SCHEDULER", collector.GcScheduler())
     limits = {"MIN_LIVE_RUNS": MANY, "CHECK_EVERY": MANY}
@@ -61,13 +61,16 @@ async def ask(http: httpx.AsyncClient) -> httpx.Response:
 
 
 class Agents:
-    """An agent server whose model answers each second. A rollout keeps what `turn` returned until
-    its next turn has ended, as a loop does with a reply."""
+    """An agent server whose model takes one second to respond.
+
+    A rollout keeps the value that `turn` returned until its next turn ends, as a real loop keeps
+    a reply.
+    """
 
     def __init__(self, root: Path, turn: Turn = ask, content_type: str = "text/plain") -> None:
         self._turn, self._content_type = turn, content_type
         self._names = (f"p{number}_g0" for number in itertools.count())
-        self.made = weakref.WeakSet[Any]()  # what turns have returned
+        self.made = weakref.WeakSet[Any]()  # The values that turns have returned.
         self.journals = weakref.WeakSet[Journal]()
         inner = httpx.MockTransport(self._model)
         servers = {"policy": "http://policy"}
@@ -84,7 +87,7 @@ class Agents:
             self.made.add(last)
 
     async def play(self, rollouts: int, turns: int) -> None:
-        """To their ends."""
+        """Play the rollouts to completion."""
         requests = [
             wire.RunRequest(
                 rollout_id=name, attempt_index=0, incarnation=1, lineage=0,
@@ -97,7 +100,7 @@ class Agents:
 
     @asynccontextmanager
     async def playing(self, rollouts: int) -> AsyncIterator[None]:
-        """Inside, whole seconds fall between two turns."""
+        """Play rollouts in the background. In the block, whole-second sleeps end mid-turn."""
         task = asyncio.create_task(self.play(rollouts, 1000))
         await asyncio.sleep(1.5)
         yield
@@ -105,7 +108,7 @@ class Agents:
 
 
 def leaving(load: Callable[[], Any] = list) -> Turn:
-    """Turns that each leave a cycle in the old generation."""
+    """Return a turn function that leaves a reference cycle in the old generation each time."""
 
     async def turn(http: httpx.AsyncClient) -> Cycle:
         cycle = Cycle(load())
@@ -166,7 +169,7 @@ def buffers() -> Any:
 def test_cycles_of_runs_that_never_end_do_not_pile_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, load: Any, limit: str, of_four_turns: int
 ) -> None:
-    monkeypatch.setattr(collector, "GROWTH", 1)  # or the test's own heap would set the limit
+    monkeypatch.setattr(collector, "GROWTH", 1)  # Otherwise the test's own heap sets the limit.
     monkeypatch.setattr(collector, limit, of_four_turns)
 
     async def main() -> None:
@@ -182,7 +185,9 @@ def test_cycles_of_runs_that_never_end_do_not_pile_up(
 
 
 @pytest.mark.parametrize("reason", ["a save", "switched off"])
-def test_a_collection_that_is_due_waits(tmp_path: Path, reason: str) -> None:
+def test_a_due_collection_is_deferred_during_a_save_or_while_gc_is_disabled(
+    tmp_path: Path, reason: str
+) -> None:
     async def main() -> None:
         staying, passing, save = Agents(tmp_path), Agents(tmp_path, leaving()), Cycle()
         async with staying.playing(MANY):
@@ -252,7 +257,7 @@ def test_a_task_that_a_finished_run_left_behind_can_use_threads_and_timers(tmp_p
 
 
 def tracked() -> int:
-    for _ in range(2):  # each collection untracks one level of nested tuples
+    for _ in range(2):  # Each collection untracks one level of nested tuples.
         gc.collect()
     return len(gc.get_objects())
 
@@ -262,7 +267,7 @@ def test_a_run_has_few_tracked_objects_and_a_turn_adds_none(tmp_path: Path) -> N
 
     async def main() -> None:
         agents = Agents(tmp_path)
-        await agents.play(1, turns=1)  # imports and caches
+        await agents.play(1, turns=1)  # Warm up imports and caches.
         before = tracked()
         async with agents.playing(rollouts):
             begun = tracked()

@@ -1,4 +1,4 @@
-"""A digest that reuses the work on the previous body equals the one made from nothing."""
+"""A digest that reuses work on the previous body equals one computed from scratch."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ EDITS = st.lists(st.tuples(st.integers(0, 6), st.lists(MEMBERS, max_size=3)), ma
 
 @given(EDITS, st.integers(0, 8))
 @example([(0, [("a", "x" * 184), ("_ng", "")]), (1, [("_ng_rollout_id", "across two blocks")])], 0)
-def test_each_digest_is_that_of_its_own_body(edits, replayed):
+def test_an_incremental_digest_equals_the_digest_of_the_full_body(edits, replayed):
     series, members = digests.BodyDigests(), []
     with patch.object(digests, "BLOCK_BYTES", 100):
         for number, (kept, more) in enumerate(edits):

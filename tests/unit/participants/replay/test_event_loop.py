@@ -1,4 +1,4 @@
-"""H6: parked time is invisible to a loop's own time-outs."""
+"""Time spent parked does not count against a loop's own timeouts (H6)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.gym_world import GymHarness, fence
 
 
 class Loop(RunAwareMixin, VirtualTimeLoop):
-    """As in a server's process, with time that jumps."""
+    """The event loop of a server process, but on virtual time."""
 
 
 def run(main: Coroutine[Any, Any, Any]) -> Any:
@@ -46,7 +46,7 @@ def scheduler() -> Scheduler:
 
 
 async def impatient(task: dict[str, Any], http: httpx.AsyncClient) -> list[str]:
-    """Gives each model call 10 seconds, in the three ways that people write it."""
+    """Give each model call a 10-second timeout, written in the three usual ways."""
     body = {"messages": [{"role": "user", "content": "go"}]}
     said = []
     async with asyncio.timeout(10):
@@ -64,7 +64,7 @@ async def impatient(task: dict[str, Any], http: httpx.AsyncClient) -> list[str]:
 def test_a_pause_longer_than_the_time_out_of_a_model_call_kills_no_rollout(tmp_path: Path) -> None:
     async def main() -> None:
         world = GymHarness(tmp_path, impatient)
-        for sequence in (1, 2, 3):  # one pause per call, each longer than its time-out
+        for sequence in (1, 2, 3):  # Pause once per call, for longer than the call's timeout.
             await world.close(fence(sequence))
             if sequence == 1:
                 running = world.start()
@@ -79,7 +79,7 @@ def test_a_pause_longer_than_the_time_out_of_a_model_call_kills_no_rollout(tmp_p
     run(main())
 
 
-def test_timers_stand_still_and_go_on_with_what_was_left() -> None:
+def test_timers_pause_and_resume_with_their_remaining_time() -> None:
     async def main() -> None:
         loop, timers, rang = asyncio.get_running_loop(), scheduler(), list[float]()
 
@@ -102,7 +102,7 @@ def test_timers_stand_still_and_go_on_with_what_was_left() -> None:
     run(main())
 
 
-def test_a_timer_set_while_time_stands_still_waits_too() -> None:
+def test_a_timer_set_while_the_clock_is_stopped_waits_too() -> None:
     async def main() -> None:
         loop, timers = asyncio.get_running_loop(), scheduler()
         timers.clock.stop()
@@ -120,7 +120,7 @@ def test_a_timer_set_while_time_stands_still_waits_too() -> None:
     run(main())
 
 
-def test_timers_of_others_are_not_touched() -> None:
+def test_timers_outside_the_run_are_not_paused() -> None:
     async def main() -> None:
         timers = scheduler()
         timers.clock.stop()
@@ -129,7 +129,7 @@ def test_timers_of_others_are_not_touched() -> None:
     run(main())
 
 
-def test_a_cancelled_timer_never_rings() -> None:
+def test_a_cancelled_timer_never_fires() -> None:
     async def main() -> None:
         timers, rang = scheduler(), list[int]()
 
@@ -149,7 +149,7 @@ def test_a_cancelled_timer_never_rings() -> None:
     run(main())
 
 
-def test_another_kind_of_event_loop_is_refused_by_name() -> None:
+def test_a_non_asyncio_event_loop_is_rejected_with_a_clear_error() -> None:
     class Other(asyncio.AbstractEventLoop):
         pass
 
@@ -157,7 +157,7 @@ def test_another_kind_of_event_loop_is_refused_by_name() -> None:
         make_run_aware(Other())
 
 
-def test_the_servers_loop_is_a_real_one() -> None:
-    """Under `serve` time is real; `asyncio.sleep(0)` and timers of nobody work as ever."""
+def test_the_servers_event_loop_runs_timers_in_real_time() -> None:
+    """Under `serve`, time is real, and timers that belong to no run work as usual."""
     with asyncio.Runner(loop_factory=RunAwareLoop) as runner:
         runner.run(asyncio.sleep(0.001))

@@ -1,4 +1,4 @@
-"""Records of a snapshot are read fast: with the same result as by the way that explains itself."""
+"""The fast path for reading snapshot records agrees with the slow path, which explains errors."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def places(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
 
 
 def changed(value: Any) -> Iterator[Any]:
-    """With another value in one place, with a key less, with one more."""
+    """Yield copies of `value` with one item replaced, one item removed or one key added."""
     for *way, last in filter(None, places(value)):
         for other in (*OTHERS, "gone", "more"):
             anew = copy.deepcopy(value)
@@ -76,7 +76,7 @@ def changed(value: Any) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("value", [REPORT, REPLY], ids=["report", "reply"])
-def test_what_is_read_fast_is_what_cattrs_reads(value: Any) -> None:
+def test_the_fast_path_agrees_with_cattrs(value: Any) -> None:
     kind, fast, refused = type(value), 0, 0
     for data in (strict.write(value), *changed(strict.write(value))):
         try:
@@ -91,8 +91,8 @@ def test_what_is_read_fast_is_what_cattrs_reads(value: Any) -> None:
     assert refused > 100
 
 
-def test_numbers_with_a_point_are_left_to_cattrs() -> None:
-    """msgspec takes NaN."""
+def test_floats_are_left_to_cattrs() -> None:
+    """The fast path uses msgspec, which would accept NaN."""
 
     @frozen
     class Timed:
@@ -118,18 +118,18 @@ def test_json_is_read_as_the_standard_library_reads_it(value: Any) -> None:
         b'"\\ud800"', b'"\xed\xa0\x80"', b' {"a" : 1} ', b"[" * 600 + b"]" * 600,
     ],
 )  # fmt: skip
-def test_so_is_json_of_others(data: bytes) -> None:
+def test_unusual_json_is_read_as_the_standard_library_reads_it(data: bytes) -> None:
     assert repr(loads(data)) == repr(json.loads(data))
 
 
 @pytest.mark.parametrize("data", [b"", b"{}{}", b'{"a":1}x', b"{'a':1}", b'"\x01"', b"\xff", b"01"])
-def test_what_is_no_json_is_refused(data: bytes) -> None:
+def test_invalid_json_is_rejected(data: bytes) -> None:
     with pytest.raises((json.JSONDecodeError, UnicodeDecodeError)):
         loads(data)
 
 
-def test_what_was_built_is_not_looked_at_again() -> None:
-    """Not by a collection of young objects: there may be millions, while rollouts wait."""
+def test_objects_from_a_bulk_allocation_skip_the_young_generations() -> None:
+    """Otherwise a young collection could scan millions of objects while rollouts wait."""
     with gc_control.bulk_allocation():
         built = [[number] for number in range(10_000)]
     young = {id(thing) for generation in (0, 1) for thing in gc.get_objects(generation)}

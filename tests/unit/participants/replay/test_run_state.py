@@ -1,4 +1,4 @@
-"""What a run is in: what the table does not allow is an error that names it."""
+"""The state machine of a run: an event that the table forbids raises an error that names it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from quiesce.participants.replay.event_loop import RunAwareLoop
 from quiesce.participants.replay.scheduler import RunState
 
 
-def test_a_run_rests_when_nothing_of_it_is_ready_and_stirs_once() -> None:
+def test_a_run_goes_idle_when_nothing_is_ready_and_reports_activity_once() -> None:
     said: list[str] = []
 
     async def main() -> None:
@@ -23,7 +23,7 @@ def test_a_run_rests_when_nothing_of_it_is_ready_and_stirs_once() -> None:
         )
         run.fire(CATCH_UP)
         run.schedule_idle_check()
-        await asyncio.sleep(0)  # a round of the event loop
+        await asyncio.sleep(0)  # Let the event loop run one iteration.
         await asyncio.sleep(0)
         assert run.state == IDLE
         run.mark_active()
@@ -32,8 +32,8 @@ def test_a_run_rests_when_nothing_of_it_is_ready_and_stirs_once() -> None:
         with pytest.raises(IllegalEvent, match="no row for event 'catch_up' in state 'busy'"):
             run.fire(CATCH_UP)
         assert run.fire(CANCEL)
-        assert not run.fire(FINISH)  # it comes late, and nothing follows
-        await asyncio.sleep(0)  # a round of the event loop
+        assert not run.fire(FINISH)  # The event arrives too late and has no effect.
+        await asyncio.sleep(0)  # Let the event loop run one iteration.
         await asyncio.sleep(0)
         assert (run.state, said) == (CANCELLED, ["rests", "stirs"])
 

@@ -1,6 +1,7 @@
-"""Shapes of loops, each cut at every turn, restored, and compared with the run that went on.
+"""Many shapes of agent loop, each cut at every turn, restored, and compared with the original run.
 
-Never a wrong pairing: the result is the same, or the rollout is named and starts over (W9, W17).
+A reply is never matched to the wrong request: either the result is the same, or the rollout is
+reported and starts over (W9, W17).
 """
 
 from __future__ import annotations
@@ -44,8 +45,10 @@ URL = "http://policy/v1/chat/completions"
 
 
 async def model(request, number):
-    """Answers with what it was asked and, to `same...`, with the number of the answer. `slow` is
-    answered late."""
+    """Echo the prompt, adding the reply's number if the prompt starts with `same`.
+
+    A prompt that contains `slow` gets a delayed reply, and one that contains `fail` gets HTTP 400.
+    """
     text = request["messages"][-1]["content"]
     if "fail" in text:
         return httpx.Response(400)
@@ -60,7 +63,10 @@ def tools(root, token):
 
 
 class VirtualLoop(DeterministicMixin, VirtualTimeLoop):
-    """Time that jumps: the slow is later, and nobody waits. Parts are written at once."""
+    """An event loop on virtual time, so slow replies arrive later without any real waiting.
+
+    Executor jobs run inline, so a snapshot's parts are written at once.
+    """
 
     def run_in_executor(self, executor, func, *args):
         done = self.create_future()
@@ -207,7 +213,7 @@ async def wait_for_and_ask_again(task, http):
 
 
 async def sdk_like_retries(task, http):
-    """Changes a refused request and tries again, after a pause with jitter."""
+    """Change a rejected request and retry it after a backoff with jitter."""
     said = []
     for text in ("fail once", "fine", "fail", "good"):
         for attempt in range(3):
@@ -223,7 +229,7 @@ async def sdk_like_retries(task, http):
 
 
 async def tool_given_up(task, http):
-    """It is not told what the tool did; the next call to the tool finds it done."""
+    """Cancel a tool call. The loop never sees the result, but a later call would see its effect."""
     x = await ask(http, "go")
     first = asyncio.create_task(add(http, 1))
     await asyncio.sleep(0)
@@ -237,7 +243,7 @@ async def tool_given_up(task, http):
 
 
 async def speculative_calls(task, http):
-    """Asks twice, takes the first, gives the other up."""
+    """Send two requests, use the first reply, and cancel the other request."""
     said = []
     for turn in range(3):
         twice = [asyncio.create_task(ask(http, f"{speed} {turn}")) for speed in ("slow", "same")]
@@ -343,18 +349,18 @@ async def randomness(task, http):
 
 
 async def time_budget(task, http):
-    """Computes until its time is up: the clock goes on while it does."""
+    """Compute until a deadline, which requires the clock to advance during the computation."""
     end, looked = time.monotonic() + 0.03, 0
     while time.monotonic() < end:
         looked += 1
     return [await ask(http, "go"), await ask(http, f"looked {looked} times")]
 
 
-WORKERS: dict[Any, Any] = {}  # of a process: one for each event loop
+WORKERS: dict[Any, Any] = {}  # Process-wide workers, one for each event loop.
 
 
 async def worker_of_the_process(task, http):
-    """What runs tell it, it does later and in their context: as litellm logs."""
+    """Queue work that a process-wide worker later does in the run's context, as litellm logs."""
 
     async def work(queue):
         while True:
@@ -411,8 +417,8 @@ async def anyio_thread(task, http):
 
 
 async def looked_up_by_the_restored_process(task, http):
-    """A library looks something up in a thread, and keeps it for all runs of its process."""
-    if next(LIVES) % 2 == 0:  # the whole run is life 0; then each cut has two
+    """A library looks something up in a thread, and caches it for all runs of its process."""
+    if next(LIVES) % 2 == 0:  # Attempt 0 is the uninterrupted run. Each cut then adds two.
         await asyncio.to_thread(str, "once")
     return [await ask(http, "a"), await asyncio.to_thread(random.random), await ask(http, "b")]
 
@@ -431,7 +437,7 @@ async def anyio_thread_that_calls_back(task, http):
 
 
 async def pool_in_a_thread(task, http):
-    """As blocking frameworks do it: a pool of their own, with or without the caller's context."""
+    """Use a private thread pool as blocking frameworks do, with or without the caller's context."""
 
     def call(text):
         with httpx.Client() as client:
@@ -507,7 +513,7 @@ async def thread_that_nobody_knows(task, http):
 
     def work():
         asked = asyncio.run_coroutine_threadsafe(ask(http, "from a bare thread"), loop)
-        with contextlib.suppress(httpx.TransportError):  # the run may be over
+        with contextlib.suppress(httpx.TransportError):  # The run may have ended.
             box.append(asked.result())
 
     thread = threading.Thread(target=work)
@@ -519,13 +525,13 @@ async def thread_that_nobody_knows(task, http):
 
 async def waits_by_spinning(task, http):
     asked = asyncio.create_task(ask(http, "go"))
-    while not asked.done():  # noqa: ASYNC110  # what people write
+    while not asked.done():  # noqa: ASYNC110  # Real code does this.
         await asyncio.sleep(0)
     return [asked.result(), await ask(http, "last")]
 
 
 async def connection_in_a_thread(task, http):
-    """As `requests` has them."""
+    """Open a raw socket in a thread, as `requests` does."""
 
     def work():
         server = socket.create_server(("127.0.0.1", 0))
@@ -537,7 +543,7 @@ async def connection_in_a_thread(task, http):
 
 
 async def connection_of_a_pool(task, http):
-    """Somebody else had opened it."""
+    """Use a connection that was opened outside the run."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         connect = contextvars.Context().run
         with connect(socket.create_connection, server.getsockname()) as connection:
@@ -564,7 +570,7 @@ REAL = [
     anyio_thread_that_calls_back, pool_in_a_thread,
     looked_up_by_the_restored_process, looked_up_by_the_saved_process,
 ]  # fmt: skip
-# They do other things when a reply takes longer, as one does that is asked for again.
+# These loops behave differently when a reply takes longer, as it does if it is requested again.
 DEPEND_ON_TIME = {
     chains_of_equal_requests, queue_of_workers, polls, heartbeat_beside, semaphore, task_group,
     first_completed, anyio_tasks,
@@ -579,8 +585,8 @@ LIVES = itertools.count()
 
 
 def every_cut(loop: Callable[..., Any], kind: Callable[[], Any]) -> dict[str, int]:
-    """How many cuts there were of each verdict."""
-    global LIVES  # noqa: PLW0603  # of this loop
+    """Cut the loop at every turn, and return the number of cuts for each verdict."""
+    global LIVES  # noqa: PLW0603  # Count the attempts of this loop only.
     LIVES = itertools.count()
     check = LoopCheck(loop, {}, model, [tools], loop in DEPEND_ON_TIME, event_loop=kind)
     report = loop_table.add(check.run())
@@ -591,7 +597,7 @@ def every_cut(loop: Callable[..., Any], kind: Callable[[], Any]) -> dict[str, in
 @pytest.mark.integration
 @pytest.mark.sampled(10)
 @pytest.mark.parametrize("loop", VIRTUAL, ids=lambda loop: loop.__name__)
-def test_cut_at_every_turn(loop):
+def test_a_loop_is_restored_exactly_from_a_cut_at_any_turn(loop):
     found = every_cut(loop, VirtualLoop)
     assert found[EXACT] >= 2
     assert found[STARTED_OVER] == 0
@@ -599,12 +605,12 @@ def test_cut_at_every_turn(loop):
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("loop", REAL, ids=lambda loop: loop.__name__)
-def test_with_threads_and_real_time(loop):
+def test_a_loop_with_threads_or_real_time_is_restored_exactly(loop):
     found = every_cut(loop, DeterministicLoop)
     assert found[EXACT] >= 2
     assert found[STARTED_OVER] == 0
 
 
 @pytest.mark.parametrize("loop", NEVER_SAVED, ids=lambda loop: loop.__name__)
-def test_what_no_journal_can_repeat_is_named_and_starts_over(loop):
+def test_a_loop_that_cannot_be_replayed_starts_over(loop):
     assert every_cut(loop, DeterministicLoop)[STARTED_OVER] >= 1

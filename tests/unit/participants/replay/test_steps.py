@@ -1,4 +1,4 @@
-"""Steps (W18), and the clocks and randomness of a run: done once, seen again, only inside a run."""
+"""Steps, clocks and randomness are recorded once and then replayed, only inside a run (W18)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ASK = {"messages": [{"role": "user", "content": "hello"}]}
 
 
 async def saved_at_the_model(world, by=None):
-    """Saves while the last model call is under way."""
+    """Save while the last model call is in flight."""
     world.upstream.open.clear()
     running = world.start()
     await until(lambda: world.upstream.asked or running.done())
@@ -41,7 +41,7 @@ async def restored(tmp_path, loop, snapshot, saved):
     return await world.run(attempt_index=1, incarnation=2, expect="continuation", expect_call=call)
 
 
-async def test_a_step_is_done_once_and_gives_the_same_again(tmp_path):
+async def test_a_step_runs_once_and_its_result_is_replayed(tmp_path):
     done = []
 
     @step
@@ -72,7 +72,7 @@ async def test_a_step_is_done_once_and_gives_the_same_again(tmp_path):
     assert done == [1, 1, 2, "fails"]
 
 
-def test_outside_a_run_a_step_is_just_done():
+def test_outside_a_run_a_step_is_a_plain_call():
     @step
     def plain(n):
         return (n,)
@@ -80,7 +80,7 @@ def test_outside_a_run_a_step_is_just_done():
     assert plain(1) == (1,)
 
 
-async def test_outside_a_run_and_without_sources_all_is_real(tmp_path):
+async def test_clocks_and_randomness_are_real_outside_a_run_or_with_sources_off(tmp_path):
     async def loop(task, http):
         return [time.time(), random.random(), str(uuid.uuid4())]
 
@@ -97,8 +97,8 @@ async def test_outside_a_run_and_without_sources_all_is_real(tmp_path):
     assert type(datetime.datetime.now()) is datetime.datetime
 
 
-async def test_what_the_collector_finalizes_is_not_the_run(tmp_path):
-    """It happens at any time, to the garbage of any run."""
+async def test_finalizers_called_by_the_garbage_collector_are_outside_the_run(tmp_path):
+    """A finalizer can run at any time, and for the garbage of any run."""
     asked = []
 
     class Garbage:
@@ -117,8 +117,8 @@ async def test_what_the_collector_finalizes_is_not_the_run(tmp_path):
 
 
 @pytest.mark.parametrize("place", [0, 99], ids=["first", "last"])
-async def test_who_watches_the_collector_is_not_the_run(tmp_path, place):
-    """Some time the collector: what the run's clock says must not depend on when it works."""
+async def test_gc_callbacks_are_outside_the_run(tmp_path, place):
+    """Some callbacks time the collector. The run's clock must not depend on when it collects."""
     asked = []
 
     def watch(phase, info):
@@ -136,7 +136,7 @@ async def test_who_watches_the_collector_is_not_the_run(tmp_path, place):
     assert set(asked) == {None}
 
 
-def test_time_goes_on_by_looks_and_by_ticks_and_is_seen_again():
+def test_the_clock_advances_with_reads_and_ticks_and_replays_the_same_values():
     elapsed, begun = [0], Beginning("00", 0, 1_000)
     first = ClockAndRandom(begun, "main", lambda: (elapsed[0], 1_000 + elapsed[0]), Reads())
     seen = [first.read_monotonic_us(), first.read_monotonic_us()]
@@ -148,8 +148,8 @@ def test_time_goes_on_by_looks_and_by_ticks_and_is_seen_again():
     assert again.reads() == first.reads()
 
 
-async def test_a_journal_of_another_form_is_refused_by_name(tmp_path):
-    """W19. Nobody who upgrades has to guess."""
+async def test_a_journal_in_an_older_format_is_rejected_with_a_clear_error(tmp_path):
+    """The error tells someone who has upgraded what to do (W19)."""
 
     async def loop(task, http):
         await http.post("http://policy/v1/chat/completions", json=ASK)

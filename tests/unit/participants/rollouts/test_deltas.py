@@ -1,4 +1,4 @@
-"""A journal stores repeated bytes once, and gives back exactly what it was told (B1)."""
+"""A journal stores repeated bytes once, and returns exactly what was recorded (B1)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ IDS = random.Random(1).choices(range(150_000), k=40_000)
 BLOCKS = [
     *(json.dumps({"prompt_token_ids": IDS[at : at + 150]}).encode() for at in (0, 100)),
     *("".join(random.Random(n).choices("aé€😀ê", k=400)).encode() for n in range(3)),
-    *(char.encode() for char in "éê€😀"),  # they share first or last bytes
+    *(char.encode() for char in "éê€😀"),  # These share their first or last bytes.
     b"x" * 700,
 ]
 TEXTS = st.lists(st.sampled_from(BLOCKS), max_size=6).map(b"".join)
@@ -80,7 +80,7 @@ def test_repeats_are_in_their_sources_and_do_not_overlap(text, sources):
 
 
 @given(st.lists(st.tuples(TEXTS, BODIES | TEXTS), min_size=1, max_size=10), st.randoms())
-def test_calls_come_back_exactly_in_any_order_of_answers_and_after_any_cut(calls, dice):
+def test_calls_round_trip_with_any_order_of_replies_and_after_any_cut(calls, dice):
     recorder, waiting, lines, before = Recorder(), [], [], None
     run = SavedRun("r", wire.RunId(0, 0), 0, "", recorder.journal)
     for number, (request, body) in enumerate(calls, start=1):
@@ -154,7 +154,7 @@ def two_turns() -> Record:
     return recorder.journal.record()
 
 
-def test_a_reply_outlasts_the_one_that_it_quotes():
+def test_a_reply_survives_the_replacement_of_the_reply_that_it_quotes():
     record = two_turns()
     first, second = record.entries
     record = evolve(record, entries=(evolve(first, outcome=Reply(200, (), b"x" * 9000)), second))
@@ -172,7 +172,7 @@ def test_a_patched_reply_behaves_as_the_plain_one():
 @pytest.mark.parametrize(
     "excerpt", [[2, 0, 1], [3, 0, 1], [0, 0, 1], [-1, 0, 1], [1, 0, 10**6], [1, -1, 5], [1, 5]]
 )
-def test_an_excerpt_of_nothing_is_refused(excerpt):
+def test_an_excerpt_with_an_invalid_reference_is_rejected(excerpt):
     data = encode_journal(two_turns())
     data["entries"][1]["outcome"]["pieces"].append(excerpt)
     with pytest.raises(ValueError, match="a journal"):

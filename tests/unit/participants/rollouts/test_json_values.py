@@ -1,4 +1,4 @@
-"""One rule for tasks, results and steps (W39): what JSON has a meaning for is taken."""
+"""Tasks, results and steps all accept any value that has a JSON equivalent (W39)."""
 
 from __future__ import annotations
 
@@ -58,18 +58,18 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("kind", TAKEN)
-def test_what_json_has_a_meaning_for_is_taken(kind):
+def test_values_with_a_json_equivalent_are_accepted(kind):
     given, read = TAKEN[kind]
     assert repr(as_json({"value": given}, "task")) == repr({"value": read})
 
 
 @pytest.mark.parametrize("kind", REFUSED)
-def test_the_rest_is_refused_by_key(kind):
+def test_other_values_are_rejected_with_their_path(kind):
     with pytest.raises(BadValue, match=r"the task is not JSON: task\.info\[1\]\.value"):
         as_json({"info": [0, {"value": REFUSED[kind]}]}, "task")
 
 
-def test_a_value_that_fails_when_it_is_looked_at_is_refused():
+def test_a_value_that_raises_when_iterated_is_rejected():
     class Closed(list):
         def __iter__(self):
             raise RuntimeError("closed")
@@ -79,13 +79,13 @@ def test_a_value_that_fails_when_it_is_looked_at_is_refused():
 
 
 @pytest.mark.slow
-def test_tensors_are_numbers_and_lists():
+def test_tensors_become_numbers_and_lists():
     torch = pytest.importorskip("torch")
     given = [torch.tensor(0.5, dtype=torch.bfloat16, requires_grad=True), torch.arange(2) > 0]
     assert json.dumps(as_json(given, "result")) == "[0.5, [false, true]]"
 
 
-async def test_tasks_steps_and_results_take_the_same_and_a_snapshot_keeps_it(tmp_path):
+async def test_tasks_steps_and_results_accept_the_same_values_and_survive_a_restore(tmp_path):
     given, read = ({kind: pair[side] for kind, pair in TAKEN.items()} for side in (0, 1))
 
     async def loop(task, http):
@@ -101,7 +101,7 @@ async def test_tasks_steps_and_results_take_the_same_and_a_snapshot_keeps_it(tmp
     assert again.result == [read] * 3
 
 
-async def test_a_step_may_give_nan_and_a_loop_may_not(tmp_path):
+async def test_a_step_may_return_nan_but_a_loop_may_not(tmp_path):
     async def loop(task, http):
         with pytest.raises(StepFailed, match=r"result\.image: a value of type bytes"):
             step(lambda: {"image": b""})()

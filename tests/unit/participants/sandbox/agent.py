@@ -1,7 +1,7 @@
-"""A program for a sandbox: `agent.py STEPS`, with a list as JSON.
+"""A program to run in a sandbox: `agent.py STEPS`, where STEPS is a JSON list.
 
 It takes one step before its first model call, and one after each. A step is a shell command, or
-Python after `py:`, which runs in this process as a harness's own tools do.
+Python code prefixed with `py:`, which runs in this process as a harness's built-in tools do.
 """
 
 import json

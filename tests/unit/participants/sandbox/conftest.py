@@ -5,7 +5,7 @@ from tests.sandboxes import opened
 
 @pytest.fixture
 def kind():
-    """For tests that do not name their kinds."""
+    """The default kind of sandbox, for tests that do not specify one."""
     return "overlay"
 
 

@@ -1,6 +1,6 @@
-"""A server whose state is in its memory: `counter.py tcp|unix`. `counter.py ask tcp|unix` asks it.
+"""A server with in-memory state: `counter.py tcp|unix`. Query it with `counter.py ask tcp|unix`.
 
-It answers each request with the number of requests so far, and polls in between if it is on TCP.
+It responds with the number of requests so far. On TCP, it polls between requests.
 """
 
 import os

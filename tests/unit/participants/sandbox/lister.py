@@ -1,4 +1,4 @@
-"""Runs in a sandbox: prints all that a restore must bring back of a folder, as JSON."""
+"""Runs in a sandbox, and prints as JSON everything about a folder that a restore must preserve."""
 
 import hashlib
 import json

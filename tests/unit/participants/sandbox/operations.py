@@ -36,7 +36,7 @@ OPERATIONS = {
     "unlink": lambda p, _: os.unlink(p),
     "rmdir": lambda p, _: os.rmdir(p),
     "mkdir": lambda p, _: os.mkdir(p),
-    # The owner keeps its rights, because the plain folder may be root's.
+    # The owner keeps all permissions, because the plain folder may belong to root.
     "chmod": lambda p, q: os.chmod(p, 0o700 + len(q)),
     "same file": os.path.samefile,
 }

@@ -10,7 +10,11 @@ from tests.sandboxes import HELPERS
 
 
 class Restored(NamedTuple):
-    """kept: the turns that were not played again. checked: what the reward's command printed."""
+    """The result of a restored rollout.
+
+    `kept` counts the turns that were not played again. `checked` is the output of the reward's
+    command.
+    """
 
     kept: int
     checked: str
@@ -21,8 +25,16 @@ class StartedOver(Exception):
 
 
 async def restored(lab, steps, check="true", *, first="py:", entry="", crashes=1, **options):
-    """Raises StartedOver. first: the agent's step before its first call. entry: shell lines that
-    run before the agent. options: of the program server."""
+    """Play `steps`, crash at the last model call, restore, and run `check` in the sandbox.
+
+    Args:
+        first: The agent's step before its first model call.
+        entry: Shell lines that run before the agent.
+        options: Options for the program server.
+
+    Raises:
+        StartedOver: The rollout could not be continued.
+    """
     for script in ("agent.py", "counter.py"):
         shutil.copy(HELPERS / script, lab.image)
     command = [lab.python, "-IS", "agent.py", json.dumps([first, *steps])]

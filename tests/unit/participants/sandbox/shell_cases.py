@@ -1,5 +1,8 @@
-"""A program for a sandbox: between two model calls it uses shells in many ways, and prints the
-ways that did not behave as a real shell does. In a replay the record must do as well."""
+"""A program to run in a sandbox, which uses shells in many ways between two model calls.
+
+It prints the cases that did not behave like a real shell. In a replay, the recorded commands must
+pass the same cases.
+"""
 
 import json
 import os
@@ -36,7 +39,7 @@ def not_read_to_the_end():
 
 
 def in_the_background():
-    """It keeps stderr, and prints there once the shell has ended."""
+    """Start a background job that keeps stderr open and writes to it after the shell exits."""
     script = "(read x < go; echo late >&2; exec sleep 0.1) > /dev/null & echo early"
     with Popen(["sh", "-c", f"mkfifo go; {script}"], stdout=PIPE, stderr=PIPE) as shell:
         early = shell.stdout.read(), shell.wait()
@@ -53,7 +56,7 @@ def killed_for_good():
 
 
 def cases(replayed):
-    """The name, the outcome, and what it should be."""
+    """Yield each case's name, actual outcome and expected outcome."""
     for sh in ("sh", "bash"):
         yield "code", run(sh, "-c", "echo o; echo e >&2; exit 7"), (7, b"o\n", b"e\n")
         yield "arguments", run(sh, "-c", 'echo "$0|$1|$2"', "0", "", b"\xff")[1], b"0||\xff\n"
@@ -77,10 +80,10 @@ def cases(replayed):
     for name in ("TERM", "INT", "USR1"):
         trap = f"trap 'echo {name}; exit 9' {name}; echo; while :; do sleep 0.01; done"
         ended = signalled(trap, getattr(signal, f"SIG{name}"))
-        if not replayed:  # a record races the signal
+        if not replayed:  # A replayed command races with the signal.
             yield name, ended, (f"{name}\n".encode(), 9)
     yield "not read", not_read_to_the_end(), 128 + signal.SIGPIPE
-    late = b"" if replayed else b"late\n"  # a record ends with its shell
+    late = b"" if replayed else b"late\n"  # The recording stops when the shell exits.
     yield "background", in_the_background(), ((b"early\n", 0), late)
     yield "killed", killed_for_good(), -signal.SIGKILL
 
@@ -96,7 +99,7 @@ def ask(messages):
 
 if __name__ == "__main__":
     talk = ask([{"role": "user", "content": "begin"}])
-    token = os.urandom(8)  # a replay prints the token of the saved run
+    token = os.urandom(8)  # A replay prints the token of the saved run.
     replayed = run("sh", "-c", "echo once >> ran; cat", stdin=token)[1] != token
     wrong = [(name, got) for name, got, wanted in cases(replayed) if got != wanted]
     ask([*talk, {"role": "user", "content": "end"}])

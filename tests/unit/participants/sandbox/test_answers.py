@@ -1,4 +1,4 @@
-"""The host believes nothing that the tool in a sandbox says."""
+"""The host does not trust any response from the tool inside a sandbox."""
 
 import json
 
@@ -35,7 +35,7 @@ GARBAGE = {
 
 @pytest.mark.parametrize("case", GARBAGE)
 @pytest.mark.smoke
-async def test_garbage_is_a_sandbox_error_and_spoils_no_later_save(case):
+async def test_a_malformed_response_raises_a_sandbox_error_and_the_next_save_works(case):
     answers = list(GARBAGE[case])
 
     async def send(request):

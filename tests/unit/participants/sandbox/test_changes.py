@@ -1,4 +1,4 @@
-"""P28: a scan that relies on its memory and on inotify finds what a first scan finds."""
+"""An incremental scan, which relies on its cache and on inotify, matches a full scan (P28)."""
 
 import contextlib
 import mmap
@@ -42,7 +42,7 @@ def nodes(pages):
 
 
 def let_the_clock_tick(folder):
-    """Wait until a change would get a new time, which is what `is_fresh` otherwise ensures."""
+    """Wait until a change would get a new timestamp, which `is_fresh` normally ensures."""
     os.utime(folder)
     began_ns = folder.stat().st_ctime_ns
     while folder.stat().st_ctime_ns == began_ns:
@@ -58,7 +58,8 @@ def scans(tmp_path, monkeypatch):
     os.link("x/deep/a", "b")
     monkeypatch.setattr(files, "is_fresh", lambda *_: False)
     monkeypatch.setattr(files, "mounts", lambda: {b"/": b"ext4"})
-    monkeypatch.setattr(events, "_folders_of_open_files", set)  # those of the whole host
+    # The real function would return the folders of all open files on the host.
+    monkeypatch.setattr(events, "_folders_of_open_files", set)
     scans = Scans(tmp_path / "top")
     scans.incremental()
     let_the_clock_tick(tmp_path)
@@ -77,7 +78,7 @@ def test_random_operations_give_the_same_listing(scans, tmp_path, seed):
         let_the_clock_tick(tmp_path)
 
 
-def test_a_write_through_a_link_that_is_gone_is_seen(scans):
+def test_a_write_through_a_since_deleted_hard_link_is_detected(scans):
     os.link("x/a", "y/link")
     Path("y/link").write_text("changed")
     os.unlink("y/link")

@@ -1,4 +1,4 @@
-"""The checks of container sandboxes that need no engine."""
+"""The tests of container sandboxes that need no container engine."""
 
 import asyncio
 import contextlib
@@ -52,11 +52,11 @@ async def test_a_sandbox_that_breaks_the_protocol_counts_as_dead(data):
     ("name", "value"),
     [("image", "--rm"), ("image", ""), ("workspace", "app"), ("cpus", 0), ("memory_bytes", "2g")],
 )
-def test_a_bad_argument_is_refused_by_name(kind, name, value):
+def test_the_error_for_an_invalid_argument_names_it(kind, name, value):
     with pytest.raises(ValueError, match=name):
         kind(**{"image": "debian", name: value})
 
 
-def test_a_missing_engine_is_named(tmp_path):
+def test_the_error_for_a_missing_container_engine_names_it(tmp_path):
     with pytest.raises(SandboxError, match="podman"):
         ContainerSandbox("debian", engine=tmp_path / "podman")

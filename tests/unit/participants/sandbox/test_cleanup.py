@@ -1,4 +1,4 @@
-"""P12: nothing is left of a sandbox, whoever ends it."""
+"""A sandbox leaves nothing behind, however it ends (P12)."""
 
 import asyncio
 import gc
@@ -29,7 +29,10 @@ asyncio.run(main())
 
 
 def mess(word):
-    """Its process has the word when this returns."""
+    """Return a script that leaves unreadable folders and a detached process behind.
+
+    By the time the script ends, that process has `word` in its command line.
+    """
     return (
         "mkdir -p shut/in; chmod 000 shut/in shut; mkfifo up; "
         f"setsid sh -c 'echo > up; sleep 600; : {word}' > /dev/null 2>&1 & cat up\n"
@@ -65,7 +68,7 @@ async def test_stop_leaves_no_process_folder_mount_or_descriptor(lab):
 @on_both
 async def test_a_start_that_is_cancelled_leaves_nothing(lab, tmp_path):
     before = held()
-    for pause_s in (0, 0.001, 0.004, 0.016, 0.064):  # any instant must do
+    for pause_s in (0, 0.001, 0.004, 0.016, 0.064):  # Cancelling must work at any moment.
         starting = asyncio.create_task(lab.start())
         await asyncio.sleep(pause_s)
         starting.cancel()
@@ -119,7 +122,7 @@ async def test_stop_ends_a_program_whose_exec_cannot_be_cancelled(tmp_path):
 
 
 @on_both
-async def test_a_start_that_fails_says_why_and_leaves_nothing(kind, tmp_path):
+async def test_a_failed_start_reports_the_cause_and_leaves_nothing(kind, tmp_path):
     async with opened(kind, tmp_path, workspace="/usr/nowhere") as lab:
         with pytest.raises(SandboxError, match="/usr/nowhere"):
             await lab.start()
@@ -128,7 +131,7 @@ async def test_a_start_that_fails_says_why_and_leaves_nothing(kind, tmp_path):
 
 
 @on_both
-async def test_a_missing_program_is_named(lab):
+async def test_the_error_for_a_missing_program_names_it(lab):
     with pytest.raises(SandboxError, match="'no-such-agent': No such file"):
         await (await lab.start(command=["no-such-agent"])).program.wait()
 

@@ -1,4 +1,4 @@
-"""The sandboxes that need no engine pass the shipped suite, and a faulty one does not."""
+"""Sandboxes that need no container engine pass the conformance suite, and a faulty one fails."""
 
 import pytest
 

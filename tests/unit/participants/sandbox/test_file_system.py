@@ -1,4 +1,4 @@
-"""P25: an OverlaySandbox is an ordinary file system, or refuses to start and says why."""
+"""An OverlaySandbox acts as an ordinary file system, or refuses to start with a reason (P25)."""
 
 import asyncio
 import json
@@ -57,7 +57,7 @@ asyncio.run(main())
 
 
 def comparable(tree):
-    """Without owners and times."""
+    """Return the listing without owners and timestamps."""
     return {path: [said[0], *said[3:5], *said[6:]] for path, said in tree.items()}
 
 
@@ -72,7 +72,7 @@ def in_a_plain_folder(folder, *scripts_and_arguments):
 @given(before=STEPS, after=STEPS)
 @example(before=[("rename", "old", "n")], after=[("append", "twin", "x"), ("exchange", "n", "a")])
 @example(before=[("recreate", "old", "")], after=[("rename", "old", "n"), ("link", "a", "n/a")])
-def test_operations_end_as_in_a_plain_folder_with_and_without_a_restore(before, after):
+def test_operations_behave_as_in_a_plain_folder_with_and_without_a_restore(before, after):
     async def check(folder):
         async with opened("overlay", folder) as lab:
             os.link(lab.image / "old/a", lab.image / "twin")
@@ -94,7 +94,7 @@ def test_operations_end_as_in_a_plain_folder_with_and_without_a_restore(before, 
 @on_all
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("written", ["at the start", "at the save point"])
-async def test_a_folder_that_was_made_anew_can_be_renamed_after_a_restore(lab, written):
+async def test_a_recreated_folder_can_be_renamed_after_a_restore(lab, written):
     box = await lab.start()
     untouched = await box.save()
     await box.sh("rm -r old; mkdir -p old/deep; chmod 750 old; echo new > old/a")
@@ -106,7 +106,7 @@ async def test_a_folder_that_was_made_anew_can_be_renamed_after_a_restore(lab, w
     await again.py("import os; os.rename('old/deep', 'deep'); os.rename('old', 'new')")
 
 
-def test_it_is_ordinary_for_a_user_without_privileges(tmp_path):
+def test_renaming_and_restoring_work_for_an_unprivileged_user(tmp_path):
     demoted = ["unshare", "--map-user=1234", "--map-group=1234"] * (os.geteuid() == 0)
     command = [*demoted, sys.executable, "-c", WITHOUT_ROOT, tmp_path]
     done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
@@ -127,8 +127,8 @@ def test_it_is_ordinary_for_a_user_without_privileges(tmp_path):
     ],
     ids=["ramfs", "noexec", "overlay", "masked proc", "no namespaces"],
 )
-def test_a_host_where_it_cannot_work_is_refused_with_the_cause(tmp_path, host_is, cause):
-    """Each host is a user and mount namespace of this test."""
+def test_an_unsupported_host_is_refused_with_the_cause(tmp_path, host_is, cause):
+    """The test simulates each host in its own user and mount namespace."""
     (tmp_path / "scratch").mkdir()
     script = f'(cd "$0"; {host_is}); exec "$@"'
     own = "unshare", "--map-root-user", "--mount", "sh", "-ec", script, tmp_path
@@ -145,10 +145,10 @@ def test_a_host_where_it_cannot_work_is_refused_with_the_cause(tmp_path, host_is
         ("self/status", "Seccomp:\t2", "A seccomp filter"),
     ],
 )
-def test_a_security_module_that_refuses_namespaces_is_named(
+def test_the_error_names_the_security_module_that_refuses_namespaces(
     tmp_path, monkeypatch, file, text, cause
 ):
-    """A test cannot load one, so this /proc is a folder."""
+    """A test cannot load a security module, so a plain folder stands in for /proc."""
     (tmp_path / file).parent.mkdir(parents=True)
     (tmp_path / file).write_text(f"{text}\n")
     monkeypatch.setattr(overlay, "PROC", tmp_path)
@@ -157,7 +157,7 @@ def test_a_security_module_that_refuses_namespaces_is_named(
     assert cause not in str(overlay.failure("/opt/bwrap", "bwrap: Can't mkdir /usr/nowhere"))
 
 
-async def test_a_copy_never_takes_the_last_room(lab, monkeypatch):
+async def test_the_image_is_not_copied_when_the_disk_is_almost_full(lab, monkeypatch):
     usage = shutil.disk_usage(lab.image)._replace(free=10_000)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     with pytest.raises(SandboxError, match="no room for a copy"):

@@ -1,4 +1,4 @@
-"""P8: the files of strangers come back as they were, or are refused by name."""
+"""Arbitrary files are restored exactly, or the save fails with an error that names them (P8)."""
 
 import ast
 import os
@@ -45,7 +45,7 @@ OF_THE_IMAGE = {
 
 @on_all
 @pytest.mark.smoke
-async def test_strange_files_come_back_as_they_were(lab):
+async def test_unusual_files_are_restored_exactly(lab):
     box = await lab.start()
     await box.sh(STRANGE)
     await box.py(MORE_STRANGE)
@@ -58,7 +58,7 @@ async def test_strange_files_come_back_as_they_were(lab):
 @on_all
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("change", OF_THE_IMAGE)
-async def test_changes_to_the_image_come_back(lab, change):
+async def test_changes_to_the_images_files_are_restored(lab, change):
     box = await lab.start()
     await box.sh(OF_THE_IMAGE[change])
     state = await box.save()
@@ -70,7 +70,7 @@ async def test_changes_to_the_image_come_back(lab, change):
 
 @on_both
 @pytest.mark.sampled(1)
-async def test_a_path_with_more_folders_than_python_has_calls_comes_and_goes(lab):
+async def test_a_path_deeper_than_the_recursion_limit_is_restored_and_removed(lab):
     box = await lab.start(env={"DEEP": "d/" * 1010})
     before = await box.save()
     await box.sh("mkdir -p /tmp/$DEEP; echo x > /tmp/$DEEP/f")
@@ -97,7 +97,7 @@ async def test_links_out_of_the_tree_reach_no_file_of_the_host(lab, tmp_path):
 
 
 @on_both
-async def test_holes_cost_nothing_and_stay_holes(lab):
+async def test_a_sparse_file_saves_compactly_and_stays_sparse(lab):
     box = await lab.start()
     await box.sh("truncate -s 1T holes; echo x | dd of=holes bs=1G seek=500 conv=notrunc")
     state = await box.save()
@@ -109,7 +109,7 @@ async def test_holes_cost_nothing_and_stay_holes(lab):
 
 
 @on_both
-async def test_what_cannot_be_saved_is_refused_by_name_until_it_is_gone(kind, tmp_path):
+async def test_saves_fail_and_name_an_unsavable_file_until_it_is_removed(kind, tmp_path):
     refused = {
         "mknod /tmp/device c 0 0": "'/tmp/device': a device cannot be saved",
         "head -c 5000 /dev/zero > /tmp/huge": "is 4000; the largest new one is '/tmp/huge'",
@@ -136,19 +136,19 @@ async def test_only_changed_files_are_read(lab, monkeypatch):
     await box.sh("cat a b; echo x > new; head -c 3000000 /dev/urandom > large")
     first = await box.save()
     assert {path for path, _, _ in read} == {"/workspace/new", "/workspace/large"}
-    while read:  # a file is read again as long as a change might not show in its times
+    while read:  # A file is reread for as long as its timestamps might hide a change.
         read.clear()
         assert await box.save() == first
     await box.sh("echo x >> large")
     second = await box.save()
     assert {path for path, _, _ in read} == {"/workspace/large"}
-    assert len(second.contents - first.contents) == 2  # its last chunk, and its page
+    assert len(second.contents - first.contents) == 2  # The file's last chunk and its page.
 
 
 @pytest.mark.parametrize("ctime_ns", [7_000_000_001, 7_000_000_000], ids=["fine", "seconds"])
 @pytest.mark.smoke
 def test_a_change_within_one_tick_of_the_clock_is_seen(tmp_path, ctime_ns):
-    """Such a change leaves the status as it is."""
+    """Such a change does not alter the file's stat result."""
     (tmp_path / "file").write_text("x")
     real = os.lstat(tmp_path / "file")
     status = SimpleNamespace(**{n: getattr(real, n) for n in dir(real) if n.startswith("st_")})
@@ -162,7 +162,7 @@ def test_a_change_within_one_tick_of_the_clock_is_seen(tmp_path, ctime_ns):
 
 
 @needs_containers
-async def test_owners_come_back_and_missing_folders_are_made(tmp_path):
+async def test_owners_are_restored_and_missing_folders_are_created(tmp_path):
     async with opened("exec", tmp_path, folders="/opt/new") as lab:
         box = await lab.start()
         await box.sh("cd /opt/new; touch f; ln -s f l; chown -h 12:34 f l; chmod 4755 f")
@@ -172,7 +172,7 @@ async def test_owners_come_back_and_missing_folders_are_made(tmp_path):
 
 @needs_containers
 async def test_a_container_without_root_is_saved_but_records_no_commands(tmp_path, monkeypatch):
-    """It may neither enter the folder of this Python nor write to its home."""
+    """The container's user can neither enter this Python's folder nor write to its home folder."""
     monkeypatch.setattr("tests.sandboxes.PYTHON", Path("/usr/bin/python3"))
     if not os.access("/usr/bin/python3", os.X_OK):
         pytest.skip("needs root and a Python of the system")

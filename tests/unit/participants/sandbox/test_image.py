@@ -1,4 +1,4 @@
-"""P24: saved changes are laid only over the image that they were made on."""
+"""Saved changes are applied only to the image that they were made on (P24)."""
 
 import os
 import subprocess
@@ -19,7 +19,7 @@ def change(folder, script):
 
 
 @on_all
-async def test_other_contents_are_noticed_whatever_the_size_and_time(lab):
+async def test_changed_contents_are_detected_regardless_of_size_and_time(lab):
     state = await (await lab.start()).save()
     await lab.stop()
     change(lab.image, "cp a new; mv new a")
@@ -71,7 +71,7 @@ async def test_a_containers_base_image_belongs_to_the_image(tmp_path):
             await lab.start(state)
 
 
-def test_a_large_part_of_a_base_image_is_known_by_sizes_and_times(tmp_path, monkeypatch):
+def test_a_large_part_of_a_base_image_is_identified_by_sizes_and_times(tmp_path, monkeypatch):
     monkeypatch.setattr(image, "SMALL_BYTES", 0)
     (file := tmp_path / "library").write_text("1")
 

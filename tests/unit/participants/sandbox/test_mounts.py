@@ -1,4 +1,4 @@
-"""P23: a file anywhere in a sandbox is saved, or there is no save point."""
+"""Either every file in a sandbox is saved, wherever it is, or there is no save point (P23)."""
 
 import os
 
@@ -20,7 +20,7 @@ def with_volume(tmp_path, **options):
 
 
 @needs_containers
-async def test_changes_to_a_containers_system_come_back(tmp_path):
+async def test_changes_to_a_containers_system_folders_are_restored(tmp_path):
     """The host's /usr is too large to list in a test, apart from one folder."""
     ignored = [f"/usr/{name}" for name in os.listdir("/usr") if name != "sbin"]
     change = "mkdir -p /var/lib/x; echo 1 | tee /var/lib/x/f > /usr/sbin/new; rm /usr/sbin/chroot"
@@ -29,7 +29,7 @@ async def test_changes_to_a_containers_system_come_back(tmp_path):
         assert await restored(lab, [change, "true"], check) == (2, "1\n1\n")
 
 
-async def test_shared_memory_comes_back(lab):
+async def test_files_in_shared_memory_are_restored(lab):
     assert await restored(lab, ["echo 1 >> /dev/shm/f", "true"], "cat /dev/shm/f") == (2, "1\n")
 
 
@@ -43,12 +43,12 @@ async def test_a_file_that_is_not_saved_prevents_save_points_until_it_is_gone(la
     await box.save()
 
 
-async def test_what_the_setup_wrote_where_nothing_is_saved_is_written_again(lab):
+async def test_a_setup_file_in_an_unsaved_location_is_written_again(lab):
     steps = ["true", "echo 2 >> /dev/own", "true"]
     assert await restored(lab, steps, "cat /dev/own", entry="echo 1 > /dev/own") == (2, "1\n2\n")
 
 
-async def test_a_replay_that_leaves_a_file_where_nothing_is_saved_is_handed_off(lab):
+async def test_a_replay_that_leaves_a_file_in_an_unsaved_location_falls_back_to_handoff(lab):
     steps = ["py:open('/dev/stray', 'w').close()", "rm /dev/stray"]
     assert await restored(lab, steps, "ls /dev | grep stray") == (2, "")
 

@@ -1,4 +1,4 @@
-"""P21: there is no save point while a restore would lose or reset a process."""
+"""There is no save point while a restore would lose or reset a process (P21)."""
 
 import shutil
 import socket
@@ -65,7 +65,7 @@ async def test_a_shell_that_was_typed_into_is_not_lost(lab, opened_first):
     assert await restored(lab, steps, "cat old/seen", first=first) == (1 + opened_first, "1\n")
 
 
-async def test_a_server_of_the_setup_that_only_polls_is_started_again(lab):
+async def test_a_setup_server_that_only_polls_is_restarted(lab):
     steps, check = ["sleep 0.1", "true"], "$PY counter.py ask tcp"
     assert await restored(lab, steps, check, entry=serve("tcp"), crashes=2) == (2, "1\n")
 
@@ -78,7 +78,7 @@ async def test_a_server_of_the_setup_that_only_polls_is_started_again(lab):
         pytest.param("exec", "unix", marks=needs_containers),
     ],
 )
-async def test_a_server_of_the_setup_that_was_used_is_not_reset(lab, address, caplog):
+async def test_a_setup_server_that_was_used_is_not_reset(lab, address, caplog):
     steps = [ASK.format(address)] * 2
     check = f"$PY counter.py ask {address}"
     assert await restored(lab, steps, check, entry=serve(address)) == (1, "3\n")
@@ -93,14 +93,14 @@ async def test_a_server_that_is_declared_stateless_may_be_used(tmp_path):
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("then", ["true", serve("tcp")], ids=["killed", "restarted"])
-async def test_a_server_of_the_setup_that_was_killed_is_not_revived(lab, then):
+async def test_a_setup_server_that_was_killed_is_not_revived(lab, then):
     kill = "pkill -f 'counter.p[y] tcp$'; while pgrep -f 'counter.p[y] tcp$'; do :; done"
     steps, check = [kill, then, "true"], "pgrep -fc 'counter.p[y] tcp$'"
     expected = "0\n" if then == "true" else "1\n"
     assert await restored(lab, steps, check, entry=serve("tcp")) == (1, expected)
 
 
-async def test_a_restore_with_a_process_too_many_starts_over(lab, monkeypatch):
+async def test_a_restore_with_an_extra_process_starts_over(lab, monkeypatch):
     monkeypatch.setattr(processes, "RESTORE_S", 0.0)
     first = "py:helper = subprocess.Popen(['sleep', '654'])"
     steps = ["pkill -x sleep; while pgrep -r RSD -x sleep; do :; done"]
@@ -117,14 +117,14 @@ async def test_wrappers_readers_and_language_servers_belong_to_the_program(lab):
     assert (await restored(lab, ["py:print(flush=True)", *steps], entry=entry)).kept == 3
 
 
-async def test_a_stateless_pattern_does_not_excuse_what_a_command_left_running(tmp_path):
+async def test_a_stateless_pattern_does_not_exempt_a_process_left_by_a_command(tmp_path):
     async with opened("overlay", tmp_path, stateless_processes=["sleep", "*agent.py*"]) as lab:
         steps = ["py:subprocess.Popen(['sleep', '601'])", LEFT_RUNNING["nohup"], UNTIL_IT_SLEEPS]
         assert await restored(lab, steps, SLEEPERS) == (2, "1\n")
 
 
 async def test_a_helper_that_answers_on_a_pipe_is_reset_only_if_it_was_never_used(lab):
-    """As an MCP server is."""
+    """An MCP server is such a helper."""
     first = "py:cat = subprocess.Popen(['cat'], stdin=-1, stdout=-1, bufsize=0)"
     steps = ["true", "py:cat.stdin.write(b'x'); cat.stdout.read(1)", "true"]
     assert (await restored(lab, steps, first=first, resume="handoff")).kept == 2

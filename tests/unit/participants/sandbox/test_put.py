@@ -1,4 +1,4 @@
-"""P9: what a replay has changed is put back, or it is a mismatch."""
+"""`put` reverts the files that a replay has changed, or reports a mismatch (P9)."""
 
 import asyncio
 import tempfile
@@ -89,7 +89,7 @@ async def test_put_undoes_a_replay_and_keeps_new_files_in_the_home_folder(lab):
 
 
 @on_both
-async def test_a_file_that_only_has_another_time_is_not_written_again(lab):
+async def test_a_file_that_differs_only_in_its_timestamp_is_not_rewritten(lab):
     box = await lab.start()
     await box.sh("echo text > new; touch -d 2001-01-01 new")
     again = await lab.start(state := await box.save())
@@ -100,7 +100,7 @@ async def test_a_file_that_only_has_another_time_is_not_written_again(lab):
 
 
 @on_both
-async def test_what_the_image_has_lost_is_a_mismatch(lab):
+async def test_changing_an_image_file_that_the_saved_run_left_alone_is_a_mismatch(lab):
     state = await (await lab.start()).save()
     for change, name in {"echo x >> a": "a", "chmod 700 old": "old", "rm -r old": "old"}.items():
         again = await lab.start(state)
@@ -137,8 +137,8 @@ async def test_the_workspace_is_put_back_wherever_it_is(tmp_path, place):
 
 
 @needs_containers
-async def test_a_file_that_has_a_name_in_the_home_folder_too_is_put_back(tmp_path):
-    """Package managers link from their caches."""
+async def test_a_file_with_a_hard_link_in_the_home_folder_is_put_back(tmp_path):
+    """Package managers create hard links to files in their caches."""
     async with opened("exec", tmp_path) as lab:
         box = await lab.start()
         await box.sh("echo 1 > ~/cached; ln ~/cached /tmp/used")
@@ -149,7 +149,7 @@ async def test_a_file_that_has_a_name_in_the_home_folder_too_is_put_back(tmp_pat
 
 
 @on_all
-async def test_a_replay_gets_past_a_folder_that_one_turn_deletes_and_a_later_one_makes(lab):
+async def test_a_replay_handles_a_folder_that_one_turn_deletes_and_a_later_one_recreates(lab):
     box, states = await lab.start(), []
     for turn in ("rm -r old", "mkdir old; echo new > old/n"):
         await box.sh(turn)

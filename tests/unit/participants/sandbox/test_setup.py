@@ -1,4 +1,4 @@
-"""P22: a restore runs the setup again, and ends with the saved files."""
+"""A restore runs the setup again, and ends with the saved files (P22)."""
 
 import pytest
 from attrs import evolve
@@ -13,7 +13,7 @@ from tests.unit.participants.sandbox.rollouts import StartedOver, restored
 pytestmark = needs_bubblewrap
 
 RANDOM = "od -An -N16 -tx8 /dev/urandom"
-# It has read `a` and opened `b`, and answers one request with both.
+# This service reads `a` and opens `b` at startup, then answers one request with both contents.
 SERVICE = """mkfifo /tmp/in /tmp/out
 ( (exec 3<b; a=$(cat a); echo; exec >&-; read x </tmp/in; echo $a $(cat <&3) >/tmp/out) &) | cat
 """
@@ -31,20 +31,20 @@ async def test_a_setup_that_is_not_idempotent_has_its_effect_once(lab, way):
     assert await restored(lab, steps, check, entry=entry, resume=way) == expected
 
 
-async def test_a_setup_in_hidden_files_alone_has_its_effect_once(lab):
+async def test_a_setup_that_changes_only_hidden_files_has_its_effect_once(lab):
     first = "echo s >> ~/.profile; touch ~/.gone"
     steps, check = ["echo 1 >> ~/.profile; rm ~/.gone"], "cat ~/.profile; ls -A ~"
     assert await restored(lab, steps, check, first=first) == (1, "s\n1\n.profile\n.tmp\n")
 
 
-async def test_a_server_of_the_setup_starts_on_the_files_that_it_first_saw(lab):
+async def test_a_setup_server_restarts_on_the_files_that_it_first_saw(lab):
     assert await restored(lab, ["echo new > a"], f"{ASK}; cat a", entry=SERVICE) == (
         1,
         "a b\nnew\n",
     )
 
 
-async def test_what_a_random_setup_wrote_comes_back(lab):
+async def test_files_written_by_a_random_setup_are_restored(lab):
     steps = ["cp secret answer"]
     assert await restored(lab, steps, "cmp secret answer", entry=f"{RANDOM} > secret") == (1, "")
 
@@ -71,7 +71,7 @@ async def test_a_log_of_the_setup_may_differ_in_its_times(lab):
     assert await restored(lab, ["true"], check, entry=entry) == (1, "/tmp/log\n")
 
 
-async def test_settings_with_the_models_url_are_those_of_the_new_start(lab):
+async def test_settings_that_contain_the_models_url_get_the_new_url(lab):
     entry, files = "echo $OPENAI_BASE_URL > url", {"~/.url": "{url}/v1\n", "~/.edited": "given\n"}
     check = "echo $OPENAI_BASE_URL | tee /tmp/url | cmp - url; cmp ~/.url /tmp/url; cat ~/.edited"
     steps = ["echo edited >> ~/.edited"]
@@ -85,7 +85,7 @@ async def test_files_that_the_program_has_open_stay_connected_to_it(lab):
     assert await restored(lab, steps, "cat log", first=first) == (2, "1\n2\n3\n")
 
 
-async def test_a_file_of_its_own_tool_that_a_command_removed_stays_removed(lab):
+async def test_a_file_written_by_a_built_in_tool_and_removed_by_a_command_stays_removed(lab):
     steps = ["py:open(os.environ['HOME'] + '/draft', 'w').close()", "rm ~/draft"]
     assert await restored(lab, steps, "ls ~") == (2, "")
 
@@ -96,7 +96,7 @@ async def test_nothing_is_saved_if_the_setup_could_not_be_recorded(tmp_path):
         assert await restored(lab, ["rm large", "true"], "test ! -e large", entry=entry) == (0, "")
 
 
-async def test_a_server_that_a_state_of_format_1_knows_nothing_about_is_not_trusted(lab):
+async def test_a_server_is_not_trusted_when_a_format_1_state_does_not_describe_it(lab):
     state = await (await lab.start()).save()
     value = {"version": 1, "image": state.value["image"], "pages": state.value["pages"]}
     script = "setsid -f sleep 654; exec sleep 655"
@@ -106,7 +106,7 @@ async def test_a_server_that_a_state_of_format_1_knows_nothing_about_is_not_trus
         await box.put(old)
 
 
-async def test_a_command_of_the_setup_is_not_taken_for_a_later_one(tmp_path):
+async def test_a_setup_command_is_not_confused_with_an_identical_later_one(tmp_path):
     root = tmp_path / "root"
     printed = []
 
@@ -124,7 +124,7 @@ async def test_a_command_of_the_setup_is_not_taken_for_a_later_one(tmp_path):
     async with ProgramServerHarness(root, sandbox, turns=2) as world:
         await world.run()
     assert [said for start, said in printed if start == 2] == ["#2", "#4"]
-    assert len(sandbox.ran) == 5  # three setups and two turns
+    assert len(sandbox.ran) == 5  # Three setups and two turns ran.
 
 
 async def test_an_older_snapshot_that_recorded_a_process_left_running_starts_over(tmp_path):

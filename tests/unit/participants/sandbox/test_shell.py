@@ -1,4 +1,4 @@
-"""P5: a program cannot tell the stand-in from a shell, nor a record from a command."""
+"""To a program, the stand-in shell and replayed commands look like the real ones (P5)."""
 
 import asyncio
 import os
@@ -55,7 +55,7 @@ async def test_a_recorded_command_is_printed_and_not_run(kind, tmp_path):
 
 
 @on_both
-async def test_a_program_ignores_no_signal_that_its_server_does(lab):
+async def test_a_program_does_not_inherit_its_servers_ignored_signals(lab):
     before = signal.signal(signal.SIGQUIT, signal.SIG_IGN)
     try:
         box = await lab.start()
@@ -65,7 +65,7 @@ async def test_a_program_ignores_no_signal_that_its_server_does(lab):
     assert not ignored & 1 << signal.SIGQUIT - 1
 
 
-def test_output_goes_to_the_record_before_the_program_can_act_on_it():
+def test_output_is_recorded_before_the_program_can_read_it():
     (source, command), (program, ours) = pipes = os.pipe(), os.pipe()
     os.write(command, b"x")
     unread = [select.select([program], [], [], 0)[0] for _ in shell.copy({source: ours}, 0)]
@@ -74,7 +74,7 @@ def test_output_goes_to_the_record_before_the_program_can_act_on_it():
         os.close(fd)
 
 
-def test_output_that_drips_leaves_room_in_the_record_for_the_exit_code(monkeypatch):
+def test_output_in_tiny_chunks_leaves_room_in_the_record_for_the_exit_code(monkeypatch):
     class Door:
         sent_bytes = 0
 

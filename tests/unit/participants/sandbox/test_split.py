@@ -1,4 +1,4 @@
-"""P20: a replay in a real sandbox shows the program's own tools each turn's files."""
+"""During a replay in a real sandbox, the program's built-in tools see each turn's files (P20)."""
 
 import sys
 from pathlib import Path
@@ -25,7 +25,7 @@ print(seen, os.listdir(), open(os.environ["HOME"] + "/note").read().strip())
 
 
 @needs_bubblewrap
-async def test_a_replayed_program_reads_what_it_read_then_and_keeps_its_home(tmp_path):
+async def test_a_replayed_program_sees_each_turns_files_and_keeps_its_home_folder(tmp_path):
     (image := tmp_path / "image").mkdir()
     (image / "fact").write_text("1")
     sandbox = OverlaySandbox(image, scratch=tmp_path)

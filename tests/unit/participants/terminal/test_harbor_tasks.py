@@ -41,7 +41,7 @@ def test_nested_tasks_are_read_in_order_even_if_saved_on_windows(tmp_path):
     assert (environment.memory_bytes, environment.network) == (2 << 30, "no-network")
 
 
-def test_a_task_with_changed_tests_is_another_task(tmp_path):
+def test_changing_the_tests_changes_the_task(tmp_path):
     write(tmp_path)
     before = harbor.tasks(tmp_path)
     write(tmp_path, {"tests/test.sh": b"true"})
@@ -152,7 +152,7 @@ async def test_an_image_with_an_entry_point_does_not_start(tmp_path, monkeypatch
         await images.task_sandbox(kind).start(launch, None, None)
 
 
-async def test_a_failed_build_is_repeated_once(tmp_path, monkeypatch):
+async def test_a_failed_build_is_retried_once(tmp_path, monkeypatch):
     failure, config = SandboxError("unpacking failed"), images.EnvironmentConfig()
     (tmp_path / "Dockerfile").write_text("FROM debian")
     monkeypatch.setattr(images, "ContainerEngine", lambda _: engines.ContainerEngine("true"))

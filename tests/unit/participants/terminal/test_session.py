@@ -1,4 +1,4 @@
-"""The decisions of a restore that real sandboxes rarely provoke."""
+"""Restore decisions of a terminal session that real sandboxes rarely trigger."""
 
 import asyncio
 from unittest import mock
@@ -44,7 +44,7 @@ async def test_a_repeated_request_does_not_run_again(sandbox):
     assert (command, sandbox.exec.call_count) == (session.log.commands[1], 2)
 
 
-async def test_a_reexecution_repeats_the_pauses_and_puts_no_files_over_processes(sandbox, sleeps):
+async def test_a_reexecution_repeats_idle_times_and_does_not_overwrite_files(sandbox, sleeps):
     session = await stopped_after_two_commands(sandbox)
     command, _ = await session.run(2, "2", CALL, idle_s=900)
     assert (command.restored_by, sandbox.exec.call_count) == ("reexecution", 4)
@@ -68,7 +68,7 @@ async def test_commands_that_cannot_be_verified_are_dropped(sandbox, fault):
     assert sandbox.stop.call_count == sandbox.start.call_count
 
 
-async def test_a_failure_of_the_engine_is_retried_and_keeps_the_save_point(sandbox):
+async def test_a_container_engine_failure_is_retried_and_keeps_the_save_point(sandbox):
     session = await stopped_after_two_commands(sandbox)
     sandbox.start.side_effect = SandboxError("the pull failed")
     with pytest.raises(SandboxError):

@@ -1,5 +1,7 @@
-"""A tool server as people have them, its state in the module, and codecs that are wrong in one
-thing each. Its own processes import it: see test_session_check.py."""
+"""A typical tool server with module-level state, and codecs that each have one defect.
+
+The server's own processes import this module. See test_session_check.py.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ from quiesce.participants.gym.servers.resource.server import ResourceServer
 
 carts: dict[str, list[str]] = {}
 prices: dict[str, int] = {}
-handled: list[str] = []  # nobody's in particular
+handled: list[str] = []  # This state belongs to no particular session.
 
 
 async def add(request: Request) -> JSONResponse:
@@ -44,7 +46,7 @@ async def broken(request: Request) -> JSONResponse:
 
 
 async def run_code(request: Request) -> JSONResponse:
-    ended = subprocess.run(["false"], check=False)  # noqa: ASYNC221  # nobody else asks
+    ended = subprocess.run(["false"], check=False)  # noqa: ASYNC221  # There is no other caller.
     if ended.returncode != 1:
         raise RuntimeError("nobody told how it ended")
     return JSONResponse("failed")

@@ -59,7 +59,7 @@ async def fails():
     [(cart_pole, 4, ""), (partial(named, "own Ez"), 3, "again")],
 )
 @pytest.mark.integration
-def test_a_right_loop_passes(loop, cuts, note):
+def test_a_correct_loop_passes(loop, cuts, note):
     report = check_local_loop(loop)
     assert [(cut.turn, cut.verdict) for cut in report.cuts] == [
         (n + 1, "exact") for n in range(cuts)
@@ -78,7 +78,7 @@ def test_a_right_loop_passes(loop, cuts, note):
     ],
 )
 @pytest.mark.integration
-def test_a_wrong_loop_is_named(loop, said):
+def test_a_faulty_loop_fails_with_the_reason(loop, said):
     with pytest.raises(AssertionError, match=said):
         check_local_loop(loop)
 

@@ -1,4 +1,4 @@
-"""`check_loop` says what is right, and names what is not."""
+"""`check_loop` passes correct loops, and explains what is wrong with faulty ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def ask(http: httpx.AsyncClient, text: str, path: str = "chat/completions"
 
 
 async def counts(task, http):
-    """Each answer goes to the tool, and what that says to the model."""
+    """Pass each model reply to the tool, and each tool response back to the model."""
     said = "go"
     for _ in MODEL:
         said = await ask(http, said)
@@ -46,7 +46,7 @@ def failure(*args, **options) -> str:
     return str(raised.value)
 
 
-def test_a_loop_that_is_right():
+def test_a_correct_loop_is_exact_at_every_cut():
     report = check_loop(counts, model=MODEL, servers=[tools])
     assert str(report) == (
         "counts: 3 cuts: 3 exact, 0 started over, 0 wrong\n"
@@ -55,7 +55,7 @@ def test_a_loop_that_is_right():
     assert report.rows_without_tokens == 0
 
 
-def test_memory_that_a_new_process_does_not_have():
+def test_a_loop_that_depends_on_process_memory_starts_over():
     lives = itertools.count()
 
     async def remembers(task, http):
@@ -70,7 +70,7 @@ def test_memory_that_a_new_process_does_not_have():
     assert check_loop(remembers, model=MODEL, may_start_over=True).count("started over") == 2
 
 
-def test_a_loop_that_goes_its_own_way_says_which(monkeypatch):
+def test_a_call_to_an_unknown_server_is_reported_with_its_address(monkeypatch):
     async def calls_elsewhere(task, http):
         async with httpx.AsyncClient(transport=httpx.AsyncHTTPTransport()) as own:
             with pytest.raises(httpx.ConnectError):
@@ -82,8 +82,8 @@ def test_a_loop_that_goes_its_own_way_says_which(monkeypatch):
 
 
 @pytest.mark.parametrize("client", ["httpx", "socket"])
-def test_the_warning_for_an_unknown_address_names_it_and_says_what_to_do(client, caplog):
-    with socket.socket() as unused:  # bound, but it does not listen
+def test_the_warning_for_an_unknown_address_names_it_and_gives_advice(client, caplog):
+    with socket.socket() as unused:  # The socket is bound but does not listen.
         unused.bind(("127.0.0.1", 0))
         host, port = unused.getsockname()
 
@@ -105,7 +105,7 @@ def test_the_warning_for_an_unknown_address_names_it_and_says_what_to_do(client,
     assert "hunter2" not in warning
 
 
-def test_a_server_that_cannot_be_saved_is_named():
+def test_the_report_names_a_server_that_cannot_be_saved():
     def unsaved(root, token):
         return ResourceServer("tools", Counter().app, root=root, token=token)
 
@@ -114,7 +114,7 @@ def test_a_server_that_cannot_be_saved_is_named():
     assert "tools server" in said
 
 
-def test_a_codec_that_forgets():
+def test_a_codec_that_loses_state_is_detected():
     class Forgets(Counter):
         def export_session(self, rollout_id):
             return {"count": 0}
@@ -128,8 +128,8 @@ def test_a_codec_that_forgets():
     assert "turn 1: wrong: call 5, POST policy/v1/chat/completions: body" in said
 
 
-def test_replies_that_were_swapped(monkeypatch):
-    """The restored loop hears something else than before, and does not even notice."""
+def test_a_changed_reply_in_the_replay_is_detected(monkeypatch):
+    """The restored loop receives a different reply than before, and does not notice."""
 
     record = Journal.record
 
@@ -148,7 +148,7 @@ def test_replies_that_were_swapped(monkeypatch):
     assert "wrong: replayed, event 2 is TracedOutcome(number=1" in said
 
 
-def test_an_effect_that_was_applied_twice():
+def test_an_effect_applied_twice_is_detected():
     class Repeats(ResourceServer):
         restored = False
 
@@ -200,7 +200,7 @@ def test_steps_count_as_effects():
         ([httpx.Response(400)], "chat/completions", "HTTPStatusError: Client error '400"),
     ],
 )
-def test_a_loop_that_fails_by_itself(model, path, said):
+def test_a_loop_that_fails_without_a_restore_is_reported(model, path, said):
     async def asks_twice(task, http):
         return [await ask(http, "a", path), await ask(http, "b", path)]
 
@@ -209,14 +209,14 @@ def test_a_loop_that_fails_by_itself(model, path, said):
     assert said in found
 
 
-def test_a_loop_that_asks_nobody():
+def test_a_loop_that_never_calls_the_model_fails_the_check():
     async def idle(task, http):
         return 1
 
     assert failure(idle, model=[]) == "idle never calls the model"
 
 
-def test_a_model_that_is_a_function_and_one_that_calls_tools():
+def test_the_model_may_be_a_function_or_a_script_of_tool_calls():
     async def asks(task, http):
         return [await ask(http, task["say"]), await ask(http, "b")]
 

@@ -41,7 +41,7 @@ def check(tmp_path):
     return check
 
 
-def test_one_line_says_that_it_can_be_saved(check):
+def test_the_report_for_a_savable_program_is_one_line(check):
     said = check().partition(" ")[2]
     assert said == "can be saved: 3 cuts, 3 replayed, 0 handed off, 0 started over, 0 wrong"
 
@@ -58,7 +58,7 @@ def test_a_start_over_fails_unless_it_is_accepted(check):
     assert "cannot always be saved: 2 cuts, 1 replayed, 0 handed off, 1 started over" in said
 
 
-def test_what_a_program_forgets_in_a_handoff_is_found(check):
+def test_state_that_a_program_loses_in_a_handoff_is_detected(check):
     with pytest.raises(AssertionError, match=r"turn 2: wrong: other files at the end: \./count$"):
         check("open('count', 'w').write(str(len(messages)))", resume="handoff")
 
@@ -70,6 +70,6 @@ def test_a_later_request_that_differs_after_a_restore_is_found(check):
         check(counts_its_turns, resume="handoff")
 
 
-def test_a_program_that_fails_by_itself_is_named(check):
+def test_a_program_that_fails_without_a_restore_is_reported(check):
     with pytest.raises(AssertionError, match="fails without any restore: model call 2: the script"):
         check(model=MODEL[:1])

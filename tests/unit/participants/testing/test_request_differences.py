@@ -7,7 +7,7 @@ from quiesce.participants.testing.program_check import first_unexpected
 
 
 def run(*printed):
-    """The requests of a run in which the tools printed this."""
+    """Return the requests of a run in which the tools printed the given texts."""
     messages = [{"role": "tool", "content": text} for text in printed]
     return {
         count: Request.of("/chat/completions", {"messages": messages[:count]})
@@ -24,7 +24,7 @@ def run(*printed):
         (("id a", "id b\nok", "took 1 ms", "more"), "call 4: it is new"),
     ],
 )
-def test_only_unsaved_lines_that_vary_by_themselves_may_differ(printed, said):
+def test_only_unsaved_lines_that_also_vary_without_a_restore_may_differ(printed, said):
     whole, second = run("id a", "id b\nok", "took 1 ms"), run("id c", "id d\nok", "took 1 ms")
     found = first_unexpected(run(*printed), whole, second, saved=1)
     assert found.removeprefix("the model saw something else in ") == said

@@ -1,4 +1,4 @@
-"""`quiesce.testing.check_sessions`: right servers pass, each wrong one is told what is wrong."""
+"""`quiesce.testing.check_sessions` passes correct servers, and explains each fault it finds."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def count(http: httpx.AsyncClient) -> None:
 
 
 async def swallows(http: httpx.AsyncClient) -> None:
-    """A client that tells nobody of errors, and waits."""
+    """A client that swallows errors and keeps retrying."""
     while True:
         try:
             await buy(http)
@@ -48,7 +48,7 @@ async def runs_code(http: httpx.AsyncClient) -> None:
 @pytest.mark.parametrize("make", [shop.right, shop.replayed])
 @pytest.mark.parametrize("play", [buy, runs_code])
 @pytest.mark.integration
-def test_a_right_server_passes(make: Any, play: Any) -> None:
+def test_a_correct_server_passes(make: Any, play: Any) -> None:
     check_sessions(make, play)
 
 
@@ -83,12 +83,12 @@ WRONG = [
     ("make", "play", "said"), WRONG, ids=[f"{one.__name__}-{two.__name__}" for one, two, _ in WRONG]
 )
 @pytest.mark.integration
-def test_a_wrong_one_is_told_what_is_wrong(make: Any, play: Any, said: str) -> None:
+def test_a_faulty_server_fails_with_the_reason(make: Any, play: Any, said: str) -> None:
     with pytest.raises(AssertionError, match=re.escape(said)):
         check_sessions(make, play)
 
 
-def test_a_process_that_has_died_can_still_be_ended(tmp_path) -> None:
+def test_the_fork_server_shuts_down_after_its_child_has_died(tmp_path) -> None:
     forks = ForkServer(shop.right, tmp_path, 60.0)
     try:
         pid = forks.begin()._pid
@@ -108,7 +108,7 @@ def test_a_module_that_exits_on_import_fails_the_check(tmp_path, monkeypatch) ->
         check_sessions(importlib.import_module("exits_on_import").make, buy)
 
 
-def test_make_has_to_be_found_by_a_new_process() -> None:
+def test_the_server_factory_must_be_importable_by_a_new_process() -> None:
     with pytest.raises(ValueError, match="module-level function"):
         check_sessions(lambda root, token: shop.right(root, token), buy)
 
@@ -123,6 +123,6 @@ async def shops(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
 
 
 @pytest.mark.parametrize("make", [shop.right, shop.replayed])
-def test_a_loop_is_tested_with_a_server_that_draws_at_random(make: Any) -> None:
-    """Its ids, prices and times are in what the loop says, and its state is in a module."""
+def test_check_loop_works_with_a_server_that_uses_randomness(make: Any) -> None:
+    """The server has module-level state, and its ids, prices and times reach the loop's output."""
     assert len(check_loop(shops, model=["yes", "no"], servers=[make]).cuts) == 2

@@ -1,4 +1,4 @@
-"""Virtual time: it jumps, it shuffles by seed, and it says when nothing can happen any more."""
+"""Virtual time jumps ahead, shuffles the schedule by seed, and detects deadlocks and livelocks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from quiesce.participants.testing.virtual_time import Deadlock, Livelock, VirtualTimeLoop, run
 
 
-def test_hours_pass_at_once_and_only_when_everybody_waits() -> None:
+def test_time_jumps_ahead_only_when_all_tasks_wait() -> None:
     async def main() -> list[float]:
         loop, seen = asyncio.get_running_loop(), []
         for _ in range(3):
@@ -71,7 +71,7 @@ def test_a_seed_repeats_a_schedule_and_seeds_differ() -> None:
     assert len({run(main(), seed=seed) for seed in range(8)}) > 1
 
 
-def test_a_deadlock_is_raised_not_waited_for() -> None:
+def test_a_deadlock_raises_instead_of_hanging() -> None:
     async def main() -> None:
         await asyncio.get_running_loop().create_future()
 
@@ -80,7 +80,7 @@ def test_a_deadlock_is_raised_not_waited_for() -> None:
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 1e-20])
-def test_a_task_that_stays_ready_is_named_and_does_not_hang(pause_s: float) -> None:
+def test_a_task_that_stays_ready_is_reported_as_a_livelock(pause_s: float) -> None:
     """Timers that are due at once do not move time either."""
 
     async def never_waits() -> None:
@@ -96,9 +96,12 @@ def test_a_task_that_stays_ready_is_named_and_does_not_hang(pause_s: float) -> N
 
 
 def test_a_timer_is_never_early() -> None:
-    """asyncio's own loop is, by its clock's resolution. Two tasks that wait for the instant just
-    after now would then wake in turn for ever, at an instant that never comes: one hang in many
-    thousand runs, where sums of delays differ in the last bit."""
+    """asyncio's own loop fires timers early, by up to its clock's resolution.
+
+    Two tasks that wait for the instant just after now would then wake in turn forever, without
+    reaching that instant. This would hang one run in many thousands, when sums of delays differ
+    in the last bit.
+    """
 
     async def waits_until(end_s: float, turns: int) -> None:
         loop = asyncio.get_running_loop()
@@ -116,7 +119,7 @@ def test_a_timer_is_never_early() -> None:
 
 
 def test_a_deadlock_leaves_the_loop_usable() -> None:
-    """A test may want to say what was stuck, and clean up."""
+    """A test may want to report what was stuck, and then clean up."""
     loop = VirtualTimeLoop()
     try:
         stuck = loop.create_future()
@@ -129,8 +132,8 @@ def test_a_deadlock_leaves_the_loop_usable() -> None:
         loop.close()
 
 
-def test_the_private_names_of_asyncio_that_it_uses_exist() -> None:
-    """They are not promised to stay: a new Python must fail here, by name, and not by hanging."""
+def test_the_private_asyncio_attributes_that_virtual_time_uses_exist() -> None:
+    """A new Python may remove them. That must cause a clear failure here instead of a hang."""
     loop = VirtualTimeLoop()
     try:
         timer = loop.call_later(5, lambda: None)

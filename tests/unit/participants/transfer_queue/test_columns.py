@@ -1,4 +1,4 @@
-"""participants/transfer_queue/columns.py: rows of one shape together, nothing dense."""
+"""participants/transfer_queue/columns.py groups rows by shape, and never builds dense columns."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def back(groups: list[columns.RowGroup]) -> dict[str, dict[str, Any]]:
     return rows
 
 
-def test_rows_of_one_shape_go_together_and_come_back() -> None:
+def test_rows_are_grouped_by_shape_and_round_trip() -> None:
     rows = {
         "a": {"ids": [1, 2], "lp": [0.5, 1.0], "text": "x"},
         "b": {"ids": [3], "lp": [0.25], "text": "y"},
@@ -47,8 +47,8 @@ def test_rows_of_one_shape_go_together_and_come_back() -> None:
     assert back(groups) == rows
 
 
-def test_capture_rows_go_in_and_come_back_whatever_the_reply() -> None:
-    """Empty ones, of several choices, and with logprobs that are not finite: one dtype a column."""
+def test_capture_rows_round_trip_for_any_reply() -> None:
+    """Each column keeps one dtype, even with empty replies, several choices or NaN logprobs."""
     odd = b'{"choices": [{"token_ids": [5, 6], "logprobs": {"token_logprobs": [NaN, null]}}]}'
     samples = [(sample.path, sample.body) for sample in PLAIN]
     samples += [("/v1/completions", odd), ("/v1/completions", b"not json")]
@@ -80,12 +80,12 @@ def test_a_dense_batch_is_made_jagged() -> None:
     assert back([group])["b"] == {"image": [[6, 7], [8, 9], [10, 11]], "reward": 1.5}
 
 
-def test_a_group_is_never_longer_than_one_call_may_be() -> None:
+def test_a_group_never_exceeds_the_batch_size() -> None:
     rows = {f"k{i}": {"x": [i]} for i in range(BATCH_ROWS + 1)}
     assert [len(group.keys) for group in columns.pack(rows, {})] == [BATCH_ROWS, 1]
 
 
-def test_whole_numbers_join_a_column_of_floats_but_not_the_other_way() -> None:
+def test_a_float_column_accepts_integers_but_not_text() -> None:
     kinds: dict[str, str] = {}
     columns.pack({"a": {"x": [0.5]}}, kinds)
     (group,) = columns.pack({"b": {"x": [1, 2]}}, kinds)
@@ -96,19 +96,19 @@ def test_whole_numbers_join_a_column_of_floats_but_not_the_other_way() -> None:
         columns.pack({"c": {"x": "text"}}, kinds)
 
 
-def test_a_refused_batch_teaches_nothing() -> None:
+def test_a_rejected_batch_does_not_change_the_known_column_types() -> None:
     kinds: dict[str, str] = {}
     with pytest.raises(ValueError, match=r"'b', column 'x': float64 where .* int64"):
         columns.pack({"a": {"x": [1]}, "b": {"x": [0.5]}}, kinds)
     assert kinds == {}
 
 
-def test_a_number_too_large_for_a_tensor_is_refused_by_name() -> None:
+def test_a_number_too_large_for_a_tensor_is_rejected_with_its_row_and_column() -> None:
     with pytest.raises(ValueError, match=r"row 'a', column 'x'"):
         columns.pack({"a": {"x": [2**70]}}, {})
 
 
-def test_a_tag_says_what_the_row_consists_of_and_is_never_empty() -> None:
+def test_a_tag_records_the_rows_shape_and_is_never_empty() -> None:
     (group,) = columns.pack({"a": {"x": [1]}}, {})
     stored = columns.tag_of(group.shape, {})
     assert stored
@@ -121,13 +121,13 @@ def test_a_tag_says_what_the_row_consists_of_and_is_never_empty() -> None:
 
 def test_a_dense_column_of_numbers_keeps_its_type() -> None:
     batch = TensorDict({"reward": torch.tensor([0.5, 1.5], dtype=torch.bfloat16)}, batch_size=2)
-    kinds = {"reward": columns.OBJECT}  # numbers of Python, in earlier rows
+    kinds = {"reward": columns.OBJECT}  # Earlier rows held Python numbers.
     (group,) = columns.pack_batch(["a", "b"], batch, kinds)
     assert group.fields is not None
     assert [cell.dtype for cell in group.fields["reward"]] == [torch.bfloat16] * 2
 
 
-def test_an_object_or_none_may_stand_in_any_row_of_a_batch() -> None:
+def test_any_row_of_a_batch_may_hold_an_object_or_none() -> None:
     messages = [{"role": "user"}]
     batch = TensorDict({"x": NonTensorStack(None, torch.ones(2), messages)}, batch_size=3)
     assert back(columns.pack_batch(["a", "b"], batch[:2], {})) == {
@@ -138,7 +138,7 @@ def test_an_object_or_none_may_stand_in_any_row_of_a_batch() -> None:
 
 
 def test_rows_that_were_saved_as_plain_data_are_read_as_before() -> None:
-    """Also those with None and mappings, which the release that wrote them refused to restore."""
+    """This includes None and mappings, which the release that wrote them refused to restore."""
     row = '{"x": [1, 2], "lp": [0.5, -Infinity], "none": [], "text": "a", "n": null, "d": {"a": 1}}'
     tag, stored = columns.from_record(RowRecord("k", '{"len": 2}', row))
     assert (tag, stored.others) == ({"len": 2}, frozenset())

@@ -1,4 +1,4 @@
-"""The engine for trainers without an event loop: same words, real threads."""
+"""`BlockingEngine`, for trainers without an event loop: the same methods, on real threads."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PATIENCE_S = 30.0
 
 
 class Books(Participant):
-    """The trainer's own books, read by the engine's thread. `reading` is set while it reads."""
+    """The trainer's own state, which the engine's thread reads. `reading` signals the start."""
 
     name = "books"
 
@@ -64,7 +64,7 @@ def quiesce_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "quiesce"]
 
 
-def test_the_same_words_give_the_same_outcomes() -> None:
+def test_the_methods_give_the_same_outcomes_as_those_of_the_async_engine() -> None:
     with engine(anchor=lambda: Anchor(3, "w")) as (made, participant, store):
         assert made.restore(if_none="start").snapshot is None
         outcome = made.save()
@@ -93,7 +93,7 @@ def test_hooks_run_in_one_thread_that_is_not_the_trainers() -> None:
 
 
 def test_hold_off_waits_for_the_end_of_a_cut() -> None:
-    """What the trainer changes inside is never read half changed."""
+    """The engine never reads state that the trainer has half changed inside `hold_off`."""
     books = Books()
     books.may_read.clear()
     with closing(BlockingEngine(Config(), MemoryStore(), [books])) as made:
@@ -129,7 +129,7 @@ def test_a_bug_in_the_background_is_raised_in_the_trainers_thread() -> None:
 
 
 def wait_for_failure(made: BlockingEngine) -> None:
-    """Calls `check` as a trainer does, between its steps, until it raises."""
+    """Call `check` repeatedly, as a trainer does between steps, until it raises."""
     tick = threading.Event()
     for _ in range(int(PATIENCE_S / 0.01)):
         made.check()
@@ -138,7 +138,7 @@ def wait_for_failure(made: BlockingEngine) -> None:
 
 
 @pytest.mark.parametrize("word", ["save", "hold_off", "exclusive"])
-def test_every_word_raises_what_the_background_met(word: str) -> None:
+def test_each_method_raises_a_background_failure(word: str) -> None:
     config = Config(snapshot_attempt_interval_s=0.01, max_consecutive_failures=1)
     with engine(config) as (made, _, store):
         store.faults.fail("seal", OSError(28, "No space left on device"), sticky=True)
@@ -149,7 +149,7 @@ def test_every_word_raises_what_the_background_met(word: str) -> None:
                 made.save() if word == "save" else getattr(made, word)("x").__enter__()
 
 
-def test_a_body_that_raises_gets_no_snapshot_and_the_engine_lives_on() -> None:
+def test_a_body_that_raises_gets_no_snapshot_and_the_engine_stays_usable() -> None:
     with engine() as (made, _, store):
         with pytest.raises(OSError, match="disk"), made.exclusive("trainer_save"):
             raise OSError("the trainer's disk")
@@ -160,7 +160,7 @@ def test_a_body_that_raises_gets_no_snapshot_and_the_engine_lives_on() -> None:
 
 
 @pytest.mark.parametrize("what", ["restore", "close", "exclusive"])
-def test_what_would_wait_for_itself_is_refused(what: str) -> None:
+def test_a_call_that_would_deadlock_inside_exclusive_is_refused(what: str) -> None:
     with engine() as (made, _, _):
         refused = pytest.raises(ValueError, match=f"{what} inside of exclusive")
         with refused, made.exclusive("trainer_save"):
@@ -171,7 +171,7 @@ def test_what_would_wait_for_itself_is_refused(what: str) -> None:
         assert isinstance(made.save(), Saved)
 
 
-def test_wrong_parts_are_refused_in_the_trainers_thread_and_leave_no_thread() -> None:
+def test_invalid_arguments_raise_in_the_trainers_thread_and_leak_no_thread() -> None:
     before = quiesce_threads()
     two = [MemoryParticipant("one"), MemoryParticipant("one")]
     with pytest.raises(ValueError, match="give one another name"):
@@ -179,7 +179,7 @@ def test_wrong_parts_are_refused_in_the_trainers_thread_and_leave_no_thread() ->
     assert quiesce_threads() == before
 
 
-def test_closing_ends_the_thread_and_later_words_are_refused() -> None:
+def test_closing_ends_the_thread_and_later_calls_are_refused() -> None:
     before = quiesce_threads()
     with engine() as (made, _, _):
         made.save()
@@ -189,7 +189,7 @@ def test_closing_ends_the_thread_and_later_words_are_refused() -> None:
         made.save()
 
 
-def test_a_restore_that_is_split() -> None:
+def test_a_restore_can_be_split_between_two_engines() -> None:
     with engine() as (made, participant, store):
         made.save()
         token = made.restore(until="gym_restored")
@@ -200,8 +200,8 @@ def test_a_restore_that_is_split() -> None:
         assert not participant.is_held
 
 
-def test_ctrl_c_during_a_save_releases_everyone() -> None:
-    """The trainer's thread is interrupted; the attempt is cancelled in the owner's."""
+def test_ctrl_c_during_a_save_releases_the_participants() -> None:
+    """The interrupt hits the trainer's thread, and the save is cancelled in the engine's thread."""
 
     class Straggler(MemoryParticipant):
         async def drain(self, attempt: Attempt) -> None:
@@ -210,7 +210,7 @@ def test_ctrl_c_during_a_save_releases_everyone() -> None:
 
     participant, store = Straggler("sandboxes"), MemoryStore()
     made = BlockingEngine(Config(), store, [participant])
-    # A shell that starts this in the background has SIGINT ignored.
+    # A shell that starts the tests in the background makes them ignore SIGINT.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt), closing(made):
@@ -221,8 +221,8 @@ def test_ctrl_c_during_a_save_releases_everyone() -> None:
     assert store.disk.snapshots == {}
 
 
-def test_closing_ends_a_save_that_goes_on() -> None:
-    """An interrupt can come at an instant at which nobody can cancel the call."""
+def test_closing_cancels_a_save_in_progress() -> None:
+    """An interrupt can arrive at a moment when the caller cannot cancel the call."""
     reached = threading.Event()
 
     class Straggler(MemoryParticipant):
@@ -249,8 +249,8 @@ def test_closing_ends_a_save_that_goes_on() -> None:
     assert not participant.is_held
 
 
-def test_parts_that_the_trainer_shares_run_in_the_engines_thread() -> None:
-    """A controller's coroutines, and a server that stays there between calls."""
+def test_call_and_entered_run_async_code_in_the_engines_thread() -> None:
+    """These are for a controller's coroutines, and for a server that stays up between calls."""
     threads = []
 
     async def here() -> int:
@@ -270,7 +270,7 @@ def test_parts_that_the_trainer_shares_run_in_the_engines_thread() -> None:
     assert set(threads) == {threads[0]} != {threading.get_ident()}
 
 
-def test_an_error_of_such_a_part_is_raised_in_the_trainer() -> None:
+def test_an_error_in_a_coroutine_passed_to_call_is_raised_in_the_trainer() -> None:
     async def fails() -> None:
         raise KeyError("p7")
 

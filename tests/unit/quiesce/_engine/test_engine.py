@@ -1,4 +1,4 @@
-"""The engine as a trainer embeds it: timer, failure limit, locks, anchors, wrong parts."""
+"""The engine as a trainer uses it: timer, failure limit, locks, anchors and invalid arguments."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_without_an_interval_nothing_is_attempted() -> None:
     run(main())
 
 
-def test_leaving_aborts_the_attempt_under_way_and_releases() -> None:
+def test_leaving_the_block_aborts_a_save_in_progress_and_releases_the_hold() -> None:
     async def main() -> None:
         engine, participant, store = new()
         participant.fault("drain", Fault.hang())
@@ -85,7 +85,7 @@ def test_leaving_aborts_the_attempt_under_way_and_releases() -> None:
 
 
 def test_a_bug_is_raised_in_the_trainer_and_cancels_its_body() -> None:
-    """S9, as a TaskGroup does."""
+    """`running` behaves like a TaskGroup in this respect (S9)."""
 
     async def main() -> None:
         engine, participant, _ = new()
@@ -99,7 +99,7 @@ def test_a_bug_is_raised_in_the_trainer_and_cancels_its_body() -> None:
     run(main())
 
 
-def test_running_twice_is_refused_and_again_is_fine() -> None:
+def test_running_cannot_be_nested_but_can_be_entered_again() -> None:
     async def main() -> None:
         engine, _, store = new()
         async with engine.running():
@@ -116,7 +116,7 @@ def test_running_twice_is_refused_and_again_is_fine() -> None:
 # -- the failure limit (S9) ------------------------------------------------------------------------
 
 
-def test_our_own_failures_in_a_row_are_raised() -> None:
+def test_consecutive_failures_on_the_trainers_side_are_raised() -> None:
     async def main() -> None:
         engine, _, store = new()
         store.faults.fail("seal", OSError(28, "No space left on device"), sticky=True)
@@ -135,7 +135,7 @@ def test_our_own_failures_in_a_row_are_raised() -> None:
     "fault", [Fault.lost(), Fault.hang(), Fault.refuse()], ids=lambda f: f.kind
 )
 @pytest.mark.sampled(1)
-def test_servers_that_are_away_are_only_warned_about(
+def test_unavailable_servers_cause_only_warnings(
     fault: Fault, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -164,8 +164,8 @@ def test_the_log_has_each_outcome(caplog: pytest.LogCaptureFixture) -> None:
     assert re.match(r"saved snapshot_\S+: rollouts were held for [0-9.]+ s", saved)
 
 
-def test_skips_that_go_on_are_warned_about_too(caplog: pytest.LogCaptureFixture) -> None:
-    """A server that is gone aborts one attempt; the others wait until it has heard of that."""
+def test_repeated_skips_cause_a_warning_too(caplog: pytest.LogCaptureFixture) -> None:
+    """A lost server aborts one save. Later saves are skipped until it confirms that it resumed."""
 
     async def main() -> None:
         engine, participant, _ = new()
@@ -179,7 +179,7 @@ def test_skips_that_go_on_are_warned_about_too(caplog: pytest.LogCaptureFixture)
     assert said in caplog.text
 
 
-def test_a_trainer_without_a_checkpoint_is_told_that_nothing_is_saved(
+def test_a_trainer_without_a_checkpoint_is_warned_that_nothing_is_saved(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def main() -> None:
@@ -214,7 +214,7 @@ STILL_HANGING = Skipped(SkipReason.PUBLISH_UNRESOLVED)
         ([HANGING, STILL_HANGING, STILL_HANGING], True),
     ],
 )
-def test_only_our_own_failures_count_and_a_snapshot_forgives(
+def test_only_trainer_side_failures_count_and_a_snapshot_resets_the_count(
     outcomes: list[SaveOutcome], raised: bool
 ) -> None:
     failures = FailureCounter(limit=3)
@@ -239,7 +239,7 @@ def test_only_our_own_failures_count_and_a_snapshot_forgives(
         (Aborted(Cause("drain", AbortReason.REFUSED, "pool", "no", "busy"), {}), "operations.md"),
     ],
 )
-def test_the_first_failed_save_says_what_to_do(
+def test_the_first_failed_save_logs_a_warning_with_advice(
     outcome: SaveOutcome, advice: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     FailureCounter(limit=3).note(outcome)
@@ -249,8 +249,10 @@ def test_the_first_failed_save_says_what_to_do(
 
 
 def test_a_servers_full_disk_never_ends_the_trainer(caplog: pytest.LogCaptureFixture) -> None:
-    """What the trainer cannot write on its own disk does. The first one is a warning already, and
-    says what to do."""
+    """Only a failure to write to the trainer's own disk does.
+
+    Even the first failure on a server logs a warning with advice.
+    """
 
     async def main() -> None:
         engine, participant, _ = new()
@@ -269,7 +271,7 @@ def test_a_servers_full_disk_never_ends_the_trainer(caplog: pytest.LogCaptureFix
     assert last.startswith("9 saves failed in a row")
 
 
-def test_who_is_left_out_of_a_snapshot_is_said(caplog: pytest.LogCaptureFixture) -> None:
+def test_rollouts_left_out_of_a_snapshot_are_reported(caplog: pytest.LogCaptureFixture) -> None:
     late = dict.fromkeys(("p0_g0", "p0_g1", "p0_g2", "p0_g3"), "not_parked")
     facts = {"gym": {"restarts": late}, "sandboxes": {"restarts": {"p7_g2": "sandbox_broken"}}}
     failures = FailureCounter(limit=3)
@@ -286,10 +288,10 @@ def test_who_is_left_out_of_a_snapshot_is_said(caplog: pytest.LogCaptureFixture)
     assert said["left_out"] == {"not_parked": 4, "sandbox_broken": 1}
 
 
-def test_a_trainer_that_is_never_ready_is_told_how_to_get_a_snapshot(
+def test_a_trainer_that_is_never_ready_gets_advice_on_taking_a_snapshot(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Each of these is no failure; all of them in a row are days without a snapshot."""
+    """No single one of these outcomes is a failure, but a series means days without a snapshot."""
     moved = Aborted(Cause("cut", AbortReason.TRAINER_MOVED, None, "held off"), {})
     unneeded = [Skipped(SkipReason.NOTHING_CHANGED), Skipped(SkipReason.ATTEMPT_IN_PROGRESS)]
     failures = FailureCounter(limit=3)
@@ -302,12 +304,12 @@ def test_a_trainer_that_is_never_ready_is_told_how_to_get_a_snapshot(
     failures.check()
 
 
-def test_a_snapshot_of_the_trainers_own_forgives_too() -> None:
+def test_a_snapshot_from_exclusive_also_resets_the_failure_count() -> None:
     async def main() -> None:
         engine, _, store = new()
         full = OSError(28, "No space left on device")
         async with engine.running():
-            await asyncio.sleep(1)  # between two attempts of the timer
+            await asyncio.sleep(1)  # Stay between two of the timer's saves.
             for _ in range(4):
                 for _ in range(CONFIG.max_consecutive_failures - 1):
                     store.faults.fail("seal", full)
@@ -319,7 +321,7 @@ def test_a_snapshot_of_the_trainers_own_forgives_too() -> None:
     run(main())
 
 
-def test_a_root_without_room_is_raised_too() -> None:
+def test_a_full_root_also_raises_too_many_failures() -> None:
     async def main() -> None:
         engine, _, store = new()
         store.faults.fail("begin", OSError(28, "No space left on device"), sticky=True)
@@ -334,7 +336,7 @@ def test_a_root_without_room_is_raised_too() -> None:
 # -- one at a time (S8) ----------------------------------------------------------------------------
 
 
-def test_exclusive_takes_the_snapshot_that_belongs_to_its_body() -> None:
+def test_exclusive_takes_a_snapshot_with_the_anchor_set_in_its_body() -> None:
     async def main() -> None:
         at = [Anchor(0, "first")]
         engine, _, store = new(anchor=lambda: at[0])
@@ -362,7 +364,7 @@ def test_a_body_that_raises_gets_no_snapshot() -> None:
     run(main())
 
 
-def test_exclusive_waits_for_an_attempt_under_way() -> None:
+def test_exclusive_waits_for_a_save_in_progress() -> None:
     async def main() -> None:
         engine, participant, store = new()
         participant.fault("drain", Fault.late(5))
@@ -376,7 +378,7 @@ def test_exclusive_waits_for_an_attempt_under_way() -> None:
 
 
 @pytest.mark.parametrize("what", ["restore", "close", "exclusive"])
-def test_what_would_wait_for_itself_is_refused(what: str) -> None:
+def test_a_call_that_would_deadlock_inside_exclusive_is_refused(what: str) -> None:
     async def main() -> None:
         engine, _, _ = new()
         with pytest.raises(ValueError, match=f"{what} inside of exclusive"):
@@ -390,8 +392,8 @@ def test_what_would_wait_for_itself_is_refused(what: str) -> None:
     run(main())
 
 
-def test_held_off_during_a_cut_without_a_barrier_aborts() -> None:
-    """What the trainer changes inside `hold_off` would be half in the snapshot."""
+def test_hold_off_during_a_cut_aborts_the_save_unless_there_is_a_barrier() -> None:
+    """Otherwise the snapshot would hold only part of the changes made inside `hold_off`."""
 
     async def main() -> None:
         in_cut, go = asyncio.Event(), asyncio.Event()
@@ -423,8 +425,8 @@ def test_held_off_during_a_cut_without_a_barrier_aborts() -> None:
 # -- anchors ---------------------------------------------------------------------------------------
 
 
-def test_restore_says_which_weights_to_load() -> None:
-    """R6."""
+def test_restore_returns_the_anchor_of_the_snapshot() -> None:
+    """The anchor tells the trainer which weights to load (R6)."""
 
     async def main() -> None:
         engine, participant, store = new(anchor=lambda: Anchor(7, "digest"))
@@ -462,7 +464,7 @@ def test_pruning_keeps_the_newest_snapshot_of_each_anchor_that_is_kept() -> None
 
 
 @pytest.mark.parametrize("keep_latest", [1, 3])
-def test_the_configuration_says_how_many_snapshots_are_kept(keep_latest: int) -> None:
+def test_keep_latest_sets_the_number_of_retained_snapshots(keep_latest: int) -> None:
     async def main() -> None:
         engine, _, store = new(Config(keep_latest=keep_latest))
         for _ in range(5):
@@ -472,7 +474,7 @@ def test_the_configuration_says_how_many_snapshots_are_kept(keep_latest: int) ->
     run(main())
 
 
-def test_kept_anchors_are_steps() -> None:
+def test_kept_anchors_must_be_step_numbers() -> None:
     async def main() -> None:
         engine, _, _ = new(kept_anchors=lambda: ["step_3"])
         with pytest.raises(ValueError, match=r"trainer steps \(ints\), not 'step_3'"):
@@ -487,7 +489,7 @@ def test_an_anchor_needs_a_step(step: Any) -> None:
         Anchor(step, "digest")
 
 
-def test_a_source_that_gives_no_anchor_is_a_wrong_call() -> None:
+def test_the_anchor_function_must_return_an_anchor() -> None:
     async def main() -> None:
         engine, participant, _ = new(anchor=lambda: {"step": 3})
         with pytest.raises(ValueError, match=r"anchor must return an Anchor\(step, fingerprint\)"):
@@ -536,14 +538,16 @@ def wrong_parts() -> Iterator[tuple[str, dict[str, Any], str]]:
 @pytest.mark.parametrize(
     ("change", "why"), [w[1:] for w in wrong_parts()], ids=[w[0] for w in wrong_parts()]
 )
-def test_wrong_parts_are_refused_at_once_with_what_to_do(change: dict[str, Any], why: str) -> None:
+def test_invalid_arguments_are_rejected_at_once_with_advice(
+    change: dict[str, Any], why: str
+) -> None:
     parts: dict[str, Any] = {"config": CONFIG, "store": MemoryStore(), "participants": [named("a")]}
     with pytest.raises(ValueError, match=why):
         Engine(**(parts | change))
 
 
-def test_a_save_before_the_first_restore_says_what_to_do() -> None:
-    """F6.3: a history that is not gone on from would be forgotten in silence."""
+def test_a_save_on_a_used_root_before_the_first_restore_is_refused_with_advice() -> None:
+    """Otherwise the existing snapshots, never restored, would be silently forgotten (F6.3)."""
 
     async def main() -> None:
         engine, participant, store = new()

@@ -1,4 +1,4 @@
-"""What a save would cost now: from this process's saves, its restore, or the history."""
+"""Estimating how long a save would take, from this process's saves, its restore or the history."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def slow(drain_s: float, commit_s: float) -> MemoryParticipant:
     return participant
 
 
-def test_it_is_the_worst_of_the_recent_saves() -> None:
+def test_the_estimate_is_the_worst_of_the_recent_saves() -> None:
     async def main() -> None:
         participant = slow(drain_s=7, commit_s=2)
         engine = Engine(Config(), MemoryStore(), [participant])
@@ -38,7 +38,7 @@ def test_it_is_the_worst_of_the_recent_saves() -> None:
 
 
 @pytest.mark.parametrize(("restore_s", "write_s"), [(1, 2), (5, 5)])
-def test_a_new_process_has_the_history_and_its_restore(
+def test_a_new_process_estimates_from_the_history_and_its_restore(
     tmp_path: Path, restore_s: float, write_s: float
 ) -> None:
     async def main() -> None:
@@ -60,7 +60,7 @@ def test_a_new_process_has_the_history_and_its_restore(
 
 
 @pytest.mark.parametrize("phases", [None, [1], {"commit": "1"}, {"commit": -1}, {"cut": 1e300}])
-def test_a_damaged_line_of_the_history_is_passed_over(tmp_path: Path, phases: object) -> None:
+def test_a_damaged_line_of_the_history_is_skipped(tmp_path: Path, phases: object) -> None:
     lines = [{"outcome": "saved", "snapshot": "s", "phases": p} for p in ({"seal": 3}, phases)]
     (tmp_path / HISTORY).write_text("\n".join(map(json.dumps, lines)))
     engine = Engine(Config(), FolderStore(tmp_path), [MemoryParticipant()])

@@ -1,4 +1,4 @@
-"""Going back on purpose: which snapshot, what is durable when, what is left behind (R9, F6.7)."""
+"""Restoring an older snapshot on purpose: selection, durability, abandoned snapshots (R9, F6.7)."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ CONFIG = Config(keep_latest=5)
 
 
 class RollbackHarness:
-    """One engine on a root, with a participant whose items say which snapshot it lives from."""
+    """An engine with one participant, whose items show which snapshot it was restored from."""
 
     def __init__(self, root: Path, config: Config = CONFIG) -> None:
         self.step = 0
@@ -67,7 +67,7 @@ def trained(
     main: Callable[[RollbackHarness, list[str]], Awaitable[None]],
     config: Config = CONFIG,
 ) -> None:
-    """Three snapshots, of steps 0, 1 and 2."""
+    """Run `main` on a trainer that has saved snapshots at steps 0, 1 and 2."""
 
     async def whole() -> None:
         trainer = RollbackHarness(tmp_path / "root", config)
@@ -86,7 +86,7 @@ async def next_process(trainer: RollbackHarness) -> RollbackHarness:
 # -- which one -------------------------------------------------------------------------------------
 
 
-def test_by_id_by_path_by_anchor_and_by_a_predicate(tmp_path: Path) -> None:
+def test_a_snapshot_can_be_selected_by_id_path_anchor_or_predicate(tmp_path: Path) -> None:
     async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         for choice, expected in (
             ({"snapshot": ids[0]}, 0),
@@ -107,7 +107,9 @@ def test_by_id_by_path_by_anchor_and_by_a_predicate(tmp_path: Path) -> None:
     trained(tmp_path, main)
 
 
-def test_what_is_not_there_is_refused_with_what_is(tmp_path: Path) -> None:
+def test_a_selector_that_matches_no_snapshot_is_rejected_with_an_explanation(
+    tmp_path: Path,
+) -> None:
     async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         with pytest.raises(SnapshotRejected, match=f"holds no such snapshot; there are: {ids[2]}"):
             await trainer.engine.restore(snapshot="snapshot_000009-000009", if_none="start")
@@ -131,7 +133,9 @@ def test_what_is_not_there_is_refused_with_what_is(tmp_path: Path) -> None:
         ({"token": "snapshot_000001-000003"}, r"restore\(snapshot=\.\.\.\)"),
     ],
 )
-def test_what_is_no_choice_says_so(tmp_path: Path, words: dict[str, Any], says: str) -> None:
+def test_invalid_restore_arguments_raise_value_error(
+    tmp_path: Path, words: dict[str, Any], says: str
+) -> None:
     async def main(trainer: RollbackHarness, _: list[str]) -> None:
         with pytest.raises(ValueError, match=says):
             await trainer.engine.restore(**words)
@@ -140,7 +144,7 @@ def test_what_is_no_choice_says_so(tmp_path: Path, words: dict[str, Any], says: 
     trained(tmp_path, main)
 
 
-def test_the_blocking_engine_takes_the_same_words(tmp_path: Path) -> None:
+def test_the_blocking_engine_can_restore_a_selected_snapshot(tmp_path: Path) -> None:
     def new() -> BlockingEngine:
         return BlockingEngine(CONFIG, FolderStore(tmp_path / "root"), [MemoryParticipant("box")])
 
@@ -159,7 +163,7 @@ def test_the_blocking_engine_takes_the_same_words(tmp_path: Path) -> None:
 # -- what is durable when --------------------------------------------------------------------------
 
 
-def test_a_choice_holds_before_the_first_save_that_follows(tmp_path: Path) -> None:
+def test_the_selection_survives_a_restart_before_the_next_save(tmp_path: Path) -> None:
     async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         await trainer.engine.restore(snapshot=ids[0])
         trainer = await next_process(trainer)
@@ -172,7 +176,7 @@ def test_a_choice_holds_before_the_first_save_that_follows(tmp_path: Path) -> No
     trained(tmp_path, main)
 
 
-def test_left_snapshots_can_be_gone_back_to_by_name(tmp_path: Path) -> None:
+def test_an_abandoned_snapshot_can_be_restored_by_id_but_not_by_anchor(tmp_path: Path) -> None:
     async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         await trainer.engine.restore(snapshot=ids[0])
         await trainer.saves(9)
@@ -180,14 +184,14 @@ def test_left_snapshots_can_be_gone_back_to_by_name(tmp_path: Path) -> None:
         assert trainer.box.items == ["step 0", "step 1", "step 2"]
         trainer = await next_process(trainer)
         assert (await trainer.engine.restore()).snapshot == ids[2]
-        # By anchor only the line in force is looked at.
+        # A search by anchor covers only the current line.
         with pytest.raises(SnapshotRejected, match="no snapshot has such an anchor"):
             await trainer.engine.restore(anchor=Anchor(9, "weights 9"))
 
     trained(tmp_path, main)
 
 
-def test_going_back_that_is_rolled_back_is_withdrawn(tmp_path: Path) -> None:
+def test_a_rolled_back_restore_withdraws_the_selection(tmp_path: Path) -> None:
     async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         trainer.box.fault("restore", Fault.refuse())
         with pytest.raises(RestoreFailed, match="rolled back"):
@@ -204,7 +208,7 @@ def test_going_back_that_is_rolled_back_is_withdrawn(tmp_path: Path) -> None:
     trained(tmp_path, main)
 
 
-def test_a_withdrawn_choice_of_a_new_process_leaves_saves_to_the_next_restore(
+def test_a_new_process_cannot_save_after_its_restore_was_rolled_back(
     tmp_path: Path,
 ) -> None:
     async def main(trainer: RollbackHarness, ids: list[str]) -> None:
@@ -219,7 +223,7 @@ def test_a_withdrawn_choice_of_a_new_process_leaves_saves_to_the_next_restore(
     trained(tmp_path, main)
 
 
-def test_a_rename_of_the_line_that_is_left_does_not_come_through_later(tmp_path: Path) -> None:
+def test_a_draft_of_the_abandoned_line_cannot_be_published_later(tmp_path: Path) -> None:
     async def main() -> None:
         store = await folders.root_with(tmp_path / "root", 2)
         draft = await folders.sealed(store, 7)
@@ -237,7 +241,7 @@ def test_a_rename_of_the_line_that_is_left_does_not_come_through_later(tmp_path:
     asyncio.run(main())
 
 
-def test_a_controller_that_lost_its_root_begins_no_restore(tmp_path: Path) -> None:
+def test_a_controller_that_lost_its_root_cannot_begin_a_restore(tmp_path: Path) -> None:
     async def main() -> None:
         old = await folders.root_with(tmp_path / "root", 1)
         (tmp_path / "root" / "lineage" / "incarnation_000002").touch()
@@ -259,7 +263,7 @@ def snapshot(incarnation: int, sequence: int) -> str:
     return f"snapshot_{incarnation:06}-{sequence:06}"
 
 
-def test_left_behind_is_told_apart_from_what_a_replaced_controller_took() -> None:
+def test_snapshots_abandoned_on_purpose_differ_from_a_replaced_controllers() -> None:
     back = record((2, 1), (1, 2), on_purpose=True)
     went_on = record((3, 1), (2, 4))
     records = [record((1, 0), None), back, record((2, 3), (1, 2)), went_on]
@@ -272,16 +276,16 @@ def test_left_behind_is_told_apart_from_what_a_replaced_controller_took() -> Non
     assert [entry.on_purpose for entry in abandoned_snapshots(there, records)] == [False, True]
 
 
-def test_a_line_that_is_taken_up_again_is_left_no_more() -> None:
+def test_a_line_that_is_restored_again_is_no_longer_abandoned() -> None:
     records = [record((1, 0), None), record((2, 1), (1, 2), on_purpose=True)]
     records += [record((3, 1), (1, 5), on_purpose=True), record((3, 3), (1, 5))]
     there = [snapshot(1, 2), snapshot(1, 5), snapshot(2, 4)]
     assert abandoned_snapshots(there, records) == [AbandonedSnapshot(snapshot(2, 4), records[2])]
 
 
-def test_what_is_left_is_pruned_by_a_rule_of_its_own(tmp_path: Path) -> None:
-    """F4.4: the newest `keep_latest` of them stay; nothing goes before the line that is in force
-    has a durable snapshot of its own."""
+def test_abandoned_snapshots_are_pruned_separately(tmp_path: Path) -> None:
+    """The newest `keep_latest` abandoned snapshots are retained. Nothing is pruned until the
+    current line has a durable snapshot of its own (F4.4)."""
 
     async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         root = trainer.store.root
@@ -295,7 +299,7 @@ def test_what_is_left_is_pruned_by_a_rule_of_its_own(tmp_path: Path) -> None:
     trained(tmp_path, main)
 
 
-def test_a_record_says_when(tmp_path: Path) -> None:
+def test_a_lineage_record_has_the_time_of_the_restore(tmp_path: Path) -> None:
     async def main(trainer: RollbackHarness, ids: list[str]) -> None:
         begun_s = time.time()
         await trainer.engine.restore(snapshot=ids[0])
@@ -305,7 +309,7 @@ def test_a_record_says_when(tmp_path: Path) -> None:
         assert by is not None
         assert by.restored == ids[0]
         assert by.made_s is not None
-        assert by.made_s >= begun_s - 2  # a coarse file system clock
+        assert by.made_s >= begun_s - 2  # The file system's clock may be coarse.
 
     trained(tmp_path, main)
 
@@ -314,7 +318,8 @@ def test_a_record_says_when(tmp_path: Path) -> None:
 
 
 async def _two_planes(store: MemoryStore) -> tuple[DataPlanePart, Any]:
-    """A saved plane that lived on, with a row more and one less; and the restore that goes back."""
+    """Save a data plane, then add, change and remove rows. Return its part and a restore that
+    goes back to the save."""
     plane = MemoryDataPlane()
     part = DataPlanePart(plane)
     await plane.put_rows(TRAIN, {"p0_g0": {"x": [1]}}, {"len": 1})
@@ -327,7 +332,7 @@ async def _two_planes(store: MemoryStore) -> tuple[DataPlanePart, Any]:
     return part, restore
 
 
-def test_rows_of_the_line_that_is_left_do_not_reach_the_new_one() -> None:
+def test_rows_of_the_abandoned_line_do_not_reach_the_new_line() -> None:
     async def main() -> None:
         store = MemoryStore()
         await store.open()
@@ -341,7 +346,7 @@ def test_rows_of_the_line_that_is_left_do_not_reach_the_new_one() -> None:
     asyncio.run(main())
 
 
-def test_a_rollback_puts_the_rows_back_that_were_aside() -> None:
+def test_a_rollback_puts_back_the_rows_that_the_restore_set_aside() -> None:
     async def main() -> None:
         store = MemoryStore()
         await store.open()
@@ -351,7 +356,7 @@ def test_a_rollback_puts_the_rows_back_that_were_aside() -> None:
         await part.rollback(restore)
         assert await part._list() == before
         assert await part.plane.get_rows(TRAIN, ["p0_g0"]) == {"p0_g0": {"x": [9]}}
-        await part.rollback(restore)  # again: nothing more to do
+        await part.rollback(restore)  # A second rollback changes nothing.
         assert await part._list() == before
 
     asyncio.run(main())
@@ -366,7 +371,7 @@ def test_the_controller_gets_its_incarnation_back_when_a_restore_is_rolled_back(
         await rl.load(before, Found(incarnation=4))
         await rl.load(before, None)
         assert rl.incarnation == 3
-        await rl.load(before, None)  # rolled back before anything was loaded
+        await rl.load(before, None)  # This rolls back before anything was loaded.
         assert rl.incarnation == 3
 
     asyncio.run(main())
@@ -374,10 +379,10 @@ def test_the_controller_gets_its_incarnation_back_when_a_restore_is_rolled_back(
 
 @pytest.mark.parametrize("kind", ["folder", "memory"])
 @pytest.mark.parametrize("new_process", [False, True])
-def test_a_rollback_withdraws_also_what_was_recorded_as_restored(
+def test_a_rollback_withdraws_a_selection_already_recorded_as_restored(
     tmp_path: Path, kind: str, new_process: bool
 ) -> None:
-    """A cancellation can overtake the answer of the last step before activation."""
+    """A cancellation can arrive before the response to the last step before activation."""
 
     async def main() -> None:
         memory = MemoryStore()
@@ -396,7 +401,7 @@ def test_a_rollback_withdraws_also_what_was_recorded_as_restored(
         await store.restored(chosen)
         await store.withdraw()
         assert (await folders.newest(store)).id == newer
-        if new_process:  # nothing was restored here: it is not known what lives
+        if new_process:  # This process has restored nothing, so the live state is unknown.
             with pytest.raises(ValueError, match=r"call Engine\.restore"):
                 await store.begin(await store.fence())
         else:

@@ -1,4 +1,4 @@
-"""A pause as a trainer and the person on call see it."""
+"""Pauses, as seen by the trainer and by the on-call engineer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from quiesce._monitoring.status import status_lines
 from quiesce.metrics import Metrics
 
 
-async def test_status_history_and_metrics_tell_of_pauses(tmp_path: Path, caplog) -> None:
+async def test_status_history_and_metrics_report_pauses(tmp_path: Path, caplog) -> None:
     gym, registry = MemoryParticipant("gym"), CollectorRegistry()
     engine = Engine(Config(max_consecutive_failures=1), FolderStore(tmp_path), [gym])
     Metrics(engine, registry)
@@ -37,7 +37,7 @@ async def test_status_history_and_metrics_tell_of_pauses(tmp_path: Path, caplog)
             pass
     async with engine.paused("evaluation"):
         gym.crash()
-    engine._failures.check()  # none of them was a snapshot that failed
+    engine._failures.check()  # Failed pauses do not count as failed saves.
     await engine.close()
 
     lines = [json.loads(line) for line in (tmp_path / "attempts.jsonl").read_text().splitlines()]
@@ -55,7 +55,7 @@ async def test_status_history_and_metrics_tell_of_pauses(tmp_path: Path, caplog)
     assert "some rollouts may have run meanwhile: gym" in caplog.text
 
 
-def test_a_blocking_trainer_steps_updates_and_saves_in_one_place() -> None:
+def test_a_blocking_trainer_can_pause_and_save_in_one_exclusive_block() -> None:
     gym = MemoryParticipant("gym")
     engine = BlockingEngine(Config(), MemoryStore(), [gym])
     with engine.exclusive("step 7") as outcomes:
@@ -70,7 +70,7 @@ def test_a_blocking_trainer_steps_updates_and_saves_in_one_place() -> None:
 
 
 @pytest.mark.parametrize("what", ["exclusive", "paused", "restore", "close"])
-def test_a_blocking_trainer_never_waits_for_its_own_block(what: str) -> None:
+def test_a_blocking_call_that_would_deadlock_inside_paused_raises(what: str) -> None:
     gym = MemoryParticipant("gym")
     engine = BlockingEngine(Config(), MemoryStore(), [gym])
     refused = pytest.raises(ValueError, match=f"{what} inside of paused")

@@ -1,4 +1,4 @@
-"""Notices, and the last save that answers them."""
+"""Preemption notices and the final save that they trigger."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def notice_at(at_s: float, left_s: Any) -> Callable[[], Any]:
 
 
 @pytest.mark.parametrize("kind", ["function", "coroutine", "signal"])
-def test_a_notice_ends_the_block_with_everybody_saved_and_paused(kind: str) -> None:
+def test_a_notice_ends_the_block_with_participants_saved_and_paused(kind: str) -> None:
     async def asked() -> Any:
         return notice_at(100, 30)()
 
@@ -87,7 +87,7 @@ def test_a_block_that_fails_after_the_signal_still_gets_its_save(error: type[Exc
     run(main())
 
 
-def test_a_shorter_notice_overtakes_a_longer_one() -> None:
+def test_a_shorter_notice_overrides_a_longer_one() -> None:
     async def main() -> None:
         engine, participant = new()
         participant.fault("drain", Fault.hang())
@@ -102,7 +102,9 @@ def test_a_shorter_notice_overtakes_a_longer_one() -> None:
 @pytest.mark.parametrize(
     ("fault", "left_s", "kind"), [(Fault.hang(), 30, Aborted), (None, -5, Saved)]
 )
-def test_the_block_ends_whatever_comes_of_it(fault: Fault | None, left_s: int, kind: type) -> None:
+def test_the_block_ends_whether_or_not_the_final_save_succeeds(
+    fault: Fault | None, left_s: int, kind: type
+) -> None:
     async def main() -> None:
         engine, participant = new()
         participant.fault("commit", fault)
@@ -124,7 +126,7 @@ def test_a_bug_in_the_last_save_is_raised() -> None:
         run(main())
 
 
-def test_a_notice_that_raises_is_warned_of_once_and_asked_again(
+def test_a_notice_that_raises_logs_one_warning_and_is_polled_again(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def cloud() -> float:
@@ -170,7 +172,7 @@ def test_a_blocking_trainer_is_saved_while_it_computes() -> None:
         (lambda: [lambda: float("nan")], "seconds must be .* not nan"),
     ],
 )
-def test_what_is_no_notice_is_refused(notices: Callable[[], list[Any]], said: str) -> None:
+def test_an_invalid_notice_is_rejected(notices: Callable[[], list[Any]], said: str) -> None:
     async def main() -> None:
         async with new()[0].until_preempted(*notices()):
             await asyncio.Event().wait()

@@ -34,7 +34,7 @@ NOTICE_S = 30.0
 
 
 class Servers(MemoryParticipant):
-    """Has every hook of a save. straggles: its drain gives up when the hook's time is over."""
+    """A participant with every save hook. With `straggles`, its drain uses up all of its time."""
 
     silent: Sequence[str] | Exception = ()
     straggles = False
@@ -91,7 +91,7 @@ async def inside(block: AbstractAsyncContextManager[Any], for_s: float) -> None:
 @pytest.mark.parametrize(
     "hook", ["leave_out_silent", "preflight", "prepare", "drain", "commit", "renew", "resume"]
 )
-def test_it_is_over_in_time_whatever_hangs(hook: str) -> None:
+def test_save_before_meets_its_deadline_whichever_hook_hangs(hook: str) -> None:
     async def main() -> None:
         engine, servers = new()
         servers.fault(hook, *[Fault.hang()] * 5)
@@ -107,7 +107,7 @@ def test_it_is_over_in_time_whatever_hangs(hook: str) -> None:
 
 
 @pytest.mark.parametrize(("measured", "write_s"), [(False, 10), (True, 20)])
-def test_stragglers_leave_the_time_that_writing_needs(measured: bool, write_s: float) -> None:
+def test_waiting_for_stragglers_leaves_enough_time_to_write(measured: bool, write_s: float) -> None:
     async def main() -> None:
         engine, servers = new(straggler="abort")
         servers.fault("commit", *[Fault.late(write_s)] * 2)
@@ -139,7 +139,7 @@ def test_a_slow_release_takes_no_time_from_the_seal() -> None:
     run(main())
 
 
-def test_it_stays_paused_beyond_its_deadline_until_it_is_let_go() -> None:
+def test_stay_paused_lasts_beyond_the_deadline_until_let_go() -> None:
     async def main() -> None:
         engine, servers = new()
         assert isinstance(await in_time(engine, "stay_paused"), Saved)
@@ -154,7 +154,7 @@ def test_it_stays_paused_beyond_its_deadline_until_it_is_let_go() -> None:
 
 
 @pytest.mark.parametrize("seconds", [0, -1, float("inf"), None, True, "soon"])
-def test_what_is_no_time_is_refused(seconds: Any) -> None:
+def test_an_invalid_number_of_seconds_is_rejected(seconds: Any) -> None:
     with pytest.raises(ValueError, match="seconds must be"):
         run(new()[0].save_before(seconds))
 
@@ -164,7 +164,7 @@ def test_what_is_no_time_is_refused(seconds: Any) -> None:
 
 @pytest.mark.parametrize("hook", ["preflight", "precopy", "prepare", "drain", "commit", "resume"])
 @pytest.mark.parametrize("seed", range(3))
-def test_a_save_that_is_stuck_makes_way(hook: str, seed: int) -> None:
+def test_save_before_interrupts_a_stuck_save(hook: str, seed: int) -> None:
     async def main() -> None:
         engine, servers = new()
         servers.fault(hook, Fault.hang())
@@ -178,7 +178,7 @@ def test_a_save_that_is_stuck_makes_way(hook: str, seed: int) -> None:
     run(main(), seed=seed)
 
 
-def test_a_release_that_makes_way_still_reaches_everybody() -> None:
+def test_an_interrupted_release_still_reaches_all_participants() -> None:
     async def main() -> None:
         servers, caller = Servers("servers"), MemoryParticipant("caller", calls={"servers"})
         engine = Engine(Config(), MemoryStore(), [servers, caller])
@@ -192,7 +192,7 @@ def test_a_release_that_makes_way_still_reaches_everybody() -> None:
     run(main())
 
 
-def test_a_pause_that_cannot_end_makes_way() -> None:
+def test_save_before_interrupts_a_pause_that_cannot_end() -> None:
     async def main() -> None:
         engine, servers = new(lease_s=600)
         servers.fault("renew", Fault.hang())
@@ -204,7 +204,7 @@ def test_a_pause_that_cannot_end_makes_way() -> None:
 
 
 @pytest.mark.parametrize("chore", ["prune", "after_publish"])
-def test_what_hangs_after_a_publish_delays_neither(
+def test_a_hang_after_publishing_blocks_neither_save(
     chore: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def hang(*_: Any) -> None:
@@ -245,7 +245,7 @@ def test_a_later_deadline_waits_for_an_earlier_one() -> None:
     run(main())
 
 
-def test_a_pause_that_waits_for_rollouts_makes_way() -> None:
+def test_save_before_interrupts_a_pause_that_is_still_draining() -> None:
     async def main() -> None:
         engine, servers = new()
         servers.fault("drain", Fault.hang())
@@ -300,7 +300,7 @@ def test_a_restore_is_not_interrupted() -> None:
         (2, 10, [Aborted, Saved]),
     ],
 )
-def test_it_tries_again_after_an_optimizer_step(
+def test_save_before_retries_after_an_optimizer_step(
     begins_s: float, lasts_s: float, heard: list[type]
 ) -> None:
     async def main() -> None:
@@ -318,7 +318,7 @@ def test_it_tries_again_after_an_optimizer_step(
     run(main())
 
 
-def test_a_cancelled_one_leaves_later_saves_alone() -> None:
+def test_a_cancelled_save_before_does_not_affect_later_saves() -> None:
     async def main() -> None:
         engine, servers = new()
         servers.fault("drain", Fault.hang(), Fault.late(2 * NOTICE_S))
@@ -353,7 +353,7 @@ def test_silent_servers_are_left_out_and_named(caplog: pytest.LogCaptureFixture)
     assert "which are silent: tools/1, agent/2" in caplog.text
 
 
-def test_one_that_cannot_be_left_out_fails_early_and_disturbs_nobody() -> None:
+def test_a_silent_server_that_cannot_be_left_out_skips_the_save_early() -> None:
     async def main() -> None:
         engine, servers = new()
         servers.silent = Unavailable("server 'tools' did not answer")
@@ -366,7 +366,7 @@ def test_one_that_cannot_be_left_out_fails_early_and_disturbs_nobody() -> None:
     run(main())
 
 
-def test_a_bug_in_the_hook_is_raised() -> None:
+def test_a_bug_in_leave_out_silent_is_raised() -> None:
     engine, servers = new()
     servers.fault("leave_out_silent", Fault.bug())
     with pytest.raises(InvariantError, match="leave_out_silent"):

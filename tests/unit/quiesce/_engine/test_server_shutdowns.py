@@ -1,4 +1,4 @@
-"""What `until_preempted` makes of servers that get SIGTERM (S21), on virtual time."""
+"""How `until_preempted` handles servers that receive SIGTERM, in virtual time (S21)."""
 
 import asyncio
 
@@ -15,7 +15,7 @@ NEVER = 10_000
 
 
 class Coordinator:
-    """Its servers get SIGTERM at the given times, and have 30 s of grace."""
+    """A fake coordinator whose servers receive SIGTERM at the given times, with 30 s of grace."""
 
     def __init__(self, signalled_s, unreachable_until_s=0):
         self._signalled_s, self._unreachable_until_s = signalled_s, unreachable_until_s
@@ -61,7 +61,7 @@ def play(coordinators, notice=lambda: None, fault=None):
         ({"tools/0": 10, "tools/1": 10}, ["tools/0", "tools/1"]),
     ],
 )
-def test_a_restart_gets_a_save_and_is_no_notice(servers, released):
+def test_a_server_restart_triggers_a_save_but_is_not_a_preemption(servers, released):
     coordinator = Coordinator(servers)
     preemption, outcomes, _ = play([coordinator])
     assert (preemption.noticed, coordinator.released) == (False, released)
@@ -87,6 +87,6 @@ def test_an_unreachable_coordinator_is_tried_again():
     assert isinstance(preemption.outcome, Saved)
 
 
-def test_a_wrapped_coordinator_needs_none_of_these_methods():
+def test_a_wrapped_coordinator_does_not_need_the_shutdown_methods():
     preemption, outcomes, _ = play([object()])
     assert (preemption.noticed, outcomes) == (False, [])

@@ -1,4 +1,4 @@
-"""A job that will get no snapshot is told so when it starts."""
+"""Warnings at startup for a job that would never get a snapshot."""
 
 from contextlib import closing
 
@@ -28,7 +28,7 @@ def test_a_forgotten_restore_is_reported_before_any_work(tmp_path, caplog):
         assert isinstance(engine.save(), Saved)
 
 
-def test_a_proper_start_is_silent(tmp_path, caplog):
+def test_a_correct_start_logs_no_warning(tmp_path, caplog):
     for _ in range(2):
         with engine_at(tmp_path) as engine:
             engine.restore(if_none="start")
@@ -40,7 +40,7 @@ def test_a_proper_start_is_silent(tmp_path, caplog):
 @pytest.mark.parametrize(
     ("argument", "typed"), [("if_none", "error"), ("if_bad", "Older"), ("if_foreign", "takeover")]
 )
-def test_a_misspelt_choice_of_restore_changes_nothing(argument, typed, tmp_path):
+def test_a_misspelt_restore_option_is_rejected_and_writes_nothing(argument, typed, tmp_path):
     with engine_at(tmp_path) as engine, pytest.raises(ValueError, match=f"{argument} must be"):
         engine.restore(**{argument: typed})
     assert list(tmp_path.iterdir()) == []

@@ -1,4 +1,4 @@
-"""The newest snapshot was deleted by hand: nobody goes further back without a word (R2)."""
+"""If the newest snapshot was deleted by hand, falling back to an older one is reported (R2)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LOGGED = "was deleted from outside, so this restore went back to"
 
 
 def lived(root: Path, *, saves: int = 0, to: str | None = None) -> list[str]:
-    """A trainer's life: restores, saves so often. What it had, in order."""
+    """Restore, then save `saves` times. Return the restored id, followed by the saved ids."""
 
     async def life() -> list[str]:
         engine = Engine(Config(keep_latest=3), FolderStore(root), [MemoryParticipant("sandboxes")])
@@ -33,7 +33,7 @@ def lived(root: Path, *, saves: int = 0, to: str | None = None) -> list[str]:
     return asyncio.run(life())
 
 
-def test_a_restore_that_goes_further_back_names_what_is_missing_once(
+def test_a_restore_that_falls_back_logs_the_deleted_snapshot_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     _, older, newest = lived(tmp_path, saves=2)
@@ -45,7 +45,7 @@ def test_a_restore_that_goes_further_back_names_what_is_missing_once(
     assert LOGGED not in caplog.text
 
 
-def test_a_start_from_nothing_names_it_too(
+def test_a_fresh_start_also_logs_the_deleted_snapshot(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     _, only = lived(tmp_path, saves=1)
@@ -55,10 +55,10 @@ def test_a_start_from_nothing_names_it_too(
 
 
 @pytest.mark.parametrize(("command", "code"), [("verify", 1), ("show", 0), ("list", 0)])
-def test_whoever_looks_is_told(
+def test_verify_show_and_list_report_the_deleted_snapshot(
     command: str, code: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """What is there may be whole; the root is not."""
+    """The remaining snapshots may be intact, but the root is incomplete."""
     _, older, newest = lived(tmp_path, saves=2)
     assert main([command, str(tmp_path)]) == 0
     assert capsys.readouterr().err == ""
@@ -87,7 +87,7 @@ def loses_the_history(root: Path, had: list[str]) -> None:
 
 
 @pytest.mark.parametrize("what", [goes_back, puts_aside, deletes_an_older_one, loses_the_history])
-def test_nothing_else_is_taken_for_it(
+def test_other_changes_to_the_root_are_not_reported_as_a_deleted_snapshot(
     what: Callable[[Path, list[str]], None],
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,

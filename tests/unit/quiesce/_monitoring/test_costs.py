@@ -1,4 +1,4 @@
-"""What a run has lost is counted, and the counts outlive it (W52)."""
+"""A job's lost work is counted, and the counts survive a crash (W52)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.harness.processes import run
 
 
 class Counted(InProcessJob):
-    """Its loop swallows every failure. generated: turns in all lives, of one token each."""
+    """A job whose loop swallows errors. `generated` counts one-token turns across all attempts."""
 
     generated = 0
 
@@ -87,7 +87,7 @@ def test_each_crash_costs_the_turns_since_the_snapshot(tmp_path: Path, saved: bo
 
 @pytest.mark.parametrize("status", [None, "", '{"progress": {"counts": {"ends/x": -1}}}'])
 def test_costs_outlive_a_crash(tmp_path: Path, status: str | None) -> None:
-    """Without a usable status, those of the snapshot do."""
+    """If the status file is unusable, the costs in the snapshot are used."""
 
     async def outage(job: Counted) -> None:
         host = job.network.hosts[MODEL]
@@ -118,7 +118,7 @@ def test_costs_outlive_a_crash(tmp_path: Path, status: str | None) -> None:
 
 
 async def under_way(**options: Any) -> tuple[ControllerHarness, Any]:
-    """One group, whose first rollout has made two turns."""
+    """Start one group, and play two turns of its first rollout."""
     job = world(**options)
     await job.rl.draw()
     requests = await send_all(job)
@@ -151,7 +151,7 @@ async def test_no_turn_is_counted_twice() -> None:
     }
 
 
-async def test_what_a_restore_gives_up_is_counted_unless_it_is_rolled_back() -> None:
+async def test_work_that_a_restore_drops_is_counted_unless_it_is_rolled_back() -> None:
     job, _ = await under_way(max_start_overs=0)
     await job.rl.see_progress()
     before = job.save().records
@@ -176,7 +176,7 @@ async def test_drops_and_recoveries_are_saved_and_an_older_snapshot_has_no_costs
 
 
 class Slow(MemoryParticipant):
-    """Its drain takes two seconds."""
+    """A participant whose drain takes two seconds."""
 
     async def drain(self, attempt: Any) -> None:
         await asyncio.sleep(2)
@@ -203,7 +203,7 @@ def test_seconds_held_add_up_in_the_status_and_the_metrics(tmp_path: Path, capsy
     assert json.loads(capsys.readouterr().out)["costs"] == costs
 
 
-def test_a_save_that_stays_paused_is_counted_until_it_lets_go(tmp_path: Path) -> None:
+def test_a_save_that_stays_paused_counts_as_held_until_let_go(tmp_path: Path) -> None:
     async def held_s() -> Any:
         engine = Engine(Config(), FolderStore(tmp_path), [Slow("gym")])
         await engine.save(then="stay_paused")

@@ -1,4 +1,4 @@
-"""`status()`, `status.json`, the log line while waiting, `attempts.jsonl`."""
+"""`status()`, `status.json`, `attempts.jsonl` and the progress line that is logged during waits."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ CONFIG = Config(prepare_timeout_s=60, lease_s=30, renew_every_s=5)
 
 
 class Slow(MemoryParticipant):
-    """Says whom it waits for."""
+    """A participant that reports which rollouts its drain is waiting for."""
 
     async def drain(self, attempt: Attempt) -> None:
         attempt.waiting_for(["p2_g1", "p3_g0"])
@@ -36,7 +36,7 @@ class Slow(MemoryParticipant):
 
 
 class OnDisk(MemoryStore):
-    """In memory, so that time can be virtual; with a folder for what people look at."""
+    """An in-memory store, which allows virtual time, with a real folder for the status files."""
 
     def __init__(self, root: Path, disk: MemoryDisk | None = None) -> None:
         super().__init__(disk)
@@ -52,7 +52,7 @@ def written(root: Path) -> Any:
     return json.loads((root / "status.json").read_text())
 
 
-def test_status_says_who_is_waited_for_until_when_and_what_then(tmp_path: Path) -> None:
+def test_status_reports_pending_rollouts_the_time_left_and_the_next_state(tmp_path: Path) -> None:
     async def main() -> None:
         made, gym = engine(tmp_path)
         gym.fault("drain", Fault.late(20))
@@ -78,7 +78,7 @@ class NeverReady(MemoryParticipant):
         await asyncio.sleep(1000)
 
 
-def test_who_is_asked_whether_a_save_may_begin_is_named(
+def test_a_participant_that_is_stuck_in_preflight_is_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def main() -> None:
@@ -97,8 +97,8 @@ def test_who_is_asked_whether_a_save_may_begin_is_named(
     assert second == "  waiting for gym: sandbox 7"
 
 
-def test_who_has_not_let_go_since_the_last_attempt_is_named(tmp_path: Path) -> None:
-    """S6: before the next one they are asked again, and everybody waits for that."""
+def test_status_names_a_participant_not_yet_released_from_the_last_save(tmp_path: Path) -> None:
+    """The release is sent again before the next save, which has to wait for it (S6)."""
 
     async def main() -> None:
         made, gym = engine(tmp_path)
@@ -113,7 +113,7 @@ def test_who_has_not_let_go_since_the_last_attempt_is_named(tmp_path: Path) -> N
     run(main())
 
 
-def test_the_deadline_of_a_release_is_that_of_all_its_rounds(tmp_path: Path) -> None:
+def test_the_reported_deadline_of_a_release_covers_all_its_retries(tmp_path: Path) -> None:
     async def main() -> None:
         made, gym = engine(tmp_path)
         gym.fault("resume", Fault.late(20))
@@ -127,7 +127,7 @@ def test_the_deadline_of_a_release_is_that_of_all_its_rounds(tmp_path: Path) -> 
     run(main())
 
 
-def test_the_log_says_every_ten_seconds_who_is_still_waited_for(
+def test_pending_participants_are_logged_every_ten_seconds(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -145,7 +145,7 @@ def test_the_log_says_every_ten_seconds_who_is_still_waited_for(
     )
 
 
-def test_staying_paused_is_said_for_as_long_as_it_lasts(
+def test_staying_paused_is_reported_for_as_long_as_it_lasts(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def main() -> None:
@@ -183,7 +183,7 @@ def test_history_has_a_line_for_each_outcome(tmp_path: Path) -> None:
     assert history[2]["reason"] == "held_off"
 
 
-def test_after_a_hand_over_the_status_is_the_other_processs(tmp_path: Path) -> None:
+def test_after_a_split_restore_only_the_second_process_writes_the_status(tmp_path: Path) -> None:
     async def main() -> None:
         first, gym = engine(tmp_path)
         await first.save()
@@ -202,7 +202,7 @@ def test_after_a_hand_over_the_status_is_the_other_processs(tmp_path: Path) -> N
     run(main())
 
 
-def test_a_folder_that_cannot_be_written_stops_no_save(tmp_path: Path) -> None:
+def test_an_unwritable_status_file_does_not_stop_a_save(tmp_path: Path) -> None:
     async def main() -> None:
         made, _ = engine(tmp_path / "root")
         (tmp_path / "root").mkdir()
@@ -212,10 +212,10 @@ def test_a_folder_that_cannot_be_written_stops_no_save(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_history_that_cannot_be_written_stops_no_save(
+def test_an_unwritable_history_file_does_not_stop_a_save(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """S9: on a full disk the outcome is still an answer; it is in the log instead."""
+    """On a full disk, `save` still returns its outcome, which goes to the log instead (S9)."""
     (tmp_path / "attempts.jsonl").symlink_to("/dev/full")
 
     async def main() -> None:
@@ -227,7 +227,7 @@ def test_a_history_that_cannot_be_written_stops_no_save(
     assert '"outcome": "saved"' in caplog.text
 
 
-def test_status_on_a_full_disk_says_that_it_may_be_old(
+def test_status_on_a_full_disk_warns_that_it_may_be_stale(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run(engine(tmp_path)[0].save())
@@ -238,7 +238,7 @@ def test_status_on_a_full_disk_says_that_it_may_be_old(
     assert "is full (4 kB left): this may be an old status" in capsys.readouterr().out
 
 
-def test_a_status_that_does_not_fit_leaves_the_last_one(tmp_path: Path) -> None:
+def test_a_status_that_does_not_fit_on_disk_leaves_the_previous_one_intact(tmp_path: Path) -> None:
     async def main() -> None:
         made, _ = engine(tmp_path)
         await made.save()
@@ -253,7 +253,7 @@ def test_a_status_that_does_not_fit_leaves_the_last_one(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_line_of_the_history_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
+def test_a_history_line_is_written_completely_or_not_at_all(tmp_path: Path) -> None:
     history = tmp_path / "attempts.jsonl"
     history.write_text("{}\n")
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -273,7 +273,9 @@ def test_a_line_of_the_history_is_written_whole_or_not_at_all(tmp_path: Path) ->
     assert (first, second["outcome"]) == ({}, "saved")
 
 
-def test_a_line_that_a_power_cut_tore_costs_no_other(tmp_path: Path) -> None:
+def test_a_history_line_truncated_by_a_power_cut_does_not_damage_other_lines(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "attempts.jsonl"
     path.write_text('{}\n{"outcome": "sav')
     run(engine(tmp_path)[0].save())
@@ -281,8 +283,10 @@ def test_a_line_that_a_power_cut_tore_costs_no_other(tmp_path: Path) -> None:
     assert (first, json.loads(last)["outcome"]) == ("{}", "saved")
 
 
-def test_the_history_is_kept_to_a_length(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And what it tells goes on over the file that was begun."""
+def test_the_history_file_is_rotated_at_its_size_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Queries read both the rotated file and the new one."""
     monkeypatch.setattr(history, "LIMIT_BYTES", 5_000)
 
     async def main() -> list[str]:
@@ -304,7 +308,7 @@ def test_the_history_is_kept_to_a_length(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 class Blocks(MemoryParticipant):
-    """Computes for 40 s, and lets nobody else on the event loop meanwhile."""
+    """A participant whose commit blocks the event loop for 40 s."""
 
     async def commit(self, attempt: Attempt) -> Mapping[str, int]:
         loop: Any = asyncio.get_running_loop()
@@ -312,7 +316,7 @@ class Blocks(MemoryParticipant):
         return await super().commit(attempt)
 
 
-def test_a_blocked_event_loop_is_named_and_not_only_whom_it_hit(
+def test_a_blocked_event_loop_is_reported_along_with_the_affected_participant(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -320,7 +324,8 @@ def test_a_blocked_event_loop_is_named_and_not_only_whom_it_hit(
         outcome = await made.save()
         assert isinstance(outcome, Aborted)
         assert "gym" in outcome.cause.detail
-        assert written(tmp_path)["last"]["event_loop_blocked_s"] == 39.0  # a look was due
+        # The health check was due 1 s into the 40 s block.
+        assert written(tmp_path)["last"]["event_loop_blocked_s"] == 39.0
         await made.save()
         assert caplog.text.count("something blocked the event loop for 39 s") == 2
 
@@ -330,16 +335,16 @@ def test_a_blocked_event_loop_is_named_and_not_only_whom_it_hit(
 def test_a_disk_that_hangs_stops_neither_saves_nor_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Deadlines and leases are kept on the loop. Once the disk is back all is written again."""
+    """Deadlines and leases depend on the event loop. Writing resumes once the disk recovers."""
     back, opened = threading.Event(), watch._open_with_mode
 
     def hangs(*arguments: Any) -> FileIO:
-        if not back.wait(10):  # somebody waits for it, and would do so for ever
+        if not back.wait(10):  # The engine is waiting for this write, so avoid a deadlock.
             back.set()
         return opened(*arguments)
 
     def hang_from_now_on(_: object) -> None:
-        """Listeners are told just before the history is written: no other write is under way."""
+        """Listeners run just before the history is written, so no other write is in flight."""
         monkeypatch.setattr(watch, "HANGS_S", 0.0)
         monkeypatch.setattr(watch, "_open_with_mode", hangs)
 
@@ -356,11 +361,11 @@ def test_a_disk_that_hangs_stops_neither_saves_nor_the_event_loop(
 
     run(main())
     assert caplog.text.count("disk hangs") == 2
-    # The write that hung completes; the one that came during it is only in the log.
+    # The write that hung completes. The entry that arrived during the hang is only in the log.
     assert [line["snapshot"][-1] for line in history.save_entries(tmp_path)] == ["3", "1"]
 
 
-def test_a_store_that_does_not_open_is_said(
+def test_a_store_that_is_slow_to_open_is_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def late(self: MemoryStore) -> None:

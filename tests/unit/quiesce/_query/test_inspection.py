@@ -1,4 +1,4 @@
-"""`quiesce show` and `verify` tie the parts of a snapshot together."""
+"""`quiesce show` and `verify` cross-check the parts of a snapshot."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ LEDGER = {"_needs": {"training row": {"p2_g0": "p2_g0"}}, "_live": ["p0_g0", "p2
 ROWS = {"_has": {"capture row": ["p0_g0/call-1"], "training row": ["p2_g0"]}}
 
 
-def test_names_of_live_owners_are_counted() -> None:
+def test_only_references_from_live_rollouts_are_counted() -> None:
     parts = {"gym": GYM, "controller": LEDGER, "data_plane": ROWS}
     assert references("s", parts) == {"capture row": 1, "training row": 1}
 
 
-def test_without_a_ledger_every_name_counts() -> None:
+def test_without_a_ledger_every_reference_is_checked() -> None:
     with pytest.raises(SnapshotRejected, match=r"capture row p1_g0/call-1"):
         references("s", {"gym": GYM, "data_plane": ROWS})
 
@@ -43,16 +43,18 @@ def test_without_a_ledger_every_name_counts() -> None:
         ({"capture row": [], "training row": ["p2_g0"]}, "gym"),
     ],
 )
-def test_a_missing_row_is_refused_with_who_names_it(has: dict[str, list[str]], who: str) -> None:
+def test_the_error_for_a_missing_row_names_the_part_that_refers_to_it(
+    has: dict[str, list[str]], who: str
+) -> None:
     parts = {"gym": GYM, "controller": LEDGER, "data_plane": {"_has": has}}
     with pytest.raises(SnapshotRejected, match=rf"'s' is refused: {who}: .* row "):
         references("s", parts)
 
 
-async def test_participants_of_others_may_be_called_like_ours(
+async def test_third_party_participants_may_use_the_built_in_names(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Whoever has an environment of his own calls it gym."""
+    """Users who have their own environment are likely to call it "gym"."""
 
     parts = [MemoryParticipant(name) for name in ("gym", "controller", "data_plane")]
     engine = Engine(Config(), FolderStore(tmp_path), parts)
@@ -70,18 +72,18 @@ OTHER_RUN = "Gym's part is of another run"
 
 @pytest.fixture
 def snapshot(tmp_path: Path) -> Path:
-    """A real one, with four unfinished rollouts that go on."""
+    """A real snapshot with four unfinished rollouts that continue after a restore."""
     root = shutil.copytree(kept("roots/whole")[-1], tmp_path / "root")
     (snapshot,) = root.glob("snapshot_*")
     return snapshot
 
 
 def leave_out(snapshot: Path, reasons: dict[str, str]) -> None:
-    """As if Gym had said so at the cut."""
+    """Edit the manifest as if Gym had left these rollouts out at the cut."""
     rewrite(snapshot, MANIFEST, lambda said: said[0]["facts"]["gym"].update(restarts=reasons))
 
 
-def test_show_names_who_starts_over_as_the_restore_does(snapshot: Path) -> None:
+def test_show_and_restore_agree_on_which_rollouts_start_over(snapshot: Path) -> None:
     leave_out(snapshot, {"p1_g0": "not_parked"})
     rewrite(snapshot, "controller/ledger.jsonl", lambda entries: entries[4].update(attempt_index=3))
     shown = inspection.show(snapshot)
@@ -99,8 +101,8 @@ def test_show_names_who_starts_over_as_the_restore_does(snapshot: Path) -> None:
     simulated(restore)
 
 
-def test_who_starts_over_is_told_as_far_as_it_is_known(snapshot: Path) -> None:
-    """A trainer may keep a ledger of its own, and parts may be those of plugins."""
+def test_rollouts_that_start_over_are_derived_from_the_known_parts(snapshot: Path) -> None:
+    """A trainer may have its own ledger, and some parts may belong to plugins."""
     leave_out(snapshot, {"p1_g0": "not_parked"})
     manifest = read_manifest(snapshot)
     saved = open_snapshot(manifest, snapshot.parent)
@@ -111,7 +113,9 @@ def test_who_starts_over_is_told_as_far_as_it_is_known(snapshot: Path) -> None:
         assert rehearse(manifest, parts) == {}
 
 
-def test_many_are_counted_by_reason(snapshot: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_counts_rollouts_by_reason_if_many_start_over(
+    snapshot: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     shown = inspection.show(snapshot)
     assert "start over" not in "\n".join(inspection.lines(shown))
     shown["starts_over"] = {f"p{number}_g0": "not_parked" for number in range(11)}
@@ -128,10 +132,10 @@ def test_many_are_counted_by_reason(snapshot: Path, capsys: pytest.CaptureFixtur
     )
 
 
-def test_show_says_what_a_restore_would_refuse(
+def test_show_reports_why_a_restore_would_refuse_the_snapshot(
     snapshot: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Parts that are whole and do not belong together are still shown."""
+    """Parts that are intact but inconsistent with each other are still shown."""
     rewrite(snapshot, "gym/resource/tools/sessions.jsonl", list.clear)
     assert cli(["show", str(snapshot)]) == 0
     why = "gym: p1_g0 needs revision 1 of its session in 'tools', but the saved revision is None"

@@ -1,4 +1,4 @@
-"""What is found in the snapshots of real jobs, and in kept files beside them."""
+"""Searching for rollouts in the snapshots of real jobs and in their files of kept rollouts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.unit.participants.histories.test_archive import ended
 from tests.unit.participants.local.job import life
 
 RELEASED = REPOSITORY / "tests" / "released"
-SNAPSHOT = "snapshot_000001-000005"  # p0 is sealed, p1 has one turn, and p2 none
+SNAPSHOT = "snapshot_000001-000005"  # In it, p0 is sealed, p1 has one turn and p2 has none.
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def by_id(root: Path | str, **options: Any) -> dict[str, StoredHistory]:
 
 
 def keep(root: Path, *runs: tuple[str, int, int]) -> None:
-    """runs: id, incarnation, run."""
+    """Archive a finished rollout for each (id, incarnation, run) tuple."""
 
     async def keeping() -> None:
         keeper = RolloutArchive(root / "rollouts")
@@ -59,7 +59,7 @@ def keep(root: Path, *runs: tuple[str, int, int]) -> None:
 
 
 @simulated
-async def test_unfinished_rollouts_are_read_beside_their_job(root: Path) -> None:
+async def test_unfinished_rollouts_can_be_read_while_their_job_runs(root: Path) -> None:
     job = RecoveryJob(root)
     await job.begin(save_after=2)
     found = by_id(root)["p1_g0"]
@@ -74,7 +74,7 @@ async def test_unfinished_rollouts_are_read_beside_their_job(root: Path) -> None
 
 
 @simulated
-async def test_a_session_in_parts_is_one_line(root: Path, monkeypatch) -> None:
+async def test_a_session_saved_in_chunks_is_returned_as_one_record(root: Path, monkeypatch) -> None:
     monkeypatch.setattr(chunked_records, "LONG_BYTES", 1)
     job = RecoveryJob(root, codec=None, mode="replay")
     await job.begin(save_after=1)
@@ -89,7 +89,9 @@ async def test_a_session_in_parts_is_one_line(root: Path, monkeypatch) -> None:
 
 
 @simulated
-async def test_what_only_the_ledger_knows_has_the_figures_of_its_row(root: Path) -> None:
+async def test_a_rollout_known_only_to_the_ledger_takes_its_figures_from_its_row(
+    root: Path,
+) -> None:
     job = RecoveryJob(root)
     await job.begin(save_after=None)
     await job.finish()
@@ -99,7 +101,7 @@ async def test_what_only_the_ledger_knows_has_the_figures_of_its_row(root: Path)
 
 
 @simulated
-async def test_a_result_that_nobody_has_fetched_is_found(root: Path) -> None:
+async def test_an_unfetched_result_is_found(root: Path) -> None:
     job = RecoveryJob(root)
     await job.begin(save_after=None)
     job.trainer.rl._seal = lambda *_, **__: asyncio.Event().wait()
@@ -110,14 +112,14 @@ async def test_a_result_that_nobody_has_fetched_is_found(root: Path) -> None:
 
 
 @simulated
-async def test_it_says_why_a_rollout_starts_over(root: Path) -> None:
+async def test_search_reports_why_a_rollout_starts_over(root: Path) -> None:
     await RecoveryJob(root, agent={"mode": "restart_only"}).begin()
     found = by_id(root)["p0_g0"]
     assert (found.state, found.reason.endswith("(restart_only)")) == ("starts_over", True)
 
 
 @simulated
-async def test_a_controller_keeps_what_it_would_forget(root: Path) -> None:
+async def test_the_history_of_a_sealed_fork_comes_from_the_kept_rollouts(root: Path) -> None:
     job = branches.ForkableJob(root)
     job.keeps, job.turns = True, 2
     await job.until_turn(1)
@@ -154,7 +156,7 @@ def test_released_roots_are_read(root: Path) -> None:
     assert found[::2] == [("sealed", 1.0, 0), ("running", None, 1), ("running", None, 0)]
 
 
-def test_a_program_is_known_as_one(tmp_path: Path) -> None:
+def test_a_program_rollout_has_the_kind_program(tmp_path: Path) -> None:
     unpack(RELEASED / "coding_agents" / "1.tar.xz", tmp_path)
     (found,) = by_id(tmp_path / "root").values()
     assert (found.kind, found.history.turns) == ("program", 2)
@@ -177,7 +179,7 @@ def test_the_newest_run_of_each_rollout_is_chosen(released: Path) -> None:
     keep(released, ("p10_g0", 1, 1), ("p10_g0", 2, 1))
     found = by_id(released)
     assert [(*f.head, f.state, f.history.turns) for f in found.values()] == [
-        ("p0_g0", 1, 0, "sealed", 1),  # the ledger's state, and the kept journal
+        ("p0_g0", 1, 0, "sealed", 1),  # This has the ledger's state and the kept journal.
         ("p0_g1", 1, 0, "sealed", 0),
         ("p1_g0", 1, 0, "finished", 1),
         ("p1_g1", 2, 1, "finished", 1),
@@ -194,7 +196,7 @@ def test_the_newest_run_of_each_rollout_is_chosen(released: Path) -> None:
     assert there.one("p1") is None
 
 
-def test_a_snapshot_that_is_named_is_read_as_it_was(released: Path) -> None:
+def test_a_named_snapshot_is_read_without_newer_kept_rollouts(released: Path) -> None:
     keep(released, ("p0_g0", 1, 0), ("p1_g0", 1, 0), ("p9_g0", 1, 0))
     by_name, by_path = list(read(released, snapshot="1-5")), list(read(released / SNAPSHOT))
     assert by_name == by_path
@@ -222,14 +224,14 @@ def test_damaged_lines_are_skipped_with_a_warning(tmp_path: Path, caplog) -> Non
     assert (counted, f"{file}:4: " in damaged) == (f"skipped 2 lines of {file}", True)
 
 
-def test_a_whole_last_line_needs_no_line_break(tmp_path: Path) -> None:
+def test_a_complete_last_line_needs_no_line_break(tmp_path: Path) -> None:
     keep(tmp_path, ("p0", 1, 0), ("p1", 1, 0))
     (file,) = tmp_path.glob("rollouts/*")
     file.write_text(file.read_text().rstrip())
     assert [history.rollout_id for history in read(file)] == ["p0", "p1"]
 
 
-def test_a_file_full_of_damage_does_not_fill_the_screen(tmp_path: Path, caplog) -> None:
+def test_warnings_about_damaged_lines_are_capped(tmp_path: Path, caplog) -> None:
     keep(tmp_path, *[(f"p{number}", 1, 0) for number in range(30)])
     (file,) = tmp_path.glob("rollouts/*")
     file.write_text(file.read_text().replace('"result"', '"other"'))
@@ -237,7 +239,7 @@ def test_a_file_full_of_damage_does_not_fill_the_screen(tmp_path: Path, caplog) 
     assert len(caplog.messages) == 11, "ten warnings, and one that stands for the rest"
 
 
-def test_a_kept_file_may_be_deleted_meanwhile(released: Path) -> None:
+def test_a_file_of_kept_rollouts_may_be_deleted_during_a_read(released: Path) -> None:
     keep(released, ("p9_g0", 1, 0))
     histories = read(released)
     shutil.rmtree(released / "rollouts")
@@ -272,7 +274,9 @@ def test_a_bucket_is_read_by_its_url(tmp_path: Path) -> None:
     assert list(by_id(f"file://{tmp_path}/bucket")) == ["g/0"]
 
 
-def test_a_snapshot_that_is_pruned_meanwhile_gives_way_to_the_next(tmp_path, monkeypatch) -> None:
+def test_search_uses_the_next_snapshot_if_one_is_pruned_during_the_read(
+    tmp_path, monkeypatch
+) -> None:
     async def playing() -> None:
         async with life(FolderStore(tmp_path / "root")) as living:
             for member in range(2):

@@ -1,4 +1,4 @@
-"""`quiesce list`, `show` and `verify` with a URL: nothing is taken, and nothing written there."""
+"""`quiesce list`, `show` and `verify` read a root by URL, without claiming it or writing to it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OLDER, NEWER = "snapshot_000001-000001", "snapshot_000001-000002"
 
 @pytest.fixture
 def url(tmp_path: Path) -> str:
-    """A root with two snapshots, whose controller is still at work."""
+    """The URL of a root with two snapshots, whose controller has not closed it."""
 
     async def controller() -> None:
         store = BucketStore(LocalStore(tmp_path / "bucket", mkdir=True), tmp_path / "staging")
@@ -35,7 +35,9 @@ def objects(url: str) -> list[str]:
     return sorted(file["path"] for chunk in obstore.list(store) for file in chunk)
 
 
-def test_list(url: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_prints_the_snapshots_and_leaves_the_bucket_unchanged(
+    url: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     before = objects(url)
     assert main(["list", url]) == 0
     older, newer, _ = capsys.readouterr().out.splitlines()
@@ -44,7 +46,7 @@ def test_list(url: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert objects(url) == before
 
 
-def test_show_has_the_newest(url: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_prints_the_newest_snapshot(url: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["show", url]) == 0
     assert capsys.readouterr().out.startswith(NEWER)
 
@@ -57,12 +59,14 @@ def test_verify_reads_everything(url: str, capsys: pytest.CaptureFixture[str]) -
     assert ": missing" in capsys.readouterr().err
 
 
-def test_what_is_no_root_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_url_that_is_not_a_root_is_reported(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["list", f"file://{tmp_path}"]) == 1
     assert "no snapshot root there" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
 
 
-def test_only_some_commands_look_there(url: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_prune_rejects_a_url(url: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["prune", url, "--keep", "1"]) == 1
     assert "this command takes no URL" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""The command line: what it shows, and one clear message for each bad input."""
+"""The output of the command line, and the single clear message for each bad input."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from quiesce.storage.folder.store import FolderStore
 
 
 def saved(root: Path, *, engine: type[SnapshotEngine] = SnapshotEngine) -> Path:
-    """One published snapshot of a participant in memory."""
+    """Publish one snapshot of an in-memory participant, and return its path."""
 
     async def take() -> str:
         sandboxes = MemoryParticipant("sandboxes")
@@ -40,7 +40,7 @@ def saved(root: Path, *, engine: type[SnapshotEngine] = SnapshotEngine) -> Path:
 
 
 def saved_after(root: Path) -> Path:
-    """The next incarnation's snapshot."""
+    """Restore and save as the next incarnation, and return the new snapshot's path."""
 
     async def take() -> str:
         store = FolderStore(root)
@@ -54,7 +54,7 @@ def saved_after(root: Path) -> Path:
     return root / asyncio.run(take())
 
 
-def test_ls_is_list(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_ls_is_an_alias_of_list(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     root = tmp_path / "root"
     snapshot = saved(root)
     assert main(["ls", str(root)]) == 0
@@ -64,7 +64,9 @@ def test_ls_is_list(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out == said
 
 
-def test_show_says_who_wrote_what(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_prints_each_participant_and_its_format(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     snapshot = saved(tmp_path / "root")
     assert main(["show", str(snapshot)]) == 0
     shown = capsys.readouterr().out
@@ -73,7 +75,7 @@ def test_show_says_who_wrote_what(tmp_path: Path, capsys: pytest.CaptureFixture[
     assert "no plugin here understands it" in shown
 
 
-def test_show_takes_a_root_and_shows_what_restore_would_take(
+def test_show_of_a_root_prints_the_snapshot_that_restore_would_use(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     saved(tmp_path / "root")
@@ -102,7 +104,7 @@ def test_verify_takes_a_root_and_checks_each_snapshot(
     assert [verdict["problem"] is None for verdict in verdicts] == [False, True]
 
 
-def test_verify_of_a_root_passes_over_what_retention_takes_meanwhile(
+def test_verify_of_a_root_skips_a_snapshot_that_is_pruned_meanwhile(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = saved(tmp_path / "root")
@@ -119,7 +121,9 @@ def test_verify_of_a_root_passes_over_what_retention_takes_meanwhile(
     assert [snapshot["id"] for snapshot in json.loads(capsys.readouterr().out)] == [second.name]
 
 
-def test_verify_of_one_snapshot_as_data(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_of_one_snapshot_prints_json(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     snapshot = saved(tmp_path / "root")
     assert main(["verify", str(snapshot), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["problem"] is None
@@ -138,13 +142,13 @@ def test_the_command_runs_as_a_module(module: str) -> None:
     assert ran.stdout.startswith("usage: quiesce [-h] [-V] COMMAND ...")
 
 
-def test_status_as_data(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_prints_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     snapshot = saved(tmp_path / "root", engine=Engine)
     assert main(["status", str(tmp_path / "root"), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["last"]["snapshot"] == snapshot.name
 
 
-def test_a_table_as_data(capsys: pytest.CaptureFixture[str]) -> None:
+def test_diagram_prints_the_state_table_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["diagram", "save", "--json"]) == 0
     table = json.loads(capsys.readouterr().out)
     states = {state["name"]: state for state in table["states"]}
@@ -169,7 +173,9 @@ def test_a_flipped_bit_in_any_file_is_named(
     assert message.count("\n") == 1, "one message, no traceback"
 
 
-def test_a_truncated_manifest(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_truncated_manifest_is_reported_by_show_verify_and_ls(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     snapshot = saved(tmp_path / "root")
     path = snapshot / "manifest.json"
     path.write_bytes(path.read_bytes()[:-10])
@@ -180,7 +186,9 @@ def test_a_truncated_manifest(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     assert "refused" in capsys.readouterr().out
 
 
-def test_status_is_what_the_engine_left(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_prints_the_state_that_the_engine_last_wrote(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     snapshot = saved(tmp_path / "root", engine=Engine)
     assert main(["status", str(tmp_path / "root")]) == 0
     said = capsys.readouterr().out
@@ -204,14 +212,14 @@ def test_diagrams_come_from_the_tables(table: str, capsys: pytest.CaptureFixture
 @pytest.mark.parametrize(
     ("problem", "silent", "code"), [("", [], 0), ("lost", [], 1), ("", ["x"], 1)]
 )
-def test_check_says_what_each_walk_found(
+def test_check_reports_the_result_of_each_exploration(
     problem: str,
     silent: list[str],
     code: int,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The walks themselves are tests/model."""
+    """The explorations themselves are tested in tests/model."""
 
     def results(check: Check) -> Iterator[ExplorationResult]:
         for size in check.sizes:

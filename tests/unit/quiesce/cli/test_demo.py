@@ -17,7 +17,7 @@ Output = pytest.CaptureFixture[str]
 
 
 def started(arguments: str, absent: str = "") -> Options | None:
-    """The demo that starts while some modules are absent, or None after a usage error."""
+    """Run `quiesce demo` without the `absent` modules. Return its options, or None on misuse."""
     shown: list[Options] = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(demo.importlib.util, "find_spec", lambda name: name not in absent.split())
@@ -35,7 +35,9 @@ def started(arguments: str, absent: str = "") -> Options | None:
         ("torch xllamacpp", Options(policy="scripted", data_plane="memory")),
     ],
 )
-def test_a_bare_demo_uses_what_is_installed(absent: str, options: Options, capsys: Output) -> None:
+def test_a_demo_without_flags_uses_the_installed_packages(
+    absent: str, options: Options, capsys: Output
+) -> None:
     assert started("", absent) == options
     notice = capsys.readouterr().err
     assert notice.count("\n") == bool(absent)
@@ -69,7 +71,7 @@ def test_a_chosen_model_is_never_ignored() -> None:
     assert started("--llm my/model --policy scripted") is None
 
 
-def test_without_bubblewrap_one_line_says_what_to_install(
+def test_without_bubblewrap_one_line_names_the_package_to_install(
     tmp_path: Path, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -87,7 +89,7 @@ def test_a_wrong_path_is_refused_before_the_start(
     assert "notes is not a" in capsys.readouterr().err
 
 
-def test_the_page_lists_every_option() -> None:
+def test_the_reference_page_lists_every_option() -> None:
     listed = re.findall(
         r"\n\| `--([\w-]+)", (REPOSITORY / "docs" / "reference" / "demo.md").read_text()
     )

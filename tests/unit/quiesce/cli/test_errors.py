@@ -1,4 +1,4 @@
-"""Wrong uses of every subcommand: one line that says what happened, where, and what to do."""
+"""Each misuse of a subcommand prints one line that says what happened, where, and what to do."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ Told = Callable[..., str]
 
 @pytest.fixture
 def told(capsys: pytest.CaptureFixture[str]) -> Told:
-    """Run the command; it must fail with this code and one line, which is returned."""
+    """Return a function that runs a command, checks its exit code and returns its error line."""
 
     def told(given: list[str], code: int = 1) -> str:
         try:
@@ -65,34 +65,40 @@ def told(capsys: pytest.CaptureFixture[str]) -> Told:
 
 
 @pytest.mark.parametrize("command", ON_ROOTS)
-def test_a_path_that_is_not_there(command: str, tmp_path: Path, told: Told) -> None:
+def test_a_missing_path_is_reported_with_its_nearest_existing_parent(
+    command: str, tmp_path: Path, told: Told
+) -> None:
     message = told(arguments(command, tmp_path / "a" / "b"))
     assert f"{tmp_path}/a/b: no such path, though {tmp_path} exists" in message
     assert "mounted" in message
 
 
 @pytest.mark.parametrize("command", ON_ROOTS)
-def test_a_file_instead_of_a_folder(command: str, tmp_path: Path, told: Told) -> None:
+def test_a_file_instead_of_a_folder_is_rejected(command: str, tmp_path: Path, told: Told) -> None:
     (tmp_path / "file").touch()
     message = told(arguments(command, tmp_path / "file"))
     assert "is a file" in message
 
 
 @pytest.mark.parametrize("command", ON_ROOTS)
-def test_a_folder_that_is_no_root(command: str, tmp_path: Path, told: Told) -> None:
+def test_a_folder_that_is_not_a_root_is_rejected(command: str, tmp_path: Path, told: Told) -> None:
     message = told(arguments(command, tmp_path))
     assert "no snapshot root" in message
     assert "name the folder that FolderStore was given" in message
 
 
 @pytest.mark.parametrize("command", ON_ROOTS)
-def test_a_folder_with_a_root_in_it(command: str, root: Path, told: Told) -> None:
+def test_the_error_for_a_roots_parent_folder_suggests_the_root(
+    command: str, root: Path, told: Told
+) -> None:
     assert f"; {root} is one" in told(arguments(command, root.parent))
 
 
 @pytest.mark.parametrize("command", ON_ROOTS)
 @pytest.mark.parametrize("name", ["manifest.json", "tq"])
-def test_something_inside_a_snapshot(command: str, name: str, root: Path, told: Told) -> None:
+def test_the_error_for_a_path_inside_a_snapshot_suggests_the_snapshot(
+    command: str, name: str, root: Path, told: Told
+) -> None:
     message = told(arguments(command, root / ID / name))
     assert f"the snapshot, {root / ID}" in message
 
@@ -107,21 +113,25 @@ def test_something_inside_a_snapshot(command: str, name: str, root: Path, told: 
         ("root.json", "its root, "),
     ],
 )
-def test_other_names_below_a_root(name: str, what: str, root: Path, told: Told) -> None:
+def test_other_entries_of_a_root_are_explained(
+    name: str, what: str, root: Path, told: Told
+) -> None:
     if not (root / name).exists():
         (root / name).mkdir()
     assert what in told(["verify", str(root / name)])
 
 
 @pytest.mark.parametrize("command", ["show", "verify"])
-def test_an_unknown_id_says_what_is_there(command: str, root: Path, told: Told) -> None:
+def test_the_error_for_an_unknown_id_names_the_newest_snapshot(
+    command: str, root: Path, told: Told
+) -> None:
     message = told([command, str(root / "snapshot_000001-000009")])
     assert "no such snapshot; the newest there is snapshot_000001-000002" in message
     assert f"quiesce list {root}" in message
 
 
 @pytest.mark.parametrize("unknown", ["snapshot_000001-000009", "newest", "../root"])
-def test_why_not_of_an_unknown_id(unknown: str, root: Path, told: Told) -> None:
+def test_why_not_rejects_an_unknown_id(unknown: str, root: Path, told: Told) -> None:
     message = told(["show", str(root), "--why-not", unknown])
     assert f"quiesce list {root}" in message or "no such path" in message
 
@@ -130,27 +140,31 @@ def test_one_file_is_singular() -> None:
     assert [counted(n, "file") for n in (0, 1, 2)] == ["0 files", "1 file", "2 files"]
 
 
-def test_a_snapshot_that_is_a_link(root: Path, told: Told) -> None:
+def test_the_error_for_a_symlinked_snapshot_names_its_target(root: Path, told: Told) -> None:
     (root / "snapshot_000001-000007").symlink_to(ID)
     message = told(["verify", str(root / "snapshot_000001-000007")])
     assert f"points to {root / ID}" in message
 
 
 @pytest.mark.parametrize("command", ["list", "prune"])
-def test_a_snapshot_where_a_root_is_meant(command: str, root: Path, told: Told) -> None:
+def test_the_error_for_a_snapshot_instead_of_a_root_suggests_the_root(
+    command: str, root: Path, told: Told
+) -> None:
     message = told(arguments(command, root / ID))
     assert f"its root, {root}" in message
 
 
 @pytest.mark.parametrize("command", ["show", "verify"])
-def test_a_root_without_snapshots(command: str, root: Path, told: Told) -> None:
+def test_the_error_for_a_root_without_snapshots_suggests_status(
+    command: str, root: Path, told: Told
+) -> None:
     for path in root.glob("snapshot_*"):
         path.rename(root.parent / path.name)
     message = told([command, str(root)])
     assert f"no published snapshot below {root}: see quiesce status" in message
 
 
-def test_a_root_with_nothing_on_the_line(root: Path, told: Told) -> None:
+def test_the_error_for_an_empty_current_line_suggests_list(root: Path, told: Told) -> None:
     for path in (root / "lineage").glob("restored_*"):
         path.unlink()
     assert f"quiesce list {root}" in told(["show", str(root)])
@@ -161,7 +175,9 @@ def test_a_root_with_nothing_on_the_line(root: Path, told: Told) -> None:
 
 @pytest.mark.parametrize("command", ["show", "verify"])
 @pytest.mark.parametrize("content", [b"", b"{}", b"\xff", b"[" * 100_000, None])
-def test_a_damaged_manifest(command: str, content: bytes | None, root: Path, told: Told) -> None:
+def test_a_damaged_manifest_is_reported(
+    command: str, content: bytes | None, root: Path, told: Told
+) -> None:
     path = root / ID / "manifest.json"
     path.unlink()
     if content is not None:
@@ -171,26 +187,30 @@ def test_a_damaged_manifest(command: str, content: bytes | None, root: Path, tol
 
 
 @pytest.mark.parametrize("command", ["list", "show", "prune"])
-def test_records_that_contradict_each_other(command: str, root: Path, told: Told) -> None:
+def test_contradictory_lineage_records_are_reported_as_damage(
+    command: str, root: Path, told: Told
+) -> None:
     (root / "lineage" / "restored_000001-000003_000001-000005").touch()
     message = told(arguments(command, root))
     assert f"{root}/lineage is damaged" in message
 
 
-def test_status_where_no_engine_was(root: Path, told: Told) -> None:
+def test_status_reports_that_no_engine_has_used_the_root(root: Path, told: Told) -> None:
     assert f"no status.json in {root}: no quiesce.Engine has" in told(["status", str(root)])
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b"{}", b"\xff", b'{"now": 1, "last": 2}'])
 @pytest.mark.parametrize("option", [[], ["--json"]])
-def test_a_damaged_status(content: bytes, option: list[str], root: Path, told: Told) -> None:
+def test_a_damaged_status_file_is_reported(
+    content: bytes, option: list[str], root: Path, told: Told
+) -> None:
     (root / "status.json").write_bytes(content)
     message = told(["status", str(root), *option])
     assert "status.json cannot be read" in message
     assert "will rewrite it" in message
 
 
-def test_a_plugin_whose_inspect_has_a_bug(
+def test_an_exception_in_a_plugins_inspect_is_reported(
     root: Path, told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def inspect(_: object) -> dict[str, Any]:
@@ -206,10 +226,10 @@ def test_a_plugin_whose_inspect_has_a_bug(
 
 
 @pytest.mark.parametrize("command", ON_ROOTS)
-def test_no_permission_says_whose_it_is(
+def test_a_permission_error_names_the_owner_and_the_current_user(
     command: str, root: Path, told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As for a root of another owner; the tests may run as one who may do everything."""
+    """Simulate another user's root. The error is faked because tests may run as the superuser."""
 
     def listdir(path: Path) -> list[str]:
         raise PermissionError(13, "Permission denied", str(path))
@@ -227,14 +247,14 @@ def test_no_permission_says_whose_it_is(
     ("number", "way_out"),
     [(28, "Free some space"), (30, "host"), (5, "dmesg"), (24, "")],
 )
-def test_other_errors_of_the_disk(number: int, way_out: str) -> None:
+def test_other_disk_errors_are_explained(number: int, way_out: str) -> None:
     said = explain_os_error(OSError(number, os.strerror(number), "/checkpoints/lock"))
     assert said.startswith(f"/checkpoints/lock: {os.strerror(number)}")
     assert way_out in said
 
 
 @pytest.mark.integration
-def test_output_that_cannot_be_written(root: Path) -> None:
+def test_a_failed_write_to_stdout_is_reported(root: Path) -> None:
     with open("/dev/full", "w") as full:
         ran = quiesce("list", str(root), stdout=full)
     assert ran.returncode == 1
@@ -243,8 +263,8 @@ def test_output_that_cannot_be_written(root: Path) -> None:
 
 @pytest.mark.parametrize("command", ["list", "verify"])
 @pytest.mark.integration
-def test_a_closed_pipe_is_no_error(command: str, root: Path) -> None:
-    """Noticed at the end, or while there is more to say."""
+def test_a_closed_pipe_is_not_an_error(command: str, root: Path) -> None:
+    """The closed pipe is detected either at the end or while there is more to print."""
     read, write = os.pipe()
     os.close(read)
     ran = quiesce(*arguments(command, root), stdout=write)
@@ -253,13 +273,13 @@ def test_a_closed_pipe_is_no_error(command: str, root: Path) -> None:
 
 
 @pytest.mark.integration
-def test_no_output_at_all(root: Path) -> None:
+def test_a_closed_stdout_is_not_an_error(root: Path) -> None:
     program = ["sh", "-c", 'exec "$0" -m quiesce list "$1" >&-', sys.executable, str(root)]
     ran = subprocess.run(program, capture_output=True, check=False)
     assert (ran.returncode, ran.stderr) == (0, b"")
 
 
-def test_an_interruption_is_one_line(told: Told, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interruption_prints_one_line(told: Told, monkeypatch: pytest.MonkeyPatch) -> None:
     def results(_: Check) -> None:
         raise KeyboardInterrupt
 
@@ -314,24 +334,26 @@ def quiesce(*given: str, stdout: Any) -> subprocess.CompletedProcess[str]:
         (["demo", "--deadline-s", "0"], "--deadline-s must be at least 1, not 0"),
     ],
 )
-def test_wrong_arguments(given: list[str], what: str, told: Told) -> None:
+def test_wrong_arguments_give_a_one_line_usage_error(
+    given: list[str], what: str, told: Told
+) -> None:
     assert what in told(given, 2)
 
 
-def test_a_demo_without_its_extra_says_what_to_install(
+def test_a_demo_without_its_extra_names_the_extra_to_install(
     told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever options it was given."""
+    """The extra is named regardless of the options."""
     monkeypatch.setattr(demo.importlib.util, "find_spec", lambda _: None)
     for given in ([], ["--rollouts", "8"], ["--policy", "scripted", "--plain"]):
         assert "[demo]" in told(["demo", *given], 2)
 
 
-def test_a_demo_wants_a_folder_of_its_own(root: Path, told: Told) -> None:
+def test_a_demo_rejects_a_folder_that_is_not_empty(root: Path, told: Told) -> None:
     assert f"{root} is not empty" in told(["demo", "--folder", str(root)], 2)
 
 
-def test_ages_and_sizes() -> None:
+def test_ages_are_parsed_and_sizes_are_formatted() -> None:
     assert [age_s(text) for text in ("90s", "30m", "12h", "7d", "2w")] == [
         90, 1800, 43_200, 604_800, 1_209_600,
     ]  # fmt: skip
@@ -341,7 +363,7 @@ def test_ages_and_sizes() -> None:
     ]  # fmt: skip
 
 
-def test_everything_that_prints_facts_takes_json() -> None:
+def test_every_command_except_demo_and_run_accepts_json() -> None:
     for command in cli.COMMANDS:
         parser = argparse.ArgumentParser()
         command.arguments(parser)

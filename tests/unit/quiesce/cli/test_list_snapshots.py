@@ -1,4 +1,4 @@
-"""`quiesce list`, and `show --why-not`: the current line, and what left the others behind."""
+"""`quiesce list` and `show --why-not`: the current line, and why other snapshots are not on it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.folders import root_with, save, went_back
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    """Two snapshots; the second controller went back to the first one and took a third."""
+    """A root with two snapshots, and a third from a controller that went back to the first."""
 
     async def main() -> None:
         await (await root_with(tmp_path, 2)).close()
@@ -37,7 +37,7 @@ def listed(root: Path, capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
     return {snapshot["id"]: snapshot for snapshot in json.loads(capsys.readouterr().out)}
 
 
-def test_list_marks_the_line_in_force(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_marks_the_current_line(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["list", str(root)]) == 0
     first, left, newest, legend = capsys.readouterr().out.splitlines()
     assert first.startswith(f"* {FIRST}  step 0  ")
@@ -48,7 +48,7 @@ def test_list_marks_the_line_in_force(root: Path, capsys: pytest.CaptureFixture[
     assert legend.startswith("* the current line")
 
 
-def test_list_as_data(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_prints_json(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = listed(root, capsys)
     assert [snapshot["on_line"] for snapshot in found.values()] == [True, False, True]
     assert [snapshot["newest_on_line"] for snapshot in found.values()] == [False, False, True]
@@ -58,10 +58,10 @@ def test_list_as_data(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert found[LEFT]["left"]["to"] == FIRST
 
 
-def test_list_knows_cheaply_what_is_durable_and_was_verified(
+def test_list_infers_which_snapshots_are_durable_and_verified(
     root: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A later controller's start fsynced the root; otherwise the history has to say so."""
+    """A snapshot is durable if a later controller fsynced the root or the history records it."""
     assert [snapshot["durable"] for snapshot in listed(root, capsys).values()] == [True, None, None]
     lines = [
         {"outcome": "saved", "snapshot": LEFT, "durable": False},
@@ -77,7 +77,7 @@ def test_list_knows_cheaply_what_is_durable_and_was_verified(
     assert "verified and restored 1970-01-01" in capsys.readouterr().out
 
 
-def test_list_does_not_promise_a_restore_of_what_is_damaged(
+def test_list_marks_a_damaged_newest_snapshot_as_refused(
     root: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     part = root / NEWEST / "tq" / "loader.json"
@@ -92,7 +92,7 @@ def test_list_does_not_promise_a_restore_of_what_is_damaged(
     assert listed(root, capsys)[FIRST]["problem"] is None
 
 
-def test_a_large_snapshot_is_not_read_by_a_list(
+def test_list_does_not_check_the_files_of_a_large_snapshot(
     root: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(list_snapshots, "CHECKED_BYTES", 0)
@@ -101,7 +101,7 @@ def test_a_large_snapshot_is_not_read_by_a_list(
     assert "takes this one, if it is intact (quiesce verify)" in capsys.readouterr().out
 
 
-def test_of_a_bucket_only_manifests_may_be_here(
+def test_list_accepts_a_snapshot_of_which_only_the_manifest_is_local(
     root: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for part in ("tq", "gym"):
@@ -111,7 +111,7 @@ def test_of_a_bucket_only_manifests_may_be_here(
     assert line.endswith("<- restore() takes this one, if it is intact (quiesce verify)")
 
 
-async def test_list_of_a_root_without_snapshots(
+async def test_list_reports_that_a_root_has_no_snapshots(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     store = FolderStore(tmp_path)
@@ -122,7 +122,7 @@ async def test_list_of_a_root_without_snapshots(
     assert listed(tmp_path, capsys) == {}
 
 
-def test_list_of_a_root_that_is_a_link(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_follows_a_symlink_to_a_root(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     link = root.parent / f"{root.name}-link"
     link.symlink_to(root)
     assert list(listed(link, capsys)) == [FIRST, LEFT, NEWEST]
@@ -136,8 +136,10 @@ def test_list_of_a_root_that_is_a_link(root: Path, capsys: pytest.CaptureFixture
         (LEFT, f"left by going back to {FIRST} on "),
     ],
 )
-def test_why_not(snapshot: str, why: str, root: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """An id below a root, a path, a path with the bare option: the same answer."""
+def test_why_not_explains_whether_restore_would_use_a_snapshot(
+    snapshot: str, why: str, root: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A root with an id, a path after the option and a path before it give the same answer."""
     for arguments in (
         ["show", str(root), "--why-not", snapshot],
         ["show", "--why-not", str(root / snapshot)],
@@ -150,13 +152,17 @@ def test_why_not(snapshot: str, why: str, root: Path, capsys: pytest.CaptureFixt
     assert (said["id"], said["why_not"].startswith(why)) == (snapshot, True)
 
 
-def test_why_not_of_one_that_is_refused(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_why_not_explains_a_refused_snapshot(
+    root: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (root / NEWEST / "manifest.json").write_text("{}")
     assert main(["show", str(root), "--why-not", NEWEST]) == 0
     assert "but refused: manifest.json" in capsys.readouterr().out
 
 
-def test_why_not_of_one_that_was_put_aside(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_why_not_explains_a_quarantined_snapshot(
+    root: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     aside = (root / NEWEST).rename(root / f"quarantine_{NEWEST}")
     ask = ["show", str(root), "--why-not", aside.name]
     assert main(ask) == 0

@@ -1,4 +1,4 @@
-"""What people type is understood, or answered with what to type."""
+"""The command line accepts common spellings, and suggests a correction for mistakes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def typed(capsys: pytest.CaptureFixture[str]) -> Typed:
         ("help prune ROOT --keep 1", "prune --help"),
     ],
 )
-def test_help_is_given_however_it_is_asked_for(line: str, same: str, typed: Typed) -> None:
+def test_every_way_to_request_help_prints_the_same_text(line: str, same: str, typed: Typed) -> None:
     assert typed(line) == typed(same) != ""
 
 
@@ -80,7 +80,7 @@ def test_json_may_come_before_the_command(tmp_path: Path, typed: Typed) -> None:
     ],
     ids=lambda text: text[:24],
 )
-def test_a_near_miss_is_answered_with_what_to_type(line: str, answer: str, typed: Typed) -> None:
+def test_a_near_miss_gets_a_suggested_correction(line: str, answer: str, typed: Typed) -> None:
     assert answer in typed(line, 2)
 
 
@@ -92,11 +92,11 @@ def test_a_destructive_command_is_never_suggested(word: str, typed: Typed) -> No
 
 
 @pytest.mark.parametrize("command", ["check", "diagram"])
-def test_commands_for_developers_say_so(command: str, typed: Typed) -> None:
+def test_the_help_marks_commands_that_are_for_developers(command: str, typed: Typed) -> None:
     assert "for quiesce's developers" in typed(f"{command} --help")
 
 
-def test_nothing_is_deleted_on_a_guess(tmp_path: Path, typed: Typed) -> None:
+def test_a_mistyped_prune_command_deletes_nothing(tmp_path: Path, typed: Typed) -> None:
     answers = {
         "prune {} --keep 1 --dryrun": "did you mean --dry-run?",
         "prune {} --keep 1 --dry_run": "did you mean --dry-run?",

@@ -35,32 +35,32 @@ def planned(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     return capsys.readouterr().out
 
 
-def test_no_other_interval_is_much_better_than_the_one_it_names() -> None:
+def test_the_recommended_interval_beats_much_shorter_and_longer_ones() -> None:
     best_s = best_interval_s(JOB)
     best = turns_are_kept(JOB, best_s).lost
     others = [turns_are_kept(JOB, best_s * factor).lost for factor in (0.1, 0.3, 3, 10)]
     assert best < min(others)
 
 
-def test_the_more_is_kept_the_less_is_lost() -> None:
+def test_strategies_that_save_more_state_redo_less_work() -> None:
     kept = turns_are_kept(JOB, 30)
     assert kept.redone_s < siblings_are_kept(JOB).redone_s < prompts_start_over(JOB).redone_s
 
 
-def test_with_snapshots_all_the_time_only_the_turn_under_way_is_done_again() -> None:
-    """A longer turn is met by a crash more often: hence more than half of one."""
+def test_with_continuous_snapshots_only_the_turn_in_flight_is_redone() -> None:
+    """A crash is more likely to hit a long turn, so more than half of a turn is redone."""
     redone_s = turns_are_kept(evolve(JOB, siblings=1), 1e-6).redone_s
     half_s = JOB.turn_s / 2 * math.exp(0.25)
     assert redone_s == pytest.approx(half_s, rel=0.2)
 
 
-def test_a_pause_costs_only_those_who_have_an_answer_before_it_is_over() -> None:
+def test_a_pause_delays_only_rollouts_whose_response_arrives_before_it_ends() -> None:
     short, long = (mean_pause_delay_s(evolve(JOB, pause_s=pause_s)) for pause_s in (0.5, 600))
     assert short == pytest.approx(0.5**2 / JOB.turn_s / 2, rel=0.05)
     assert long == pytest.approx(600 - JOB.turn_s / 2 * math.exp(0.25), rel=0.01)
 
 
-def test_the_command_says_the_interval_and_what_else_costs(
+def test_the_command_prints_the_interval_and_lists_it_among_the_strategies(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     given = ("--calls", "30", "--turns", "40", "--mtbf", "8h", "--drain", "none")
@@ -111,7 +111,9 @@ def test_a_crash_loses_half_an_interval_even_if_rollouts_are_shorter() -> None:
     assert turns_are_kept(short, 3600).redone_s == pytest.approx(1800, rel=0.1)
 
 
-def test_it_says_when_snapshots_are_not_worth_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_plan_reports_when_pauses_cost_more_than_crashes(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     said = planned(capsys, "--calls", "5", "--turns", "10", "--mtbf", "24h")
     assert re.match(r"snapshot_attempt_interval_s = \d+ .* pauses cost more than crashes\n", said)
 
@@ -119,7 +121,7 @@ def test_it_says_when_snapshots_are_not_worth_it(capsys: pytest.CaptureFixture[s
 @pytest.mark.parametrize(
     "wrong", ["0", "-3", "soon", "8x", "1.2.3", "nan", "1e300", "1e-300", "0s"]
 )
-def test_times_that_are_none(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_duration_is_rejected(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["plan", f"--calls={wrong}", "--turns=4", "--mtbf=8h"])
     assert wrong in capsys.readouterr().err
@@ -137,7 +139,7 @@ def test_times_that_are_none(wrong: str, capsys: pytest.CaptureFixture[str]) -> 
         ("--mtbf 8h --turns 1000000", "--turns counts the turns of one rollout"),
     ],
 )
-def test_an_implausible_job_is_questioned(
+def test_an_implausible_job_is_rejected_with_a_hint(
     options: str, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["plan", "--calls=30", "--turns=4", *options.split()]) == 2
@@ -150,7 +152,7 @@ def test_an_implausible_job_is_questioned(
     "options",
     ["--mtbf 28800", "--pause 1ms", "--pause 500", "--mtbf 1min", "--mtbf 999w --pause 1h"],
 )
-def test_config_accepts_the_interval_and_no_loss_exceeds_everything(
+def test_config_accepts_the_interval_and_no_loss_exceeds_100_percent(
     options: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     given = f"--calls 30 --turns 4 --siblings 2 --mtbf 8h --json {options}"

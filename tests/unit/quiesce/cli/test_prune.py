@@ -1,4 +1,4 @@
-"""`quiesce prune`: by hand, beside nobody, and never the newest of the line in force (F4)."""
+"""`quiesce prune` needs an unused root, and keeps the newest snapshot of the current line (F4)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ DAY_S = 86400.0
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    """Three snapshots on the line in force."""
+    """A root with three snapshots on the current line."""
     path = tmp_path / "root"
 
     async def main() -> None:
@@ -47,7 +47,7 @@ def snapshots(root: Path) -> list[str]:
     return folders(root, "snapshot")
 
 
-def test_prune_keeps_the_newest_and_says_what_it_freed(
+def test_prune_keeps_the_newest_and_reports_the_freed_space(
     root: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first, second, third = snapshots(root)
@@ -60,7 +60,7 @@ def test_prune_keeps_the_newest_and_says_what_it_freed(
     assert folders(root, "trash") == []
 
 
-def test_prune_as_data(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_prune_prints_json(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     first, second, _ = snapshots(root)
     assert prune(root, "--keep", "1", "--json") == 0
     told = json.loads(capsys.readouterr().out)
@@ -69,7 +69,7 @@ def test_prune_as_data(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert not told["dry_run"]
 
 
-async def test_a_dry_run_changes_nothing_and_works_beside_a_trainer(
+async def test_a_dry_run_changes_nothing_and_works_while_a_trainer_runs(
     root: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     store = await gone_on(root)
@@ -85,7 +85,7 @@ async def test_a_dry_run_changes_nothing_and_works_beside_a_trainer(
 async def test_prune_is_refused_while_a_trainer_has_the_root(
     root: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A restore has it too: a snapshot that is being restored is in use."""
+    """A restore also holds the root, because the snapshot being restored is in use."""
 
     before = snapshots(root)
     store = FolderStore(root)
@@ -100,9 +100,11 @@ async def test_prune_is_refused_while_a_trainer_has_the_root(
     assert snapshots(root) == before
 
 
-async def test_prune_between_the_processes_of_a_restore_lets_it_go_on(root: Path) -> None:
-    """Nobody holds the lock then; the snapshot being restored is the newest of the line, and no
-    new incarnation is begun (F4.5, F6.6)."""
+async def test_a_split_restore_continues_after_a_prune_between_its_two_processes(
+    root: Path,
+) -> None:
+    """Neither process holds the lock at that point. The snapshot being restored is the newest of
+    the current line, and pruning does not begin a new incarnation (F4.5, F6.6)."""
 
     first = FolderStore(root)
     await first.open()
@@ -118,7 +120,7 @@ async def test_prune_between_the_processes_of_a_restore_lets_it_go_on(root: Path
     await second.close()
 
 
-def test_nothing_goes_while_the_newest_is_damaged(
+def test_nothing_is_deleted_while_the_newest_snapshot_is_damaged(
     root: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = snapshots(root)
@@ -131,7 +133,7 @@ def test_nothing_goes_while_the_newest_is_damaged(
     assert snapshots(root) == before
 
 
-def test_what_was_left_behind_stays_unless_asked_for(
+def test_abandoned_snapshots_are_deleted_only_on_request(
     root: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first, second, third = snapshots(root)
@@ -147,7 +149,7 @@ def test_what_was_left_behind_stays_unless_asked_for(
     assert f"left by going back to {first}" in told
 
 
-def test_a_new_snapshot_is_not_older_than_a_day(root: Path) -> None:
+def test_older_than_spares_recent_snapshots(root: Path) -> None:
     before = snapshots(root)
     assert prune(root, "--keep", "1", "--older-than", "1d") == 0
     assert snapshots(root) == before
@@ -164,7 +166,7 @@ def test_unknown_folders_stay(root: Path) -> None:
     assert (root / "snapshot_000009-000001").exists(), "nobody knows where it came from"
 
 
-def test_one_that_cannot_be_deleted_does_not_hide_the_others(
+def test_a_snapshot_that_cannot_be_deleted_does_not_block_the_others(
     root: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, _, third = snapshots(root)
@@ -184,7 +186,8 @@ def test_one_that_cannot_be_deleted_does_not_hide_the_others(
 
 
 def test_each_step_is_durable_before_the_next(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The newest one's name, then the rename to trash; only then is anything deleted (F4.2)."""
+    """Prune makes the newest snapshot's name durable, then the rename to trash, and only then
+    deletes anything (F4.2)."""
     first = snapshots(root)[0]
     steps = []
     for module, name in (
@@ -212,7 +215,7 @@ def noted(steps: list[tuple[str, Path]], step: Callable[..., None]) -> Callable[
     return note
 
 
-def test_what_is_left_in_the_trash_is_not_called_freed(
+def test_files_left_in_the_trash_are_not_reported_as_freed(
     root: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def stuck(path: Path) -> None:
@@ -225,7 +228,7 @@ def test_what_is_left_in_the_trash_is_not_called_freed(
     assert "freed 0 B" in told.out
 
 
-def test_an_interruption_says_where_it_left_off(
+def test_an_interrupted_prune_advises_running_it_again(
     root: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(*_: Any, **__: Any) -> None:
@@ -271,7 +274,7 @@ FOUND = Catalog(
         (PruneRule(keep=3, older_than_s=20 * DAY_S, left_s=3 * DAY_S), [WENT_BACK]),
     ],
 )
-def test_what_a_rule_lets_go(rule: PruneRule, gone: list[CatalogEntry]) -> None:
+def test_a_rule_selects_the_snapshots_to_delete(rule: PruneRule, gone: list[CatalogEntry]) -> None:
     assert rule.select(FOUND, NOW_S) == gone
 
 
@@ -280,7 +283,7 @@ def test_a_rule_keeps_at_least_one() -> None:
         PruneRule(keep=0)
 
 
-def test_after_a_start_from_nothing_all_stays_until_there_is_something(root: Path) -> None:
+def test_after_a_fresh_start_nothing_is_pruned_until_a_new_snapshot_exists(root: Path) -> None:
     before = snapshots(root)
     asyncio.run(went_back(root, None, saves=0))
     assert prune(root, "--keep", "1", "--left", "0s") == 0
@@ -290,7 +293,7 @@ def test_after_a_start_from_nothing_all_stays_until_there_is_something(root: Pat
     assert snapshots(root) == new
 
 
-async def test_every_snapshot_that_stays_restores(root: Path) -> None:
+async def test_a_trainer_can_restore_and_save_after_a_prune(root: Path) -> None:
     assert prune(root, "--keep", "1") == 0
     store = await gone_on(root)
     await save(store, 3)

@@ -62,7 +62,7 @@ KEEPING_LOOP = Keeping.__new__(Keeping).loop
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Rollouts of two agents, saved in their second turn."""
+    """A root with the rollouts of two agents, saved in their second turn."""
 
     async def save(root: Path) -> None:
         await RecoveryJob(root, ("coder", "writer", "policy", "tools")).begin(then=0)
@@ -76,7 +76,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def kept(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Five finished rollouts of SCRIPT, which was `__main__`."""
+    """A folder with five finished rollouts of SCRIPT, which ran as `__main__`."""
     script: dict[str, Any] = {"__name__": "__main__"}
     exec(SCRIPT, script)
     folder = tmp_path_factory.mktemp("job")
@@ -128,7 +128,7 @@ def test_one_change_is_one_finding_that_fits_the_terminal(
     assert max(len(line) for line in out.splitlines() if " | " in line) <= 72
 
 
-def test_json_is_not_spoilt_by_what_the_loop_prints(
+def test_output_of_the_loop_does_not_corrupt_the_json(
     root: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     code, out, err = replay(capfd, root, "--loop", "changed.py:loop", "--json")
@@ -163,7 +163,7 @@ def test_rollouts_can_be_selected(
         (["--loop", SAME, "p9_*"], "no rollout there matches"),
     ],
 )
-def test_wrong_usage(
+def test_wrong_usage_is_explained_and_exits_with_code_2(
     root: Path, capfd: pytest.CaptureFixture[str], words: list[str], said: str
 ) -> None:
     code, out, err = replay(capfd, root, *words)
@@ -171,10 +171,10 @@ def test_wrong_usage(
     assert said in err
 
 
-def test_a_rollout_that_has_ended_since_the_snapshot_is_checked_both_ways(
+def test_a_rollout_that_ended_after_the_snapshot_is_replayed_as_saved_and_as_kept(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """And so is a fork, with the action that it was given."""
+    """So is a fork, which is replayed with the action that it was given."""
 
     async def play(root: Path) -> None:
         job = Keeping(root)
@@ -218,7 +218,7 @@ def test_steps_and_threads_of_a_script_are_recognised(
     assert (code, out.splitlines()[1].strip()) == (0, "5  finished, with the same result")
 
 
-def test_a_thread_that_hangs_holds_up_neither_the_others_nor_the_exit(kept: Path) -> None:
+def test_a_hanging_thread_blocks_neither_other_rollouts_nor_the_exit(kept: Path) -> None:
     words = ["replay", kept, "--loop", "script:hanging", "--timeout", "50ms", "--json"]
     done = subprocess.run(
         [sys.executable, "-m", "quiesce", *words], capture_output=True, timeout=60, check=False
@@ -227,7 +227,7 @@ def test_a_thread_that_hangs_holds_up_neither_the_others_nor_the_exit(kept: Path
     assert (done.returncode, counts["timed_out"], counts["skipped"]) == (1, 3, 2)
 
 
-def test_it_names_the_missing_extra(root: Path) -> None:
+def test_replay_names_the_missing_extra(root: Path) -> None:
     code = (
         "import sys; sys.modules['starlette'] = None; import quiesce.cli as c; sys.exit(c.main())"
     )

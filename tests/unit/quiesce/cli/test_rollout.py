@@ -33,7 +33,7 @@ WORD = "w" * 10_000
 
 
 def reading(turns: int) -> History:
-    """In each turn it reads the file."""
+    """Return the history of a rollout that reads FILE in each turn."""
     messages, calls = [says("user", "Fix it.")], list[dict[str, Any]]()
     for turn in range(1, turns + 1):
         function = {"name": "read", "arguments": json.dumps({"n": turn})}
@@ -46,12 +46,12 @@ def reading(turns: int) -> History:
 
 
 def saying(text: str) -> History:
-    """With `text` wherever somebody else's may stand."""
+    """Return a history with `text` in every field that may hold untrusted text."""
     called = [{"function": {"name": text, "arguments": json.dumps({text: text * 9})}}]
     said = says("assistant", text, reasoning_content=text, tool_calls=called)
     request = {"messages": [says(text, text)], "tools": [{"name": text}]}
     reply = {"choices": [{"message": said, "finish_reason": text}]}
-    name = text.replace("\udcff", "?")  # no journal has it outside of JSON
+    name = text.replace("\udcff", "?")  # A journal has lone surrogates only inside JSON.
     calls = [model_call(request, reply), tool_call([text], {text: text}, server=name, route=name)]
     history = history_of(calls, finished=True, error=name)
     journal = evolve(history.journal, task=json.dumps({text: text}), forks=(Fork(name, 1, 0, ""),))
@@ -74,7 +74,7 @@ def titles(lines: Iterable[str]) -> list[int]:
     return [int(line.split()[1]) for line in lines if line.startswith("Turn ")]
 
 
-def test_each_thing_is_said_once(show: Show) -> None:
+def test_each_message_and_result_is_printed_once(show: Show) -> None:
     head, first, second = show(reading(2), "--all").split("\n\n")
     assert "finished, reward 0.5, run 0" in head
     assert "2 turns, 2,000 tokens in, 10 out" in head
@@ -102,7 +102,7 @@ def test_a_request_does_not_repeat_the_arguments_of_its_tool_call(show: Show) ->
     assert said.endswith('  result     {"result": "written"}\n')
 
 
-def test_what_is_long_is_cut_and_says_how_to_see_it(show: Show) -> None:
+def test_long_output_is_truncated_with_a_hint_on_how_to_see_the_rest(show: Show) -> None:
     lines = show(reading(20)).splitlines()
     assert titles(lines) == [1, 2, 3, 4, 5, 16, 17, 18, 19, 20]
     assert "... turns 6-15 are left out: --turns 6-15 shows them" in lines
@@ -113,13 +113,13 @@ def test_what_is_long_is_cut_and_says_how_to_see_it(show: Show) -> None:
     assert "..." not in whole
 
 
-def test_a_turn_of_very_many_calls_is_cut(show: Show) -> None:
+def test_a_turn_with_very_many_calls_is_truncated(show: Show) -> None:
     history = history_of([model_call([], "Go."), *[tool_call({}, b"")] * 100])
     assert "[61 more messages and calls]" in show(history)
     assert show(history, "--all").count("POST tools/run") == 100
 
 
-def test_chosen_turns_refer_to_nothing_that_is_left_out(show: Show) -> None:
+def test_selected_turns_do_not_refer_to_omitted_turns(show: Show) -> None:
     said = show(reading(9), "--turns", "2,8-")
     assert titles(said.splitlines()) == [2, 8, 9]
     assert re.findall(r"result of call (\d+)", said) == ["16"]
@@ -130,7 +130,7 @@ def test_chosen_turns_refer_to_nothing_that_is_left_out(show: Show) -> None:
 
 
 @pytest.mark.parametrize("turns", ["0", "5-2", "a", "", "1,,2"])
-def test_a_wrong_choice_of_turns_is_refused_with_examples(
+def test_an_invalid_turn_selection_is_rejected_with_examples(
     turns: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit, match="2"):
@@ -138,12 +138,12 @@ def test_a_wrong_choice_of_turns_is_refused_with_examples(
     assert "such as 7, 10-20" in capsys.readouterr().err
 
 
-def test_turns_and_rollouts_that_are_not_there_are_errors(show: Show) -> None:
+def test_unknown_turns_and_rollouts_are_errors(show: Show) -> None:
     assert "which has 2 turns" in show(reading(2), "--turns", "3-", code=2)
     assert "no rollout 'p7-g2'" in show(reading(2), name="p7-g2", code=1)
 
 
-def test_what_is_unusual_is_pointed_out(show: Show) -> None:
+def test_unusual_turns_and_calls_are_annotated(show: Show) -> None:
     asks, sub = says("user", "Fix it."), says("user", "Search.")
     cut_short = {"choices": [{"text": "a", "finish_reason": "length"}, {"text": "b"}]}
     history = history_of([
@@ -176,7 +176,7 @@ def test_a_terminal_gets_lines_of_its_width(show: Show, monkeypatch: pytest.Monk
     assert "  assistant  some words some words some words some words" in lines
 
 
-def test_words_of_others_stay_text_in_a_terminal(show: Show) -> None:
+def test_untrusted_text_is_escaped_in_a_terminal(show: Show) -> None:
     history = saying("".join(HARMFUL.values()) + "\nTurn 2\n  user")
     said = show(history, "--all")
     assert harmful_in(said) == []
@@ -199,7 +199,7 @@ class Page(HTMLParser):
         self.text += data
 
 
-def test_the_page_has_everything_and_needs_nothing_else(show: Show, tmp_path: Path) -> None:
+def test_the_page_is_complete_and_self_contained(show: Show, tmp_path: Path) -> None:
     file = tmp_path / "page.html"
     assert show(reading(20), "--html", str(file)) == f"wrote 20 turns of p7_g2 to {file}\n"
     page = Page(file)
@@ -210,7 +210,7 @@ def test_the_page_has_everything_and_needs_nothing_else(show: Show, tmp_path: Pa
     assert "url(" not in page.text
 
 
-def test_words_of_others_stay_text_on_the_page(show: Show, tmp_path: Path) -> None:
+def test_untrusted_text_is_escaped_on_the_page(show: Show, tmp_path: Path) -> None:
     file = tmp_path / "page.html"
     show(saying(MARKUP + "".join(HARMFUL.values())), "--html", str(file))
     page = Page(file)
@@ -220,7 +220,7 @@ def test_words_of_others_stay_text_on_the_page(show: Show, tmp_path: Path) -> No
 
 
 def test_the_page_fits_a_phone_and_runs_no_script(show: Show, tmp_path: Path) -> None:
-    """In a frame: a window cannot be so narrow, and the page lets no probe run."""
+    """Use an iframe, because a window cannot be this narrow and the page blocks probe scripts."""
     browser = shutil.which("chromium") or shutil.which("google-chrome")
     if browser is None:
         pytest.skip("no Chromium here")
@@ -233,14 +233,14 @@ def test_the_page_fits_a_phone_and_runs_no_script(show: Show, tmp_path: Path) ->
         const style = getComputedStyle(page.querySelector('header'));
         document.title = [page.title, all.scrollWidth - all.clientWidth, style.position]
     "></iframe>""")
-    root = ["--no-sandbox"] if os.geteuid() == 0 else []  # it does not start as root with it
+    root = ["--no-sandbox"] if os.geteuid() == 0 else []  # Chromium needs this flag as root.
     options = [f"--user-data-dir={tmp_path / 'profile'}", "--allow-file-access-from-files"]
     command = [browser, *BROWSER, *root, *options, "--dump-dom", frame.as_uri()]
     ran = subprocess.run(command, capture_output=True, text=True, check=True)
     assert "<title>p7_g2,0,sticky</title>" in ran.stdout
 
 
-def test_atif_has_the_whole_rollout_or_is_refused(show: Show) -> None:
+def test_atif_export_has_the_complete_rollout_or_is_refused(show: Show) -> None:
     document = json.loads(show(reading(20), "--format", "atif"))
     assert [step["source"] for step in document["steps"]] == ["user", *["agent"] * 20]
     assert document["final_metrics"]["total_completion_tokens"] == 100

@@ -1,4 +1,4 @@
-"""`quiesce rollouts`: the table, its filters, and its data."""
+"""`quiesce rollouts`: the table, its filters and its JSON output."""
 
 from __future__ import annotations
 
@@ -51,7 +51,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> str:
     )
 
 
-def test_the_table(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_table_has_a_row_per_rollout_and_a_summary(
+    folder: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("COLUMNS", "82")
     assert told(["rollouts", folder])[1].splitlines() == [
         "ID        TURNS  TOKENS  REWARD  STATE     END          PARENT  TASK",
@@ -83,7 +85,7 @@ def test_the_table(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
         ("--grep keyerror", "p2_g1"),
     ],
 )
-def test_rollouts_are_chosen_and_sorted(folder: str, options: str, ids: str) -> None:
+def test_rollouts_are_filtered_and_sorted(folder: str, options: str, ids: str) -> None:
     lines = told(["rollouts", folder, *options.split()])[1].splitlines()
     assert [line.split()[0] for line in lines[1:-1]] == ids.split()
 
@@ -103,7 +105,7 @@ def test_a_wrong_option_is_explained(folder: str, options: str, said: str, capsy
     assert said in capsys.readouterr().err
 
 
-def test_a_place_without_kept_rollouts_is_explained(tmp_path: Path) -> None:
+def test_a_path_without_kept_rollouts_is_explained(tmp_path: Path) -> None:
     (empty := tmp_path / "rollouts").mkdir()
     (other := tmp_path / "events.jsonl").write_text("{}\n{}\n")
     for place, why in ((empty, "has no kept rollouts yet"), (other, ":1: ")):
@@ -111,14 +113,14 @@ def test_a_place_without_kept_rollouts_is_explained(tmp_path: Path) -> None:
         assert (code, why in said, said.count("\n")) == (1, True, 1)
 
 
-def test_runs_with_one_number_are_told_apart(tmp_path: Path) -> None:
+def test_runs_with_the_same_number_are_distinguished_by_incarnation(tmp_path: Path) -> None:
     kept(tmp_path, played("p0", 1, 0))
     kept(tmp_path, played("p0", 1, 1), incarnation=2)
     lines = told(["rollouts", str(tmp_path), "--all"])[1].splitlines()
     assert [line.split()[0] for line in lines[1:-1]] == ["p0@1.0", "p0@2.0"]
 
 
-def test_json_and_jsonl_say_the_same(folder: str) -> None:
+def test_json_and_jsonl_list_the_same_rollouts(folder: str) -> None:
     listed = json.loads(told(["rollouts", folder, "--json"])[1])
     lines = [json.loads(line) for line in told(["rollouts", folder, "--jsonl"])[1].splitlines()]
     assert [len(line.pop("conversation")["turns"]) for line in lines] == [3, 2, 4, 1]
@@ -136,14 +138,14 @@ def test_only_the_journals_that_are_shown_are_parsed(folder: str, monkeypatch) -
     assert depths[2:] == ["figures"] * 4 + ["journal"]
 
 
-def test_what_others_wrote_stays_text(tmp_path: Path) -> None:
+def test_untrusted_text_is_escaped_in_the_table(tmp_path: Path) -> None:
     evil = "\x1b[2J\n\u202e"
     _, said = told(["rollouts", kept(tmp_path, played(evil, 1, evil, evil, parent=evil))])
     assert (said.count("\n"), said.isascii(), "\x1b" in said) == (3, True, False)
 
 
 @simulated
-async def test_those_that_start_over_are_explained_below_the_table(root: Path) -> None:
+async def test_rollouts_that_start_over_are_explained_below_the_table(root: Path) -> None:
     await RecoveryJob(root, agent={"mode": "restart_only"}).begin()
     *_, why, summary = told(["rollouts", str(root)])[1].splitlines()
     assert why.startswith("p0_g0, p0_g1, p1_g0, p1_g1, p2_g0 and 1 more (starts_over): its agent")

@@ -26,7 +26,7 @@ KEY, URL = b"the-key", "s3://b/run7"
 
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Two unsigned snapshots, and a key that was set afterwards."""
+    """A root with two unsigned snapshots. The key is set only after they were saved."""
     fill(FolderStore(tmp_path / "root", access="group"), 2)
     monkeypatch.setenv("QUIESCE_KEY", KEY.decode())
     return tmp_path / "root"
@@ -90,7 +90,7 @@ def test_a_snapshot_that_lost_its_signature_is_signed_only_by_name(root: Path) -
     assert (told(["sign", str(root), "1-2"])[0], signed(root)) == (0, [True, True])
 
 
-def test_a_snapshot_of_another_root_is_neither_signed_nor_marked_as_taken(
+def test_a_snapshot_of_another_root_is_neither_signed_nor_listed_as_restorable(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (root / "root.json").write_text('{"schema_version": 1, "root": "other"}')
@@ -110,7 +110,7 @@ async def test_a_root_in_use_is_not_signed(root: Path) -> None:
 def test_a_crash_at_any_write_loses_nothing_and_a_second_run_finishes(
     root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Copies the root before each system call, as a kill would leave it."""
+    """Copy the root before each system call, to get the state that a kill would leave."""
     calls, states = list[str](), list[Path]()
 
     def observed(call: Callable[..., Any]) -> Callable[..., Any]:
@@ -144,11 +144,11 @@ def served(tmp_path: Path) -> Iterator[s3.Bucket]:
 def bucket(served: s3.Bucket, tmp_path: Path) -> s3.Bucket:
     store = BucketStore(URL, tmp_path / "staging")
     fill(store, 2)
-    os.environ["QUIESCE_KEY"] = KEY.decode()  # `served` restores the environment
+    os.environ["QUIESCE_KEY"] = KEY.decode()  # The `served` fixture restores the environment.
     return served
 
 
-async def test_a_bucket_is_signed_and_its_old_staging_folder_follows(
+async def test_a_signed_bucket_restores_with_an_old_or_an_empty_staging_folder(
     bucket: s3.Bucket, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (warning,) = caplog.get_records("setup")

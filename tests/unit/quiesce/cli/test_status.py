@@ -1,4 +1,4 @@
-"""`quiesce status` tells a trainer at work from one that has ended."""
+"""`quiesce status` distinguishes a running trainer from one that has exited."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def rewrite(root: Path, data: dict[str, Any]) -> None:
 
 
 async def cancel_a_save(root: Path) -> Any:
-    """Returns the status from the middle of the save, made a minute old."""
+    """Cancel a save. Return the status from the middle of it, backdated by a minute."""
     trainer, gym = engine(root)
     gym.fault("drain", Fault.hang())
     save = asyncio.create_task(trainer.save())
@@ -70,7 +70,7 @@ def test_a_real_trainer_is_seen_running_suspended_and_killed(tmp_path: Path) -> 
         os.waitid(os.P_PID, pid, os.WSTOPPED)
         assert f"kill -CONT {pid}" in status(root)
         os.kill(pid, signal.SIGKILL)
-        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # leaves a zombie
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # This leaves a zombie process.
         assert "which has exited: its holds end with their leases" in status(root)
     assert status(root).startswith("the trainer has exited; it was last seen in save-2-3 (drain)\n")
     facts = json.loads(status(root, "--json"))
@@ -89,7 +89,9 @@ def test_a_reused_pid_is_not_the_trainer(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("pid", [os.getpid(), 2**31 - 1], ids=["in use here", "free here"])
 @pytest.mark.parametrize("key", ["host", "pid_namespace"])
-def test_a_pid_from_elsewhere_proves_nothing(key: str, pid: int, tmp_path: Path) -> None:
+def test_a_pid_from_another_host_or_namespace_is_not_trusted(
+    key: str, pid: int, tmp_path: Path
+) -> None:
     during = run(cancel_a_save(tmp_path)) | {key: "elsewhere", "pid": pid}
     rewrite(tmp_path, during)
     out = status(tmp_path)
@@ -100,7 +102,7 @@ def test_a_pid_from_elsewhere_proves_nothing(key: str, pid: int, tmp_path: Path)
     assert status(tmp_path).endswith("which cannot be checked from here\n")
 
 
-def test_a_status_without_a_start_time_blames_no_process(tmp_path: Path) -> None:
+def test_without_a_start_time_a_live_pid_is_not_assumed_to_be_the_trainer(tmp_path: Path) -> None:
     during = run(cancel_a_save(tmp_path))
     released = {key: during[key] for key in ("pid", "host", "now", "last", "written_at")}
     rewrite(tmp_path, released)
@@ -121,8 +123,8 @@ async def test_a_refused_trainer_leaves_the_status_alone(tmp_path: Path) -> None
     await first.close()
 
 
-def test_looking_takes_no_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Even a brief shared lock would refuse a trainer that starts at that moment."""
+def test_status_takes_no_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Even a brief shared lock would lock out a trainer that starts at that moment."""
     with nights.quiet(root := tmp_path / "root"):
         rewrite(root, run(cancel_a_save(tmp_path)))
         for name in ("flock", "lockf"):

@@ -22,7 +22,7 @@ def test_a_clean_end_is_visible_from_another_host(then: Any, tmp_path: Path) -> 
         await trainer.close()
         rewrite(tmp_path, written(tmp_path) | {"host": "elsewhere"})
         await asyncio.sleep(5)
-        await trainer.close()  # the root may have its next trainer by now
+        await trainer.close()  # This must not write, as another trainer may have the root now.
 
     run(train())
     assert status(tmp_path).startswith(f"{IDLE}last: saved")

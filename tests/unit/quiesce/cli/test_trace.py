@@ -1,4 +1,4 @@
-"""`quiesce trace` tells what really happened, and the metrics count it."""
+"""`quiesce trace` reports what happened during a save, and the metrics count it."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ BROWSER = (
 
 
 def saved(root: Path, registry: CollectorRegistry | None = None) -> list[str]:
-    """Two snapshots with an aborted attempt between them."""
+    """Save two snapshots with an aborted save between them, and return their ids."""
 
     async def take() -> list[str]:
         sandboxes = MemoryParticipant("sandboxes")
@@ -53,7 +53,7 @@ def saved(root: Path, registry: CollectorRegistry | None = None) -> list[str]:
     return asyncio.run(take())
 
 
-def test_the_trace_of_a_snapshot_names_each_step_and_whom_it_called(
+def test_the_trace_names_each_step_and_the_participants_that_it_called(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first, second = saved(tmp_path / "root")
@@ -68,7 +68,7 @@ def test_the_trace_of_a_snapshot_names_each_step_and_whom_it_called(
 
 
 class SlowDisk(MemoryParticipant):
-    """Its parts take longer than the others'."""
+    """A participant whose commit takes longer than the others'."""
 
     took_s = 0.5
 
@@ -101,9 +101,7 @@ def test_a_longer_pause_is_compared_with_others_and_its_cause_is_named(
     assert "usually" not in capsys.readouterr().out
 
 
-def test_a_snapshot_without_a_trace_says_so(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_missing_trace_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (snapshot, _) = saved(tmp_path / "root")
     (tmp_path / "root/attempts.jsonl").unlink()
     assert main(["trace", str(tmp_path / "root" / snapshot)]) == 1
@@ -111,7 +109,7 @@ def test_a_snapshot_without_a_trace_says_so(
 
 
 class _Page(HTMLParser):
-    """What a page needs from elsewhere, and what it says."""
+    """Collects a page's text and the tags that could load external resources."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -126,7 +124,7 @@ class _Page(HTMLParser):
         self.text += data
 
 
-def test_the_page_needs_nothing_else(tmp_path: Path) -> None:
+def test_the_page_is_self_contained(tmp_path: Path) -> None:
     saved(tmp_path / "root")
     file = tmp_path / "trace.html"
     assert main(["trace", str(tmp_path / "root"), "--html", str(file)]) == 0
@@ -138,7 +136,7 @@ def test_the_page_needs_nothing_else(tmp_path: Path) -> None:
 
 
 def test_the_page_fits_a_phone(tmp_path: Path) -> None:
-    """What is wide scrolls by itself: the page does not."""
+    """Wide elements scroll on their own, so the page does not scroll sideways."""
     browser = shutil.which("chromium") or shutil.which("google-chrome")
     if browser is None:
         pytest.skip("no Chromium here")
@@ -147,7 +145,7 @@ def test_the_page_fits_a_phone(tmp_path: Path) -> None:
     assert main(["trace", str(tmp_path / "root"), "--html", str(file)]) == 0
     probe = "<script>document.title = [innerWidth, document.body.scrollWidth].join()</script>"
     file.write_text(file.read_text(encoding="utf-8") + probe, encoding="utf-8")
-    root = ["--no-sandbox"] if os.geteuid() == 0 else []  # it does not start as root with it
+    root = ["--no-sandbox"] if os.geteuid() == 0 else []  # Chromium needs this flag as root.
     profile = f"--user-data-dir={tmp_path / 'profile'}"
     command = [browser, *BROWSER, *root, profile, "--dump-dom", file.as_uri()]
     ran = subprocess.run(command, capture_output=True, text=True, check=True)
@@ -156,8 +154,8 @@ def test_the_page_fits_a_phone(tmp_path: Path) -> None:
     assert int(found[2]) <= int(found[1])
 
 
-def test_the_slowest_servers_are_named_below_the_call_that_asked_them(tmp_path: Path) -> None:
-    """Retries and polls are one call, and renewals none."""
+def test_timings_name_the_slowest_servers_of_each_operation(tmp_path: Path) -> None:
+    """Retries and polls count as one call, and renewals are not recorded."""
 
     async def slow(calls: Timings) -> tuple[Timing, ...]:
         for server in range(SHOWN + 2):
@@ -194,10 +192,10 @@ def test_metrics_count_outcomes_steps_and_pauses(tmp_path: Path) -> None:
     )
 
 
-def test_the_age_of_the_last_snapshot_begins_with_the_process(
+def test_the_last_saved_timestamp_is_initialized_at_startup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A trainer that was just started must not raise the alarm of one that never saves."""
+    """A trainer that has just started must not trigger the alert for trainers that never save."""
     registry, told = CollectorRegistry(), SimpleNamespace()
     engine = SimpleNamespace(listen=lambda listener: setattr(told, "of", listener))
     at_s = iter(range(1, 10))

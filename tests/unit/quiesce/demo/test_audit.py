@@ -1,4 +1,4 @@
-"""Each invariant, broken alone, gives a sentence that says what is wrong; a good run none."""
+"""The audit reports each broken invariant in a sentence, and reports nothing for a good run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from quiesce.demo.events import Effect
 def session(
     rollout: str, turns: int, run: str = "1.0", after: Effect | None = None
 ) -> list[Effect]:
-    """A seed and its steps, or, after an effect, the steps up to `turns` of a later run."""
+    """Return a seed effect and its steps up to `turns`, or only the steps that follow `after`."""
     log: list[Effect] = []
     last = after
     for turn in range(last.turn + 1 if last else 0, turns + 1):
@@ -34,7 +34,7 @@ def session(
 
 
 def good() -> Evidence:
-    """Two rollouts. p0_g1 was at turn 9 when a crash took it back to turn 6; p0_g0 was done."""
+    """Evidence of two rollouts. A crash took p0_g1 from turn 9 back to 6, and p0_g0 was done."""
     first = session("p0_g0", 12)
     lost = session("p0_g1", 9)
     again = session("p0_g1", 14, run="2.1", after=lost[6])
@@ -60,20 +60,20 @@ def test_a_good_run_has_no_problem_and_counts_what_a_crash_cost() -> None:
     assert result.figures == Figures(
         rollouts=2,
         turns_finished=26,
-        turns_redone=3,  # turns 7 to 9, lost with the crash
-        turns_redone_from_prompt=9,  # and turns 1 to 6, which the restore kept
+        turns_redone=3,  # Turns 7 to 9 were lost in the crash.
+        turns_redone_from_prompt=9,  # This adds turns 1 to 6, which the restore preserved.
         effects_applied=29,
         effects_surviving=26,
     )
 
 
-def test_nothing_at_all_is_no_problem() -> None:
+def test_empty_evidence_has_no_problems() -> None:
     empty = Evidence(drawn=(), finished=(), rows=(), trained={}, effects=(), folders=())
     assert audit(empty).problems == ()
     assert audit(empty).figures == Figures()
 
 
-def test_a_rollout_that_started_over_kept_nothing() -> None:
+def test_a_rollout_that_started_over_counts_all_earlier_turns_as_redone() -> None:
     lost, again = session("p0_g0", 5), session("p0_g0", 12, run="2.1")
     evidence = Evidence(
         drawn=("p0_g0",),
@@ -88,14 +88,14 @@ def test_a_rollout_that_started_over_kept_nothing() -> None:
     assert (result.figures.turns_redone, result.figures.turns_redone_from_prompt) == (5, 5)
 
 
-def test_a_lost_rollout() -> None:
+def test_a_lost_rollout_is_reported() -> None:
     assert problems(drawn=("p0_g0", "p0_g1", "p1_g0")) == [
         "rollout p1_g0 is lost: drawn, never finished"
     ]
     assert problems(drawn=("p0_g0", "p0_g1", "p1_g0"), dropped=("p1_g0",)) == []
 
 
-def test_a_doubled_rollout() -> None:
+def test_a_duplicated_rollout_is_reported() -> None:
     finished = good().finished
     assert problems(finished=(*finished, finished[0])) == [
         "rollout p0_g0 is doubled: it ended 2 times"
@@ -104,16 +104,16 @@ def test_a_doubled_rollout() -> None:
     assert problems(dropped=("p0_g0",)) == ["rollout p0_g0 is doubled: it ended 2 times"]
 
 
-def test_a_rollout_that_nobody_drew() -> None:
+def test_a_finished_rollout_that_was_never_drawn_is_reported() -> None:
     assert problems(drawn=("p0_g0",)) == ["rollout p0_g1 finished, but was never drawn"]
 
 
-def test_a_missing_row() -> None:
+def test_a_missing_row_is_reported() -> None:
     assert problems(rows=()) == ["training row p0_g1 is missing: its rollout finished"]
     assert problems(trained={}) == ["training row p0_g0 is missing: its rollout finished"]
 
 
-def test_a_doubled_row() -> None:
+def test_a_duplicated_row_is_reported() -> None:
     assert problems(rows=("p0_g0", "p0_g1")) == [
         "training row p0_g0 is doubled: in the data plane and in train step 1"
     ]
@@ -122,7 +122,7 @@ def test_a_doubled_row() -> None:
     ]
 
 
-def test_stray_rows() -> None:
+def test_stray_rows_are_reported() -> None:
     assert problems(rows=("p0_g1", "p9_g9")) == [
         "training row p9_g9 is a stray: no ledger names it"
     ]
@@ -131,7 +131,7 @@ def test_stray_rows() -> None:
     ]
 
 
-def test_a_tool_call_applied_twice() -> None:
+def test_a_tool_call_applied_twice_is_reported() -> None:
     log = session("p0_g0", 12)
     twice = evolve(log[-1], turn=13, parent=log[-1].token, token="twice")
     found = problems(
@@ -144,7 +144,7 @@ def test_a_tool_call_applied_twice() -> None:
     ]
 
 
-def test_a_tool_call_that_was_never_applied() -> None:
+def test_a_tool_call_that_was_never_applied_is_reported() -> None:
     log = [effect for effect in good().effects if effect.token != "p0_g0/1.0/5"]
     assert problems(effects=tuple(log)) == [
         "rollout p0_g0: token 'p0_g0/1.0/5' is not in the effect log"
@@ -154,7 +154,7 @@ def test_a_tool_call_that_was_never_applied() -> None:
     ]
 
 
-def test_a_history_that_skips_or_mixes() -> None:
+def test_a_history_that_skips_a_turn_or_mixes_rollouts_is_reported() -> None:
     log = list(good().effects)
     log[6] = evolve(log[6], parent=log[4].token)
     assert problems(effects=tuple(log)) == [
@@ -168,7 +168,7 @@ def test_a_history_that_skips_or_mixes() -> None:
     ]
 
 
-def test_a_history_without_its_seed() -> None:
+def test_a_history_without_its_seed_is_reported() -> None:
     log = list(good().effects)
     log[1] = evolve(log[1], parent="")
     assert problems(effects=tuple(log)) == [
@@ -176,7 +176,7 @@ def test_a_history_without_its_seed() -> None:
     ]
 
 
-def test_a_log_that_runs_in_a_circle_ends_the_walk() -> None:
+def test_a_cycle_in_the_effect_log_is_reported_without_hanging() -> None:
     log = list(good().effects)
     log[0] = evolve(log[0], parent=log[12].token)
     assert any("p0_g0" in problem for problem in problems(effects=tuple(log)))
@@ -186,18 +186,18 @@ def test_a_log_that_runs_in_a_circle_ends_the_walk() -> None:
     ("name", "words"),
     [("tmp_2_ab", "was left unpublished"), ("trash_2_ab", "is trash left behind")],
 )
-def test_leftovers(name: str, words: str) -> None:
+def test_leftover_temporary_and_trash_folders_are_reported(name: str, words: str) -> None:
     assert problems(folders=("snapshot_1", name)) == [f"folder {name} {words}"]
 
 
-def test_a_demo_that_was_to_go_back_has_to_leave_something_behind() -> None:
+def test_a_demo_that_should_go_back_must_abandon_a_snapshot() -> None:
     assert audit(evolve(good(), left_behind=("snapshot_000001-000004",))).problems == ()
     assert audit(evolve(good(), left_behind=())).problems == (
         "no snapshot was left behind: the demo did not go back on purpose",
     )
 
 
-def test_a_demo_that_was_to_change_the_number_of_servers_has_to_do_it() -> None:
+def test_a_demo_that_should_rescale_must_change_its_servers_at_each_start() -> None:
     few, more = ("agent", "tools"), ("agent", "tools/0", "tools/1")
     assert audit(evolve(good(), saved_by=(few, more, few))).problems == ()
     assert audit(evolve(good(), saved_by=(few, more, more))).problems == (

@@ -22,7 +22,7 @@ Post = Callable[..., Awaitable[httpx.Response]]
 
 
 def at_lake(lake: Lake, play: Callable[[Post], Awaitable[Any]], rollout: str = "p0_g0") -> Any:
-    """Run `play(post)` against the server in process."""
+    """Run `play(post)` against the in-process server."""
 
     async def main() -> Any:
         client = httpx.AsyncClient(
@@ -42,7 +42,7 @@ def at_lake(lake: Lake, play: Callable[[Post], Awaitable[Any]], rollout: str = "
 
 
 async def steps(post: Post, first: int, last: int) -> list[dict[str, Any]]:
-    """Turns first..last; each action depends on its number alone."""
+    """Play turns `first` to `last`. Each action depends only on its turn number."""
     seen = []
     for turn in range(first, last + 1):
         action = ACTIONS[(turn * 7 + 2) % 4]
@@ -62,7 +62,7 @@ def test_every_rollout_has_12_to_20_turns() -> None:
     assert turns == set(range(MIN_TURNS, MAX_TURNS + 1))
 
 
-def test_a_rollout_ends_after_its_turns_and_then_refuses(lake: Lake) -> None:
+def test_a_rollout_ends_after_its_turns_and_rejects_further_steps(lake: Lake) -> None:
     async def play(post: Post) -> None:
         assert not (await post("/seed", {"seed": 3})).json()["done"]
         seen = await steps(post, 1, turns_of(3))
@@ -114,7 +114,7 @@ def test_seeds_differ_and_episodes_are_chained(tmp_path: Path) -> None:
             seen = await steps(post, 1, turns_of(seed))
             over = [view for view in seen if view["episode_over"]]
             assert seen[-1]["episode"] == len(over) + 1
-            assert all(view["board"].startswith("A") for view in over)  # the next one has begun
+            assert all(view["board"].startswith("A") for view in over)  # A new episode has begun.
             played.append((tuple(view["board"] for view in seen), over))
         return played
 
@@ -153,11 +153,11 @@ def test_the_same_call_applied_again_has_another_token(tmp_path: Path) -> None:
     assert first.token != second.token
 
 
-def test_an_effect_that_is_not_logged_is_an_error(
+def test_a_partial_write_to_the_effect_log_raises(
     lake: Lake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at_lake(lake, lambda post: post("/seed", {"seed": 1}))
-    monkeypatch.setattr("os.write", lambda *_: 0)  # as on a full disk
+    monkeypatch.setattr("os.write", lambda *_: 0)  # Simulate a full disk.
     with pytest.raises(OSError, match=r"effects.jsonl: only a part of a line was written"):
         lake.log.append({})
 
@@ -205,7 +205,9 @@ def damaged(**changes: Any) -> Callable[[dict[str, Any]], dict[str, Any]]:
         (lambda _: "nonsense", "expected a mapping"),
     ],
 )
-def test_a_bad_state_is_refused_and_loses_nothing(lake: Lake, damage: Any, words: str) -> None:
+def test_a_bad_state_is_refused_and_leaves_the_session_unchanged(
+    lake: Lake, damage: Any, words: str
+) -> None:
     at_lake(lake, lambda post: post("/seed", {"seed": 1}))
     good = lake.export_session("p0_g0")
     with pytest.raises(BadInput, match="p0_g0") as caught:
@@ -232,7 +234,7 @@ def test_the_log_outlives_the_server(tmp_path: Path) -> None:
     assert read_effects(tmp_path / "log") == (effect, effect)
 
 
-def test_an_effect_that_a_kill_cut_short_is_dropped(tmp_path: Path) -> None:
+def test_a_log_line_truncated_by_a_kill_is_dropped(tmp_path: Path) -> None:
     path = tmp_path / "log"
     path.write_bytes(b'{"kind": "se')
     assert read_effects(path) == ()

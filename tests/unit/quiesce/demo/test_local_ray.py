@@ -34,7 +34,7 @@ def test_a_failed_start_is_retried_and_reported_without_a_traceback(
     assert (demo.places.logs / "trainer.log").read_text().count("Traceback") == RAY_ATTEMPTS
 
 
-def test_ray_asks_no_cloud_metadata_service(
+def test_ray_does_not_query_a_cloud_metadata_service(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("ray")

@@ -1,4 +1,4 @@
-"""The agent and the scripted model: deterministic, and at home with weak answers."""
+"""The agent and the scripted model are deterministic, and the agent tolerates invalid answers."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def run(model: Any, lake: Lake, task: dict[str, Any]) -> dict[str, Any]:
 
 
 def answering(content: str) -> Any:
-    """A model that always says the same."""
+    """Return a model app that always replies with `content`."""
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         body = json.dumps({"choices": [{"message": {"content": content}}]}).encode()
@@ -80,17 +80,17 @@ def test_the_same_task_gives_the_same_history_and_a_sibling_another(tmp_path: Pa
 
 
 @pytest.mark.parametrize("content", ["", "up", "[]", '{"action": "jump"}', '{"action": ["up"]}'])
-def test_an_answer_that_is_no_move_costs_a_turn_only(tmp_path: Path, content: str) -> None:
+def test_an_invalid_answer_plays_the_fallback_move(tmp_path: Path, content: str) -> None:
     result = run(answering(content), Lake(tmp_path / "effects.jsonl"), {"seed": 2})
     assert [action for action, _ in result["history"]] == [FALLBACK] * turns_of(2)
 
 
-def test_a_legal_answer_is_taken(tmp_path: Path) -> None:
+def test_a_legal_move_is_played(tmp_path: Path) -> None:
     result = run(answering('{"action": "left"}'), Lake(tmp_path / "effects.jsonl"), {"seed": 2})
     assert {action for action, _ in result["history"]} == {"left"}
 
 
-def test_a_refusal_of_the_lake_is_raised(tmp_path: Path) -> None:
+def test_an_error_response_from_the_lake_is_raised(tmp_path: Path) -> None:
     with pytest.raises(httpx.HTTPStatusError, match="400"):
         run(Scripted().app, Lake(tmp_path / "effects.jsonl"), {"seed": -1})
 
@@ -118,7 +118,7 @@ def test_a_reply_has_token_ids_and_logprobs_where_vllm_has_them() -> None:
     assert [token["token"] for token in choice["logprobs"]["content"]] == said != []
 
 
-def test_without_choices_the_model_does_what_the_prompt_says() -> None:
+def test_without_choices_the_model_follows_the_prompt() -> None:
     prompt = 'Make these calls:\n[["add", {"n": 1}], ["add", {"n": 2}]]'
     messages: list[dict[str, Any]] = [{"role": "user", "content": prompt}]
     for number in (1, 2):

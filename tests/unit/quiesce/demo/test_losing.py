@@ -1,4 +1,4 @@
-"""`quiesce demo --lose`: its options, what it says, and what its audit adds."""
+"""`quiesce demo --lose`: its options, its output and its additional audit checks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quiesce.demo.options import Options
 from quiesce.demo.supervisor import LossStory, start_overs
 
 
-def test_a_loss_takes_the_place_of_the_kills() -> None:
+def test_lose_replaces_the_default_crashes() -> None:
     assert (Options().crashes, Options().losses) == (2, ())
     assert (Options(lose="policy").crashes, Options(lose="policy").losses) == (0, ("policy",))
     assert Options(lose="all").losses == ("agent", "resource", "policy")
@@ -27,7 +27,9 @@ def test_a_loss_takes_the_place_of_the_kills() -> None:
         ({"restore_onto": "2x2"}, "leave out .*--restore-onto"),
     ],
 )
-def test_what_does_not_go_with_it_is_refused(given: dict[str, Any], said: str) -> None:
+def test_invalid_or_incompatible_lose_options_are_rejected(
+    given: dict[str, Any], said: str
+) -> None:
     with pytest.raises(ValueError, match=said):
         Options(**{"lose": "agent", **given})
 
@@ -35,7 +37,7 @@ def test_what_does_not_go_with_it_is_refused(given: dict[str, Any], said: str) -
 @pytest.mark.parametrize(
     ("replicas", "said"), [([], "starts at its address"), (["tools/1"], "goes to tools/1")]
 )
-def test_the_story_says_who_takes_over(replicas: list[str], said: str) -> None:
+def test_the_story_names_the_server_that_takes_over(replicas: list[str], said: str) -> None:
     progress = Progress()
     event = {"event": "process", "process": "tools/0", "did": "killed", "kind": "resource"}
     progress.apply(event)

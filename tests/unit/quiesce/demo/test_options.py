@@ -1,4 +1,4 @@
-"""What the demo cannot do it says before anything starts."""
+"""The demo rejects unsupported options before anything starts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ from quiesce.demo.options import Options
         ({"env": "programs", "sabotage": "double_effect", "crashes": 0}, "give --crashes 1"),
     ],
 )
-def test_a_wrong_option_is_named_with_what_it_takes(given: dict[str, Any], said: str) -> None:
+def test_the_error_names_the_invalid_option_and_its_valid_use(
+    given: dict[str, Any], said: str
+) -> None:
     with pytest.raises(ValueError, match=said):
         Options(**given)
 

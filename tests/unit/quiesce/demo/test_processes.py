@@ -1,4 +1,4 @@
-"""Processes of a demo: their ports are theirs alone, and none outlives who started it."""
+"""The demo's processes get unique ports, and none outlives the process that started it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ REPO = Path(__file__).parents[4]
 ASKS = f"from quiesce.demo.processes import free_ports; print(*free_ports({PORTS_EACH // 2}))"
 
 
-def test_no_port_is_given_to_two_that_do_not_listen_yet() -> None:
+def test_a_port_is_not_allocated_twice_even_before_it_is_bound() -> None:
     given = [port for _ in range(PORTS_EACH // 10) for port in free_ports(5)]
     for _ in range(5):
         said = subprocess.run(
@@ -47,10 +47,10 @@ finally:
 
 
 @pytest.mark.parametrize("first", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_second_signal_does_not_cut_the_cleaning_up_short(
+def test_a_second_signal_does_not_interrupt_the_cleanup(
     tmp_path: Path, first: signal.Signals
 ) -> None:
-    """`timeout` sends two within microseconds, and people press Ctrl-C until it helps."""
+    """`timeout` sends two signals within microseconds, and users press Ctrl-C repeatedly."""
     with subprocess.Popen(
         [sys.executable, "-c", OWNER, str(tmp_path)],
         env=os.environ | {"PYTHONPATH": str(REPO)},

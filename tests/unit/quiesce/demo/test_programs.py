@@ -49,7 +49,7 @@ def test_each_edit_turns_one_failing_test_green(repository: Repository, tmp_path
 
 
 @pytest.mark.parametrize("script", ["agent.py", "report.py"])
-def test_what_runs_in_a_sandbox_needs_only_the_standard_library(script: str) -> None:
+def test_scripts_that_run_in_a_sandbox_need_only_the_standard_library(script: str) -> None:
     nodes = list(ast.walk(ast.parse((sandboxes.INSIDE / script).read_text())))
     names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     names += [str(node.module) for node in nodes if isinstance(node, ast.ImportFrom)]
@@ -81,7 +81,9 @@ def test_only_agent_and_policy_servers_start(tmp_path: Path) -> None:
 
 
 @needs_bubblewrap
-async def test_a_standing_sandbox_is_found_and_its_red_tests_earn_nothing(tmp_path: Path) -> None:
+async def test_a_running_sandbox_is_found_and_its_failing_tests_earn_no_reward(
+    tmp_path: Path,
+) -> None:
     places, others = DemoPaths(tmp_path / "a b"), DemoPaths(tmp_path / "other")
     REPOSITORIES["dates"].write(places.repositories / "dates")
     boxes, task = sandboxes.sandbox(places), {"repository": "dates"}
@@ -92,7 +94,7 @@ async def test_a_standing_sandbox_is_found_and_its_red_tests_earn_nothing(tmp_pa
     try:
         program = await boxes.start(launch, None, Contents())
         assert (await reward(Finished(task, 0, "", program)))["reward"] == 0
-        assert len(sandboxes.processes(places)) >= 2  # bubblewrap, and the first process inside
+        assert len(sandboxes.processes(places)) >= 2  # At least bubblewrap and its child run.
         assert [Path(path).name for path in sandboxes.folders(places)] == ["one"]
         assert sandboxes.processes(others) == []
     finally:
@@ -101,7 +103,7 @@ async def test_a_standing_sandbox_is_found_and_its_red_tests_earn_nothing(tmp_pa
 
 
 @needs_bubblewrap
-def test_the_end_removes_what_a_killed_server_left(tmp_path: Path) -> None:
+def test_cleanup_removes_the_folders_that_a_killed_server_left(tmp_path: Path) -> None:
     spec = spec_in(tmp_path)
     spec.env.prepare(spec)
     [claims] = spec.places.scratch.iterdir()
@@ -110,7 +112,7 @@ def test_the_end_removes_what_a_killed_server_left(tmp_path: Path) -> None:
     assert not spec.places.scratch.exists()
 
 
-def test_a_machine_that_cannot_start_a_sandbox_is_told_before_the_start(
+def test_prepare_fails_on_a_machine_that_cannot_start_a_sandbox(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bwrap = tmp_path / "bwrap"

@@ -1,4 +1,4 @@
-"""Each invariant of the coding agents, broken alone, is named; a good run is told in figures."""
+"""The audit of coding agents names each broken invariant, and reports figures for a good run."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def calls(life: int, first: int, last: int) -> list[ModelCall]:
     return [ModelCall("p0_g0", life, turn) for turn in range(first, last + 1)]
 
 
-# Saved after turn 3, killed after turn 5, finished after turn 6.
+# The rollout was saved after turn 3, killed after turn 5, and finished after turn 6.
 LOST = session("p0_g0", 5, run="0.0")
 AGAIN = session("p0_g0", 6, run="1.1", after=LOST[3])
 COMMON = Evidence(
@@ -46,7 +46,7 @@ GOOD = ProgramEvidence(
 )
 
 
-def test_turns_after_the_snapshot_are_a_cost_and_no_problem() -> None:
+def test_turns_after_the_snapshot_count_as_a_cost_and_not_as_a_problem() -> None:
     audited = audit(COMMON, GOOD)
     assert (audited.problems, audited.calls_redone) == ((), {"p0_g0": [2]})
 
@@ -62,12 +62,12 @@ def test_turns_after_the_snapshot_are_a_cost_and_no_problem() -> None:
         ({"processes": [77]}, "process 77 of a sandbox still runs"),
     ],
 )
-def test_what_is_broken_is_named(broken: dict[str, Any], said: str) -> None:
+def test_each_broken_invariant_is_reported(broken: dict[str, Any], said: str) -> None:
     [problem] = audit(COMMON, evolve(GOOD, **broken)).problems
     assert said in problem
 
 
-def test_a_lost_row_is_not_taken_for_red_tests() -> None:
+def test_a_lost_row_is_not_reported_as_failing_tests() -> None:
     lost = evolve(COMMON, rows=(), finished=(Finish("p0_g0", 0, ""),))
     problems = audit(lost, evolve(GOOD, rewards={"p0_g0": 0.0}, chained={})).problems
     assert "training row p0_g0 is missing" in problems[0]
@@ -100,7 +100,9 @@ def test_a_call_is_charged_to_the_kill_that_lost_it() -> None:
 @pytest.mark.parametrize(
     ("third", "length"), [([1, 2, 3, 4, 5], 3), ([1, 2, 9, 4, 5], 2), ([1, 2, 3, 9, 5], 2)]
 )
-def test_a_chain_ends_where_a_prompt_or_a_reply_is_not_kept(third: list[int], length: int) -> None:
+def test_a_prefix_chain_ends_where_an_earlier_prompt_or_reply_is_altered(
+    third: list[int], length: int
+) -> None:
     row = {
         "prompt_token_ids": [1, 1, 2, 3, *third],
         "prompt_lengths": [1, 3, 5],

@@ -1,4 +1,4 @@
-"""The event stream, what it adds up to, and how it looks with and without a terminal."""
+"""The event stream, the progress computed from it, and its display with and without a terminal."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def drawn(*parts: RenderableType, width: int = 100) -> str:
     return console.file.getvalue()
 
 
-def test_events_add_up() -> None:
+def test_events_accumulate_into_the_progress() -> None:
     progress = fed()
     assert progress.rollouts["p0_g0"].run == 1
     assert progress.rollouts["p0_g0"].turn == 4
@@ -83,7 +83,7 @@ def test_an_unknown_event_is_an_error() -> None:
         Progress().apply({"event": "surprise"})
 
 
-def test_without_a_terminal_each_event_that_matters_is_a_line() -> None:
+def test_without_a_terminal_each_important_event_prints_a_line() -> None:
     console = Console(file=io.StringIO(), width=40)
     with Display(Progress(), console) as display:
         display.show(EVENTS)
@@ -100,7 +100,7 @@ def test_without_a_terminal_each_event_that_matters_is_a_line() -> None:
     ]
 
 
-def test_on_a_terminal_the_picture_shows_rollouts_phase_and_lines() -> None:
+def test_on_a_terminal_the_display_shows_rollouts_phase_and_messages() -> None:
     console = Console(file=io.StringIO(), width=80, height=40, force_terminal=True)
     with Display(Progress(), console) as display:
         display.show(EVENTS)
@@ -111,7 +111,7 @@ def test_on_a_terminal_the_picture_shows_rollouts_phase_and_lines() -> None:
     assert "[red] brackets are text" in picture
 
 
-def test_the_grid_is_bounded_and_shows_what_runs_first() -> None:
+def test_the_grid_is_bounded_and_shows_running_rollouts_first() -> None:
     progress = Progress()
     for number in range(1000):
         state = "running" if number == 999 else "trained"
@@ -152,12 +152,12 @@ def test_rollouts_are_in_the_order_of_their_numbers() -> None:
     assert re.findall(r"p\d+", shown) == ["p1", "p9", "p10", "p100"]
 
 
-def test_tables_of_nothing() -> None:
+def test_tables_render_without_any_data() -> None:
     for table in tables(Progress(), Figures(), {}):
         assert drawn(table)
 
 
-def test_the_follower_waits_for_whole_lines(tmp_path: Path) -> None:
+def test_log_tail_returns_only_complete_lines(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     follow = LogTail(path)
     assert follow.new() == []

@@ -1,4 +1,4 @@
-"""Every kind of damage is caught by the check that it is aimed at, in the promised words."""
+"""Each kind of sabotage is caught by the intended check, with the expected message."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ ROLLOUTS = ("p0_g0", "p0_g1")
 
 
 def played(folder: Path, app: Any = None) -> Evidence:
-    """Two real rollouts against the lake, and what a trainer would know of them.
+    """Play two real rollouts against the lake, and return the evidence that a trainer would have.
 
-    app: what to put around the tool server.
+    If `app` is given, it wraps the tool server's app.
     """
     lake = Lake(folder / "effects.jsonl")
     tools = app(lake.app) if app else lake.app
@@ -106,7 +106,9 @@ def test_unbroken_rollouts_pass(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(set(sabotage.KINDS) - {"flip_bit"}))
-def test_the_audit_catches_it_in_the_promised_words(tmp_path: Path, name: str) -> None:
+def test_the_audit_reports_each_sabotage_with_the_expected_message(
+    tmp_path: Path, name: str
+) -> None:
     message = "\n".join(audit(broken(name, tmp_path)).problems)
     for words in sabotage.KINDS[name].words:
         assert words in message
@@ -131,7 +133,7 @@ def test_a_flipped_bit_changes_one_bit_of_the_newest_snapshot(tmp_path: Path) ->
     assert (tmp_path / "snapshot_0001" / "gym" / "large").read_bytes() == bytes(50)
 
 
-def test_a_snapshot_with_a_flipped_bit_is_refused_in_the_promised_words(tmp_path: Path) -> None:
+def test_a_snapshot_with_a_flipped_bit_is_refused_with_the_expected_message(tmp_path: Path) -> None:
     async def main() -> None:
         store = FolderStore(tmp_path)
         await store.open()
@@ -147,7 +149,7 @@ def test_a_snapshot_with_a_flipped_bit_is_refused_in_the_promised_words(tmp_path
     assert all(words in str(caught.value) for words in sabotage.KINDS["flip_bit"].words)
 
 
-def test_nothing_to_break_is_said(tmp_path: Path) -> None:
+def test_sabotage_without_a_target_raises_lookup_error(tmp_path: Path) -> None:
     with pytest.raises(LookupError, match="there is no published snapshot yet"):
         sabotage.flip_bit(tmp_path)
     with pytest.raises(LookupError, match="there is no training row yet"):
@@ -156,7 +158,7 @@ def test_nothing_to_break_is_said(tmp_path: Path) -> None:
         sabotage.skip_rollout([])
 
 
-def test_every_kind_has_its_function_and_its_words() -> None:
+def test_every_kind_has_a_function_a_description_and_an_expected_message() -> None:
     for name, kind in sabotage.KINDS.items():
         assert inspect.isfunction(getattr(sabotage, name))
         assert kind.words

@@ -1,4 +1,4 @@
-"""The scripted model has what the manual's examples need from a model server."""
+"""The scripted model supports the model server features that the documentation's examples use."""
 
 import json
 
@@ -39,6 +39,6 @@ async def test_a_stream_has_the_text_and_tokens_of_a_plain_reply(client):
     assert chat.outputs(chat.fold(events))[0].ids == chat.outputs(plain)[0].ids
 
 
-async def test_it_lists_the_model_that_answers(client):
+async def test_the_listed_model_matches_the_model_in_replies(client):
     [listed] = (await client.get("/models")).json()["data"]
     assert listed["id"] == (await client.post("/chat/completions", json=request(5))).json()["model"]

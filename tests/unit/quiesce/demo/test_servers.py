@@ -1,4 +1,4 @@
-"""The entry points: what they build, and what they say when they can't start."""
+"""The server entry points: the servers that they build, and their errors at startup."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NAMES = {"agent": "agent", "policy": "policy", "resource": "tools"}
 
 @pytest.fixture
 def spec(tmp_path: Path) -> Spec:
-    """Of a demo whose trainer has begun."""
+    """The spec of a demo whose trainer has started."""
     ports = dict.fromkeys(("upstream", "sink", *NAMES.values()), 1234)
     made = Spec(
         options=Options(policy="scripted", data_plane="memory"), folder=str(tmp_path),
@@ -34,7 +34,7 @@ def spec(tmp_path: Path) -> Spec:
 
 @pytest.fixture
 def served(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
-    """What `serve` was called with, instead of serving."""
+    """Replace `serve` with a stub, and return the list of the arguments that it receives."""
     calls: list[tuple[Any, ...]] = []
     monkeypatch.setattr(servers, "serve", lambda *given: calls.append(given))
     return calls
@@ -46,7 +46,7 @@ def test_each_kind_serves_on_loopback(kind: str, served: list[Any], spec: Spec) 
     assert [(host, port) for _, host, port in served] == [("127.0.0.1", 1234)]
 
 
-def test_what_can_not_start_says_so_in_one_line(
+def test_a_server_that_cannot_start_prints_a_one_line_error(
     served: list[Any], spec: Spec, capsys: pytest.CaptureFixture[str]
 ) -> None:
     spec.places.sink.write_text("nowhere")

@@ -11,7 +11,7 @@ from quiesce.demo.report import QUIET_S, SLOW_START_S, Story
 
 
 class Reader:
-    """A story that has just begun, on a clock that the test sets."""
+    """Feeds events to a newly started story, with a clock that the test controls."""
 
     def __init__(self) -> None:
         self.now, self.progress = 0.0, Progress()
@@ -58,5 +58,5 @@ def test_piped_output_shows_progress_after_a_silence() -> None:
     assert not reader.story.waiting(live=False)
 
 
-def test_a_failed_audit_claims_nothing() -> None:
+def test_a_failed_audit_prints_no_closing_summary() -> None:
     assert Reader().story.ending(Audit(("a row is missing",))) == []

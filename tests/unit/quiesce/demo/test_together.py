@@ -29,7 +29,7 @@ TOKEN, SEED = "secret", 5
 
 
 def rollout(folder: Path, plane: MemoryDataPlane, *, sabotaged: bool = False) -> wire.RunReply:
-    """Run 0 of p0_g0."""
+    """Play run 0 of p0_g0 through the servers, and return the reply."""
     lake = Lake(folder / "effects.jsonl")
     app = double_effect(lake.app) if sabotaged else lake.app
     tools = ResourceServer("tools", app, codec=lake, root=folder, token=TOKEN, reads=["/verify"])

@@ -1,4 +1,4 @@
-"""What a job sends to its workers."""
+"""The server specs that a job sends to its workers."""
 
 import pytest
 
@@ -13,7 +13,7 @@ def agent_spec(agent):
 
 
 @needs_bubblewrap
-def test_a_sandbox_of_the_users_own_can_be_sent(tmp_path):
+def test_a_user_supplied_sandbox_can_be_sent_to_a_worker(tmp_path):
     agent = CommandAgent("true", options={"sandbox": OverlaySandbox(tmp_path)})
     assert b"OverlaySandbox" in agent_spec(agent).builder
 

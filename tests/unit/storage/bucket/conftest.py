@@ -1,4 +1,4 @@
-"""An S3 on this host, and no pauses between tries."""
+"""Fixtures that run a local S3 server and remove the delays between retries."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _look_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def served(tmp_path: Path) -> Iterator[s3.Bucket]:
-    """Clients that are given no endpoint or no credentials ask it, too."""
+    """A local S3 server. Clients without an endpoint or credentials also send requests to it."""
     with s3.served() as bucket:
         here = dict.fromkeys(("AWS_ENDPOINT_URL", "AWS_METADATA_ENDPOINT"), bucket.endpoint)
         with s3.own_environment(tmp_path, **here):

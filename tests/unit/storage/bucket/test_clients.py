@@ -1,6 +1,6 @@
-"""Where an s3:// URL gets credentials, region and endpoint (F9.9).
+"""Where an s3:// URL gets its credentials, region and endpoint (F9.9).
 
-The fixture `served` sets up the environment and puts it back.
+The `served` fixture sets up the environment and restores it afterwards.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ SSO = "[default]\nsso_start_url = {}\nsso_region = here-1\nsso_account_id = 1\ns
 
 @pytest.fixture
 def aws(tmp_path: Path) -> Path:
-    """~/.aws"""
+    """The ~/.aws folder of the test's home directory."""
     (tmp_path / ".aws").mkdir()
     return tmp_path / ".aws"
 
 
 def signer(served: s3.Bucket) -> tuple[str, str]:
-    """Key and region of a request."""
+    """Send a request, and return the access key and the region in its signature."""
     assert Bucket(URL).read("root.json") is None
     return re.findall("Credential=(.+?)/[0-9]+/(.+?)/", served.signature)[0]
 
 
-def test_variables_come_before_the_named_profile_and_that_before_the_default(served, aws):
+def test_variables_override_the_named_profile_which_overrides_the_default(served, aws):
     (aws / "config").write_text("[default]\nregion = eu-west-1\n[profile lab]\nregion = us-west-2")
     (aws / "credentials").write_text(f"[default]\n{KEYS}[lab]\n{KEYS}".format("mine", "labs"))
     assert signer(served) == ("mine", "eu-west-1")
@@ -55,9 +55,9 @@ def test_a_credential_process_is_run_for_single_deletes_too(served, aws):
     assert "Credential=made/" in served.signature
 
 
-def test_an_sso_login_is_asked_for_and_then_used(served, aws):
+def test_a_missing_sso_login_is_reported_and_a_cached_one_is_used(served, aws):
     (aws / "config").write_text(SSO.format(served.endpoint))
-    with pytest.MonkeyPatch.context() as patch:  # botocore looks for ~ when it is imported
+    with pytest.MonkeyPatch.context() as patch:  # botocore resolves ~ at import time.
         patch.setattr("botocore.credentials.SSOProvider._SSO_TOKEN_CACHE_DIR", str(aws))
         with pytest.raises(PermissionError, match=r"SSO Token.*aws sso login"):
             signer(served)
@@ -112,7 +112,7 @@ def test_a_missing_profile_is_refused_unless_variables_have_keys(served):
     assert signer(served)[0] == "set"
 
 
-def test_without_credentials_the_error_says_where_they_are_read(served, aws):
+def test_the_error_for_missing_credentials_lists_their_sources(served, aws):
     (aws / "config").write_text("[default]\nregion = eu-west-1")
     served.fault = lambda method, key: "cut before"
     own = S3Store(

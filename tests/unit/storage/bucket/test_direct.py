@@ -1,4 +1,4 @@
-"""Files that go from their node straight to the bucket (C7)."""
+"""Files that a node uploads directly to the bucket (C7)."""
 
 import hashlib
 

@@ -1,4 +1,4 @@
-"""Stores as they are: conflicts, missing features, narrow permissions (F9.3, F9.7, F9.8)."""
+"""Object stores with conflicts, missing features or narrow permissions (F9.3, F9.7, F9.8)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NAMES = [f"data/{number:02}" for number in range(40)]
 
 
 def refuse(served: s3.Bucket, begins: str, answer: s3.Refused, times: int = 10_000) -> None:
-    """So many of the requests that begin like this."""
+    """Refuse the next `times` requests that start with `begins`, responding with `answer`."""
     answers = iter([answer] * times)
     served.fault = lambda *asked: (
         next(answers, None) if " ".join(asked).startswith(begins) else None
@@ -39,7 +39,7 @@ async def test_a_put_is_sent_again_after_a_conflict(served, tmp_path, name):
     assert await life(served.store(), tmp_path / "two", 2) == 1
 
 
-async def test_a_start_that_conflicts_to_its_end_does_not_spoil_the_next(served, tmp_path):
+async def test_a_start_that_fails_on_repeated_conflicts_does_not_affect_the_next(served, tmp_path):
     refuse(served, "PUT", CONFLICT, times=3)
     with pytest.raises(OSError, match=r"\(409\).*root.json"):
         await life(served.store(), tmp_path / "one", 1)
@@ -52,7 +52,7 @@ async def test_an_empty_identity_in_the_folder_is_replaced(served, tmp_path):
     assert (tmp_path / "root.json").read_bytes() == served.objects["run7/root.json"]
 
 
-async def test_a_commit_that_is_under_way_is_never_called_unpublished(served, tmp_path):
+async def test_a_commit_in_flight_is_never_reported_as_unpublished(served, tmp_path):
     store = BucketStore(served.store(), tmp_path / "one")
     await store.open()
     draft = await sealed(store, 1)
@@ -69,7 +69,7 @@ async def test_a_commit_that_is_under_way_is_never_called_unpublished(served, tm
 
 
 @pytest.mark.parametrize("fault", ["not sent", "no answer"])
-def test_a_conditional_put_without_an_answer_is_sent_again(monkeypatch, fault):
+def test_a_conditional_put_without_a_response_is_sent_again(monkeypatch, fault):
     FaultyNetwork(1, fault).install(monkeypatch)
     bucket = Bucket(MemoryStore())
     assert bucket.create("name", b"ours")
@@ -89,7 +89,7 @@ async def test_a_store_that_ignores_conditions_is_refused_from_the_first_start(s
     assert list(served.objects) == ["run7/root.json"]
 
 
-async def test_a_root_on_a_store_that_ignores_conditions_stays_whole(served, tmp_path):
+async def test_a_root_on_a_store_that_ignores_conditions_stays_intact(served, tmp_path):
     await life(served.store(), tmp_path / "one", 1)
     served.conditions, before = False, dict(served.objects)
     with pytest.raises(OSError, match="move the prefix"):
@@ -124,8 +124,8 @@ def full(served: s3.Bucket) -> Bucket:
     return Bucket(served.store())
 
 
-def test_an_object_that_is_gone_does_not_keep_the_others(tmp_path):
-    """A folder answers as GCS does."""
+def test_a_missing_object_does_not_stop_the_deletion_of_the_others(tmp_path):
+    """A local folder responds to the deletion of a missing object as GCS does."""
     bucket = Bucket(LocalStore(tmp_path))
     for name in NAMES[1:]:
         bucket.create(name, b"data")
@@ -134,7 +134,7 @@ def test_an_object_that_is_gone_does_not_keep_the_others(tmp_path):
 
 
 @pytest.mark.parametrize("status", [400, 404, 405, 501])
-def test_without_bulk_delete_objects_go_one_by_one(served, full, status):
+def test_without_bulk_delete_objects_are_deleted_one_by_one(served, full, status):
     refuse(served, "POST", s3.Refused(status, "NotImplemented"))
     full.delete(NAMES[:1])
     served.requests.clear()
@@ -143,14 +143,14 @@ def test_without_bulk_delete_objects_go_one_by_one(served, full, status):
     assert "POST " not in served.requests
 
 
-def test_what_cannot_be_deleted_is_counted_and_named(served, full):
+def test_objects_that_cannot_be_deleted_are_counted_and_named(served, full):
     served.locked = {"run7/data/03", "run7/data/30"}
     with pytest.raises(PermissionError, match=r"2 of 40 objects.*AccessDenied.*data/03"):
         full.delete(NAMES)
     assert served.objects.keys() == served.locked
 
 
-def test_a_store_that_is_away_is_not_asked_for_every_object(served, full):
+def test_an_unavailable_store_is_not_sent_a_delete_for_every_object(served, full):
     refuse(served, "", s3.Refused(503, "SlowDown"))
     with pytest.raises(OSError, match=r"40 of 40 objects.*SlowDown"):
         full.delete(NAMES)
@@ -160,7 +160,7 @@ def test_a_store_that_is_away_is_not_asked_for_every_object(served, full):
 # -- permissions and errors ------------------------------------------------------------------------
 
 
-async def test_looking_only_reads(served, tmp_path):
+async def test_inspecting_a_root_sends_only_get_requests(served, tmp_path):
     await life(served.store(), tmp_path / "one", 1)
     served.requests.clear()
     root = BucketRoot(tmp_path, "private", Bucket(served.store()))
@@ -189,7 +189,7 @@ async def test_a_denied_read_means_absent_only_if_the_listing_agrees(served, tmp
         (403, "InvalidAccessKeyId", errno.EACCES, "InvalidAccessKeyId; .*AWS_PROFILE"),
     ],
 )
-async def test_an_error_says_what_to_do_without_a_token(
+async def test_an_error_gives_advice_and_does_not_leak_the_token(
     served, tmp_path, *, status, said, code, advice
 ):
     refuse(served, "", s3.Refused(status, said))

@@ -1,4 +1,4 @@
-"""Snapshots in an object store: what is uploaded, what restores elsewhere, who may publish (F9)."""
+"""Snapshots in an object store: uploads, restores on other machines, and who may publish (F9)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def names(objects: Any, folder: str) -> list[str]:
 
 
 async def started(objects: Any, disk: Path, **options: Any) -> BucketStore:
-    """A controller that goes on from the newest snapshot."""
+    """Open a store as a controller that continues from the newest snapshot."""
     store = BucketStore(objects, disk, **options)
     await store.open()
     await store.restored(await newest(store))
@@ -44,7 +44,7 @@ async def started(objects: Any, disk: Path, **options: Any) -> BucketStore:
 
 
 async def another_machine(objects: Any, disk: Path) -> tuple[BucketStore, SavedSnapshot]:
-    """Its disk is empty. What a restore takes there."""
+    """Open a store on an empty disk. Return it and the snapshot that a restore would use."""
     store = BucketStore(objects, disk)
     await store.open()
     saved = await newest(store)
@@ -55,7 +55,9 @@ async def another_machine(objects: Any, disk: Path) -> tuple[BucketStore, SavedS
 # -- another machine -------------------------------------------------------------------------------
 
 
-async def test_an_empty_disk_has_it_all_again(objects: Objects, tmp_path: Path) -> None:
+async def test_an_empty_disk_downloads_the_newest_snapshot_and_all_manifests(
+    objects: Objects, tmp_path: Path
+) -> None:
     store = await started(objects, tmp_path / "one")
     older, newer = await save(store, 1), await save(store, 2)
     await store.close()
@@ -63,7 +65,7 @@ async def test_an_empty_disk_has_it_all_again(objects: Objects, tmp_path: Path) 
     assert saved.id == newer
     assert [row["step"] for row in saved.part("tq").records("rows")] == [2, 2, 2]
     assert (store.root / newer / "gym/agent/agent0/continuations.jsonl").exists()
-    # Of what is not restored only the manifest is here: enough to choose, list and prune.
+    # For other snapshots only the manifest is downloaded. It is enough to select, list and prune.
     assert [path.name for path in (store.root / older).iterdir()] == ["manifest.json"]
     assert [summary.problem for summary in list_snapshots(store.root)] == [None, None]
     await store.close()
@@ -90,8 +92,8 @@ async def test_a_damaged_copy_is_replaced(objects: Objects, tmp_path: Path) -> N
     await store.close()
 
 
-async def test_a_restore_goes_on_on_another_host(objects: Objects, tmp_path: Path) -> None:
-    """R8, F6.6: each of both processes has a disk of its own."""
+async def test_a_split_restore_continues_on_another_host(objects: Objects, tmp_path: Path) -> None:
+    """Each of the two processes has its own disk (R8, F6.6)."""
     store = await started(objects, tmp_path / "one")
     snapshot = await save(store)
     await store.close()
@@ -144,7 +146,9 @@ def files(objects: Objects, snapshot: str) -> list[dict[str, Any]]:
 # -- what is uploaded ------------------------------------------------------------------------------
 
 
-async def test_what_snapshots_share_is_uploaded_once(objects: Objects, tmp_path: Path) -> None:
+async def test_files_that_snapshots_share_are_uploaded_once(
+    objects: Objects, tmp_path: Path
+) -> None:
     store = await started(objects, tmp_path / "one")
     turns = {f"p{number}": 0 for number in range(500)}
     first = await save_turns(store, turns)
@@ -191,7 +195,9 @@ async def test_a_failed_save_keeps_the_uploads_that_it_finished(objects, tmp_pat
     await store.close()
 
 
-def test_a_large_file_goes_in_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_file_is_uploaded_and_downloaded_in_pieces(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(bucket, "PIECE_BYTES", 10_000)
     turns = {f"p{number}": number for number in range(200)}  # 200 kB
 
@@ -213,7 +219,7 @@ def test_a_large_file_goes_in_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 async def test_nothing_is_uploaded_before_the_seal(objects: Objects, tmp_path: Path) -> None:
-    """With `release_at="cut"` everybody runs again by then."""
+    """With `release_at="cut"`, all participants have resumed by the time of the seal."""
     store = await started(objects, tmp_path / "one")
     draft = await store.begin(await store.fence())
     async with draft.part("tq") as part:
@@ -225,10 +231,10 @@ async def test_nothing_is_uploaded_before_the_seal(objects: Objects, tmp_path: P
     await store.close()
 
 
-async def test_an_upload_ends_with_its_attempt(
+async def test_cancelling_a_save_stops_its_upload(
     objects: Objects, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The engine's deadline is over: the snapshot is discarded, and its files go with the sweep."""
+    """When the engine's deadline passes, the snapshot is discarded and its files are swept."""
     uploading, go_on = threading.Event(), threading.Event()
     upload = bucket.Bucket.upload
 
@@ -244,13 +250,13 @@ async def test_an_upload_ends_with_its_attempt(
     sealing.cancel()
     with pytest.raises(asyncio.CancelledError):
         await sealing
-    await store.fence()  # the disk is free for whoever comes next
+    await store.fence()  # The cancelled upload does not block the next disk operation.
     go_on.set()
     await store.close()
     assert names(objects, "data") == []
 
 
-async def test_data_goes_with_the_last_snapshot_that_names_it(
+async def test_data_is_deleted_with_the_last_snapshot_that_refers_to_it(
     objects: Objects, tmp_path: Path
 ) -> None:
     store = await started(objects, tmp_path / "one", keep_latest=1)
@@ -259,7 +265,7 @@ async def test_data_goes_with_the_last_snapshot_that_names_it(
     theirs = ["data/000001/notes.txt", "lineage/notes.txt", "snapshots/notes.txt"]
     for name in theirs:
         obstore.put(objects, name, b"not ours")
-    aborted = await sealed(store, 5)  # uploaded, and never published
+    aborted = await sealed(store, 5)  # This draft is uploaded but never published.
     await store.discard(aborted)
     second = await save_turns(store, turns | {"p7": 1})
     shared = {file["sha256"] for file in files(objects, first)}
@@ -270,7 +276,7 @@ async def test_data_goes_with_the_last_snapshot_that_names_it(
     named = {f"data/000001/{file['sha256']}" for file in files(objects, second)}
     assert set(names(objects, "data")) == named
     assert shared & {name.rpartition("/")[2] for name in named}
-    again = await sealed(store, 5)  # what was swept is uploaded again
+    again = await sealed(store, 5)  # The files that were swept are uploaded again.
     await store.publish(again)
     await store.close()
     store = await started(objects, tmp_path / "two")
@@ -316,10 +322,10 @@ async def test_a_controller_that_starts_elsewhere_takes_over(
     await new.close()
 
 
-async def test_a_snapshot_of_a_controller_that_was_replaced_is_not_gone_on_from(
+async def test_a_late_snapshot_of_a_replaced_controller_is_not_restored(
     objects: Objects, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It had looked before the other one began, and writes its commit object after that."""
+    """The old controller checks the incarnation before the new one starts, and commits after."""
     old = await started(objects, tmp_path / "one")
     first = await save(old)
     late = await sealed(old)
@@ -339,7 +345,7 @@ async def test_a_snapshot_of_a_controller_that_was_replaced_is_not_gone_on_from(
     await third.close()
 
 
-async def test_of_two_that_begin_at_once_one_is_refused(
+async def test_one_of_two_controllers_that_start_at_once_is_refused(
     objects: Objects, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = BucketStore(objects, tmp_path / "one"), BucketStore(objects, tmp_path / "two")
@@ -351,10 +357,10 @@ async def test_of_two_that_begin_at_once_one_is_refused(
     await first.close()
 
 
-async def test_a_commit_that_arrives_late_is_too_late(
+async def test_a_commit_that_arrives_after_its_timeout_is_rejected(
     objects: Objects, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """S2: the request was given up, not the bytes on their way."""
+    """The client has given up on the request, but its bytes are still in flight (S2)."""
     create = bucket.Bucket.create
     held: list[tuple[str, bytes]] = []
 
@@ -378,7 +384,7 @@ async def test_a_commit_that_arrives_late_is_too_late(
     await store.close()
 
 
-async def test_a_commit_object_of_somebody_else_is_left_alone(
+async def test_another_writers_commit_object_is_not_overwritten(
     objects: Objects, tmp_path: Path
 ) -> None:
     store = await started(objects, tmp_path / "one")
@@ -390,8 +396,8 @@ async def test_a_commit_object_of_somebody_else_is_left_alone(
     await store.close()
 
 
-def test_a_lost_answer_is_no_lost_snapshot(tmp_path: Path) -> None:
-    """S3's clients send a put again when its answer was lost, and hear that somebody was faster."""
+def test_a_lost_response_to_the_commit_does_not_lose_the_snapshot(tmp_path: Path) -> None:
+    """An S3 client resends a put whose response was lost, and is told that the object exists."""
 
     async def main(served: s3.Bucket) -> None:
         store = await started(served.store(), tmp_path / "one")
@@ -425,10 +431,10 @@ async def test_a_folder_of_another_root_is_refused(objects: Objects, tmp_path: P
 
 
 @pytest.mark.parametrize("path", ["../../outside", "/outside", "tq//x", "./x", "tq/..", "tq/x\0"])
-def test_a_manifest_cannot_name_a_file_elsewhere(
+def test_a_manifest_cannot_name_a_file_outside_its_snapshot(
     objects: Objects, tmp_path: Path, path: str
 ) -> None:
-    """F5: whoever may write to the bucket must not write to this host."""
+    """Write access to the bucket must not give write access to this host (F5)."""
 
     async def main() -> None:
         store = await started(objects, tmp_path / "one")

@@ -1,4 +1,4 @@
-"""File operations: short writes, renames over something, opening below a root."""
+"""File operations: short writes, renames onto existing paths, and opening paths below a root."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_rename_never_replaces(
     assert os.lstat(target) == before
 
 
-def test_rename_without_kernel_support_is_not_silent(
+def test_rename_without_kernel_support_logs_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(durable, "renameat2", lambda source, target: errno.EINVAL)
@@ -84,7 +84,7 @@ def test_open_below_follows_no_link(tmp_path: Path) -> None:
     assert not (outside / "new").exists()
 
 
-def test_open_below_makes_only_what_it_may(tmp_path: Path) -> None:
+def test_open_below_creates_only_the_directories_from_make_from_onwards(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         durable.open_below(tmp_path, ("gone", "new"), make_from=1)
     (tmp_path / "there").mkdir()
@@ -92,7 +92,7 @@ def test_open_below_makes_only_what_it_may(tmp_path: Path) -> None:
     assert (tmp_path / "there/new/newer").is_dir()
 
 
-def test_what_is_neither_file_nor_directory_is_refused(tmp_path: Path) -> None:
+def test_a_special_file_is_refused(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(OSError, match="neither a file nor a directory"):
         tree.files_below(tmp_path)
@@ -100,7 +100,7 @@ def test_what_is_neither_file_nor_directory_is_refused(tmp_path: Path) -> None:
         durable.read_file(tmp_path / "pipe", 10)
 
 
-def test_small_files_have_a_limit(tmp_path: Path) -> None:
+def test_read_file_enforces_its_size_limit(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"x" * 11)
     with pytest.raises(OSError, match="longer than 10 bytes"):
         durable.read_file(tmp_path / "file", 10)
@@ -118,7 +118,7 @@ def test_descriptors_do_not_leak(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("quick_s", "threads"), [(3600.0, 1), (0.0, 3)])
-def test_only_fsyncs_that_take_long_have_threads(
+def test_only_slow_fsyncs_run_in_threads(
     monkeypatch: pytest.MonkeyPatch, quick_s: float, threads: int
 ) -> None:
     monkeypatch.setattr(tree, "QUICK_S", quick_s)

@@ -1,4 +1,4 @@
-"""Who may use a root: one choice for everything in it (F7)."""
+"""Access to a root: one setting determines the permissions of everything in it (F7)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from quiesce.storage.parts.part import PartFolder
 from tests.folders import PART, folders, gone_on, root_with, save
 
 NEEDS_ROOT = "needs root, to be several users"
-TEAM, ALICE, BOB = 60_000, 50_001, 50_002  # a group, and two users whose own group is another one
+TEAM, ALICE, BOB = 60_000, 50_001, 50_002  # TEAM is not the primary group of either user.
 EXPECTED = {"private": (0o700, 0o600), "group": (0o2750, 0o640), "group_write": (0o2770, 0o660)}
 
 
@@ -50,7 +50,7 @@ def umask(mask: int) -> Iterator[None]:
 
 
 def modes(root: Path) -> tuple[dict[str, int], dict[str, int]]:
-    """Of the folders and of the files, below the root and itself."""
+    """Return the modes of the folders (including the root) and of the files, by relative path."""
     found: tuple[dict[str, int], dict[str, int]] = ({}, {})
     for path in [root, *root.rglob("*")]:
         mode = stat.S_IMODE(path.lstat().st_mode)
@@ -59,8 +59,8 @@ def modes(root: Path) -> tuple[dict[str, int], dict[str, int]]:
 
 
 async def filled(root: Path, access: Access) -> None:
-    """A snapshot with a part of a Gym server and one that foreign code wrote; and what an engine
-    leaves behind."""
+    """Fill a root with an engine's files, a Gym server's part and a part that third-party code
+    wrote."""
     engine = Engine(Config(), FolderStore(root, access=access), [MemoryParticipant("one")])
     assert isinstance(await engine.save(), Saved)
     await engine.close()
@@ -83,7 +83,7 @@ async def gone_on_any(root: Path, access: Access) -> FolderStore:
 
 @pytest.mark.parametrize("mask", [0o000, 0o022, 0o077])
 @pytest.mark.parametrize("access", get_args(Access))
-def test_one_choice_decides_for_everything_in_a_root(
+def test_the_access_setting_determines_every_mode_in_a_root(
     tmp_path: Path, access: Access, mask: int
 ) -> None:
     with umask(mask):
@@ -98,14 +98,14 @@ def test_one_choice_decides_for_everything_in_a_root(
     assert any(name.endswith(f"{PART}/continuations.jsonl") for name in files)
 
 
-def test_private_unless_said_otherwise() -> None:
+def test_access_defaults_to_private_and_rejects_unknown_values() -> None:
     assert FolderStore("/nowhere").access == "private"
     with pytest.raises(ValueError, match="access must be one of private, group, group_write"):
         FolderStore("/nowhere", access="everybody")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("access", get_args(Access))
-def test_setgid_is_kept_and_given_to_the_roots_own_group(tmp_path: Path, access: Access) -> None:
+def test_setgid_is_preserved_and_files_get_the_roots_group(tmp_path: Path, access: Access) -> None:
     root = tmp_path / "root"
     root.mkdir()
     if os.geteuid() == 0:
@@ -114,14 +114,16 @@ def test_setgid_is_kept_and_given_to_the_roots_own_group(tmp_path: Path, access:
     group = root.stat().st_gid
     asyncio.run(filled(root, access))
     directories, _ = modes(root)
-    del directories["."]  # the operator's own
+    del directories["."]  # The root folder itself belongs to the operator.
     assert set(directories.values()) == {EXPECTED[access][0] | stat.S_ISGID}
     assert {path.stat().st_gid for path in root.rglob("*")} == {group}
     assert stat.S_IMODE(root.stat().st_mode) == 0o2770
 
 
-async def test_another_choice_than_before_changes_what_every_start_needs(tmp_path: Path) -> None:
-    """And no snapshot: those are read by whom they were written for."""
+async def test_changing_access_updates_the_modes_of_the_files_that_every_start_needs(
+    tmp_path: Path,
+) -> None:
+    """Existing snapshots keep their modes, so the same users as before can read them."""
     root = tmp_path / "root"
 
     await (await root_with(root, 1)).close()
@@ -140,8 +142,8 @@ async def test_another_choice_than_before_changes_what_every_start_needs(tmp_pat
         assert kept.items() <= before[1].items()
 
 
-def test_a_folder_made_for_nobody_in_particular_is_private_inside(tmp_path: Path) -> None:
-    """Group bits count with setgid only: a plain folder has them from the umask."""
+def test_the_contents_of_a_folder_without_setgid_are_private(tmp_path: Path) -> None:
+    """Group bits count only with setgid, because an ordinary folder gets them from the umask."""
     folder = "tmp_000001-000001_0123abcd"
     (tmp_path / folder).mkdir()
     (tmp_path / folder).chmod(0o775)
@@ -152,7 +154,7 @@ def test_a_folder_made_for_nobody_in_particular_is_private_inside(tmp_path: Path
     assert set(files.values()) == {0o600}
 
 
-def test_a_folder_that_another_server_is_just_making_is_looked_at_again(
+def test_opening_a_folder_that_another_server_is_creating_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = "tmp_000001-000001_0123abcd"
@@ -170,7 +172,7 @@ def test_a_folder_that_another_server_is_just_making_is_looked_at_again(
     assert [entry.path for entry in part.files] == [f"{PART}/state.json"]
 
 
-def test_a_folder_does_not_inherit_the_mode_of_one_that_is_just_being_made(tmp_path):
+def test_a_folder_does_not_inherit_the_mode_of_a_half_created_parent(tmp_path):
     draft = tmp_path / "tmp_000001-000001_0123abcd"
     (draft / "gym").mkdir(0o750, parents=True)
     draft.chmod(0o2770)
@@ -196,7 +198,7 @@ def root_of(mode: int, uid: int = ALICE) -> os.stat_result:
         (0o2750, "group_write", ALICE, r"chmod g\+w it"),
     ],
 )
-def test_what_does_not_fit_a_root_is_said_with_the_command(
+def test_a_root_that_does_not_match_the_access_gets_a_warning_with_the_fix(
     mode: int, access: Access, uid: int, said: str | None
 ) -> None:
     found = access_warnings(root_of(mode), access, uid)
@@ -207,10 +209,10 @@ def test_what_does_not_fit_a_root_is_said_with_the_command(
         assert re.search(said, why)
 
 
-def test_a_group_may_write_where_it_was_let_in_or_is_one_user(
+def test_a_group_writable_root_is_fine_with_group_write_or_a_private_group(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """F7.6."""
+    """In other cases, a root that its group can write to gets a warning (F7.6)."""
     root = tmp_path / "root"
     root.mkdir()
     root.chmod(0o2770)
@@ -227,7 +229,9 @@ def test_a_group_may_write_where_it_was_let_in_or_is_one_user(
         assert infer_access(root) == access
 
 
-def test_the_start_says_it(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_open_warns_about_the_roots_mode_and_does_not_change_it(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async def main() -> None:
         store = FolderStore(tmp_path, access="group_write")
         await store.open()
@@ -245,7 +249,7 @@ def test_the_start_says_it(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> 
 
 @pytest.fixture
 def shared() -> Iterator[Path]:
-    """A team's folder that every user gets to: pytest's own are one user's."""
+    """A team folder that every user can reach, unlike pytest's own temporary folders."""
     if os.geteuid() != 0:
         pytest.skip(NEEDS_ROOT)
     place = Path(tempfile.mkdtemp(prefix="quiesce-team-"))
@@ -260,10 +264,11 @@ def shared() -> Iterator[Path]:
 
 
 def as_user(uid: int, does: Callable[[], Coroutine[None, None, None]]) -> str:
-    """Run it as a user of the team, in a child; what it raised, or nothing."""
+    """Run `does` in a child process as a team member. Return the text of its error, if any."""
     reader, writer = os.pipe()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # 3.12: of forks beside threads
+        # Python 3.12 warns about forking a process that has threads.
+        warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
     if child == 0:
         said = ""
@@ -284,15 +289,15 @@ def as_user(uid: int, does: Callable[[], Coroutine[None, None, None]]) -> str:
     return said
 
 
-def test_a_team_that_writes_goes_on_with_each_others_snapshots(shared: Path) -> None:
+def test_with_group_write_team_members_continue_from_each_others_snapshots(shared: Path) -> None:
     async def alice() -> None:
         await (await root_with(shared, 2, access="group_write")).close()
 
     async def bob() -> None:
         store = await gone_on(shared, access="group_write", keep_latest=1)
         await save(store)
-        await store.prune()  # deletes what alice wrote
-        await store.begin(await store.fence())  # left behind, for her to sweep
+        await store.prune()  # This deletes Alice's snapshots.
+        await store.begin(await store.fence())  # Leave a draft behind for Alice to sweep.
         await store.close()
 
     async def alice_again() -> None:
@@ -330,7 +335,7 @@ def test_a_server_of_another_user_writes_into_a_teams_snapshot(shared: Path) -> 
     assert set(files.values()) == {0o660}
 
 
-def test_a_group_that_may_read_reads_and_no_more(shared: Path) -> None:
+def test_with_group_access_another_user_can_verify_but_not_open_the_root(shared: Path) -> None:
     async def alice() -> None:
         await (await root_with(shared, 1, access="group")).close()
 
@@ -348,7 +353,7 @@ def test_a_group_that_may_read_reads_and_no_more(shared: Path) -> None:
     assert "access='group_write'" in said
 
 
-def test_a_private_root_is_nobody_elses(shared: Path) -> None:
+def test_another_user_cannot_read_a_private_root(shared: Path) -> None:
     async def alice() -> None:
         await (await root_with(shared, 1)).close()
 

@@ -1,4 +1,4 @@
-"""Which snapshots are on the current line, and what left the others behind (F6.4)."""
+"""Which snapshots are on the current line, and why the others were abandoned (F6.4)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def snapshot(order: Order) -> str:
 
 
 def lived(root: Path, saves: int) -> list[str]:
-    """A root whose first controller took so many snapshots."""
+    """Create a root whose first controller saved `saves` snapshots, and return their ids."""
 
     async def main() -> list[str]:
         await (await root_with(root, saves)).close()
@@ -35,7 +35,7 @@ def record_of(root: Path, incarnation: int) -> Path:
     return min((root / "lineage").glob(f"restored_{incarnation:06}-*"))
 
 
-def test_going_on_from_the_newest_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_continuing_from_the_newest_snapshot_abandons_nothing(tmp_path: Path) -> None:
     first, second = lived(tmp_path, 2)
     (third,) = asyncio.run(went_back(tmp_path, second))
     found = read_catalog(tmp_path)
@@ -44,7 +44,7 @@ def test_going_on_from_the_newest_leaves_nothing_behind(tmp_path: Path) -> None:
     assert [entry.durable for entry in found.snapshots] == [True, True, None]
 
 
-def test_going_back_says_to_what_and_when(tmp_path: Path) -> None:
+def test_going_back_records_the_target_and_the_time(tmp_path: Path) -> None:
     first, second = lived(tmp_path, 2)
     (third,) = asyncio.run(went_back(tmp_path, first))
     os.utime(record_of(tmp_path, 2), (0, 4_000_000_000))
@@ -56,7 +56,7 @@ def test_going_back_says_to_what_and_when(tmp_path: Path) -> None:
     assert str(left) == f"left by going back to {first} on 2096-10-02T07:06:40+00:00"
 
 
-def test_a_start_from_nothing_leaves_everything(tmp_path: Path) -> None:
+def test_a_fresh_start_abandons_all_snapshots(tmp_path: Path) -> None:
     (first,) = lived(tmp_path, 1)
     (second,) = asyncio.run(went_back(tmp_path, None))
     found = read_catalog(tmp_path)
@@ -64,8 +64,8 @@ def test_a_start_from_nothing_leaves_everything(tmp_path: Path) -> None:
     assert "left by a start from nothing on " in str(found.of(first).left)
 
 
-def test_a_replaced_controller_is_told_from_going_back(tmp_path: Path) -> None:
-    """The next one went on from what was the newest then; nobody chose to leave anything."""
+def test_a_replaced_controller_is_distinguished_from_going_back(tmp_path: Path) -> None:
+    """The next controller restored the snapshot that was newest then, so it did not go back."""
     first, second = lived(tmp_path, 2)
     (tmp_path / "lineage" / "incarnation_000002").touch()
     record = tmp_path / "lineage" / f"restored_000002-000001_{first.removeprefix('snapshot_')}"
@@ -77,7 +77,7 @@ def test_a_replaced_controller_is_told_from_going_back(tmp_path: Path) -> None:
     assert "a controller that another one had replaced on 2001-09-09" in str(left)
 
 
-def test_a_snapshot_of_no_known_controller(tmp_path: Path) -> None:
+def test_a_snapshot_of_an_unknown_controller_is_not_on_the_current_line(tmp_path: Path) -> None:
     (first,) = lived(tmp_path, 1)
     (tmp_path / "snapshot_000007-000001").mkdir()
     found = read_catalog(tmp_path)
@@ -87,8 +87,8 @@ def test_a_snapshot_of_no_known_controller(tmp_path: Path) -> None:
     assert found.eligible == (first,)
 
 
-def test_without_records_nothing_is_in_force(tmp_path: Path) -> None:
-    """A backup: folders alone."""
+def test_without_lineage_records_the_current_line_is_empty(tmp_path: Path) -> None:
+    """This is the case for a backup that contains only the snapshot folders."""
     (first,) = lived(tmp_path, 1)
     for path in (tmp_path / "lineage").iterdir():
         path.unlink()
@@ -98,7 +98,7 @@ def test_without_records_nothing_is_in_force(tmp_path: Path) -> None:
     assert [entry.id for entry in found.snapshots] == [first]
 
 
-async def test_looking_changes_nothing_and_needs_no_lock(tmp_path: Path) -> None:
+async def test_reading_the_catalog_changes_nothing_and_needs_no_lock(tmp_path: Path) -> None:
     await (await root_with(tmp_path, 1)).close()
     store = await gone_on(tmp_path)
     second = await save(store, 1)
@@ -108,7 +108,7 @@ async def test_looking_changes_nothing_and_needs_no_lock(tmp_path: Path) -> None
     await store.close()
 
 
-def test_what_retention_takes_meanwhile_is_gone_and_not_refused(
+def test_a_snapshot_pruned_during_the_read_is_omitted_and_not_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = lived(tmp_path, 2)
@@ -130,10 +130,10 @@ def test_contradicting_records_are_refused(tmp_path: Path) -> None:
 
 @settings(max_examples=100)
 @given(st.data())
-def test_what_left_a_snapshot_behind_is_the_record_after_the_last_that_had_it(
+def test_a_snapshot_is_abandoned_by_the_record_after_the_last_that_included_it(
     data: st.DataObject,
 ) -> None:
-    """Against the rule itself (F6.4), asked anew after each record."""
+    """The result is compared with the eligibility rule, evaluated after each record (F6.4)."""
     snapshots: list[Order] = []
     records: list[LineageRecord] = []
     for incarnation in range(1, data.draw(st.integers(1, 4)) + 1):

@@ -1,4 +1,4 @@
-"""Closing waits within a bound for parts that are being written, and says what it left (F6.10)."""
+"""Closing waits a bounded time for parts being written, and logs work still running (F6.10)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.folders import PART, folders, root_with
 
 REPO = Path(__file__).parents[4]
 DRAFT = "tmp_000001-000002_0123abcd"
-WHOLE = {"row": "x" * (1 << 20)}  # fills the buffer: each record is a write
+WHOLE = {"row": "x" * (1 << 20)}  # This record fills the buffer, so each one causes a write.
 
 
 class SlowDisk:
@@ -47,7 +47,7 @@ class SlowDisk:
 
 
 class Writer(threading.Thread):
-    """Writes records as long as it may."""
+    """A thread that writes records until a write fails."""
 
     def __init__(self, write: Callable[[Any], None]) -> None:
         super().__init__(daemon=True)
@@ -66,7 +66,7 @@ class Writer(threading.Thread):
 
 
 async def writing(made: FolderStore) -> Writer:
-    """A thread that writes a part, whose attempt nobody ends."""
+    """Start a thread that writes a part of a save that never ends."""
     draft = await made.begin(await made.fence())
     part = draft.part("tq")
     await part.__aenter__()
@@ -88,7 +88,7 @@ async def test_close_ends_a_thread_that_writes_a_part(tmp_path: Path) -> None:
     assert (tmp_path / draft / "tq/rows.jsonl").stat().st_size == size_bytes
 
 
-async def test_close_waits_for_a_write_under_way(
+async def test_close_waits_for_a_write_in_flight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = await root_with(tmp_path, 1)
@@ -105,7 +105,7 @@ async def test_close_waits_for_a_write_under_way(
     assert len(disk.fds) == 1, "no write began after it"
 
 
-def test_close_names_what_it_left_running_and_lets_the_root_go(
+def test_close_logs_work_that_is_still_running_and_releases_the_root(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -118,7 +118,7 @@ def test_close_names_what_it_left_running_and_lets_the_root_go(
             await made.close()
         assert f"still running: writing {tmp_path}/tmp_" in caplog.text
         other = FolderStore(tmp_path)
-        await other.open()  # and sweeps the folder
+        await other.open()  # This also sweeps the draft folder.
         await other.close()
         disk.go.set()
         await asyncio.to_thread(writer.join)
@@ -128,7 +128,7 @@ def test_close_names_what_it_left_running_and_lets_the_root_go(
         asyncio.run(main())
 
 
-def test_a_stuck_disk_does_not_keep_close(
+def test_a_stuck_disk_does_not_block_close(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     go, reached, rename = threading.Event(), threading.Event(), durable.rename_noreplace
@@ -154,10 +154,10 @@ def test_a_stuck_disk_does_not_keep_close(
         asyncio.run(main())
 
 
-def test_work_that_ends_in_time_is_not_named(
+def test_work_that_ends_in_time_is_not_logged_as_still_running(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Whatever it answers: a folder that is gone already is claimed with False."""
+    """This holds for any result. Here it is False, because the folder to claim is already gone."""
 
     async def main() -> None:
         made = await root_with(tmp_path, 1)
@@ -173,10 +173,10 @@ def test_work_that_ends_in_time_is_not_named(
         asyncio.run(main())
 
 
-def test_no_descriptor_is_closed_under_a_write(
+def test_a_descriptor_is_not_closed_during_a_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its number would be the next file's, and the rest of the write would go there."""
+    """Otherwise the next file would reuse its number and receive the rest of the write."""
     (tmp_path / DRAFT).mkdir()
     disk = SlowDisk(monkeypatch)
     part = PartFolder(tmp_path, DRAFT, PART)
@@ -195,7 +195,7 @@ def test_no_descriptor_is_closed_under_a_write(
         os.fstat(fd)
 
 
-# One fsync of a save never ends; then the trainer's `main` does.
+# In this script, the trainer's `main` returns while one fsync of a save hangs forever.
 ENDS = """
 import asyncio, os, sys, threading
 from quiesce.storage.folder.store import FolderStore
@@ -223,7 +223,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("at", ["lineage", "/rows.jsonl", "/tq", "/manifest.json"])
 @pytest.mark.integration
-def test_a_disk_that_hangs_keeps_no_process_from_ending(tmp_path: Path, at: str) -> None:
+def test_a_hanging_disk_does_not_keep_the_process_from_exiting(tmp_path: Path, at: str) -> None:
     command = [sys.executable, "-c", ENDS, str(tmp_path), at]
     done = subprocess.run(command, cwd=REPO, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
@@ -231,7 +231,7 @@ def test_a_disk_that_hangs_keeps_no_process_from_ending(tmp_path: Path, at: str)
 
 
 class Threaded(MemoryParticipant):
-    """Its thread does not look whether anybody still waits for it."""
+    """A participant whose commit thread keeps running after the save is cancelled."""
 
     def __init__(self) -> None:
         super().__init__("one")
@@ -248,7 +248,7 @@ class Threaded(MemoryParticipant):
 
 
 @pytest.mark.parametrize("in_time", [True, False])
-def test_an_engine_waits_for_threads_of_attempts_that_are_over(
+def test_engine_close_waits_a_bounded_time_for_threads_of_cancelled_saves(
     tmp_path: Path,
     in_time: bool,
     monkeypatch: pytest.MonkeyPatch,

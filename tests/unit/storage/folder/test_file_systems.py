@@ -1,4 +1,4 @@
-"""File systems that lack something: the store does without, or says what to mount."""
+"""If a file system lacks a feature, the store works without it or advises how to mount it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def saves_and_prunes(root: Path) -> None:
 
 
 @pytest.mark.parametrize("code", [errno.ENOLCK, *UNSUPPORTED])
-async def test_without_locks_the_error_says_what_to_mount(tmp_path, monkeypatch, code):
+async def test_without_locks_the_error_names_the_mount_options(tmp_path, monkeypatch, code):
     monkeypatch.setattr(fcntl, "flock", failing(code))
     with pytest.raises(OSError, match=r"no locks.*Lustre with -o flock.*NFS.*local_lock") as caught:
         await FolderStore(tmp_path).open()
@@ -44,7 +44,7 @@ async def test_without_locks_the_error_says_what_to_mount(tmp_path, monkeypatch,
     assert "must be writable" not in str(caught.value)
 
 
-async def test_a_denied_lock_keeps_its_cause_and_says_what_smb_means(tmp_path, monkeypatch):
+async def test_a_denied_lock_keeps_its_cause_and_explains_its_meaning_on_smb(tmp_path, monkeypatch):
     monkeypatch.setattr(fcntl, "flock", failing(errno.EACCES))
     with pytest.raises(PermissionError, match=r"Permission denied.*SMB.*in use by another"):
         await FolderStore(tmp_path).open()

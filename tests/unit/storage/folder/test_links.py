@@ -1,4 +1,4 @@
-"""A root and its parents may be links; inside the root nothing is followed (F5.2)."""
+"""A root and its parents may be symlinks, but links inside the root are never followed (F5.2)."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from tests.folders import folders, gone_on, newest, newest_id, root_with, save
 
 
 @pytest.mark.parametrize("place", ["link", "link/below", "way/link"])
-async def test_a_root_that_is_a_link_does_all_that_another_does(tmp_path: Path, place: str) -> None:
-    """A checkpoint directory is a link to a volume, or below one."""
+async def test_a_symlinked_root_works_like_any_other(tmp_path: Path, place: str) -> None:
+    """A checkpoint directory may be a symlink to a volume, or lie below such a link."""
     (tmp_path / "volume").mkdir()
     (tmp_path / "way").symlink_to(tmp_path)
     (tmp_path / "link").symlink_to("volume")
     root = tmp_path / place
     store = await root_with(root, 2, keep_latest=1)
     assert store.root == root
-    await store.prune()  # renames to trash, and fsyncs the root
+    await store.prune()  # This renames a snapshot to trash and fsyncs the root.
     await store.close()
     store = await gone_on(root)
     last = await save(store)
@@ -30,7 +30,7 @@ async def test_a_root_that_is_a_link_does_all_that_another_does(tmp_path: Path, 
     (root / last / "tq/rows.jsonl").write_text("torn")
     store = FolderStore(root)
     await store.open()
-    older = await newest(store, if_bad="older")  # puts the other one aside
+    older = await newest(store, if_bad="older")  # This quarantines the damaged snapshot.
     await store.close()
     assert older is not None
     assert folders(root, "quarantine") == [f"quarantine_{last}"]
@@ -39,7 +39,7 @@ async def test_a_root_that_is_a_link_does_all_that_another_does(tmp_path: Path, 
     assert [summary.problem for summary in list_snapshots(root)] == [None]
 
 
-def test_a_link_to_nothing_is_not_replaced_by_a_folder(tmp_path: Path) -> None:
+def test_a_dangling_link_is_not_replaced_by_a_folder(tmp_path: Path) -> None:
     (tmp_path / "root").symlink_to("/nowhere/volume")
     with pytest.raises(OSError, match="a link to /nowhere/volume, which is not there"):
         asyncio.run(FolderStore(tmp_path / "root").open())
@@ -61,10 +61,10 @@ def test_a_link_inside_the_root_is_refused(tmp_path: Path, name: str) -> None:
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_a_folder_that_becomes_a_link_while_it_is_read(
+def test_a_link_that_replaces_a_folder_during_a_read_is_not_followed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """F5.2: what was opened is read, not what has its name by then."""
+    """The read uses the folder that was opened, even if its name now points elsewhere (F5.2)."""
 
     async def main() -> None:
         await (await root_with(tmp_path / "root", 1)).close()

@@ -27,7 +27,7 @@ MISTAKES = {
 
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """~/run7/snapshots, seen from an empty working folder."""
+    """A root at ~/run7/snapshots, with an empty folder as the working directory."""
     for name in ("run7", "work"):
         (tmp_path / name).mkdir()
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -52,7 +52,7 @@ async def found_by(store: FolderStore) -> str | None:
     return saved and saved.id
 
 
-def test_a_folder_of_a_root_is_refused_with_the_call_that_was_meant(root: Path) -> None:
+def test_a_folder_inside_a_root_is_refused_with_the_correct_call(root: Path) -> None:
     Path("latest").symlink_to(root / FIRST)
     (root / SECOND).rename(root / "best")
     before = times(root)
@@ -63,7 +63,7 @@ def test_a_folder_of_a_root_is_refused_with_the_call_that_was_meant(root: Path) 
     assert times(root) == before
 
 
-def test_another_programs_manifest_makes_no_snapshot(tmp_path: Path) -> None:
+def test_a_folder_with_another_programs_manifest_is_not_a_snapshot(tmp_path: Path) -> None:
     (tmp_path / "manifest.json").write_text("{}")
     assert FolderStore(tmp_path / "root").root == tmp_path / "root"
 
@@ -106,14 +106,14 @@ def test_a_job_with_snapshots_at_a_mistyped_path_keeps_them(
 
 
 @pytest.mark.parametrize("given", ["~", "~/run7", "~/run7/snapshots/1-2"])
-async def test_an_empty_root_names_the_one_below_or_above_it(
+async def test_an_empty_root_suggests_an_existing_root_below_or_above_it(
     given: str, root: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert await found_by(FolderStore(given)) is None
     assert f"starts from nothing. Did you mean the root {root}?" in caplog.text
 
 
-async def test_a_root_is_fixed_when_it_is_given(
+async def test_a_roots_path_is_resolved_when_the_store_is_created(
     root: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     stores = [FolderStore("../run7/snapshots"), FolderStore(Path("~/run7/snapshots"))]
@@ -122,7 +122,7 @@ async def test_a_root_is_fixed_when_it_is_given(
     assert not caplog.messages
 
 
-async def test_a_mistyped_url_starts_no_root_in_silence(
+async def test_a_mistyped_url_does_not_silently_create_a_root(
     url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     for last, why in {FIRST: f"use {url},", "snapshots": f"use {url}", "$RUN": "$RUN: put"}.items():

@@ -1,4 +1,4 @@
-"""The lock of a root is one process's own, and whoever has it is named (F6.1)."""
+"""A root's lock belongs to a single process, and errors name its holder (F6.1)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from quiesce.storage.folder.store import FolderStore
 store = FolderStore(sys.argv[1])
 asyncio.run(store.open())
 """
-# A trainer that forks a data-loader worker, and dies. The worker says what it thinks it has.
+# A trainer that forks a data-loader worker and dies. The worker prints whether it holds the root.
 FORKS = (
     OPENS
     + """
@@ -39,7 +39,7 @@ if os.fork() == 0:
 os._exit(0)
 """
 )
-# A trainer whose child was given the very descriptor: what a fork in C does. It dies, too.
+# A trainer that passes the lock's descriptor to a child, as a fork in C code would, and dies.
 HANDS_DOWN = (
     OPENS
     + """
@@ -53,7 +53,7 @@ os._exit(0)
 
 @contextmanager
 def orphan(script: str, root: Path) -> Iterator[list[str]]:
-    """A script whose child outlives it until this is left; the words that it printed."""
+    """Run a script and yield the words that it printed. Its child lives until the block exits."""
     trainer = subprocess.Popen(
         [sys.executable, "-c", script, str(root)],
         stdin=subprocess.PIPE,
@@ -68,8 +68,8 @@ def orphan(script: str, root: Path) -> Iterator[list[str]]:
         assert trainer.wait() == 0
         yield words
     finally:
-        trainer.stdin.close()  # the child ends with it
-        trainer.stdout.read()  # ... and with it this pipe
+        trainer.stdin.close()  # The child exits when its stdin closes.
+        trainer.stdout.read()  # This returns once the child has exited.
         trainer.stdout.close()
 
 
@@ -85,8 +85,8 @@ def test_a_forked_child_does_not_keep_the_root_in_use(tmp_path: Path) -> None:
         asyncio.run(main())
 
 
-def test_a_fork_leaves_the_parents_lock(tmp_path: Path) -> None:
-    """A child that closes what it inherited, by ending or by its own `close`, changes nothing."""
+def test_a_forked_child_does_not_release_the_parents_lock(tmp_path: Path) -> None:
+    """The parent keeps the lock when a child closes its inherited copy, by exit or by `close`."""
     script = (
         OPENS
         + """
@@ -110,7 +110,7 @@ except BlockingIOError as error:
     assert "in use by pid" in said
 
 
-def test_who_really_has_the_lock_is_named_and_how_to_look(tmp_path: Path) -> None:
+def test_the_error_names_the_actual_lock_holder_and_how_to_inspect_it(tmp_path: Path) -> None:
     with orphan(HANDS_DOWN, tmp_path) as (child, trainer):
         with pytest.raises(BlockingIOError) as caught:
             asyncio.run(FolderStore(tmp_path).open())
@@ -148,16 +148,18 @@ UNSEEN = (
         ("", {}, f"another process, {UNSEEN}"),
     ],
 )
-def test_every_holder_can_be_found(text: str, found: dict[int, str], said: str) -> None:
+def test_each_description_of_a_holder_explains_how_to_find_it(
+    text: str, found: dict[int, str], said: str
+) -> None:
     assert describe_holder(text, found, "here", Path("/root/lock")) == said
 
 
 @pytest.mark.parametrize("step", ["names_in", "replace_content", "rename_noreplace"])
-async def test_a_start_that_failed_does_not_stand_in_its_own_way(
+async def test_a_failed_open_does_not_block_the_next_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    """Whatever goes wrong once the lock is taken: the next try of the same process gets it. A full
-    disk, on which nobody can write who has the root, costs nothing."""
+    """Whatever fails after the lock is taken, the same process gets it on its next try. A full
+    disk that prevents recording the root's holder does no harm."""
     real = getattr(durable, step)
 
     for fails_at in itertools.count():

@@ -1,4 +1,4 @@
-"""Ways to lose a snapshot, or to find out too late that there is none (F1, F3, F4, F6, S2)."""
+"""Ways to lose a snapshot, or to learn too late that none exists (F1, F3, F4, F6, S2)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ from tests.folders import (
 
 
 async def test_a_controller_that_was_replaced_deletes_nothing(tmp_path: Path) -> None:
-    """F4.2: stopped between a publish and its pruning, it wakes after its successor has begun."""
+    """It was suspended between publishing and pruning, and wakes after its successor has started
+    (F4.2)."""
     store = await root_with(tmp_path, 3, keep_latest=1)
     (tmp_path / "lineage/incarnation_000002").touch()
     with pytest.raises(BlockingIOError, match=r"2\) has taken this root over"):
@@ -37,8 +38,8 @@ async def test_a_controller_that_was_replaced_deletes_nothing(tmp_path: Path) ->
     await store.close()
 
 
-async def test_a_restore_makes_nothing_durable(tmp_path: Path) -> None:
-    """F4.1: the fsync after the newest rename failed; the process restores, and prunes."""
+async def test_restoring_a_snapshot_does_not_make_it_count_as_durable(tmp_path: Path) -> None:
+    """The fsync after the newest rename fails, and then the process restores and prunes (F4.1)."""
 
     def failing(path: Path) -> None:
         raise OSError(errno.EIO, "injected")
@@ -57,10 +58,11 @@ async def test_a_restore_makes_nothing_durable(tmp_path: Path) -> None:
     await store.close()
 
 
-async def test_a_start_deletes_what_is_in_the_trash_durably(
+async def test_a_start_fsyncs_the_root_before_it_empties_the_trash(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """F4.2: who put it there may have been killed before the fsync; then the power fails."""
+    """The process that moved a snapshot to the trash may have been killed before its fsync, so a
+    power cut could undo the rename (F4.2)."""
     await (await root_with(tmp_path, 2)).close()
     old = folders(tmp_path, "snapshot")[0]
     (tmp_path / old).rename(tmp_path / f"trash_{old}_0123abcd")
@@ -72,8 +74,10 @@ async def test_a_start_deletes_what_is_in_the_trash_durably(
 
 
 @pytest.mark.parametrize("key", ["topology", "config"])
-async def test_numbers_as_keys_come_back(tmp_path: Path, key: str) -> None:
-    """As texts they sort otherwise: such snapshots were published, and refused at each restore."""
+async def test_a_snapshot_with_integer_keys_in_its_manifest_can_be_restored(
+    tmp_path: Path, key: str
+) -> None:
+    """Integer keys sort differently as strings, which must not make a restore refuse them."""
     schedule = {"rate": {2: 0.1, 10: 0.01}}
     given = body(**{key: schedule})
 
@@ -97,7 +101,7 @@ UNREADABLE: dict[str, tuple[dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("case", UNREADABLE)
-async def test_a_manifest_that_cannot_be_read_again_is_not_published(
+async def test_a_manifest_that_could_not_be_read_back_fails_the_seal(
     tmp_path: Path, case: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given, says = UNREADABLE[case]
@@ -110,10 +114,10 @@ async def test_a_manifest_that_cannot_be_read_again_is_not_published(
     await store.close()
 
 
-async def test_while_the_root_is_gone_nothing_is_known(
+async def test_the_outcome_of_a_publish_is_unknown_while_the_root_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """S2: its volume is lost after the rename, and comes back: that is no "not published"."""
+    """The volume is lost after the rename and returns. The snapshot is still published (S2)."""
     root, away = tmp_path / "root", tmp_path / "away"
     monkeypatch.setattr(publish, "POLL_EVERY_S", 0.0)
     rename, outcome = durable.rename_noreplace, publish.Publisher._outcome
@@ -139,8 +143,8 @@ async def test_while_the_root_is_gone_nothing_is_known(
     await store.close()
 
 
-async def test_retention_keeps_what_cannot_say_its_anchor(tmp_path: Path) -> None:
-    """F4.1: a disk that fails to read once must not cost the only snapshot of a checkpoint."""
+async def test_retention_keeps_a_snapshot_whose_anchor_cannot_be_read(tmp_path: Path) -> None:
+    """One failed read must not cost a checkpoint its only snapshot (F4.1)."""
     store = await root_with(tmp_path, 0, keep_latest=1)
     first, second, third = [await save(store, step) for step in (1, 2, 3)]
     os.truncate(tmp_path / second / "manifest.json", 10)
@@ -152,7 +156,7 @@ async def test_retention_keeps_what_cannot_say_its_anchor(tmp_path: Path) -> Non
 
 
 async def test_a_closed_store_has_no_file_open(tmp_path: Path) -> None:
-    """Files that snapshots share are open as long as the store is: their volume is in use."""
+    """Files that snapshots share stay open as long as the store, which keeps their volume busy."""
 
     async def begun(store: FolderStore) -> None:
         draft = await store.begin(await store.fence())
@@ -172,6 +176,6 @@ def opened_below(root: Path) -> list[str]:
     for fd in os.listdir("/proc/self/fd"):
         try:
             names.append(os.readlink(f"/proc/self/fd/{fd}"))
-        except FileNotFoundError:  # that of the listing itself
+        except FileNotFoundError:  # The listing's own descriptor is already closed.
             continue
     return [name for name in names if name.startswith(str(root))]

@@ -1,4 +1,4 @@
-"""FolderStore: what must be durable, whole or over before something else follows (F1, F4, F6)."""
+"""FolderStore's ordering: what must be durable, intact or finished first (F1, F4, F6)."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from tests.folders import folders, root_with
 from tests.gym_world import settle
 
 
-async def test_what_a_start_says_is_durable(
+async def test_the_lineage_records_of_a_start_are_durable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """F6.2, F6.3: the name of the file says it, so its directory is synced before anything else."""
+    """A record's data is in its file name, so its directory is fsynced next (F6.2, F6.3)."""
     synced: list[str] = []
 
     def fsync(fd: int) -> None:
@@ -34,8 +34,8 @@ async def test_what_a_start_says_is_durable(
         assert synced[after] == "lineage", name
 
 
-async def test_nothing_is_pruned_for_a_damaged_snapshot(tmp_path: Path) -> None:
-    """F4.1: before its first snapshot a start prunes for the newest one only if that is whole."""
+async def test_nothing_is_pruned_if_the_newest_snapshot_is_damaged(tmp_path: Path) -> None:
+    """Before its first save, a store prunes only if the newest snapshot is intact (F4.1)."""
     await (await root_with(tmp_path, 2)).close()
     older, newer = folders(tmp_path, "snapshot")
     os.truncate(tmp_path / newer / "tq/rows.jsonl", 1)
@@ -47,10 +47,10 @@ async def test_nothing_is_pruned_for_a_damaged_snapshot(tmp_path: Path) -> None:
     await store.close()
 
 
-async def test_closing_waits_for_the_thread_under_way(
+async def test_close_waits_for_a_running_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """F6.1: nobody else has the root as long as a thread of ours works in it."""
+    """No other store may get the root while one of this store's threads works in it (F6.1)."""
     store = await root_with(tmp_path, 0)
     loop, reached, go = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
 

@@ -1,4 +1,4 @@
-"""A snapshot folder under a wrong name: the text says the way out, and `adopt` is it (F6.9)."""
+"""The error for a misnamed snapshot folder recommends `quiesce adopt`, which repairs it (F6.9)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OLDER, NEWER, WRONG = "snapshot_000001-000001", "snapshot_000001-000002", "snaps
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    """Two snapshots, of a controller that is gone."""
+    """A root with two snapshots, whose controller has closed it."""
 
     async def main() -> None:
         await (await root_with(tmp_path / "root", 2)).close()
@@ -31,7 +31,7 @@ def root(tmp_path: Path) -> Path:
     return tmp_path / "root"
 
 
-def test_a_renamed_folder_is_refused_with_the_way_out(root: Path) -> None:
+def test_a_renamed_folder_is_refused_with_a_command_that_repairs_it(root: Path) -> None:
     (root / NEWER).rename(root / WRONG)
     with pytest.raises(SnapshotRejected) as caught:
         asyncio.run(newest_id(root))
@@ -41,7 +41,7 @@ def test_a_renamed_folder_is_refused_with_the_way_out(root: Path) -> None:
     assert asyncio.run(newest_id(root)) == NEWER
 
 
-def test_a_copy_of_a_whole_snapshot_is_put_aside(root: Path) -> None:
+def test_a_copy_of_an_intact_snapshot_is_quarantined(root: Path) -> None:
     shutil.copytree(root / NEWER, root / WRONG)
     assert rename_back(root, WRONG) == RenamedBack(NEWER, aside=(WRONG, f"quarantine_{WRONG}"))
     assert folders(root, "quarantine") == [f"quarantine_{WRONG}"]
@@ -65,7 +65,7 @@ def test_a_snapshot_under_its_own_name_stays(root: Path) -> None:
     assert [summary.id for summary in list_snapshots(root)] == [OLDER, NEWER]
 
 
-def test_what_was_put_aside_comes_back(root: Path) -> None:
+def test_a_quarantined_snapshot_can_be_adopted(root: Path) -> None:
     (root / NEWER).rename(root / f"quarantine_{NEWER}")
     assert rename_back(root, f"quarantine_{NEWER}").snapshot == NEWER
     assert asyncio.run(newest_id(root)) == NEWER
@@ -78,7 +78,7 @@ def refused(root: Path, folder: Path | str, why: str) -> None:
     assert sorted(root.rglob("*")) == before
 
 
-def test_only_a_whole_snapshot_of_this_root_is_adopted(root: Path, tmp_path: Path) -> None:
+def test_only_an_intact_snapshot_of_this_root_is_adopted(root: Path, tmp_path: Path) -> None:
     async def main() -> None:
         await (await root_with(tmp_path / "other", 1)).close()
 
@@ -105,7 +105,7 @@ async def test_nothing_is_adopted_while_a_controller_has_the_root(root: Path) ->
 
 
 def test_adopting_changes_no_modes(root: Path) -> None:
-    """The root may be a team's; who adopts is not asked for whom it is."""
+    """The root may be shared with a team, and `adopt` takes no access setting."""
     (root / NEWER).rename(root / WRONG)
     for path in root.rglob("*"):
         path.chmod(0o2770 if path.is_dir() else 0o660)
@@ -113,7 +113,9 @@ def test_adopting_changes_no_modes(root: Path) -> None:
     assert {path.stat().st_mode & 0o7777 for path in root.rglob("*")} == {0o2770, 0o660}
 
 
-def test_the_command_says_what_it_did(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_adopt_command_reports_its_changes(
+    root: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     shutil.copytree(root / NEWER, root / WRONG)
     assert cli(["adopt", str(root), WRONG]) == 0
     said = capsys.readouterr().out
@@ -125,7 +127,7 @@ def test_the_command_says_what_it_did(root: Path, capsys: pytest.CaptureFixture[
     assert "no such folder in the root" in capsys.readouterr().err
 
 
-def test_a_manifest_of_two_minds_is_refused_by_any_name(root: Path) -> None:
+def test_a_manifest_whose_fence_contradicts_its_id_is_not_adopted(root: Path) -> None:
     manifest = read_manifest(root / NEWER)
     forged = evolve(manifest, fence=evolve(manifest.fence, sequence=9))
     (root / NEWER / "manifest.json").write_bytes(encode(forged))

@@ -24,7 +24,7 @@ async def one_snapshot(root: Path) -> Path:
 
 @pytest.mark.parametrize("recorded", [False, True])
 async def test_an_interrupted_restore_leaves_the_snapshot_for_the_next(tmp_path, recorded):
-    """R5, before and after the lineage has its record of the restore."""
+    """This holds both before and after the restore is recorded in the lineage (R5)."""
     snapshot = await one_snapshot(tmp_path)
     written = times(snapshot)
     store = FolderStore(tmp_path)
@@ -39,7 +39,7 @@ async def test_an_interrupted_restore_leaves_the_snapshot_for_the_next(tmp_path,
 
 
 async def test_verification_does_not_follow_a_path_in_the_manifest(tmp_path):
-    """F3.3. The file outside has the right size and digest, so reading it would succeed."""
+    """The file outside has the right size and digest, so reading it would succeed (F3.3)."""
     snapshot = await one_snapshot(tmp_path)
     manifest = read_manifest(snapshot)
     shutil.copy(snapshot / manifest.files[0].path, tmp_path / "outside")
@@ -49,7 +49,7 @@ async def test_verification_does_not_follow_a_path_in_the_manifest(tmp_path):
 
 
 async def test_a_refusal_names_snapshot_file_reason_and_remedy(tmp_path):
-    """F3.8."""
+    """The error alone is enough to locate the damage and act on it (F3.8)."""
     snapshot = await one_snapshot(tmp_path)
     (snapshot / "tq/rows.jsonl").unlink()
     with pytest.raises(SnapshotRejected) as caught:
@@ -59,7 +59,7 @@ async def test_a_refusal_names_snapshot_file_reason_and_remedy(tmp_path):
 
 
 async def test_a_path_into_another_root_does_not_select_our_snapshot(tmp_path):
-    """F5.1. Ids repeat from root to root."""
+    """Different roots use the same ids (F5.1)."""
     theirs = await one_snapshot(tmp_path / "theirs")
     store = await root_with(tmp_path / "ours", 0)
     assert await save(store) == theirs.name
@@ -71,7 +71,7 @@ async def test_a_path_into_another_root_does_not_select_our_snapshot(tmp_path):
 
 
 async def test_a_save_does_not_hide_damage_to_a_shared_segment(tmp_path):
-    """F8.4."""
+    """A later snapshot that shares the damaged segment fails verification (F8.4)."""
     store = await root_with(tmp_path, 0)
     turns = {f"p{number}": 0 for number in range(200)}
     first = await save_turns(store, turns)

@@ -1,4 +1,4 @@
-"""What a root has to be able to do."""
+"""The requirements that a root must meet."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from tests.folders import folders
 async def test_a_root_where_folders_cannot_be_renamed_is_refused_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """F1: and not by the first publish, with everyone paused."""
+    """The error comes from `open`, not from the first publish while everything is paused (F1)."""
 
     def refuse(source: Path, target: Path) -> None:
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP), str(source))
 
     store = FolderStore(tmp_path / "root")
     with monkeypatch.context() as patched:
-        await store.open()  # the identity of a root is a rename of a file
+        await store.open()  # Open it once first, because writing its identity renames a file.
         await store.close()
         patched.setattr(durable, "rename_noreplace", refuse)
         with pytest.raises(OSError, match="publishing is one rename: put the snapshot root on"):
@@ -38,10 +38,10 @@ async def test_a_root_where_folders_cannot_be_renamed_is_refused_at_once(
 # -- ids that somebody else's folders have ---------------------------------------------------------
 
 
-def test_incarnations_that_never_began_here_are_passed_over_and_named_once(
+def test_incarnations_unknown_to_the_lineage_are_skipped_and_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """F6.8: a root that was copied without its lineage, or into which another one was."""
+    """This happens if a root is copied without its lineage, or into another root (F6.8)."""
 
     async def main() -> None:
         (tmp_path / "snapshot_000004-000002").mkdir()
@@ -61,15 +61,17 @@ def test_incarnations_that_never_began_here_are_passed_over_and_named_once(
 
 
 @pytest.mark.parametrize("name", ["snapshot_{}-000001", "lineage/incarnation_{}"])
-def test_a_number_that_nothing_can_follow_is_named(tmp_path: Path, name: str) -> None:
-    """Snapshots of the next one would have names that nobody knows for such."""
+def test_an_entry_with_the_largest_possible_incarnation_is_reported(
+    tmp_path: Path, name: str
+) -> None:
+    """The next incarnation's snapshots would have names that are not recognized as snapshots."""
     name = name.format(10**12 - 1)
     (tmp_path / name).mkdir(parents=True)
     with pytest.raises(OSError, match=rf"out of the root: .*{name}"):
         asyncio.run(FolderStore(tmp_path).open())
 
 
-async def test_an_id_taken_since_its_fence_stops_the_attempt_before_anybody_is_paused(
+async def test_begin_fails_if_the_snapshot_id_was_taken_after_its_fence(
     tmp_path: Path,
 ) -> None:
     store = FolderStore(tmp_path)
@@ -83,10 +85,10 @@ async def test_an_id_taken_since_its_fence_stops_the_attempt_before_anybody_is_p
     await store.close()
 
 
-async def test_a_disk_that_does_not_answer_is_for_begin_to_report(
+async def test_fence_ignores_a_disk_error_and_leaves_it_for_begin_to_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`fence` is asked for before anything that an attempt reports as its outcome."""
+    """`fence` is called before a save can report errors as its outcome."""
 
     def broken(path: Path) -> list[str]:
         raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))

@@ -32,7 +32,7 @@ from tests.folders import (
 
 
 async def two_saved(root: Path) -> tuple[Path, Path]:
-    """The folders of an older and a newer snapshot; the store is closed."""
+    """Save two snapshots, close the store, and return the older and the newer folder."""
     store = await root_with(root, 2)
     await store.close()
     older, newer = folders(root, "snapshot")
@@ -58,7 +58,9 @@ def test_a_store_must_be_opened_first(tmp_path: Path) -> None:
         FolderStore(tmp_path, keep_latest=0)
 
 
-async def test_unpublished_folders_are_swept_and_unknown_ones_never(tmp_path: Path) -> None:
+async def test_unpublished_folders_are_swept_and_unknown_ones_are_left_alone(
+    tmp_path: Path,
+) -> None:
     root = tmp_path / "root"
 
     store = await root_with(root, 1)
@@ -81,8 +83,8 @@ async def test_unpublished_folders_are_swept_and_unknown_ones_never(tmp_path: Pa
     assert folders(root, "snapshot")[0] == "snapshot_000001-000001"
 
 
-async def test_a_lost_lineage_never_gives_an_incarnation_twice(tmp_path: Path) -> None:
-    """R2: nor is such a root an empty one, whatever "start if there is none" says."""
+async def test_a_root_that_lost_its_lineage_never_reuses_an_incarnation(tmp_path: Path) -> None:
+    """Such a root does not count as empty either, even with `if_none="start"` (R2)."""
     await (await root_with(tmp_path, 2)).close()
     shutil.rmtree(tmp_path / "lineage")
     store = FolderStore(tmp_path)
@@ -94,7 +96,7 @@ async def test_a_lost_lineage_never_gives_an_incarnation_twice(tmp_path: Path) -
         await store.begin(await store.fence())
     wanted = SnapshotSelector(
         snapshot=folders(tmp_path, "snapshot")[-1]
-    )  # the way out that it names
+    )  # Selecting a snapshot by id is the fix that the error recommends.
     chosen = await store.newest(TOPOLOGY, FORMATS, if_bad="raise", wanted=wanted)
     await store.begin_restore(chosen)
     await store.restored(chosen)
@@ -174,7 +176,7 @@ def test_damage_is_refused_by_name_and_the_older_one_is_taken(
         asyncio.run(main())
 
 
-async def test_if_every_snapshot_is_damaged_none_is_put_aside(tmp_path: Path) -> None:
+async def test_if_every_snapshot_is_damaged_none_is_quarantined(tmp_path: Path) -> None:
     for folder in await two_saved(tmp_path):
         _flip(folder / "tq/rows.jsonl")
     store = FolderStore(tmp_path)
@@ -185,10 +187,10 @@ async def test_if_every_snapshot_is_damaged_none_is_put_aside(tmp_path: Path) ->
     assert len(folders(tmp_path, "snapshot")) == 2
 
 
-async def test_trouble_of_the_process_rejects_nothing(
+async def test_an_error_of_the_process_does_not_reject_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Too many open files says nothing about a snapshot: an error, not a rejection."""
+    """Running out of file descriptors is not the snapshot's fault, so it raises OSError."""
     await two_saved(tmp_path)
     store = FolderStore(tmp_path)
     await store.open()
@@ -223,7 +225,7 @@ async def test_with_a_key_only_signed_snapshots_are_restored(tmp_path: Path) -> 
 
 
 async def test_an_old_controller_does_not_publish_after_a_new_one_started(tmp_path: Path) -> None:
-    """Locks may not reach from host to host; the incarnation is read again before the rename."""
+    """Locks may not work across hosts, so the incarnation is read again before the rename."""
     store = await root_with(tmp_path, 1)
     draft = await sealed(store)
     (tmp_path / "lineage/incarnation_000002").touch()
@@ -233,7 +235,7 @@ async def test_an_old_controller_does_not_publish_after_a_new_one_started(tmp_pa
     await store.close()
 
 
-async def test_a_file_that_nobody_entered_stops_the_seal(tmp_path: Path) -> None:
+async def test_an_unregistered_file_fails_the_seal(tmp_path: Path) -> None:
     store = await root_with(tmp_path, 0)
     draft = await store.begin(await store.fence())
     async with draft.part("tq") as part:
@@ -252,9 +254,11 @@ async def test_a_file_that_nobody_entered_stops_the_seal(tmp_path: Path) -> None
     await store.close()
 
 
-async def test_order_of_publish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """F1: files, manifest, directories, rename, parent; nothing synced twice but
-    directories, which the part's writer and the sealer both own."""
+async def test_publishing_writes_and_fsyncs_in_a_crash_safe_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The order is files, manifest, directories, rename, parent. Only directories are fsynced
+    twice, because both the part's writer and the seal are responsible for them (F1)."""
     seen: list[str] = []
 
     def fsync(fd: int) -> None:
@@ -304,7 +308,7 @@ async def test_retention_goes_through_the_trash_durably(
 async def test_a_cancelled_save_leaves_the_thread_to_finish(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """S2: a caller that goes away does not change what becomes of the rename."""
+    """Cancelling the caller does not change the outcome of the rename (S2)."""
     store = await root_with(tmp_path, 1)
     draft = await sealed(store)
     loop, reached, go = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
@@ -333,7 +337,7 @@ async def test_a_cancelled_save_leaves_the_thread_to_finish(
 # -- for the command line ------------------------------------------------------------------------
 
 
-async def test_looking_needs_no_lock_and_changes_nothing(tmp_path: Path) -> None:
+async def test_listing_and_verifying_need_no_lock_and_change_nothing(tmp_path: Path) -> None:
     store = await root_with(tmp_path, 2)
     before = times(tmp_path)
     first, second = list_snapshots(tmp_path)
@@ -347,7 +351,7 @@ async def test_looking_needs_no_lock_and_changes_nothing(tmp_path: Path) -> None
     await store.close()
 
 
-def test_a_list_names_what_is_wrong(tmp_path: Path) -> None:
+def test_a_listing_reports_a_missing_manifest(tmp_path: Path) -> None:
     (tmp_path / "snapshot_000001-000001").mkdir()
     (summary,) = list_snapshots(tmp_path)
     assert summary.problem is not None

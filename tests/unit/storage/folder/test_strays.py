@@ -1,4 +1,4 @@
-"""A stray file costs no snapshot, and nobody loads it (F3.10)."""
+"""A stray file does not make a snapshot unusable, and is never loaded (F3.10)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def test_a_participant_finds_only_the_files_that_it_saved(
     assert "not in the manifest: .DS_Store, link, pipe, tq/.DS_Store, tq/link and 1 more" in warning
 
 
-async def test_a_stray_that_cannot_be_moved_away_refuses_the_snapshot(snapshot: Path) -> None:
+async def test_a_snapshot_is_refused_if_a_stray_file_cannot_be_moved_away(snapshot: Path) -> None:
     (snapshot / "tq/more.pkl").touch()
     (snapshot / ".strays").symlink_to("tq")
     with pytest.raises(SnapshotRejected, match=r"tq/more\.pkl: .* remove that file"):

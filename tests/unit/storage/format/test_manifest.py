@@ -55,11 +55,11 @@ MANIFEST = Manifest(
         ),
     ],
 )
-def test_what_is_written_is_read(manifest: Manifest, key: bytes | None) -> None:
+def test_a_manifest_round_trips(manifest: Manifest, key: bytes | None) -> None:
     assert decode(encode(manifest, key), key) == manifest
 
 
-def test_every_single_bit_counts() -> None:
+def test_any_flipped_bit_is_detected() -> None:
     data = encode(MANIFEST)
     for place in range(len(data)):
         for bit in range(8):
@@ -75,7 +75,7 @@ def changed(find: bytes, put: bytes) -> bytes:
 
 
 def forged(find: bytes, put: bytes) -> bytes:
-    """With a digest that is right again: without a key anybody can make one."""
+    """Change the manifest and recompute its digest, which anyone can do if there is no key."""
     data = changed(find, put)
     digest = _DIGEST.search(data)
     assert digest
@@ -131,7 +131,7 @@ def test_a_signature_needs_the_right_key() -> None:
 
 
 def test_with_a_key_only_signed_bytes_are_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """F3.2: what is wrong in a parser is open to who has the key, and to nobody else."""
+    """Only a holder of the key could exploit a bug in the parser (F3.2)."""
     parsed = list[bytes]()
 
     def parse(data: bytes) -> Any:
@@ -147,7 +147,7 @@ def test_with_a_key_only_signed_bytes_are_parsed(monkeypatch: pytest.MonkeyPatch
     assert len(parsed) == 1
 
 
-def test_what_a_manifest_says_it_is() -> None:
+def test_claims_to_be_matches_only_the_manifests_own_id_and_root() -> None:
     for key in (None, b"a"):
         data = encode(MANIFEST, key)
         assert claims_to_be(data, MANIFEST.id, "root")

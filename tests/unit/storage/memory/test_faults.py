@@ -1,4 +1,4 @@
-"""The faults that MemoryStore has on demand: each one must really happen."""
+"""Each fault that can be injected into MemoryStore really occurs."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def test_the_nth_operation_fails(operation: str) -> None:
     await everything()
 
 
-async def test_any_operation_can_be_counted() -> None:
+async def test_a_fault_on_any_operation_can_hit_each_step_of_a_save() -> None:
     failed, on = [], 0
     while True:
         on += 1
@@ -54,7 +54,7 @@ async def test_any_operation_can_be_counted() -> None:
     assert failed == ["begin", "write", "write", "seal"]
 
 
-async def test_a_sticky_fault_goes_on() -> None:
+async def test_a_sticky_fault_keeps_firing() -> None:
     store = await started()
     store.faults.fail("begin", OSError(28, "no room"), sticky=True)
     for _ in range(3):
@@ -75,7 +75,7 @@ async def test_a_failed_write_or_seal_poisons_the_draft() -> None:
 
 @pytest.mark.parametrize("published", [True, False])
 @pytest.mark.parametrize("durable", [True, False])
-async def test_a_publish_goes_as_it_is_told(published: bool, durable: bool) -> None:
+async def test_a_publish_has_the_injected_outcome(published: bool, durable: bool) -> None:
     store = await started()
     draft = await sealed(store)
     store.faults.next_publish(published=published, durable=durable)
@@ -84,13 +84,13 @@ async def test_a_publish_goes_as_it_is_told(published: bool, durable: bool) -> N
 
 
 @pytest.mark.parametrize("published", [True, False])
-async def test_a_held_publish_waits_to_be_told(published: bool) -> None:
+async def test_a_held_publish_waits_until_it_is_released(published: bool) -> None:
     store = await started()
     draft = await sealed(store)
     fault = store.faults.next_publish(held=True)
     caller = asyncio.ensure_future(store.publish(draft))
     await fault.reached.wait()
-    caller.cancel()  # nobody's going away decides it
+    caller.cancel()  # Cancelling the caller does not decide the outcome.
     assert await newest(store) is None
     again = asyncio.ensure_future(store.publish(draft))
     fault.release(published=published)
@@ -98,7 +98,7 @@ async def test_a_held_publish_waits_to_be_told(published: bool) -> None:
     assert (await newest(store) is not None) == published
 
 
-async def test_an_answer_can_get_lost_after_the_rename() -> None:
+async def test_the_response_to_a_publish_can_be_lost_after_the_rename() -> None:
     store = await started()
     draft = await sealed(store)
     fault = store.faults.next_publish(held=True, renamed_early=True)
@@ -126,7 +126,7 @@ async def test_a_crash_leaves_a_draft_that_the_next_start_sweeps() -> None:
 
 
 @pytest.mark.parametrize("path", ["manifest.json", "tq/rows.jsonl"])
-async def test_damage_is_refused_and_put_aside(path: str) -> None:
+async def test_a_damaged_snapshot_is_refused_and_quarantined(path: str) -> None:
     store = await started()
     older, newer = await save(store, 1), await save(store, 2)
     store.disk.flip(newer, path)
@@ -138,7 +138,7 @@ async def test_damage_is_refused_and_put_aside(path: str) -> None:
     assert list(store.disk.quarantine) == [newer]
 
 
-async def test_servers_of_a_test_write_by_put_and_note() -> None:
+async def test_a_file_that_is_put_into_a_draft_must_be_registered_before_the_seal() -> None:
     store = await started()
     draft = await store.begin(await store.fence())
     assert isinstance(draft, MemoryDraft)

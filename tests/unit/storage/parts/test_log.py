@@ -1,5 +1,5 @@
-"""Records that snapshots share: each snapshot is whole by itself, whatever becomes of the others
-and of the process (F8)."""
+"""Records that snapshots share. Each snapshot is complete on its own, regardless of what happens
+to other snapshots or to the process (F8)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ SAVES = 400
 
 
 class Writer:
-    """Saves a dictionary again and again, as a Gym server does. small_bytes=0: always carried."""
+    """Saves a dictionary repeatedly, as a Gym server does. With `small_bytes=0`, even small
+    segments are carried over to the next snapshot."""
 
     def __init__(self, root: Path) -> None:
         self.root, self.log, self.saves = root, SegmentedRecords("turns", small_bytes=0), 0
@@ -66,7 +67,7 @@ def writer(tmp_path):
     return Writer(tmp_path)
 
 
-def test_only_what_changed_is_written_and_all_of_it_is_read(writer):
+def test_only_changed_records_are_written_and_all_records_are_read(writer):
     records = {f"r{n}": n for n in range(100)}
     writer.save(records)
     assert len(writer.written) == 100
@@ -78,13 +79,13 @@ def test_only_what_changed_is_written_and_all_of_it_is_read(writer):
     assert writer.read(snapshot) == records
 
 
-def test_nothing_saved_is_an_empty_file(writer):
+def test_saving_no_records_writes_an_empty_file(writer):
     snapshot = writer.save({})
     assert writer.read(snapshot) == {}
     assert [entry.path for entry in writer.files] == [f"{PART}/turns.jsonl"]
 
 
-def test_snapshots_share_what_did_not_change_and_need_each_other_for_nothing(writer, tmp_path):
+def test_snapshots_share_unchanged_records_but_do_not_depend_on_each_other(writer, tmp_path):
     records = {f"r{n}": n for n in range(10)}
     first = writer.save(records)
     second = writer.save(records | {"r1": 0})
@@ -94,7 +95,7 @@ def test_snapshots_share_what_did_not_change_and_need_each_other_for_nothing(wri
     assert writer.read(second) == records | {"r1": 0}
 
 
-def test_what_was_written_ahead_is_not_written_in_the_pause(writer):
+def test_records_written_ahead_are_not_written_again_in_the_pause(writer):
     records = {f"r{n}": n for n in range(10)}
     writer.ahead(records)
     records["r4"] = 44
@@ -103,14 +104,14 @@ def test_what_was_written_ahead_is_not_written_in_the_pause(writer):
     assert writer.read(snapshot) == records
 
 
-def test_an_aborted_attempt_takes_its_links_along_and_the_next_one_is_whole(writer, tmp_path):
-    """Its folder was deleted: a file without a name cannot be linked, so it is copied."""
+def test_a_save_is_complete_after_an_aborted_save_deleted_the_only_links(writer, tmp_path):
+    """The aborted save's folder is gone. A file with no name cannot be linked, so it is copied."""
     records = {f"r{n}": n for n in range(10)}
     shutil.rmtree(tmp_path / writer.save(records))
     second = writer.save(records)
     assert writer.written == []
     assert writer.read(second) == records
-    third = writer.save(records)  # and the copy is linked again
+    third = writer.save(records)  # This save links to the copy.
     inodes = [
         (tmp_path / snapshot / PART / "turns.jsonl").stat().st_ino for snapshot in (second, third)
     ]
@@ -124,8 +125,8 @@ def test_without_links_everything_is_copied(writer, monkeypatch):
         assert writer.read(writer.save(records)) == records
 
 
-def test_segments_and_their_waste_stay_few(writer, tmp_path):
-    """However long it goes on: what is on the disk is bounded by what there is to be saved."""
+def test_the_number_of_segments_and_their_wasted_space_stay_bounded(writer, tmp_path):
+    """Disk usage is bounded by the size of the live records, however many saves there are."""
     records = {f"r{n}": 0 for n in range(64)}
     for turn in range(1, 60):
         records[f"r{turn % 64}"] = turn
@@ -139,7 +140,7 @@ def test_segments_and_their_waste_stay_few(writer, tmp_path):
     assert size_bytes < 3 * sum(len(_line(*item)) for item in records.items())
 
 
-def test_what_does_not_change_is_written_anew_a_few_times_at_most(writer):
+def test_unchanged_records_are_rewritten_only_a_few_times_on_average(writer):
     records: dict[str, int] = {}
     written = 0
     for number in range(SAVES):
@@ -149,7 +150,7 @@ def test_what_does_not_change_is_written_anew_a_few_times_at_most(writer):
     assert written < 6 * SAVES
 
 
-def test_what_is_left_of_a_segment_that_is_mostly_waste_is_written_anew(writer):
+def test_the_live_records_of_a_mostly_stale_segment_are_rewritten(writer):
     records = {f"r{n}": 0 for n in range(10)}
     writer.save(records)
     writer.save(records | {f"r{n}": 1 for n in range(6)})
@@ -167,7 +168,7 @@ def test_damage_to_a_shared_segment_is_found_in_each_snapshot(writer, tmp_path):
 
 
 def test_a_segment_whose_fsync_failed_is_never_used(writer, monkeypatch):
-    """F1.4: the next attempt writes its records anew."""
+    """The next save writes the segment's records again (F1.4)."""
     records = {"r1": 1}
 
     def fail(fd: int, path: object) -> None:
@@ -182,22 +183,22 @@ def test_a_segment_whose_fsync_failed_is_never_used(writer, monkeypatch):
     assert writer.written == ["r1"]
 
 
-def test_a_process_that_dies_leaves_nothing_of_what_it_wrote_ahead(writer, tmp_path):
+def test_writing_ahead_creates_no_named_file_that_a_crash_could_leave_behind(writer, tmp_path):
     writer.ahead({"r1": 1})
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_segment_that_is_given_up_is_not_closed_under_a_write(
+def test_a_dropped_segment_is_not_closed_during_a_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its descriptor's number would be another file's soon, and the write would go there."""
+    """Otherwise another file could reuse the descriptor's number and receive the write."""
     directory_fd = durable.open_below(tmp_path, ())
     fd = durable.unnamed_file(directory_fd, tmp_path)
     durable.close(directory_fd)
     writing, open_then = SegmentedRecords("turns").writing(fd), list[bool]()
 
     def write(fd: int, data: bytes, path: object) -> None:
-        writing.drop()  # as the event loop does when a deadline is over
+        writing.drop()  # The event loop does this when a deadline passes.
         open_then.append(Path(f"/proc/self/fd/{fd}").exists())
 
     monkeypatch.setattr(durable, "write_all", write)

@@ -1,4 +1,4 @@
-"""Parts: names that are refused, digests while writing, digests while reading."""
+"""Parts reject unsafe names, compute digests while writing, and check them while reading."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_only_ids_and_plain_names_are_opened(root: Path, name: str) -> None:
 def test_ids_match_in_full() -> None:
     assert names.is_snapshot(SNAPSHOT)
     assert not names.is_snapshot(SNAPSHOT + "\n")
-    assert not names.is_snapshot("snapshot_000001-00000\u0662")  # a digit, but not ASCII
+    assert not names.is_snapshot("snapshot_000001-00000\u0662")  # This is a non-ASCII digit.
     with pytest.raises(ValueError, match="not a snapshot id"):
         names.order_of(DRAFT)
 
@@ -91,7 +91,7 @@ def test_a_link_in_the_place_of_a_part_is_refused(root: Path, tmp_path: Path) ->
         SavedFolder(root, SNAPSHOT, PART, [entry]).document("x")
 
 
-def test_a_late_commit_does_not_bring_the_folder_back(root: Path) -> None:
+def test_a_late_commit_does_not_recreate_a_deleted_draft(root: Path) -> None:
     (root / DRAFT).rmdir()
     with pytest.raises(FileNotFoundError):
         PartFolder(root, DRAFT, PART).open()
@@ -99,7 +99,7 @@ def test_a_late_commit_does_not_bring_the_folder_back(root: Path) -> None:
 
 
 def written(root: Path) -> SavedFolder:
-    """A part with one file of each kind, under the published name."""
+    """Write a part with one file of each kind, publish its folder, and open it for reading."""
     with PartFolder(root, DRAFT, PART) as part:
         write = part.records("turns")
         for turn in range(1000):
@@ -115,7 +115,8 @@ def written(root: Path) -> SavedFolder:
 def test_a_writer_makes_its_part_durable_itself(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """F1.1: files, then directories up to the snapshot's: no other host can do it for this one."""
+    """It fsyncs the files, then each directory up to the snapshot's, because no other host can do
+    that for this one (F1.1)."""
     seen: list[str] = []
 
     def fsync(fd: int) -> None:
@@ -130,7 +131,7 @@ def test_a_writer_makes_its_part_durable_itself(
     assert sorted(seen[1:]) == [".", "gym", "gym/agent", PART, f"{PART}/sub"]
 
 
-def test_entries_say_what_is_on_the_disk(root: Path) -> None:
+def test_entries_match_the_files_on_disk(root: Path) -> None:
     saved = written(root)
     assert [entry.path.removeprefix(f"{PART}/") for entry in saved.files()] == [
         "state.json",
@@ -145,14 +146,14 @@ def test_entries_say_what_is_on_the_disk(root: Path) -> None:
         )
 
 
-def test_records_and_documents_come_back(root: Path) -> None:
+def test_records_and_documents_round_trip(root: Path) -> None:
     saved = written(root)
     assert [record["turn"] for record in saved.records("turns")] == list(range(1000))
     assert saved.document("state") == {"a": [1, None]}
     assert (saved.path / "sub/rows.bin").read_bytes() == b"\0\1"
 
 
-def test_what_changed_since_the_verification_is_noticed(root: Path) -> None:
+def test_files_changed_after_verification_are_detected_when_read(root: Path) -> None:
     saved = written(root)
     turns = saved.path / "turns.jsonl"
     turns.write_bytes(turns.read_bytes().replace(b'"turn":999', b'"turn":998'))
@@ -174,7 +175,7 @@ def test_a_damaged_line_is_named(root: Path) -> None:
         next(saved.records("turns"))
 
 
-def test_only_entered_files_are_read(root: Path) -> None:
+def test_only_registered_files_are_read(root: Path) -> None:
     saved = written(root)
     (saved.path / "more.json").write_text("1")
     with pytest.raises(SnapshotRejected, match="names no such file"):
@@ -183,7 +184,7 @@ def test_only_entered_files_are_read(root: Path) -> None:
     assert SavedFolder(root, SNAPSHOT, PART, [entry]).files() == ()
 
 
-def test_an_error_inside_enters_nothing(root: Path) -> None:
+def test_an_error_inside_the_with_block_registers_no_files(root: Path) -> None:
     part = PartFolder(root, DRAFT, PART)
     with pytest.raises(ZeroDivisionError), part:
         part.document("state", 1)
@@ -194,7 +195,7 @@ def test_an_error_inside_enters_nothing(root: Path) -> None:
 
 
 @pytest.mark.parametrize("value", [math.nan, {"x": math.inf}, {1, 2}, b"bytes"], ids=repr)
-def test_what_json_cannot_hold_is_refused(root: Path, value: object) -> None:
+def test_values_that_json_cannot_represent_are_refused(root: Path, value: object) -> None:
     with PartFolder(root, DRAFT, PART) as part:
         write = part.records("turns")
         write(1)
@@ -206,7 +207,7 @@ def test_what_json_cannot_hold_is_refused(root: Path, value: object) -> None:
     assert not (part.path / "state.json").exists()
 
 
-def test_a_file_is_made_once(root: Path) -> None:
+def test_a_file_cannot_be_written_twice(root: Path) -> None:
     with PartFolder(root, DRAFT, PART) as part:
         part.document("state", 1)
         with pytest.raises(FileExistsError):
@@ -216,7 +217,7 @@ def test_a_file_is_made_once(root: Path) -> None:
 def test_a_part_is_not_finished_after_an_fsync_that_failed_meanwhile(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """F1.4: its files are closed while others are written, and opened again at the end."""
+    """A part's files are closed while others are written, and reopened at the end (F1.4)."""
     monkeypatch.setattr(part_module, "MAX_OPEN", 2)
     monkeypatch.setattr(part_module, "BUFFER_BYTES", 1)
     with pytest.raises(OSError, match="cancelled"), PartFolder(root, DRAFT, PART) as part:
@@ -243,7 +244,7 @@ def test_links_are_not_adopted(root: Path, tmp_path: Path) -> None:
 def test_adopting_touches_nothing_behind_a_link_that_took_a_folders_place(
     root: Path, tmp_path: Path, swapped: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """F5.2. What foreign code writes takes a while, and somebody else may write to the root."""
+    """Third-party code takes time to write, and others may change the root meanwhile (F5.2)."""
     part = PartFolder(root, DRAFT, PART)
     part.open()
     (part.path / "inside").mkdir()
@@ -258,7 +259,7 @@ def test_adopting_touches_nothing_behind_a_link_that_took_a_folders_place(
         place.rename(tmp_path / "away")
         place.symlink_to(tmp_path / "outside" / place.name)
 
-    if swapped == "inside":  # once it was seen to be a folder
+    if swapped == "inside":  # Swap it right after the check that it is a folder.
         is_directory = stat.S_ISDIR
         monkeypatch.setattr(stat, "S_ISDIR", lambda mode: is_directory(mode) and not swap())
     else:
@@ -270,7 +271,7 @@ def test_adopting_touches_nothing_behind_a_link_that_took_a_folders_place(
     assert {path.stat().st_mode & 0o777 for path in outside.rglob("others")} == {0o644}
 
 
-def test_folders_and_files_are_the_owners_only(root: Path) -> None:
+def test_only_the_owner_can_access_folders_and_files(root: Path) -> None:
     saved = written(root)
     assert (root / SNAPSHOT / "gym").stat().st_mode & 0o777 == 0o700
     assert (saved.path / "state.json").stat().st_mode & 0o777 == 0o600
@@ -280,7 +281,7 @@ def test_folders_and_files_are_the_owners_only(root: Path) -> None:
 def test_large_files_are_all_checked(
     root: Path, damaged: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each in a thread of its own."""
+    """Each large file is checked in its own thread."""
     monkeypatch.setattr(part_module, "LARGE_BYTES", 0)
     files = written(root).files()
     part_module.check_bytes(root, SNAPSHOT, files)

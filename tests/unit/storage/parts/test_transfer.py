@@ -1,4 +1,4 @@
-"""Snapshot files travel between roots by digest (C3)."""
+"""Snapshot files are transferred between roots by digest (C3)."""
 
 import hashlib
 import shutil
@@ -45,7 +45,7 @@ def roots(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("has_links", [True, False])
-def test_only_changed_files_travel(roots, monkeypatch, has_links):
+def test_only_changed_files_are_transferred(roots, monkeypatch, has_links):
     if not has_links:
         monkeypatch.setattr(durable, "link", lambda *_: False)
     assert roots.copy("one", roots.write("one", CONTENTS)) == 255
@@ -56,7 +56,7 @@ def test_only_changed_files_travel(roots, monkeypatch, has_links):
     assert {it.name for it in roots.target.glob(f"{CACHES}/x/*")} == {it.sha256 for it in files}
 
 
-def test_files_do_not_travel_back_to_their_source(roots):
+def test_files_are_not_transferred_back_to_their_source(roots):
     roots.sender.add_from("one", files := roots.write("one", CONTENTS))
     assert roots.sender.missing(files) == []
 

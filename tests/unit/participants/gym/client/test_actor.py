@@ -36,12 +36,12 @@ SECOND = Fence("root", 3, 8)
 
 @pytest.fixture
 def anyio_backend() -> Any:
-    """Nothing here waits for the clock, and a deadline passes only when nobody has work."""
+    """Use virtual time, so that no test sleeps and deadlines pass only when all tasks are idle."""
     return "asyncio", {"loop_factory": VirtualTimeLoop}
 
 
 def kinds_of(log: list[tuple[str, str]]) -> list[str]:
-    """Kinds in the order in which they were first called, each once."""
+    """Return the distinct server kinds in the order in which they were first called."""
     return list(dict.fromkeys(KINDS[name] for name, _ in log))
 
 
@@ -59,7 +59,7 @@ async def held(gym: ScriptedGym):  # type: ignore[no-untyped-def]
 # -- capabilities ------------------------------------------------------------------------------
 
 
-async def test_capabilities_of_every_server() -> None:
+async def test_discovery_returns_the_capabilities_of_every_server() -> None:
     found = await actor_of(five_servers()).discover_checkpoint_capabilities(5.0)
     assert {name: capabilities.kind for name, capabilities in found.items()} == KINDS
 
@@ -73,7 +73,7 @@ async def test_capabilities_of_every_server() -> None:
         ({"kind": "policy"}, "says that it is policy server 'a0'"),
     ],
 )
-async def test_a_server_that_cannot_be_saved_is_named_with_the_way_out(
+async def test_a_server_that_cannot_be_saved_is_reported_with_the_reason(
     said: dict[str, object], words: str
 ) -> None:
     gym = five_servers()
@@ -84,14 +84,14 @@ async def test_a_server_that_cannot_be_saved_is_named_with_the_way_out(
     assert "'a0' (http://a0)" in caught.value.detail
 
 
-async def test_an_agent_server_with_two_servers_of_one_name_is_named() -> None:
+async def test_an_agent_that_calls_both_a_service_and_its_replica_is_refused() -> None:
     gym = five_servers()
     gym["a0"].capabilities = {"calls": ("tools", "tools/1")}
     with pytest.raises(Refused, match=r"a0 calls .* 'tools' and 'tools/"):
         await actor_of(gym).discover_checkpoint_capabilities(5.0)
 
 
-async def test_every_problem_is_named_at_once() -> None:
+async def test_all_problems_are_reported_together() -> None:
     gym = ScriptedGym(("agent", "a0"))
     gym["a0"].capabilities = {"num_workers": 2, "schema_version": 3}
     with pytest.raises(Refused) as caught:
@@ -100,8 +100,10 @@ async def test_every_problem_is_named_at_once() -> None:
         assert words in caught.value.detail
 
 
-async def test_a_held_process_is_not_asked_again_what_it_can_do() -> None:
-    """A13. One that was started anew after it was asked, and before the hold, may be another."""
+async def test_the_capabilities_of_a_held_server_are_cached() -> None:
+    """A server that restarted between discovery and the hold may differ, so it is queried
+    again (A13).
+    """
 
     async def asked(actor: GymCoordinator, gym: ScriptedGym, held: Fence | None) -> set[str]:
         gym.log.clear()
@@ -122,7 +124,7 @@ async def test_a_held_process_is_not_asked_again_what_it_can_do() -> None:
     assert await asked(actor, gym, FENCE) == KINDS.keys()
 
 
-async def test_servers_that_still_start_are_waited_for() -> None:
+async def test_until_up_waits_for_servers_that_are_still_starting() -> None:
     gym = five_servers()
     actor = actor_of(gym)
     gym["a0"].alive = False
@@ -137,7 +139,7 @@ async def test_servers_that_still_start_are_waited_for() -> None:
 # -- save --------------------------------------------------------------------------------------
 
 
-async def test_stop_order_then_quiet_then_frozen() -> None:
+async def test_prepare_goes_policy_agent_resource_and_resources_drain_last() -> None:
     gym = five_servers()
     await held(gym)
     assert kinds_of(gym.order(["prepare"])) == ["policy", "agent", "resource"]
@@ -171,7 +173,7 @@ async def test_not_parked_names_servers_and_rollouts() -> None:
     assert "a1 waits for 1: p9_g1" in caught.value.detail
 
 
-def test_not_parked_names_at_most_a_hundred() -> None:
+def test_not_parked_lists_at_most_a_hundred_rollouts() -> None:
     names = tuple(f"r{number:04}" for number in range(250))
     report = wire.Report(hold.CLOSING, quiet=False, blockers=names, blocker_count=250)
     text = merge.blockers({"a0": report})
@@ -191,7 +193,7 @@ async def test_a_straggler_that_parks_in_time_is_waited_for() -> None:
     assert set(phases(gym).values()) == {hold.HELD}
 
 
-async def test_commit_gives_the_agents_indexes_to_the_policy() -> None:
+async def test_commit_passes_the_agents_continuations_to_the_policy_servers() -> None:
     first, second = continuation("p7_g2", tools=3), continuation("p8_g0", None)
     gym = five_servers()
     gym["a0"].part.report = wire.Report("", continuations=(first,))
@@ -206,10 +208,10 @@ async def test_commit_gives_the_agents_indexes_to_the_policy() -> None:
 
 
 @pytest.mark.parametrize("saved", [{"p7_g2": 4}, {}], ids=["another revision", "no session"])
-async def test_a_session_that_does_not_fit_leaves_out_its_rollout_alone(
+async def test_a_mismatched_session_leaves_out_only_its_own_rollout(
     saved: dict[str, int],
 ) -> None:
-    """S13: its tool server was started anew, say."""
+    """This happens, for example, when the rollout's tool server has restarted (S13)."""
     gym = five_servers()
     gym["a0"].part.report = wire.Report(
         "", continuations=(continuation("p7_g2", tools=3), continuation("p8_g0", tools=1))
@@ -222,8 +224,10 @@ async def test_a_session_that_does_not_fit_leaves_out_its_rollout_alone(
     assert (facts["continuations"], facts["_rows"]) == (1, {})
 
 
-async def test_a_last_call_that_no_policy_server_has_leaves_out_its_rollout_alone() -> None:
-    """A restore would refuse all of it (R2): nobody can tell where that rollout stands."""
+async def test_a_last_call_that_no_policy_server_has_leaves_out_only_its_rollout() -> None:
+    """That rollout's position is unknown, so including it would make a restore refuse the entire
+    snapshot (R2).
+    """
     gym = five_servers()
     gym["a0"].part.report = wire.Report(
         "", continuations=(continuation("p7_g2"), continuation("p8_g0"))
@@ -248,7 +252,7 @@ async def test_a_rollout_that_starts_over_needs_no_revision() -> None:
     assert merge.restarts(reports) == {"p7_g2": "restart_only"}
 
 
-async def test_a_rollout_of_two_agents_starts_over() -> None:
+async def test_a_rollout_claimed_by_two_agents_starts_over() -> None:
     gym = five_servers()
     for name in ("a0", "a1"):
         gym[name].part.report = wire.Report("", continuations=(continuation("p7_g2"),))
@@ -276,7 +280,7 @@ async def test_a_history_that_one_policy_server_has_is_not_lost() -> None:
     assert list(facts["_rows"]) == ["p7_g2"]
 
 
-async def test_renew_asks_those_who_confirmed() -> None:
+async def test_renew_goes_only_to_the_servers_that_confirmed_prepare() -> None:
     gym = five_servers()
     gym["a0"].faults.append(Fault("prepare", "refuse"))
     actor = actor_of(gym)
@@ -290,7 +294,7 @@ async def test_renew_asks_those_who_confirmed() -> None:
 # -- release -----------------------------------------------------------------------------------
 
 
-async def test_open_order_is_callees_first() -> None:
+async def test_servers_are_reopened_before_the_servers_that_call_them() -> None:
     gym = five_servers()
     actor = await held(gym)
     await actor.abort_checkpoint(release())
@@ -298,8 +302,10 @@ async def test_open_order_is_callees_first() -> None:
     assert set(phases(gym).values()) == {hold.OPEN}
 
 
-async def test_a_server_whose_prepare_got_no_answer_is_released_too() -> None:
-    """S6: it was told before its prepare was sent; those after it were not told."""
+async def test_a_server_whose_prepare_response_was_lost_is_released_too() -> None:
+    """A server is marked for release before its prepare is sent. Servers later in the order were
+    never marked, so they get no release (S6).
+    """
     gym = five_servers()
     gym["a0"].faults.append(Fault("prepare", "lose", times=3))
     actor = actor_of(gym)
@@ -325,7 +331,7 @@ async def test_a_prepare_that_comes_after_its_abort_closes_nothing() -> None:
     assert gym["a0"].phase == hold.OPEN
 
 
-async def test_a_release_goes_past_failures_and_names_the_silent() -> None:
+async def test_a_release_continues_past_failures_and_reports_the_failed_servers() -> None:
     gym = five_servers()
     actor = await held(gym)
     gym["tools"].alive = False
@@ -340,7 +346,7 @@ async def test_a_release_goes_past_failures_and_names_the_silent() -> None:
     }
 
 
-async def test_a_repeated_release_asks_only_the_silent() -> None:
+async def test_a_repeated_release_goes_only_to_the_unconfirmed_servers() -> None:
     gym = five_servers()
     actor = await held(gym)
     gym["p1"].faults.append(Fault("resume", "refuse"))
@@ -351,7 +357,7 @@ async def test_a_repeated_release_asks_only_the_silent() -> None:
     assert gym.log == [("p1", "resume")]
 
 
-async def test_a_silent_kind_leaves_time_for_the_others() -> None:
+async def test_an_unresponsive_kind_of_server_leaves_time_to_release_the_others() -> None:
     gym = five_servers()
     actor = await held(gym)
     gym["tools"].faults.append(Fault("resume", "late"))
@@ -361,14 +367,14 @@ async def test_a_silent_kind_leaves_time_for_the_others() -> None:
     assert gym["a0"].phase == hold.OPEN
 
 
-async def test_an_actor_that_started_afresh_releases_everybody() -> None:
+async def test_a_restarted_coordinator_releases_every_server() -> None:
     gym = five_servers()
     await held(gym)
     await actor_of(gym).abort_checkpoint(release())
     assert set(phases(gym).values()) == {hold.OPEN}
 
 
-async def test_a_lapsed_hold_is_released_for_a_save_but_not_activated_for_a_restore() -> None:
+async def test_an_expired_hold_is_released_for_a_save_but_not_activated_for_a_restore() -> None:
     gym = five_servers()
     actor = await held(gym)
     gym["a0"].lapse()
@@ -383,8 +389,8 @@ async def test_a_lapsed_hold_is_released_for_a_save_but_not_activated_for_a_rest
     assert gym["a1"].activations == 1
 
 
-async def test_a_server_that_restarts_before_activation_is_named() -> None:
-    """R1: not every server was restored, so the restore must not look whole."""
+async def test_a_server_that_restarts_before_activation_is_reported() -> None:
+    """Not every server was restored, so the restore must not appear complete (R1)."""
     gym = five_servers()
     actor = actor_of(gym)
     await actor.fence(wire.FenceOff(**control(fence=SECOND), lease_s=60.0))
@@ -417,7 +423,7 @@ async def test_restore_stages_each_part_where_it_belongs() -> None:
     assert all(server.activations == 0 for server in gym)
 
 
-async def test_what_does_not_end_before_a_restore_is_busy() -> None:
+async def test_fencing_fails_as_busy_if_work_in_flight_does_not_end() -> None:
     gym = five_servers()
     gym["tools"].part.moving, gym["tools"].part.shared = ("p7_g2",), True
     with pytest.raises(
@@ -456,7 +462,7 @@ async def test_acknowledge_and_retire_go_to_every_agent() -> None:
     await actor.close()
 
 
-async def test_a_rollout_runs_on_the_agent_named() -> None:
+async def test_a_rollout_runs_on_the_requested_agent_server() -> None:
     request = wire.RunRequest(
         rollout_id="p7_g2", attempt_index=0, incarnation=3, lineage=0, expect="fresh"
     )

@@ -1,4 +1,4 @@
-"""GymClient: what it sends, and what becomes of each kind of answer and failure."""
+"""What GymClient sends, and how it handles each kind of response and failure."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def answering(status: int, content: bytes) -> GymClient:
     return GymClient([SERVER], TOKEN, transport=transport)
 
 
-async def test_a_message_is_sent_whole_with_the_token() -> None:
+async def test_a_message_is_sent_intact_with_the_token() -> None:
     seen: list[httpx.Request] = []
 
     def handle(request: httpx.Request) -> httpx.Response:
@@ -84,7 +84,7 @@ async def test_an_error_body_is_a_refusal_that_names_the_server() -> None:
         (200, b'{"phase": "open", "extra": 1}', Refused, "extra"),
     ],
 )
-async def test_odd_answers_say_what_came_and_from_whom(
+async def test_an_unexpected_response_raises_an_error_naming_the_problem_and_the_server(
     status: int, content: bytes, kind: type[Refused], words: str
 ) -> None:
     with pytest.raises(kind, match=words) as caught:
@@ -92,7 +92,7 @@ async def test_odd_answers_say_what_came_and_from_whom(
     assert "a0" in str(caught.value)
 
 
-async def test_a_wrong_token_is_refused_by_code() -> None:
+async def test_a_wrong_token_is_refused_as_unauthorized() -> None:
     gym = ScriptedGym(("agent", "a0"))
     client = GymClient(gym.servers, "another", transport=gym)
     with pytest.raises(Refused) as caught:
@@ -101,7 +101,7 @@ async def test_a_wrong_token_is_refused_by_code() -> None:
     assert gym["a0"].phase == "open"
 
 
-async def test_a_lost_answer_is_asked_for_again_and_done_once() -> None:
+async def test_a_request_is_resent_when_its_response_is_lost() -> None:
     gym = ScriptedGym(("agent", "a0"))
     gym["a0"].faults.append(Fault("prepare", "lose", times=2))
     report = await client_of(gym).operate("prepare", gym.servers[0], prepare())
@@ -124,7 +124,7 @@ async def test_a_silent_server_is_unavailable_at_the_deadline() -> None:
         await client_of(gym).operate("resume", gym.servers[0], release(timeout_s=0.01))
 
 
-async def test_a_run_is_sent_once_and_not_again() -> None:
+async def test_a_run_request_is_never_retried() -> None:
     request = wire.RunRequest(
         rollout_id="p7_g2", attempt_index=1, incarnation=3, lineage=0, expect="continuation"
     )
@@ -138,12 +138,12 @@ async def test_a_run_is_sent_once_and_not_again() -> None:
     assert len(gym.log) == 2
 
 
-def test_a_bad_list_of_servers_is_a_wrong_call() -> None:
+def test_duplicate_server_names_raise_a_value_error() -> None:
     with pytest.raises(ValueError, match="two Gym servers are called 'a0'"):
         GymClient([SERVER, GymServer("policy", "a0", "http://p0")], TOKEN)
 
 
-async def test_together_raises_the_first_failure_and_ends_the_others() -> None:
+async def test_gather_or_cancel_raises_the_first_failure_and_cancels_the_rest() -> None:
     ended: list[str] = []
 
     async def waits() -> None:
@@ -162,7 +162,7 @@ async def test_together_raises_the_first_failure_and_ends_the_others() -> None:
     assert ended == ["waits"]
 
 
-async def test_past_failures_goes_on_and_raises_bugs() -> None:
+async def test_gather_refusals_collects_refusals_and_raises_other_errors() -> None:
     done: list[str] = []
 
     async def fails() -> None:
@@ -192,7 +192,7 @@ async def test_past_failures_goes_on_and_raises_bugs() -> None:
         SnapshotRejected(SNAPSHOT, "manifest.json", "is not there"),
     ],
 )
-def test_errors_cross_a_process_border_whole(error: Exception) -> None:
+def test_errors_survive_pickling_intact(error: Exception) -> None:
     copy: Any = pickle.loads(pickle.dumps(error))
     assert type(copy) is type(error)
     assert str(copy) == str(error)

@@ -1,4 +1,7 @@
-"""Connections: reused, given back once, closed when nobody needs them, and none looks at others."""
+"""ConnectionPool reuses connections, takes each back once, and closes those that are not needed.
+
+A request does not scan the other connections.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ REPLY = b"HTTP/1.1 200 OK\r\nSet-Cookie: a=b\r\nContent-Length: 2\r\n\r\nok"
 
 
 class Server:
-    """Answers when it may; counts connections."""
+    """A server that counts its connections and responds only while `go_on` is set."""
 
     def __init__(self) -> None:
         self.open = 0
@@ -51,7 +54,7 @@ async def serving() -> AsyncIterator[tuple[Server, str]]:
 
 
 async def at_once(http: httpx.AsyncClient, url: str, server: Server, count: int) -> None:
-    """So many requests, none answered before all are there."""
+    """Send `count` requests, and hold back every response until all connections are open."""
     server.go_on.clear()
     calls = [asyncio.create_task(http.get(url)) for _ in range(count)]
     await until(lambda: server.open == count)
@@ -59,7 +62,7 @@ async def at_once(http: httpx.AsyncClient, url: str, server: Server, count: int)
     assert {(await call).text for call in calls} == {"ok"}
 
 
-def test_a_request_does_not_look_at_other_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_does_not_scan_the_other_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = list[object]()
     real = connections._Protocol.is_reusable
 
@@ -82,8 +85,8 @@ def test_a_request_does_not_look_at_other_connections(monkeypatch: pytest.Monkey
     assert run(lambda: looks_beside(20)) == run(lambda: looks_beside(1)) == 1
 
 
-async def test_a_machine_that_is_gone_is_noticed_by_a_call_that_waits() -> None:
-    """It ends no connection, and a run may take hours: only probes tell."""
+async def test_connections_use_tcp_keepalive_to_detect_a_dead_machine() -> None:
+    """A dead machine closes no connections and a run may take hours, so only probes detect it."""
     async with serving() as (_, url), httpx.AsyncClient(transport=ConnectionPool()) as http:
         await http.get(url)
         [[(_, connection)]] = http._transport._idle.values()
@@ -92,18 +95,22 @@ async def test_a_machine_that_is_gone_is_noticed_by_a_call_that_waits() -> None:
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) <= 60
 
 
-async def test_idle_ones_are_closed_beyond_a_number(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connections_beyond_the_limit_are_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(connections, "MAX_IDLE", 2)
     async with serving() as (server, url), httpx.AsyncClient(transport=ConnectionPool()) as http:
         await at_once(http, url, server, 5)
         await until(lambda: server.open == 2)
         await at_once(http, url, server, 2)
         assert len(server.writers) == 5
-    await until(lambda: server.open == 0)  # closed with the client
+    await until(lambda: server.open == 0)  # Closing the client closes the rest.
 
 
-async def test_old_ones_are_closed_while_others_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a pause all of them are old, and everybody begins at the same instant."""
+async def test_concurrent_requests_succeed_while_expired_connections_are_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """After a pause, every connection has expired and all callers resume at the same instant."""
     async with serving() as (server, url), httpx.AsyncClient(transport=ConnectionPool()) as http:
         await at_once(http, url, server, 5)
         monkeypatch.setattr(connections, "MAX_IDLE_S", -1.0)
@@ -111,7 +118,7 @@ async def test_old_ones_are_closed_while_others_are_taken(monkeypatch: pytest.Mo
         assert {reply.text for reply in replies} == {"ok"}
 
 
-async def test_a_call_that_is_cut_off_leaves_nothing_behind() -> None:
+async def test_a_cancelled_call_closes_its_connection() -> None:
     async with serving() as (server, url), httpx.AsyncClient(transport=ConnectionPool()) as http:
         server.go_on.clear()
         call = asyncio.create_task(http.get(url))
@@ -136,7 +143,7 @@ async def test_a_call_that_outlives_its_client_leaves_no_connection() -> None:
         await until(lambda: server.open == 0)
 
 
-async def test_a_reply_that_is_cut_off_as_it_is_closed_leaves_no_connection(
+async def test_a_cancellation_while_closing_a_response_leaks_no_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class CutOff(httpx.AsyncByteStream):

@@ -90,7 +90,7 @@ async def test_a_write_that_failed_behind_a_relay_is_not_repeated(monkeypatch):
 
 
 @given(st.lists(st.sets(st.sampled_from(POLICIES), max_size=4), max_size=3))
-def test_a_policy_server_is_told_of_every_rollout_that_can_have_called_it(losses):
+def test_a_policy_server_is_sent_every_rollout_that_may_have_called_it(losses):
     index, names = PolicyIndex(POLICIES, by_home=True), [f"p{number}" for number in range(30)]
     were_lost, told = set(), set()
     for lost in [set(), *losses]:

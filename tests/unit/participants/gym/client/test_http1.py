@@ -1,4 +1,4 @@
-"""Http1Connection: whatever HTTP lets a server answer arrives whole, or is an error of httpx."""
+"""Http1Connection returns any valid HTTP response intact, and otherwise raises an httpx error."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ PLAIN = OK + b"Content-Length: 2\r\n\r\nok"
 
 
 class Server:
-    """Gives each question the next answer, the last one again and again. hang_up: after each."""
+    """A server that sends the given responses in order and then repeats the last one.
+
+    With `hang_up`, it closes the connection after each response.
+    """
 
     def __init__(self, *answers: bytes, hang_up: bool = False) -> None:
         self._answers, self._hang_up = list(answers), hang_up
@@ -63,7 +66,7 @@ async def asking(
     await hung_up(listener, server.writers)
 
 
-async def test_a_question_goes_out_as_it_is_and_the_next_on_the_same_connection() -> None:
+async def test_requests_are_sent_unchanged_and_reuse_the_connection() -> None:
     server = Server(PLAIN)
     async with asking(server) as http:
         for _ in range(3):
@@ -82,12 +85,12 @@ async def test_a_question_goes_out_as_it_is_and_the_next_on_the_same_connection(
         (OK + b"Transfer-Encoding: chunked\r\n\r\n1\r\no\r\n1\r\nk\r\n0\r\n\r\n", False),
         (b"HTTP/1.1 103 Early Hints\r\n\r\n" + PLAIN, False),
         (OK + b"Connection: close\r\nContent-Length: 2\r\n\r\nok", True),
-        (OK + b"\r\nok", True),  # until the connection ends
+        (OK + b"\r\nok", True),  # The body ends when the connection closes.
         (b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\nok", True),
-        (PLAIN, True),  # it did not say that it would hang up
+        (PLAIN, True),  # The server closes the connection without announcing it.
     ],
 )
-async def test_every_form_of_an_answer_is_heard_whole(answer: bytes, hang_up: bool) -> None:
+async def test_every_form_of_response_is_received_completely(answer: bytes, hang_up: bool) -> None:
     server, line = Server(answer, hang_up=hang_up), Http1Connection(httpx.create_ssl_context)
     async with asking(server, line) as http:
         for number in (1, 2):
@@ -99,7 +102,7 @@ async def test_every_form_of_an_answer_is_heard_whole(answer: bytes, hang_up: bo
 @pytest.mark.parametrize(
     "answer", [b"", OK, OK + b"Content-Length: 3\r\n\r\nok", b"SSH-2.0-OpenSSH_9.2\r\n\r\n"]
 )
-async def test_half_an_answer_is_an_error_and_the_next_question_has_a_new_connection(
+async def test_a_truncated_or_invalid_response_raises_and_the_next_request_reconnects(
     answer: bytes,
 ) -> None:
     server = Server(answer, PLAIN, hang_up=True)
@@ -109,7 +112,7 @@ async def test_half_an_answer_is_an_error_and_the_next_question_has_a_new_connec
         assert (await http.post("/", content=b"{}")).text == "ok"
 
 
-async def test_a_control_message_asks_for_no_coding_and_undoes_one_that_comes() -> None:
+async def test_a_control_message_requests_identity_encoding_but_still_decodes_gzip() -> None:
     server = Server(OK + b"Content-Encoding: gzip\r\n\r\n" + gzip.compress(b"ok"), hang_up=True)
     caller = MinimalClient(ConnectionPool(), None)
     async with asking(server, caller.transport) as http:
@@ -125,7 +128,7 @@ async def test_a_request_for_a_new_connection_takes_no_idle_one() -> None:
     assert len(server.writers) == 2
 
 
-async def test_a_server_that_is_away_is_an_error_with_a_reason() -> None:
+async def test_an_unreachable_server_raises_a_connect_error_with_a_message() -> None:
     async with asking(Server(PLAIN)) as http:
         url = http.base_url
     async with httpx.AsyncClient(transport=ConnectionPool()) as http:
@@ -133,7 +136,7 @@ async def test_a_server_that_is_away_is_an_error_with_a_reason() -> None:
             await http.post(url, content=b"{}")
 
 
-async def test_over_tls_only_a_server_that_it_trusts_is_told_anything() -> None:
+async def test_a_tls_request_is_sent_only_to_a_trusted_server() -> None:
     authority, ours, theirs = trustme.CA(), _tls(ssl.Purpose.SERVER_AUTH), _tls()
     authority.issue_cert("127.0.0.1").configure_cert(theirs)
     authority.configure_trust(ours)
@@ -208,7 +211,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-async def test_responses_and_errors_are_those_of_httpxs_own_transport(case: str) -> None:
+async def test_responses_and_errors_match_the_default_httpx_transport(case: str) -> None:
     script, request = CASES[case]
     expected = await outcome(httpx.AsyncHTTPTransport(), script, **request)
     assert await outcome(ConnectionPool(), script, **request) == expected

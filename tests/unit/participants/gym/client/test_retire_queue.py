@@ -1,4 +1,7 @@
-"""The actor has policy and resource servers forget what is over: beside its work, and only that."""
+"""The coordinator makes policy and resource servers forget rollouts that have ended.
+
+It does so in the background, and retires no other rollouts.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ TASK = {"turns": 1, "say": "x"}
 
 @pytest.fixture
 def anyio_backend() -> Any:
-    """Nothing here waits for the clock, and a deadline passes only when nobody has work."""
+    """Use virtual time, so that no test sleeps and deadlines pass only when all tasks are idle."""
     return "asyncio", {"loop_factory": VirtualTimeLoop}
 
 
@@ -34,12 +37,12 @@ def finished(*names: str) -> list[wire.ResultRef]:
 
 
 def retired(gym: ScriptedGym, name: str) -> list[str]:
-    """Rollouts that this server was told to forget."""
+    """Return the rollouts that this server was told to forget."""
     return [rollout for message in gym[name].received for rollout in message.rollouts]
 
 
 async def test_a_long_job_leaves_nothing_behind(tmp_path: Any) -> None:
-    """Finished and dropped rollouts: of both nothing stays on any server."""
+    """Neither finished nor dropped rollouts leave state on the policy and resource servers."""
     cluster = JobAttempt(tmp_path, replicas(2, 2, policies=2))
     others = [server for name, server in cluster.servers.items() if cluster.kinds[name] != "agent"]
     for number in range(20):
@@ -56,7 +59,7 @@ async def test_a_long_job_leaves_nothing_behind(tmp_path: Any) -> None:
     await cluster.actor.close()
 
 
-async def test_each_rollout_is_retired_where_its_home_is() -> None:
+async def test_each_rollout_is_retired_on_its_home_replica() -> None:
     told: dict[str, list[str]] = {}
 
     def answer(request: httpx.Request) -> httpx.Response:
@@ -77,8 +80,8 @@ async def test_each_rollout_is_retired_where_its_home_is() -> None:
     assert told["y"] == names
 
 
-async def test_only_what_an_agent_says_is_over_is_retired() -> None:
-    """One in another language may pass it on itself, and say nothing."""
+async def test_an_acknowledged_rollout_is_retired_only_if_its_agent_reports_it_ended() -> None:
+    """An agent server in another language may retire the rollout itself and report nothing."""
     gym = five_servers()
     gym["a0"].over = gym["a1"].over = False
     actor = actor_of(gym)
@@ -89,7 +92,7 @@ async def test_only_what_an_agent_says_is_over_is_retired() -> None:
     await actor.close()
 
 
-async def test_an_agent_that_is_away_does_not_keep_the_others_from_forgetting() -> None:
+async def test_an_unreachable_agent_does_not_block_retiring_on_other_servers() -> None:
     gym = five_servers()
     gym["a1"].alive = False
     actor = actor_of(gym)
@@ -101,7 +104,7 @@ async def test_an_agent_that_is_away_does_not_keep_the_others_from_forgetting() 
 
 
 @pytest.mark.parametrize("what", ["refuse", "late"])
-async def test_a_server_that_does_not_take_it_holds_nobody_up(what: Any) -> None:
+async def test_a_server_that_refuses_or_delays_a_retire_does_not_block_acks(what: Any) -> None:
     gym = five_servers()
     gym["tools"].faults.append(Fault("retire", what, times=1000))
     actor, before = actor_of(gym), len(asyncio.all_tasks())
@@ -109,12 +112,15 @@ async def test_a_server_that_does_not_take_it_holds_nobody_up(what: Any) -> None
     for number in range(100):
         await actor.acknowledge(finished(f"p{number}_g0"), 5.0, 1)
     assert asyncio.get_running_loop().time() - began_s < 5.0
-    assert len(asyncio.all_tasks()) - before <= 3 * 3  # of each server one, and its call's
+    # Each server needs only one task, plus the tasks of its current call.
+    assert len(asyncio.all_tasks()) - before <= 3 * 3
     await actor.close()
     await until(lambda: len(asyncio.all_tasks()) <= before + (what == "late"))
 
 
-async def test_of_what_waits_for_a_silent_server_the_newest_is_kept(monkeypatch: Any) -> None:
+async def test_the_queue_of_an_unresponsive_server_keeps_the_newest_rollouts(
+    monkeypatch: Any,
+) -> None:
     monkeypatch.setattr(retire_queue, "MAX_WAITING", 5)
     gym = five_servers()
     gym["tools"].faults.append(Fault("retire", "late"))
@@ -128,8 +134,10 @@ async def test_of_what_waits_for_a_silent_server_the_newest_is_kept(monkeypatch:
 
 
 @pytest.mark.parametrize("kind", ["agent", "policy", "resource"])
-async def test_a_message_of_older_books_ends_no_newer_run(tmp_path: Any, kind: wire.Kind) -> None:
-    """Also on a server that was started anew, and knows of no restore."""
+async def test_a_retire_from_an_older_incarnation_does_not_end_a_newer_run(
+    tmp_path: Any, kind: wire.Kind
+) -> None:
+    """This holds even on a restarted server that has seen no restore."""
     cluster = JobAttempt(tmp_path, replicas(1, 1))
     await cluster.actor.run_rollout("agent/0", run_request(incarnation=2, task=TASK))
     servers = [server for name, server in cluster.servers.items() if cluster.kinds[name] == kind]

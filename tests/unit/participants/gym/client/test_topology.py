@@ -1,4 +1,4 @@
-"""R10: a snapshot is restored onto another number of servers, or refused by name."""
+"""A snapshot restores onto a different number of servers, or is refused with the reason (R10)."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from quiesce.participants.data_plane.plane import TRAIN
 from tests.cluster import ROLLOUTS, TURNS, JobAttempt, Names, replicas
 from tests.gym_world import until
 
-HALF = len(ROLLOUTS) * TURNS // 2  # replies: every rollout is under way then
+HALF = len(ROLLOUTS) * TURNS // 2  # After this many model replies, every rollout is in flight.
 ONE_OF_EACH: Names = {"agent": "agent", "policy": "policy", "tools": "resource"}
 
 
 async def saved(root: Path, kinds: Names, **changes: Any) -> JobAttempt:
-    """Every rollout is saved while it waits for a reply. Only the trainer dies."""
+    """Save while every rollout is waiting for a reply, then stop only the trainer."""
     cluster = JobAttempt(root, kinds, answers=HALF, **changes)
     await cluster.engine.restore(if_none="start")
     await cluster.play()
@@ -31,7 +31,7 @@ async def saved(root: Path, kinds: Names, **changes: Any) -> JobAttempt:
 
 
 def first_life(root: Path, kinds: Names, **changes: Any) -> list[str]:
-    """Everything dies. Returns its effects."""
+    """Run and save a first attempt, stop everything, and return the tool effects it applied."""
     return asyncio.run(saved(root, kinds, **changes)).applied()
 
 
@@ -49,7 +49,10 @@ def must_have_continued(found: Restored) -> None:
 
 
 async def counts(cluster: JobAttempt) -> set[tuple[int, ...]]:
-    """What the tool answered each rollout; the same to all if each session is of its instant."""
+    """Return the distinct sequences of counts that the tool gave the rollouts.
+
+    There is only one if every session was restored to the same moment as its rollout.
+    """
     rows = await cluster.plane.get_rows(TRAIN, ROLLOUTS)
     histories = [json.loads(row["result"])["history"] for row in rows.values()]
     return {tuple(count for _, count in history) for history in histories}
@@ -66,7 +69,9 @@ async def counts(cluster: JobAttempt) -> set[tuple[int, ...]]:
     ],
 )
 @pytest.mark.sampled(2)
-def test_every_rollout_goes_on_where_it_stood(tmp_path: Path, before: Names, after: Names) -> None:
+def test_every_rollout_continues_from_where_it_was_saved(
+    tmp_path: Path, before: Names, after: Names
+) -> None:
     applied = first_life(tmp_path, before)
 
     async def second_life() -> None:
@@ -82,7 +87,7 @@ def test_every_rollout_goes_on_where_it_stood(tmp_path: Path, before: Names, aft
     asyncio.run(second_life())
 
 
-def test_a_service_that_saved_nothing_may_come_back_as_one_that_is_saved(tmp_path: Path) -> None:
+def test_a_restart_only_service_may_be_restored_as_one_with_a_codec(tmp_path: Path) -> None:
     first_life(tmp_path, ONE_OF_EACH, tools={"codec": None, "mode": "restart_only"})
 
     async def second_life() -> None:
@@ -95,8 +100,8 @@ def test_a_service_that_saved_nothing_may_come_back_as_one_that_is_saved(tmp_pat
     asyncio.run(second_life())
 
 
-def test_a_server_that_lives_on_gets_its_share(tmp_path: Path) -> None:
-    """Its sessions are replaced, and the agents of before, which still run, are refused there."""
+def test_a_surviving_server_gets_its_share_of_the_sessions(tmp_path: Path) -> None:
+    """Its sessions are replaced, and it refuses the old agent servers, which are still running."""
 
     async def main() -> None:
         old = await saved(tmp_path, replicas(2, 1))
@@ -113,9 +118,10 @@ def test_a_server_that_lives_on_gets_its_share(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_there_and_back_on_purpose(tmp_path: Path) -> None:
-    """Saved on two agents and three tool servers, gone on with on one and two, and from there back
-    to the first snapshot, on three and one."""
+def test_going_back_to_an_older_snapshot_works_across_topologies(tmp_path: Path) -> None:
+    """The job is saved on two agent servers and three tool servers, and continues on one and two.
+    It then goes back to the first snapshot on three and one.
+    """
     first_life(tmp_path, replicas(2, 3))
     (first,) = (path.name for path in tmp_path.glob("snapshot_*"))
 
@@ -137,8 +143,8 @@ def test_there_and_back_on_purpose(tmp_path: Path) -> None:
     asyncio.run(third_life())
 
 
-def test_sessions_that_are_made_again_are_made_where_they_go(tmp_path: Path) -> None:
-    """An environment without a codec: its requests are saved, and move as sessions do."""
+def test_replayed_sessions_are_rebuilt_on_their_new_replicas(tmp_path: Path) -> None:
+    """Without a codec, an environment's requests are saved, and they move just as sessions do."""
     replayed = {"codec": None, "mode": "replay"}
     first_life(tmp_path, replicas(1, 3), tools=replayed)
 
@@ -153,7 +159,7 @@ def test_sessions_that_are_made_again_are_made_where_they_go(tmp_path: Path) -> 
 
 
 def test_a_rollout_that_two_agents_claimed_starts_over_on_one(tmp_path: Path) -> None:
-    """Its parts would meet in one server."""
+    """Both saved copies of the rollout would end up on the same agent server."""
 
     async def main() -> None:
         old = JobAttempt(tmp_path, replicas(2, 1), answers=0)
@@ -176,7 +182,7 @@ def test_a_rollout_that_two_agents_claimed_starts_over_on_one(tmp_path: Path) ->
     asyncio.run(main())
 
 
-def test_whoever_takes_a_restore_over_lists_the_same_servers(tmp_path: Path) -> None:
+def test_the_process_that_takes_over_a_restore_must_list_the_same_servers(tmp_path: Path) -> None:
     first_life(tmp_path, replicas(1, 2))
 
     async def main() -> None:
@@ -212,7 +218,9 @@ REFUSED: dict[str, tuple[Names, dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("what", REFUSED)
-def test_another_kind_is_refused_before_anybody_is_told(tmp_path: Path, what: str) -> None:
+def test_an_incompatible_topology_is_refused_before_any_server_is_fenced(
+    tmp_path: Path, what: str
+) -> None:
     shared = {"isolation": "shared"}
     first_life(tmp_path, replicas(1, 3), tools=shared)
     kinds, changes, why = REFUSED[what]

@@ -1,4 +1,4 @@
-"""Long lists are said once, and then their changes: the listener always has all of them (W20)."""
+"""Long lists are sent once and then as deltas. The receiver always has the full lists (W20)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LISTS = st.dictionaries(st.sampled_from("abcde"), st.integers(0, 3))
 
 
 class Said:
-    """What a server says, and how."""
+    """The sending side: a server's tracked lists and the DeltaSender that reports them."""
 
     def __init__(self) -> None:
         self.books = {
@@ -41,7 +41,7 @@ class Said:
 @given(
     st.lists(st.tuples(LISTS, st.sampled_from(["heard", "lost", "teller anew", "listener anew"])))
 )
-def test_whatever_gets_lost_the_listener_has_what_was_said_last(said):
+def test_the_receiver_has_the_latest_lists_despite_lost_messages_and_restarts(said):
     server, listener = Said(), DeltaReceiver()
     for revisions, event in said:
         server = Said() if event == "teller anew" else server
@@ -55,7 +55,7 @@ def test_whatever_gets_lost_the_listener_has_what_was_said_last(said):
             assert continued == revisions.keys()
 
 
-def test_only_changes_are_said():
+def test_only_changes_are_sent():
     server, listener = Said(), DeltaReceiver()
     server.becomes({"a": 1, "b": 1, "c": 1})
     expand_report(server.answer(""), listener)
@@ -65,7 +65,7 @@ def test_only_changes_are_said():
     assert answer.delta.gone == {"revisions": ("c",), "continuations": ("c",)}
 
 
-def test_changes_to_what_was_never_heard_are_refused():
+def test_a_delta_against_an_unknown_version_is_refused():
     with pytest.raises(Refused, match=wire.UNKNOWN_DELTA):
         DeltaReceiver().apply({"revisions": {}}, wire.Delta(since="before", now="after"))
 
@@ -81,8 +81,8 @@ CHANGES = st.lists(
 
 
 @given(CHANGES)
-def test_a_reader_of_a_book_misses_nothing(changes):
-    """Who applies its news to a copy always has the whole book."""
+def test_a_reader_of_a_tracked_dict_misses_no_change(changes):
+    """A copy to which the reported changes are applied always equals the original."""
     book, copy = TrackedDict[int](), dict[str, int]()
     news = book.changes()
     for what, *arguments in [*changes, ("read",)]:
@@ -97,7 +97,7 @@ def test_a_reader_of_a_book_misses_nothing(changes):
         assert copy == book.entries
 
 
-def test_what_stays_as_it_was_is_no_news():
+def test_an_unchanged_entry_is_not_reported_as_a_change():
     book = TrackedDict[int]()
     book.replace_all({"a": 1, "b": 1})
     news = book.changes()

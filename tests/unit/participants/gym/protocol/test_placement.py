@@ -1,4 +1,4 @@
-"""Where a rollout's state is (R10)."""
+"""Placement of a rollout's state on the replicas of a service (R10)."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ ROLLOUTS = [f"p{group}_g{member}" for group in range(250) for member in range(4)
 THREE = ("tools/0", "tools/1", "tools/2")
 
 
-def test_everybody_finds_the_same_home_whatever_the_order() -> None:
+def test_a_rollouts_home_does_not_depend_on_the_order_of_the_replicas() -> None:
     for name in ROLLOUTS:
         assert home(name, THREE) == home(name, reversed(THREE))
-    # In every release: an agent server and a tool server may be of two.
+    # Placement must never change: an agent server and a tool server may run different releases.
     assert "".join(home(name, THREE)[-1] for name in ROLLOUTS[:4]) == "1020"
 
 
-def test_rollouts_are_spread_and_few_move() -> None:
+def test_rollouts_are_spread_evenly_and_only_those_of_a_removed_replica_move() -> None:
     ten = [f"tools/{n}" for n in range(10)]
     before = {name: home(name, ten) for name in ROLLOUTS}
     counts = Counter(before.values())
@@ -36,7 +36,7 @@ def test_rollouts_are_spread_and_few_move() -> None:
     assert {before[name] for name in moved} == {ten[-1]}, "only those whose home is gone"
 
 
-def test_what_a_server_reads() -> None:
+def test_a_server_reads_its_own_files_or_all_of_its_service_if_replicas_changed() -> None:
     files = {name: entry(f"gym/resource/{name}/sessions.jsonl") for name in ("tools/0", "tools/1")}
     other = entry("gym/agent/agent/0/finished.jsonl")
     saved = (*files.values(), other)
@@ -63,7 +63,7 @@ def test_what_a_server_reads() -> None:
         ([("resource", "tools/")], "cannot be a folder"),
     ],
 )
-def test_names_that_do_not_fit_are_refused_at_once(
+def test_invalid_server_names_are_refused_by_the_constructor(
     servers: list[tuple[wire.Kind, str]], why: str
 ) -> None:
     with pytest.raises(ValueError, match=why):
@@ -87,7 +87,7 @@ def problems(*found: wire.Capabilities) -> list[str]:
     return topology.problems(listed, {capabilities.name: capabilities for capabilities in found})
 
 
-def test_replicas_are_alike() -> None:
+def test_replicas_must_have_the_same_capabilities() -> None:
     policy, tools = said("policy", "policy"), said("resource", "tools/0")
     assert problems(policy, tools, said("resource", "tools/1")) == []
     (problem,) = problems(policy, tools, said("resource", "tools/1", isolation="shared"))
@@ -99,7 +99,8 @@ def test_replicas_are_alike() -> None:
     ("calls", "words"),
     [
         (("policy/0", "policy/1", "tools"), ""),
-        (("policy/0", "policy/1", "judge/0", "judge/1"), ""),  # not ours: nothing of it is saved
+        # The trainer does not list the judge, so none of its state is saved.
+        (("policy/0", "policy/1", "judge/0", "judge/1"), ""),
         (
             ("policy/0", "policy/2"),
             "agent calls policy/0, policy/2, but the trainer lists policy/0, policy/1",
@@ -108,7 +109,7 @@ def test_replicas_are_alike() -> None:
         (("model",), "agent calls none of the policy servers"),
     ],
 )
-def test_an_agent_server_knows_the_replicas_that_are_listed(
+def test_an_agent_server_must_call_the_replicas_that_the_trainer_lists(
     calls: tuple[str, ...], words: str
 ) -> None:
     others = (said("policy", "policy/0"), said("policy", "policy/1"), said("resource", "tools/0"))
@@ -116,5 +117,5 @@ def test_an_agent_server_knows_the_replicas_that_are_listed(
     assert [words in problem for problem in found] == [True] * bool(words)
 
 
-def test_a_single_policy_server_may_have_another_name_for_an_agent() -> None:
+def test_an_agent_may_call_a_single_policy_server_by_another_name() -> None:
     assert problems(said("policy", "p0"), said("agent", "a", calls=("policy", "tools"))) == []

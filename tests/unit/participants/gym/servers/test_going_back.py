@@ -1,4 +1,4 @@
-"""Gym servers that lived on through a line that is left: run numbers, late words (R4, R9)."""
+"""Going back to an older snapshot on running Gym servers: run numbers, late messages (R4, R9)."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ import pytest
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import GymHarness, code, fence, until
 
-GOING_BACK = fence(2, incarnation=2)  # a restore has an incarnation of its own
+GOING_BACK = fence(2, incarnation=2)  # A restore has its own incarnation.
 
 
 async def went_on(tmp_path: Path) -> tuple[GymHarness, wire.RunReply]:
-    """p7_g2 is saved with its first model call under way; then it starts over again and again, as
-    runs 1 to 5 of incarnation 1, and finishes. The servers go back to the snapshot."""
+    """Return servers that went back to a snapshot of p7_g2, and its last reply before that.
+
+    The snapshot is taken with the first model call in flight. The rollout then starts over as
+    runs 1 to 5 of incarnation 1, and finishes.
+    """
     world = GymHarness(tmp_path)
     world.upstream.open.clear()
     first = world.start()
@@ -30,7 +33,7 @@ async def went_on(tmp_path: Path) -> tuple[GymHarness, wire.RunReply]:
     return world, reply
 
 
-async def test_lower_run_numbers_of_the_new_line_are_accepted_higher_ones_of_the_old_refused(
+async def test_runs_of_the_abandoned_line_are_stale_despite_their_higher_numbers(
     tmp_path: Path,
 ) -> None:
     world, _ = await went_on(tmp_path)
@@ -40,7 +43,7 @@ async def test_lower_run_numbers_of_the_new_line_are_accepted_higher_ones_of_the
     assert code(await world.start(attempt_index=9)) == (409, wire.STALE_ATTEMPT)
 
 
-async def test_an_ack_of_the_line_that_is_left_drops_no_result(tmp_path: Path) -> None:
+async def test_an_ack_from_the_abandoned_line_does_not_drop_a_result(tmp_path: Path) -> None:
     world, _ = await went_on(tmp_path)
     run = {"attempt_index": 1, "incarnation": 2, "expect": "continuation"}
     reply = await world.run(**run)
@@ -52,7 +55,7 @@ async def test_an_ack_of_the_line_that_is_left_drops_no_result(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("kind", ["agent", "policy", "resource"])
-async def test_a_group_dropped_on_the_line_that_is_left_lives_on_the_new_one(
+async def test_a_retire_message_from_the_abandoned_line_is_ignored(
     tmp_path: Path, kind: str
 ) -> None:
     world, _ = await went_on(tmp_path)

@@ -12,7 +12,7 @@ from quiesce.participants.gym.protocol import wire
 from tests.gym_world import KINDS, GymHarness, code, fence, lines, release, send, until
 
 
-async def test_a_run_without_snapshots(tmp_path):
+async def test_a_run_without_snapshots_returns_its_result_and_rows(tmp_path):
     world = GymHarness(tmp_path)
     reply = await world.run()
     assert [count for _, count in reply.result] == [1, 3, 6]
@@ -41,7 +41,7 @@ async def test_a_restored_run_continues_as_if_nothing_had_happened(tmp_path):
         "resource_state_revisions": {"tools": 1},
     }  # fmt: skip
 
-    for incarnation in (2, 3):  # the same snapshot twice gives run 1 twice (R3)
+    for incarnation in (2, 3):  # Each restore of the same snapshot continues as run 1 (R3).
         new = GymHarness(tmp_path)
         await new.stage(fence(1, incarnation), snapshot, saved)
         await new.release(fence(1, incarnation))
@@ -60,8 +60,11 @@ async def test_a_restored_run_continues_as_if_nothing_had_happened(tmp_path):
 @pytest.mark.parametrize("drain", ["calls", "none"])
 @pytest.mark.parametrize("seed", range(8))
 async def test_crashes_at_any_turn_change_no_history(tmp_path, seed, drain):
-    """Several rollouts, snapshots at random moments, a crash after each, work after each
-    snapshot lost: the histories and rows are those of a run that nobody interrupted."""
+    """Histories and rows match those of an uninterrupted run.
+
+    Several rollouts are saved at random moments. A crash follows each snapshot, and loses the
+    work done since then.
+    """
 
     random = Random(seed)
     names = [f"p{n}_g0" for n in range(5)]
@@ -81,7 +84,7 @@ async def test_crashes_at_any_turn_change_no_history(tmp_path, seed, drain):
         snapshot, saved = await world.save(fence(2, incarnation), drain=drain)
         await world.release(fence(2, incarnation))
         for _ in range(random.randint(0, 200)):
-            await asyncio.sleep(0)  # work that the crash loses
+            await asyncio.sleep(0)  # The crash loses this work.
         rows = world.sink.rows
         world = GymHarness(tmp_path)
         kept = {row for named in saved["agent"].rows.values() for row in named}
@@ -99,7 +102,7 @@ async def test_crashes_at_any_turn_change_no_history(tmp_path, seed, drain):
 
 
 def _next_starts(saved: wire.Report, incarnation: int, starts: dict) -> dict:
-    """What a controller re-sends: run n+1, with what it knows that the agent has (R7)."""
+    """Return the requests that a controller resends: run n+1, expecting the saved state (R7)."""
     places = {line.rollout_id: line.last_committed_model_call_id for line in saved.continuations}
     finished = {result.rollout_id for result in saved.finished}
     result = {}
@@ -119,7 +122,7 @@ def _next_starts(saved: wire.Report, incarnation: int, starts: dict) -> dict:
 
 
 async def test_a_server_started_after_the_restore_began_refuses_to_activate(tmp_path):
-    """R1: it has nothing staged; answering 200 would make the restore look whole."""
+    """It has nothing staged, so responding with 200 would make the restore look complete (R1)."""
 
     world = GymHarness(tmp_path)
     resume = evolve(release(fence(2)), activate=True)
@@ -128,8 +131,8 @@ async def test_a_server_started_after_the_restore_began_refuses_to_activate(tmp_
         assert code(answer) == (409, wire.INVALID_PHASE), kind
 
 
-async def test_a_slow_call_to_a_stateless_server_costs_its_own_rollout_only(tmp_path):
-    """H8: there is no session that could be left out, and nothing that would have to be."""
+async def test_a_slow_call_to_a_stateless_server_leaves_out_only_its_own_rollout(tmp_path):
+    """A stateless server has no session to leave out, and does not need to leave one out (H8)."""
     world, by = GymHarness(tmp_path, codec=None, mode="stateless"), fence(1)
     world.counter.open.clear()
     slow = world.start()

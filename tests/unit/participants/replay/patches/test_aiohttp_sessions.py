@@ -1,4 +1,4 @@
-"""aiohttp sessions that a loop makes itself: they come through the run's transport."""
+"""Requests from a loop's own aiohttp sessions go through the run's transport."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def result_of(tmp_path: Any, loop: Any) -> Any:
     return asyncio.run(main())
 
 
-def test_replies_are_aiohttps_own(tmp_path: Any) -> None:
+def test_replies_behave_as_normal_aiohttp_responses(tmp_path: Any) -> None:
     async def loop(task: Any, http: httpx.AsyncClient) -> Any:
         async with aiohttp.ClientSession(raise_for_status=True) as session:
             message = {"role": "user", "content": "x" * 1_000_000}
@@ -39,7 +39,7 @@ def test_replies_are_aiohttps_own(tmp_path: Any) -> None:
     assert (reply.turns, world.counter.applied) == (1, ["p7_g2"])
 
 
-def test_an_error_status_and_a_time_out_are_told_as_aiohttp_tells_them(tmp_path: Any) -> None:
+def test_an_error_status_and_an_unknown_host_raise_aiohttps_exceptions(tmp_path: Any) -> None:
     async def loop(task: Any, http: httpx.AsyncClient) -> Any:
         told = []
         async with aiohttp.ClientSession() as session:
@@ -59,7 +59,7 @@ def test_an_error_status_and_a_time_out_are_told_as_aiohttp_tells_them(tmp_path:
     assert reply.result == [500, 500, "no such server"]
 
 
-def test_a_request_without_a_body(tmp_path: Any) -> None:
+def test_a_request_without_a_body_reaches_the_server(tmp_path: Any) -> None:
     async def loop(task: Any, http: httpx.AsyncClient) -> Any:
         async with aiohttp.ClientSession() as session:
             return (await session.get(ADD)).status
@@ -68,7 +68,7 @@ def test_a_request_without_a_body(tmp_path: Any) -> None:
     assert reply.result == httpx.codes.METHOD_NOT_ALLOWED
 
 
-async def test_outside_of_runs_aiohttp_is_the_real_one(tmp_path: Any) -> None:
+async def test_outside_a_run_aiohttp_makes_real_connections(tmp_path: Any) -> None:
     GymHarness(tmp_path)
     async with aiohttp.ClientSession() as session:
         with pytest.raises(aiohttp.ClientConnectorError, match=r"127\.0\.0\.1:9"):

@@ -1,4 +1,4 @@
-"""A loop that survives its cancellation must not reach the session that a restore has put back."""
+"""A loop that survives its cancellation must not reach a restored session."""
 
 import asyncio
 import contextlib
@@ -16,7 +16,7 @@ from tests.gym_world import TOKEN, run_request
 
 async def with_aiohttp(url):
     async with aiohttp.ClientSession() as session:
-        while True:  # as NeMo Gym does
+        while True:  # Retry forever, as NeMo Gym does.
             with contextlib.suppress(Exception):
                 return (await session.post(url)).close()
             await asyncio.sleep(0)

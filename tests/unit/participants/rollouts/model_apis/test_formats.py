@@ -1,4 +1,4 @@
-"""Each reply format agrees with its own example. `tests/replies.py` has real servers'."""
+"""Each reply format agrees with its own example. `tests/replies.py` has real servers' replies."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_a_format_is_found_by_its_path(known):
 
 
 @each
-def test_a_stream_says_what_the_whole_reply_says(known):
+def test_a_streamed_reply_has_the_same_outputs_as_a_plain_reply(known):
     outputs = known.outputs(known.fold([*known.events(GENERATION)]))
     assert outputs == known.outputs(known.reply(GENERATION))
     assert [(output.ids, output.logprobs) for output in outputs] == [
@@ -35,8 +35,8 @@ def test_a_stream_ends_with_its_last_event_or_fails(known):
 
 
 @each
-def test_what_brings_a_field_can_be_asked_for(known):
-    """A misspelt name would leave the field in replies to loops that did not ask for it."""
+def test_each_added_reply_field_maps_to_a_known_request_option(known):
+    """A misspelt name would leave the field in replies to loops that did not request it."""
     most = {**known.asks[0], **known.asks_for({"stream": True})[0]}
     names = {
         f"{name}:{item}"

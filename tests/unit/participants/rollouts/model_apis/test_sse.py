@@ -1,4 +1,4 @@
-"""Server-sent events: cut out of any pieces, read and written."""
+"""Server-sent events: splitting them from arbitrary chunks, reading them and writing them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from quiesce.participants.rollouts.model_apis import sse
 
 
 @pytest.mark.parametrize("end", [b"\n\n", b"\r\n\r\n", b"\r\r"])
-def test_events_of_any_line_end_and_in_any_pieces(end):
+def test_events_are_split_with_any_line_ending_and_chunk_size(end):
     line = end[: len(end) // 2]
     body = b": comment" + end + b"event: x" + line + b'data: {"a":' + line + b"data: 1}" + end
     for size in (1, 2, 3, 5, len(body)):
@@ -24,12 +24,12 @@ def test_events_of_any_line_end_and_in_any_pieces(end):
 
 
 @pytest.mark.parametrize("data", [{"a": 1}, {"type": "x", "b": "ü"}, "[DONE]"])
-def test_an_event_says_what_it_was_made_of(data):
+def test_data_round_trips_through_an_event(data):
     assert sse.data_of(sse.event_of(data)) == data
 
 
 def by_the_standard(body):
-    """The data of each event that is dispatched, line by line as in HTML 9.2.6."""
+    """Yield the data of each dispatched event, parsing line by line as in HTML 9.2.6."""
     data = []
     for line in body.replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n"):
         if line == b"data" or line.startswith(b"data:"):
@@ -40,7 +40,7 @@ def by_the_standard(body):
 
 
 @given(st.lists(st.sampled_from([b"data", b"data:a", b":", b" ", b"\x0c", b"\n", b"\r"])))
-def test_any_stream_says_what_the_standard_reads_in_it(pieces):
+def test_any_stream_is_parsed_as_the_standard_specifies(pieces):
     cutter, body = sse.EventSplitter(), b"".join(pieces)
     events = [*(event for piece in pieces for event in cutter.feed(piece)), cutter.rest()]
     assert b"".join(events) == body

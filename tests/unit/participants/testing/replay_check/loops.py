@@ -54,7 +54,11 @@ def add_in_thread(n: int) -> int:
 
 
 class Agent:
-    """A turn has a timeout, parallel calls, a thread that calls by address, a sleep and a step."""
+    """An agent loop that uses many features in each turn.
+
+    A turn has a timeout, parallel calls, a thread that calls a server by its IP address, a sleep
+    and a recorded step.
+    """
 
     system = "Use the tools a, b."
 
@@ -107,7 +111,7 @@ async def finished(loop: Any, folder: Path) -> History:
 
 
 async def saved(loop: Any, folder: Path) -> tuple[History, Reports]:
-    """A snapshot in the folder, taken when the model had answered SAVED_AT times."""
+    """Save into `folder` at model reply number SAVED_AT. Return the history and the reports."""
     model = _model(hold_from=SAVED_AT)
     life = _life(loop, folder, model)
     running = life.run(0, expect="fresh")
@@ -119,7 +123,7 @@ async def saved(loop: Any, folder: Path) -> tuple[History, Reports]:
 
 
 async def restored(loop: Any, folder: Path, reports: Reports, **asked: Any) -> wire.RunReply | None:
-    """By other servers. None: the rollout has to start over."""
+    """Restore and continue on new servers. Return None if the rollout has to start over."""
     life = _life(loop, folder, _model())
     await life.restore(reports)
     (line,) = reports[life.agent.name].continuations

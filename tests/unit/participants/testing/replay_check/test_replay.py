@@ -1,4 +1,4 @@
-"""`replay` says what a restore does, and does nothing itself."""
+"""`replay` predicts the outcome of a restore, and has no side effects."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ async def bug_in_turn_2(self: Agent, http: Any, turn: int) -> None:
     await Agent.act(self, http, {1: 1}[turn])
 
 
-# The change, the cause that is named, the turn, and the turns that agree.
+# Each entry holds the change, the reported cause, its turn, and the number of matching turns.
 CHANGES: list[tuple[dict[str, Any], str, int | None, int | None]] = [
     ({}, "", None, None),
     ({"think": other_from_turn_4}, "", None, None),
@@ -128,7 +128,7 @@ CHANGES: list[tuple[dict[str, Any], str, int | None, int | None]] = [
 
 
 @pytest.mark.parametrize(("change", "cause", "turn", "kept"), CHANGES)
-async def test_the_verdict_is_what_a_restore_does(
+async def test_the_verdict_matches_a_real_restore(
     snapshot: Snapshot, change: dict[str, Any], cause: str, turn: int | None, kept: int | None
 ) -> None:
     folder, history, reports = snapshot
@@ -144,7 +144,7 @@ async def test_the_verdict_is_what_a_restore_does(
         assert reply.replayed == verdict.kept_turns
 
 
-async def test_it_shows_both_requests_and_the_line(snapshot: Snapshot) -> None:
+async def test_the_verdict_shows_both_requests_and_the_source_location(snapshot: Snapshot) -> None:
     verdict = await replay(snapshot[1], changed(system="Use the tools b, a."))
     assert "tools a, b" in verdict.then.body
     assert "tools b, a" in verdict.now.body
@@ -153,7 +153,9 @@ async def test_it_shows_both_requests_and_the_line(snapshot: Snapshot) -> None:
     assert "PYTHONHASHSEED" not in str(await replay(snapshot[1], changed(system="Be brief.")))
 
 
-async def test_a_loop_that_raises_says_what_and_where(snapshot: Snapshot) -> None:
+async def test_a_loop_that_raises_is_reported_with_its_error_and_location(
+    snapshot: Snapshot,
+) -> None:
     folder, history, reports = snapshot
     verdict = await replay(history, changed(act=bug_in_turn_2))
     assert (verdict.outcome, verdict.detail, verdict.turn) == ("raises", "KeyError: 2", 2)
@@ -192,7 +194,7 @@ async def test_a_rollout_that_failed_may_fail_again(tmp_path: Path) -> None:
     assert (verdict.then.body, verdict.kept_turns) == ("KeyError: 2", None)
 
 
-async def test_no_step_is_done_at_the_end_of_the_journal_or_after_it(snapshot: Snapshot) -> None:
+async def test_no_step_runs_at_or_after_the_end_of_the_journal(snapshot: Snapshot) -> None:
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> None:
         try:
             loops.grade([1])
@@ -210,7 +212,7 @@ async def test_no_step_is_done_at_the_end_of_the_journal_or_after_it(snapshot: S
 
 
 @pytest.mark.parametrize("way", ["httpx", "asyncio", "thread", "process"])
-async def test_what_no_journal_can_repeat_is_not_done(
+async def test_unrepeatable_side_effects_are_reported_and_not_performed(
     snapshot: Snapshot, listener: socket.socket, tmp_path: Path, way: str
 ) -> None:
     host, port = listener.getsockname()
@@ -253,7 +255,9 @@ async def test_a_loop_that_never_ends_gets_a_verdict(finished: History, way: str
     assert verdict.where.endswith("in end")
 
 
-async def test_a_server_gives_its_loop_and_its_addresses(snapshot: Snapshot) -> None:
+async def test_replay_takes_the_loop_and_the_addresses_from_an_agent_server(
+    snapshot: Snapshot,
+) -> None:
     async def act(_: Agent, http: Any, turn: int) -> None:
         await asyncio.gather(*(http.post("http://moved:9/add", json={"n": n}) for n in (1, 2)))
 
@@ -265,7 +269,9 @@ async def test_a_server_gives_its_loop_and_its_addresses(snapshot: Snapshot) -> 
     assert "no server 'moved'" in (await replay(history, changed(act=act))).detail
 
 
-async def test_what_cannot_be_replayed_is_skipped_and_false(snapshot: Snapshot) -> None:
+async def test_a_history_that_cannot_be_replayed_gets_a_falsy_skipped_verdict(
+    snapshot: Snapshot,
+) -> None:
     history = snapshot[1]
     first, *rest = history.journal.entries
     damaged = evolve(history.journal, entries=(evolve(first, request=(9, 0, 5)), *rest))
@@ -280,6 +286,8 @@ async def test_what_cannot_be_replayed_is_skipped_and_false(snapshot: Snapshot) 
 
 
 @pytest.mark.parametrize("wrong", ["agent:play", Agent, loops.add_in_thread])
-async def test_what_is_no_loop_is_refused(snapshot: Snapshot, wrong: Any) -> None:
+async def test_an_argument_that_is_not_an_agent_loop_is_rejected(
+    snapshot: Snapshot, wrong: Any
+) -> None:
     with pytest.raises(TypeError, match="async def loop"):
         await replay(snapshot[1], wrong)

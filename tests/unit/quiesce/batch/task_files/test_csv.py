@@ -122,7 +122,7 @@ def test_a_value_in_a_column_without_a_name_is_an_error(files) -> None:
     cells=st.lists(st.text('a,;\t"\r\n é\u2028'), min_size=1, max_size=30),
     delimiter=st.sampled_from(",;\t"),
 )
-def test_whatever_the_csv_module_writes_is_read_back(files, cells, delimiter) -> None:
+def test_any_output_of_the_csv_module_is_read_back_unchanged(files, cells, delimiter) -> None:
     content = io.StringIO()
     rows = [("task", "id"), *((cell, "1") for cell in cells)]
     csv.writer(content, delimiter=delimiter).writerows(rows)

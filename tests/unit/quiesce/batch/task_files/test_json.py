@@ -42,7 +42,7 @@ def test_every_layout_gives_the_same_tasks_under_any_name(files, layout, name) -
         ('["a","b","c"]', ["line 1", "line 1, task 2", "line 1, task 3"]),
     ],
 )
-def test_a_task_knows_where_it_starts(files, content, places) -> None:
+def test_a_task_records_its_starting_line(files, content, places) -> None:
     assert files.places("t.jsonl", content) == places
 
 

@@ -1,4 +1,4 @@
-"""What a job on a cluster leaves out of the pause and the seal (C8, C9)."""
+"""Work that a job on a cluster keeps out of the pause and out of the seal (C8, C9)."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from quiesce.participants.data_plane.plane import CAPTURE
 
 
 class Gym(Participant):
-    """Names rows late, and changes the plane as soon as it resumes."""
+    """A fake Gym that names its rows after the release, and changes the data plane on resume."""
 
     name = "gym"
 
@@ -60,7 +60,7 @@ async def test_a_failure_after_the_release_aborts_the_save(tmp_path):
 
 
 @pytest.mark.parametrize(("part", "outcome"), [("gym", Saved), ("other", Aborted)])
-async def test_only_a_reported_part_is_sealed_without_a_look(part, outcome, tmp_path):
+async def test_only_a_reported_part_is_sealed_without_checking_its_files(part, outcome, tmp_path):
     store = FolderStore(tmp_path)
     store.reported_parts = frozenset({part})
     assert isinstance(await save(store, files=[FileEntry("gym/remote", 1, "0" * 64)]), outcome)

@@ -8,7 +8,7 @@ JOB = {"agent": "agents:solve", "model": "http://localhost:9"}
 @pytest.mark.parametrize(
     "cluster", ["", "slurm", "local", "ray://head:10001", "http://h:8265", True]
 )
-def test_a_job_refuses_what_is_not_the_address_of_a_running_cluster(tmp_path, cluster):
+def test_a_job_rejects_an_invalid_cluster_address(tmp_path, cluster):
     with pytest.raises(ValueError, match="head:6379"):
         Job(tmp_path / "run", cluster=cluster, **JOB)
     assert not list(tmp_path.iterdir())

@@ -1,4 +1,4 @@
-"""Calls to an address of an earlier life go to where its server is now (W38)."""
+"""Calls to an address from an earlier attempt go to that server's current address (W38)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.gym_world import GymHarness, fence, until
 ASK = {"messages": [{"content": "go"}]}
 A, B, C, D = (f"http://127.0.0.1:{port}" for port in range(9001, 9005))
 SECRET = "http://me:hush@127.0.0.1:9005/key-hush"
-LIVES = {  # the addresses of the policy server and of the tools, in each
+LIVES = {  # Each pair is the address of the policy server and of the tools in one attempt.
     "other ports": [(A, B), (C, D), (A, SECRET)],
     "ports change owners": [(A, B), (B, A), (A, B)],
     "below a path": [(A, SECRET), (A, B), (A, C)],
@@ -23,7 +23,7 @@ LIVES = {  # the addresses of the policy server and of the tools, in each
 
 
 def life(root, loop, policy, tools, **options):
-    """The tools name their own address, which they know from their configuration."""
+    """Build one attempt, whose tool server returns links to its own configured address."""
     world = GymHarness(root, loop, **options)
     world.agent._router = ServiceRouter({"policy": policy, "tools": tools}, world.inner, "policy")
     page = str(httpx.URL(f"{tools}/page", userinfo=b""))
@@ -41,7 +41,10 @@ def life(root, loop, policy, tools, **options):
 
 
 async def through(root, lives, loop, **options):
-    """Each life but the last is saved after one more turn. Returns the reply."""
+    """Run a rollout across attempts and return its reply.
+
+    Each attempt but the last is saved after one more turn.
+    """
     expected, saved = {}, None
     for number, addresses in enumerate(lives):
         world, by = life(root, loop, *addresses, **options), fence(2, number + 1)
@@ -64,7 +67,9 @@ async def through(root, lives, loop, **options):
 
 
 async def browse(task, http):
-    """Follows a link of its first life in each, also with a client of its own."""
+    """Follow a link from the first attempt on every turn, using a separate client, and then
+    follow a redirect.
+    """
     link, pages = (await http.get("http://tools/link")).json(), []
     for _ in range(3):
         await http.post("http://policy/v1/chat/completions", json=ASK)
@@ -75,17 +80,17 @@ async def browse(task, http):
 
 
 @pytest.mark.parametrize("lives", LIVES.values(), ids=LIVES)
-async def test_links_and_redirects_of_earlier_lives_lead_to_their_server(tmp_path, lives):
+async def test_links_and_redirects_from_earlier_attempts_reach_their_server(tmp_path, lives):
     reply = await through(tmp_path, lives, browse)
     assert (reply.result, reply.error, reply.replayed) == (["a page"] * 6, None, 2)
 
 
-async def test_a_session_is_made_again_by_an_app_that_names_its_new_address(tmp_path):
+async def test_a_session_is_replayed_although_its_app_returns_a_new_address(tmp_path):
     reply = await through(tmp_path, [(A, B), (A, C), (A, D)], browse, codec=None, mode="replay")
     assert (reply.result, reply.replayed) == (["a page"] * 6, 2)
 
 
-async def test_a_loop_that_is_given_the_present_address_reaches_its_present_owner(tmp_path):
+async def test_a_loop_that_is_given_a_current_address_reaches_its_current_owner(tmp_path):
     lives = LIVES["ports change owners"]
     given = iter(lives)
 
@@ -97,7 +102,7 @@ async def test_a_loop_that_is_given_the_present_address_reaches_its_present_owne
     assert (reply.result, reply.replayed) == ([200] * 3, 2)
 
 
-async def test_a_journal_knows_addresses_by_their_digests(tmp_path):
+async def test_a_journal_stores_addresses_as_digests(tmp_path):
     await through(tmp_path, LIVES["below a path"][:2], browse)
     [file] = tmp_path.rglob("journals.jsonl")
     addresses = json.loads(file.read_text())["journal"]["addresses"]
@@ -105,7 +110,7 @@ async def test_a_journal_knows_addresses_by_their_digests(tmp_path):
     assert "hush" not in str(addresses)
 
 
-def test_a_later_line_of_a_long_journal_brings_its_addresses():
+def test_a_journal_increment_carries_its_new_addresses():
     before = Record(Beginning("00", 0, 0), addresses=(Address("tools", 0, 0, "a"),))
     now = Record(before.beginning, addresses=(*before.addresses, Address("tools", 1, 0, "b")))
     assert before.then(now.since(before)) == now

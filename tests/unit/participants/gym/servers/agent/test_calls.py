@@ -1,4 +1,4 @@
-"""The calls of an agent's loops: which may go on, which wait, which are never saved (H5, H9)."""
+"""Which calls of an agent loop may proceed, which must wait, and which are never saved (H5, H9)."""
 
 from __future__ import annotations
 
@@ -33,8 +33,10 @@ async def assert_unmoved(world, by):
 
 @pytest.mark.parametrize("chains", [True, False])
 async def test_a_tool_that_lost_its_session_is_noticed(tmp_path, monkeypatch, chains):
-    """The server was started anew: a second call must not be applied to an empty session. One in
-    another language may have no chains."""
+    """After the tool server restarts, a second call must not be applied to an empty session.
+
+    This also holds without call chains, which a server in another language may not have.
+    """
     if not chains:
         monkeypatch.setattr(CallSender, "_chain", lambda *_: "")
     go = asyncio.Event()
@@ -54,7 +56,7 @@ async def test_a_tool_that_lost_its_session_is_noticed(tmp_path, monkeypatch, ch
 
 
 async def test_after_a_time_out_the_next_call_expects_the_settled_revision(tmp_path):
-    """The loop was told of the time-out and goes on; its call is settled before the next one."""
+    """The loop sees the timeout and continues. That call is settled before the next is sent."""
 
     async def loop(task, http):
         with contextlib.suppress(httpx.ReadTimeout):
@@ -66,8 +68,8 @@ async def test_after_a_time_out_the_next_call_expects_the_settled_revision(tmp_p
     assert (await world.run()).result == 2
 
 
-async def test_tool_calls_at_the_same_time(tmp_path):
-    """They go one at a time: each expects the revision that the one before it left."""
+async def test_concurrent_tool_calls_are_applied_one_at_a_time(tmp_path):
+    """Each call expects the revision that the previous call produced."""
 
     async def loop(task, http):
         replies = await asyncio.gather(*(http.post(ADD, json={"n": 1}) for _ in range(3)))
@@ -76,8 +78,8 @@ async def test_tool_calls_at_the_same_time(tmp_path):
     assert (await GymHarness(tmp_path, loop).run()).result == [1, 2, 3]
 
 
-def test_a_call_that_ends_with_a_bug_ends_its_run(tmp_path, caplog):
-    """Or its loop waits for ever, and no save comes past it."""
+def test_an_unexpected_exception_in_a_call_ends_its_run(tmp_path, caplog):
+    """Otherwise the loop would wait forever and block every save."""
 
     async def main():
         world = GymHarness(tmp_path)
@@ -92,7 +94,7 @@ def test_a_call_that_ends_with_a_bug_ends_its_run(tmp_path, caplog):
 
 
 async def test_a_tools_reply_waits_for_the_release(tmp_path):
-    """H9: a straggler that was left out moves nothing that is in the snapshot."""
+    """A straggler that was left out must not change anything that is in the snapshot (H9)."""
     told = asyncio.Event()
 
     async def loop(task, http):
@@ -115,7 +117,7 @@ async def test_a_tools_reply_waits_for_the_release(tmp_path):
 
 
 async def test_a_models_reply_waits_for_the_release(tmp_path):
-    """H5: with drain="none" a reply that is under way between the servers may come at any time."""
+    """With drain="none", a reply in flight between the servers may arrive at any time (H5)."""
     arrived, go = asyncio.Event(), asyncio.Event()
 
     class UnderWay(httpx.AsyncBaseTransport):
@@ -147,8 +149,8 @@ async def test_a_models_reply_waits_for_the_release(tmp_path):
 # -- calls that nobody waits for any more ------------------------------------------------------
 
 
-async def test_a_call_that_the_loop_cuts_off_is_settled_before_the_save(tmp_path):
-    """H5: the loop does not wait for it any more, the snapshot does; then its outcome is known."""
+async def test_a_call_that_the_loop_cancels_is_settled_before_the_save(tmp_path):
+    """The loop no longer waits for the call, but the save waits until its outcome is known (H5)."""
 
     async def loop(task, http):
         tool = asyncio.ensure_future(http.post(ADD, json={"n": 1}))
@@ -166,7 +168,7 @@ async def test_a_call_that_the_loop_cuts_off_is_settled_before_the_save(tmp_path
     await until(lambda: world.upstream.asked and "resource" in _places(world))
     await agent_close(world, by)
     world.upstream.open.set()
-    await until(lambda: "gate" in _places(world))  # its next model call
+    await until(lambda: "gate" in _places(world))  # The loop's next model call is parked.
     waiting = await world.ask("agent", "drain", drain(by, timeout_s=0.0))
     assert not waiting.quiet
     world.counter.open.set()
@@ -179,8 +181,8 @@ async def test_a_call_that_the_loop_cuts_off_is_settled_before_the_save(tmp_path
     assert len(world.counter.applied) == 2
 
 
-async def test_a_run_that_is_over_reaches_nobody(tmp_path):
-    """Its loop may catch the cancellation, and call again."""
+async def test_a_retired_run_cannot_make_further_calls(tmp_path):
+    """Its loop may catch the cancellation and try another call."""
     ended = asyncio.Event()
 
     async def loop(task, http):
@@ -205,7 +207,7 @@ async def test_a_run_that_is_over_reaches_nobody(tmp_path):
 
 
 async def test_a_newer_run_begins_when_the_older_loop_has_ended(tmp_path):
-    """R3: a loop that is slow to end must not work beside its successor."""
+    """A loop that is slow to end must not run at the same time as its successor (R3)."""
     go, steps = asyncio.Event(), []
 
     async def loop(task, http):
@@ -237,7 +239,7 @@ async def start_from_nothing(world, incarnation):
 
 
 async def test_runs_of_older_incarnations_are_stale_whatever_their_name(tmp_path):
-    """R4: also those of which this server knows nothing, and whose loop asks nobody else."""
+    """This includes runs that this server has never seen and that call no other server (R4)."""
 
     async def loop(task, http):
         return "done"
@@ -249,7 +251,7 @@ async def test_runs_of_older_incarnations_are_stale_whatever_their_name(tmp_path
 
 
 async def test_a_loop_that_returned_before_a_restore_leaves_no_result(tmp_path):
-    """R4: what it returned belongs to the history that was left."""
+    """Its result belongs to the history that the restore abandoned (R4)."""
     go = asyncio.Event()
 
     async def loop(task, http):
@@ -268,7 +270,7 @@ async def test_a_loop_that_returned_before_a_restore_leaves_no_result(tmp_path):
 
 
 async def sent_to(root, server, answer):
-    """The requests that one call makes, and the run's reply."""
+    """Make one call, and return the requests that it sent and the run's reply."""
     sent = []
 
     def neighbour(request):
@@ -284,13 +286,13 @@ async def sent_to(root, server, answer):
 
 
 @pytest.mark.parametrize("server", ["policy", "tools"])
-async def test_no_coding_is_asked_for(tmp_path, server):
+async def test_calls_always_request_the_identity_encoding(tmp_path, server):
     [sent], _ = await sent_to(tmp_path, server, lambda: httpx.Response(200))
     assert sent.headers["accept-encoding"] == "identity"
 
 
 @pytest.mark.parametrize("server", ["policy", "tools"])
-async def test_a_request_that_http_cannot_carry_fails_at_once(tmp_path, server):
+async def test_a_request_that_is_not_valid_http_fails_without_a_retry(tmp_path, server):
     def illegal():
         raise httpx.LocalProtocolError("Illegal header value b'Bearer hush '")
 

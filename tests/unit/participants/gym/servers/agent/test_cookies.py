@@ -1,4 +1,4 @@
-"""A session cookie lasts, although the loop knows its server only by name (W55)."""
+"""A session cookie persists, although the loop knows its server only by name (W55)."""
 
 import math
 import time
@@ -46,7 +46,7 @@ async def test_a_cookie_for_the_servers_own_address_is_sent_back(tmp_path, loop,
 
 
 async def test_a_response_without_cookies_moves_the_clock_as_the_cookie_jar_would(tmp_path):
-    """Journals of earlier releases count on that look."""
+    """Journals from earlier releases depend on the cookie jar reading the clock."""
 
     async def loop(task, http):
         response, moved_ns = await http.post("http://tools/add", json={"n": 1}), []

@@ -1,4 +1,4 @@
-"""A reply says whether the agent ended its rollout, or something that broke (W50)."""
+"""A run's reply reports whether the agent or an outage ended the rollout (W50)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NOTHING = {"reward": 0.0}
 
 
 def calling(*urls):
-    """A loop that swallows every failure."""
+    """Return an agent loop that calls these URLs and swallows every HTTP error."""
 
     async def loop(task, http):
         for url in urls:
@@ -33,7 +33,7 @@ def calling(*urls):
 
 
 def world_of(root, loop):
-    """With a tool that answers with any status, and names any cause."""
+    """Build a harness whose tool responds with whatever status and outage cause the URL gives."""
 
     async def answer(request):
         cause = request.query_params.get("cause")
@@ -61,7 +61,7 @@ def world_of(root, loop):
         ([f"{TOOLS}/500?cause=sandbx"], [], "tool_server"),
     ],
 )
-async def test_a_failure_that_the_loop_swallowed_is_found(tmp_path, urls, statuses, end):
+async def test_a_failure_that_the_loop_swallowed_is_detected(tmp_path, urls, statuses, end):
     world = world_of(tmp_path, calling(*urls))
     world.upstream.fail = list(statuses)
     reply = await world.run()
@@ -70,7 +70,7 @@ async def test_a_failure_that_the_loop_swallowed_is_found(tmp_path, urls, status
 
 
 @pytest.mark.parametrize(("time_outs", "end"), [(1000, "tool_server"), (1, "result")])
-def test_a_tool_that_timed_out_has_failed_unless_it_answered_later(tmp_path, time_outs, end):
+def test_a_tool_timeout_is_an_outage_unless_the_tool_responds_later(tmp_path, time_outs, end):
     async def loop(task, http):
         await calling(f"{TOOLS}/add")(task, http)
         await asyncio.sleep(5)
@@ -84,7 +84,7 @@ def test_a_tool_that_timed_out_has_failed_unless_it_answered_later(tmp_path, tim
     assert run(main()).end == end
 
 
-def test_a_call_that_the_loop_cancels_is_no_outage(tmp_path):
+def test_a_call_that_the_loop_cancels_is_not_an_outage(tmp_path):
     async def loop(task, http):
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(http.post(f"{TOOLS}/add", json={"n": 1}), 5)
@@ -121,12 +121,12 @@ async def in_a_step(*_):
 
 
 @pytest.mark.parametrize("loop", [dies, in_a_task_group, wrapped, in_a_step])
-async def test_a_loop_says_that_its_sandbox_died(tmp_path, loop):
+async def test_a_loop_can_report_that_its_sandbox_died(tmp_path, loop):
     reply = await GymHarness(tmp_path, loop).run()
     assert (reply.end, reply.error) == ("sandbox", "the sandbox failed: container 7 is gone")
 
 
-async def test_what_the_agent_writes_makes_no_outage(tmp_path):
+async def test_an_error_message_that_looks_like_an_outage_is_an_agent_error(tmp_path):
     def fails():
         raise ValueError("the sandbox failed: says the model")
 
@@ -138,7 +138,7 @@ async def test_what_the_agent_writes_makes_no_outage(tmp_path):
     assert (await GymHarness(tmp_path, loop).run()).end == "agent_error"
 
 
-def test_an_outage_has_a_known_cause_and_crosses_processes():
+def test_an_outage_requires_a_known_cause_and_survives_pickling():
     with pytest.raises(ValueError, match="cause must be 'sandbox', 'tool_server' or 'model_se"):
         Outage("my sandbox died")
     assert pickle.loads(pickle.dumps(Outage("sandbox"))).cause == "sandbox"

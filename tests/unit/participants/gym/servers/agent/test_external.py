@@ -1,4 +1,4 @@
-"""An episode outside its run continues from the saved model replies (W73)."""
+"""An episode that executes outside its run continues from the saved model replies (W73)."""
 
 import asyncio
 import contextlib
@@ -41,7 +41,7 @@ def test_an_episode_continues_at_every_turn():
     assert "3 exact" in check(work)
 
 
-def test_an_untrained_call_is_no_turn_and_keeps_its_reply():
+def test_an_untrained_call_is_not_a_turn_and_keeps_its_reply():
     counter = itertools.count()
 
     async def work(episode):
@@ -57,7 +57,8 @@ def test_an_episode_that_runs_differently_starts_over(change):
     executions = itertools.count(1)
 
     async def work(episode):
-        if next(executions) != 3:  # after the undisturbed and the saved one comes the restored one
+        # The first execution is undisturbed, the second is saved, and the third is restored.
+        if next(executions) != 3:
             for _ in range(3):
                 await complete(episode, "Go.")
         elif change == "request":
@@ -85,7 +86,7 @@ def test_a_failed_untrained_call_is_an_outage():
         check(lambda episode: complete(episode, "Ask.", is_turn=False), lambda *_: reply)
 
 
-def test_an_abandoned_call_is_no_turn():
+def test_an_abandoned_call_is_not_a_turn():
     moved_on = asyncio.Event()
 
     async def model(request, _):

@@ -1,4 +1,4 @@
-"""A drain asks only runs that may have moved: nobody is overlooked by that (H5)."""
+"""A drain checks only the runs that may have changed, and still misses none (H5)."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.gym_world import (
 )
 
 
-async def test_a_run_that_a_drain_has_overlooked_is_in_no_snapshot(tmp_path, monkeypatch):
-    """Before anything is saved, every run is asked again."""
+async def test_commit_is_refused_if_the_drain_missed_a_busy_run(tmp_path, monkeypatch):
+    """Every run is checked again before anything is saved."""
 
     world, by = GymHarness(tmp_path), fence(1)
     world.counter.open.clear()
     task = world.start()
-    await until(lambda: world.servers["resource"].live_runs())  # it waits for a tool
+    await until(lambda: world.servers["resource"].live_runs())  # The run is waiting for a tool.
     monkeypatch.setattr(world.agent, "blockers", list)
     await world.ask("agent", "prepare", prepare(by))
     assert (await world.ask("agent", "drain", drain(by))).quiet
@@ -42,8 +42,8 @@ async def test_a_run_that_a_drain_has_overlooked_is_in_no_snapshot(tmp_path, mon
     assert (await task).status_code == 200
 
 
-async def test_who_stood_at_a_model_call_is_waited_for_by_the_next_hold(tmp_path):
-    """drain="none" takes it for parked there, drain="calls" does not."""
+async def test_the_next_hold_waits_for_a_run_that_was_saved_during_a_model_call(tmp_path):
+    """A run in a model call counts as parked with drain="none", but not with drain="calls"."""
 
     world = GymHarness(tmp_path)
     world.upstream.open.clear()

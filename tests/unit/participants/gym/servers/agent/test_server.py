@@ -1,4 +1,4 @@
-"""The agent server: runs, journal and replay, parking, what is saved of it (H5, H6, R3, R4, R7)."""
+"""The agent server: runs, journaling and replay, parking, and saved state (H5, H6, R3, R4, R7)."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def test_a_newer_run_closes_the_older_one(tmp_path):
 
 
 @pytest.mark.parametrize("expect", ["continuation", "finished"])
-async def test_never_a_silent_fresh_start(tmp_path, expect):
+async def test_a_run_that_expects_saved_state_is_refused_if_there_is_none(tmp_path, expect):
     world = GymHarness(tmp_path)
     answer = await world.start(attempt_index=1, expect=expect, expect_call="call-1")
     assert code(answer) == (409, wire.NO_CONTINUATION)
@@ -79,7 +79,7 @@ async def test_never_a_silent_fresh_start(tmp_path, expect):
 
 
 @pytest.mark.parametrize("outcome", ["raises", "not json"])
-async def test_a_loop_that_fails_is_an_answer(tmp_path, outcome):
+async def test_a_failing_loop_produces_a_reply_with_an_error(tmp_path, outcome):
     async def loop(task, http):
         if outcome == "raises":
             raise LookupError("no such thing")
@@ -92,7 +92,7 @@ async def test_a_loop_that_fails_is_an_answer(tmp_path, outcome):
     assert await world.run() == reply
 
 
-async def test_results_are_kept_until_acknowledged(tmp_path):
+async def test_results_are_retained_until_acknowledged(tmp_path):
     world = GymHarness(tmp_path)
     reply = await world.run()
     unknown = wire.ResultRef("p9_g9", 0, "d")
@@ -103,12 +103,12 @@ async def test_results_are_kept_until_acknowledged(tmp_path):
 
     own = wire.ResultRef("p7_g2", 0, reply.result_digest)
     acknowledge = wire.Acknowledge(incarnation=1, results=(unknown, own))
-    for _ in range(2):  # its answer may be lost
+    for _ in range(2):  # The acknowledgement is repeated if its response is lost.
         assert (await world.ask("agent", wire.ACKNOWLEDGE, acknowledge)).finished == (own,)
     assert code(await world.start()) == (409, wire.STALE_ATTEMPT)
 
 
-async def test_a_newer_run_of_an_acknowledged_rollout_is_not_said_to_be_over(tmp_path):
+async def test_a_newer_run_of_an_acknowledged_rollout_is_not_reported_as_finished(tmp_path):
     world = GymHarness(tmp_path)
     own = wire.ResultRef("p7_g2", 0, (await world.run()).result_digest)
     acknowledge = wire.Acknowledge(incarnation=1, results=(own,))
@@ -121,7 +121,7 @@ async def test_a_newer_run_of_an_acknowledged_rollout_is_not_said_to_be_over(tmp
     assert (await newer).status_code == 200
 
 
-async def test_retire_cancels_and_closes(tmp_path):
+async def test_retire_cancels_the_run_and_rejects_repeats_of_it(tmp_path):
     world = GymHarness(tmp_path)
     world.upstream.open.clear()
     task = world.start()
@@ -132,7 +132,7 @@ async def test_retire_cancels_and_closes(tmp_path):
     assert code(await world.start()) == (409, wire.STALE_ATTEMPT)
 
 
-async def test_bad_requests_are_named_and_start_nothing(tmp_path):
+async def test_bad_requests_are_rejected_and_start_nothing(tmp_path):
     world = GymHarness(tmp_path)
     good = strict.write(run_request())
     bad = [
@@ -165,14 +165,14 @@ async def test_a_closed_agent_starts_nothing_and_records_no_finish(tmp_path):
     assert not last_turn.done()
     assert not at_the_door.done()
     saved = await commit_agent(world, fence(1))
-    assert saved.finished == ()  # the loop has returned, but its finish waits (H6)
+    assert saved.finished == ()  # The loop has returned, but its finish is not recorded yet (H6).
     assert [line.rollout_id for line in saved.continuations] == ["p1_g0"]
     await world.release(fence(1))
     assert (await last_turn).status_code == (await at_the_door).status_code == 200
 
 
-async def test_between_two_tries_it_is_not_parked(tmp_path):
-    """H5: the policy server closed first and refuses; the agent is still open."""
+async def test_a_run_that_is_between_two_retries_is_not_parked(tmp_path):
+    """The policy server closed first and refuses calls, while the agent is still open (H5)."""
 
     world = GymHarness(tmp_path)
     by = fence(1)
@@ -187,7 +187,7 @@ async def test_between_two_tries_it_is_not_parked(tmp_path):
     assert (await task).status_code == 200
 
 
-async def test_tool_calls_of_the_turn_under_way_go_through(tmp_path):
+async def test_tool_calls_of_the_current_turn_complete_during_the_drain(tmp_path):
     world = GymHarness(tmp_path)
     world.counter.open.clear()
     task = world.start()
@@ -222,13 +222,13 @@ async def test_drain_none_does_not_wait_for_the_model(tmp_path):
     renew = wire.Renew(fence=fence(1), lease_s=60, **TIMED)
     for kind in ("policy", "agent", "resource"):
         assert not (await world.ask(kind, "renew", renew)).moved
-    assert world.sink.rows == {}  # the reply is here, its row waits
+    assert world.sink.rows == {}  # The reply has arrived, but its row waits for the release.
     await world.release(fence(1))
     assert (await task).status_code == 200
     assert len(world.upstream.asked) == 3
 
 
-def test_the_loops_own_time_out_does_not_see_parked_time(tmp_path):
+def test_parked_time_does_not_count_towards_the_loops_own_timeout(tmp_path):
     async def loop(task, http):
         reply = await http.post("http://policy/v1/chat/completions", json=ASK, timeout=10)
         return reply.status_code
@@ -248,9 +248,10 @@ ASK = {"messages": [{"role": "user", "content": "hello"}]}
 
 
 @pytest.mark.parametrize("stuck", ["model", "tool", "code"])
-async def test_a_straggler_is_left_out_or_stands_at_its_last_turn(tmp_path, stuck):
-    """straggler="start_over": who waits for the model is saved where it stands (H5), who is
-    anywhere else is left out, and goes on unharmed after the release."""
+async def test_a_straggler_is_left_out_or_saved_at_its_last_turn(tmp_path, stuck):
+    """With straggler="start_over", a run that waits for the model is saved where it is. Any other
+    straggler is left out, and continues unharmed after the release (H5).
+    """
     go = asyncio.Event()
 
     async def loop(task, http):
@@ -296,7 +297,7 @@ async def test_a_straggler_is_left_out_or_stands_at_its_last_turn(tmp_path, stuc
 
 
 async def _save(world, number, **how):
-    """Who is waited for, by kind, and who is left out in the end."""
+    """Try a save, and return the kinds of server that are not quiet and the rollouts left out."""
     by, kinds = fence(number), ("policy", "agent", "resource")
     for kind in kinds:
         await world.ask(kind, "prepare", prepare(by, straggler="start_over", **how))
@@ -307,8 +308,8 @@ async def _save(world, number, **how):
     return waits, [restart.rollout_id for restart in out]
 
 
-async def test_nobody_waits_for_one_call_in_two_saves(tmp_path):
-    """H8: a tool that hangs would cost everybody a long pause in each interval."""
+async def test_later_saves_do_not_wait_again_for_the_same_hung_call(tmp_path):
+    """Otherwise a hung tool would cause a long pause for all rollouts at every save (H8)."""
 
     async def loop(task, http):
         await http.post("http://tools/add", json={"n": 1})
@@ -326,7 +327,7 @@ async def test_nobody_waits_for_one_call_in_two_saves(tmp_path):
     assert await _save(world, 4, timeout_s=60.0) == (set(), [])
 
 
-async def test_who_waits_for_the_model_is_saved_once_its_tool_has_answered(tmp_path):
+async def test_a_run_waiting_for_the_model_is_saved_once_its_tool_has_responded(tmp_path):
     async def loop(task, http):
         model = http.post("http://policy/v1/chat/completions", json=ASK)
         await asyncio.gather(model, http.post("http://tools/add", json={"n": 1}))
@@ -348,7 +349,7 @@ async def test_who_waits_for_the_model_is_saved_once_its_tool_has_answered(tmp_p
 
 
 class Flaky(httpx.AsyncBaseTransport):
-    """Delivers, then breaks the connection for the first `times` calls to a path."""
+    """Delivers each request, but then breaks the connection for the first `times` to `path`."""
 
     def __init__(self, inner: httpx.AsyncBaseTransport, path: str, times: int) -> None:
         self.inner, self.path, self.times = inner, path, times
@@ -372,7 +373,9 @@ def _flaky(world: GymHarness, server: str, path: str, times: int) -> Flaky:
 @pytest.mark.parametrize(
     ("server", "path"), [("tools", "/add"), ("policy", "/v1/chat/completions")]
 )
-async def test_a_broken_connection_is_repeated_and_applied_once(tmp_path, server, path, no_pauses):
+async def test_a_call_on_a_broken_connection_is_retried_and_applied_once(
+    tmp_path, server, path, no_pauses
+):
     world = GymHarness(tmp_path)
     _flaky(world, server, path, 2)
     reply = await world.run()
@@ -387,8 +390,10 @@ def no_pauses(monkeypatch):
         monkeypatch.setattr(pauses, (0.0, 0.0, 0.0, 0.0, None))
 
 
-async def test_a_tool_call_that_stays_unknown_starts_the_rollout_over(tmp_path, no_pauses):
-    """Where nothing shows that the server was ever reached; otherwise it is recovered (L1)."""
+async def test_a_tool_call_whose_outcome_stays_unknown_starts_the_rollout_over(tmp_path, no_pauses):
+    """This applies if nothing shows that the server was ever reached. Otherwise the rollout is
+    recovered (L1).
+    """
     world = GymHarness(tmp_path)
     _flaky(world, "tools", "/add", 99).error = httpx.WriteError("broken pipe")
     assert code(await world.start()) == (409, wire.UNCERTAIN)
@@ -399,9 +404,10 @@ async def test_a_tool_call_that_stays_unknown_starts_the_rollout_over(tmp_path, 
     assert saved.continuations == ()
 
 
-async def test_a_tool_call_that_timed_out_is_told_and_settled(tmp_path, no_pauses):
-    """H5: the loop goes on with its time-out; whether the call was applied the server says, by
-    its request id, before anything else is asked of it."""
+async def test_a_tool_timeout_is_raised_in_the_loop_and_the_call_is_settled(tmp_path, no_pauses):
+    """The loop sees the timeout and continues. Before the tool server gets any other request, it
+    reports by request id whether the call was applied (H5).
+    """
 
     async def loop(task, http):
         try:
@@ -422,8 +428,10 @@ async def test_a_tool_call_that_timed_out_is_told_and_settled(tmp_path, no_pause
     assert world.counter.applied == []
 
 
-async def test_what_became_of_a_call_is_asked_for_without_its_time_out(tmp_path, no_pauses):
-    """H5: a tool that needs longer than the loop waits would never say it otherwise."""
+async def test_the_outcome_of_a_timed_out_call_is_requested_without_the_timeout(
+    tmp_path, no_pauses
+):
+    """Otherwise a tool slower than the loop's timeout could never report the outcome (H5)."""
 
     class TakesLonger(httpx.AsyncBaseTransport):
         async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
@@ -443,7 +451,7 @@ async def test_what_became_of_a_call_is_asked_for_without_its_time_out(tmp_path,
     assert (await world.run()).result == 3
 
 
-async def test_a_server_that_is_down_for_good_is_told_to_the_loop(tmp_path, no_pauses):
+async def test_a_server_that_stays_down_raises_a_connect_error_in_the_loop(tmp_path, no_pauses):
     async def loop(task, http):
         try:
             await http.post("http://tools/add", json={"n": 1})
@@ -463,7 +471,7 @@ async def test_a_server_that_is_down_for_good_is_told_to_the_loop(tmp_path, no_p
 
 
 async def _saved_at_call_2(world: GymHarness, by: Any, **start: Any) -> Any:
-    """Saves with one finished turn, the second call asked for again after the restore."""
+    """Save after one finished turn, so that the second model call is sent after the restore."""
     world.upstream.open.clear()
     task = world.start(**start)
     await until(lambda: world.upstream.asked)
@@ -482,7 +490,7 @@ async def _restored(world: GymHarness, snapshot: str, saved: Any, incarnation: i
     await world.release(by)
 
 
-async def test_another_way_through_the_loop_is_a_mismatch(tmp_path):
+async def test_a_loop_that_takes_a_different_path_is_a_replay_mismatch(tmp_path):
     async def other(task, http):
         reply = await http.post("http://policy/v1/chat/completions", json=ASK)
         return reply.status_code
@@ -515,7 +523,7 @@ async def test_another_way_through_the_loop_is_a_mismatch(tmp_path):
         ({"task": {"turns": 9, "say": "other"}}, wire.REPLAY_MISMATCH),
     ],
 )
-async def test_a_continuation_is_claimed_by_who_knows_it(tmp_path, wrong, why):
+async def test_only_a_matching_request_can_claim_a_continuation(tmp_path, wrong, why):
     _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
     world = GymHarness(tmp_path)
     await _restored(world, snapshot, saved)
@@ -523,8 +531,8 @@ async def test_a_continuation_is_claimed_by_who_knows_it(tmp_path, wrong, why):
     assert (await world.run(**CONTINUE)).replayed == 1
 
 
-async def test_restore_into_servers_that_lived_on(tmp_path):
-    """R4: only the trainer died. What lives is closed, sessions and answers are replaced."""
+async def test_a_restore_into_surviving_servers_replaces_their_state(tmp_path):
+    """Only the trainer died. Live runs are closed, and sessions and responses are replaced (R4)."""
 
     world = GymHarness(tmp_path)
     task, snapshot, saved = await _saved_at_call_2(world, fence(1))
@@ -538,7 +546,7 @@ async def test_restore_into_servers_that_lived_on(tmp_path):
     await until(lambda: world.agent.gate.closed)
     world.upstream.open.set()
     await staging
-    assert world.counter.counts["p7_g2"] == 6  # staged only (R1)
+    assert world.counter.counts["p7_g2"] == 6  # The snapshot is only staged so far (R1).
     await world.release(fence(1, 2))
     assert code(await stale) == (409, wire.STALE_ATTEMPT)
     assert world.counter.counts == {"p7_g2": 1}
@@ -546,7 +554,7 @@ async def test_restore_into_servers_that_lived_on(tmp_path):
     assert [count for _, count in reply.result] == [1, 3, 6]
 
 
-async def test_rollback_leaves_what_lived(tmp_path):
+async def test_a_rollback_leaves_live_runs_intact(tmp_path):
     world = GymHarness(tmp_path)
     task, snapshot, saved = await _saved_at_call_2(world, fence(1))
     await world.stage(fence(1, 2), snapshot, saved)
@@ -554,7 +562,7 @@ async def test_rollback_leaves_what_lived(tmp_path):
     assert [count for _, count in (await task).json()["result"]] == [1, 3, 6]
 
 
-async def test_what_nobody_claimed_yet_is_in_the_next_snapshot(tmp_path):
+async def test_an_unclaimed_continuation_is_in_the_next_snapshot(tmp_path):
     _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
     world = GymHarness(tmp_path)
     await _restored(world, snapshot, saved)
@@ -567,7 +575,7 @@ async def test_what_nobody_claimed_yet_is_in_the_next_snapshot(tmp_path):
     assert reply.rows == ("p7_g2/call-1", "p7_g2-a2/call-2", "p7_g2-a2/call-3")
 
 
-async def test_three_snapshots_and_crashes_in_a_row(tmp_path):
+async def test_a_rollout_survives_three_saves_and_crashes_in_a_row(tmp_path):
     whole = await GymHarness(tmp_path).run()
     world, start = GymHarness(tmp_path), {}
     for number in (1, 2, 3):
@@ -585,8 +593,8 @@ async def test_three_snapshots_and_crashes_in_a_row(tmp_path):
     assert reply.rows == ("p7_g2/call-1", "p7_g2-a1/call-2", "p7_g2-a2/call-3")
 
 
-async def test_a_result_is_saved_as_its_caller_gets_it(tmp_path):
-    """JSON has neither tuples nor other keys than texts: who runs a loop sees that at once."""
+async def test_a_result_is_the_same_before_and_after_a_restore(tmp_path):
+    """JSON has no tuples and only string keys. The first reply already shows this conversion."""
 
     async def loop(task, http):
         return {"scores": (1, 2), "turns": {3: "x"}}
@@ -611,12 +619,12 @@ async def test_finished_results_are_part_of_the_snapshot(tmp_path):
     again = await world.run(attempt_index=1, incarnation=2, expect="finished", lineage=0)
     assert (again.result, again.rows, again.attempt_index) == (reply.result, reply.rows, 1)
     assert world.upstream.asked == []
-    done = wire.ResultRef("p7_g2", 0, reply.result_digest)  # an ACK owed since before the crash
+    done = wire.ResultRef("p7_g2", 0, reply.result_digest)  # This ACK was due before the crash.
     await world.ask("agent", wire.ACKNOWLEDGE, wire.Acknowledge(incarnation=2, results=(done,)))
     assert code(await world.start(attempt_index=1, incarnation=2)) == (409, wire.STALE_ATTEMPT)
 
 
-async def test_discard_takes_out_of_what_is_staged(tmp_path):
+async def test_discard_removes_a_rollout_from_the_staged_state(tmp_path):
     _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
     world, by = GymHarness(tmp_path), fence(1, 2)
     await world.stage(by, snapshot, saved)
@@ -629,7 +637,7 @@ async def test_discard_takes_out_of_what_is_staged(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["agent", "policy", "resource"])
-async def test_a_damaged_part_is_refused_whole(tmp_path, kind):
+async def test_a_damaged_part_is_refused_entirely(tmp_path, kind):
     _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
     entry = next(file for file in saved[kind].files if file.size_bytes)
     path = tmp_path / snapshot / entry.path
@@ -647,7 +655,7 @@ async def test_a_damaged_part_is_refused_whole(tmp_path, kind):
     assert world.servers[kind].live_runs() == 0
 
 
-async def test_a_start_from_nothing_closes_what_lived(tmp_path):
+async def test_a_start_without_a_snapshot_closes_live_runs(tmp_path):
     world = GymHarness(tmp_path)
     world.upstream.open.clear()
     task = world.start()
@@ -665,8 +673,8 @@ async def test_a_start_from_nothing_closes_what_lived(tmp_path):
 NOTHING = {kind: wire.Report(phase="") for kind in ("policy", "agent", "resource")}
 
 
-async def test_model_calls_at_the_same_time(tmp_path):
-    """A failed call leaves a hole in the numbers, and nothing else."""
+async def test_a_failed_model_call_does_not_affect_concurrent_ones(tmp_path):
+    """A failed call leaves a gap in the call numbers and has no other effect."""
 
     async def loop(task, http):
         asked = [
@@ -683,7 +691,7 @@ async def test_model_calls_at_the_same_time(tmp_path):
     assert (reply.turns, len(reply.rows)) == (3, 3)
 
 
-async def test_release_after_an_abort_lets_everybody_go_on(tmp_path):
+async def test_a_release_after_an_abort_lets_all_runs_continue(tmp_path):
     world = GymHarness(tmp_path)
     tasks = [world.start(f"p1_g{n}") for n in range(8)]
     await until(lambda: len(world.upstream.asked) >= 4)
@@ -700,7 +708,7 @@ def test_the_policy_must_be_one_of_the_servers(tmp_path):
         AgentServer("a", None, {"tools": "http://t"}, tmp_path, "token")
 
 
-async def test_unknown_server_names_are_told_to_the_loop(tmp_path):
+async def test_an_unknown_server_name_raises_a_connect_error_in_the_loop(tmp_path):
     async def loop(task, http):
         await http.get("http://judge/score")
 
@@ -708,7 +716,7 @@ async def test_unknown_server_names_are_told_to_the_loop(tmp_path):
     assert reply.error == "ConnectError: no server 'judge' here (known: policy, tools)"
 
 
-async def test_texts_that_utf8_cannot_hold_come_through(tmp_path):
+async def test_a_result_may_contain_lone_surrogates(tmp_path):
     async def loop(task, http):
         return {"said": "\ud800"}
 
@@ -731,10 +739,10 @@ async def test_lifespan_closes_the_connections(tmp_path):
     assert world.policy._upstream.client.is_closed
 
 
-async def test_a_tool_that_hangs_holds_up_the_loop_no_longer_than_its_own_time_out(
+async def test_a_hung_tool_blocks_the_loop_no_longer_than_the_loops_own_timeout(
     tmp_path, no_pauses
 ):
-    """The second call waits behind one that nobody waits for any more."""
+    """The second call is queued behind a call that the loop has cancelled."""
 
     async def loop(task, http):
         first = asyncio.create_task(http.post("http://tools/add", json={"n": 1}))

@@ -1,4 +1,4 @@
-"""Loops that stream: what they hear, what is journaled, and what a replay hears (W14-W16, H5)."""
+"""What a streaming loop receives, what is journaled, and what a replay receives (W14-W16, H5)."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ async def chat(http: httpx.AsyncClient, said: list[str]) -> AsyncIterator[str]:
             yield word
 
 
-HEARD: list[str] = []  # of all lives of the loop
+HEARD: list[str] = []  # The words that the loop has received, across all attempts.
 
 
 async def listen(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
-    """Asks `turns` times, with a tool call after each."""
+    """Make `turns` streaming model calls, with a tool call after each."""
     said: list[str] = []
     for turn in range(task["turns"]):
         async for word in chat(http, said):
@@ -59,7 +59,7 @@ def nothing_heard():
     HEARD.clear()
 
 
-def test_a_loop_hears_a_stream_when_all_of_it_is_there(tmp_path):
+def test_a_loop_receives_a_stream_only_once_it_is_complete(tmp_path):
     async def main(world, model):
         run = asyncio.create_task(world.run(task={"turns": 1}))
         await until(lambda: model.calls)
@@ -74,8 +74,8 @@ def test_a_loop_hears_a_stream_when_all_of_it_is_there(tmp_path):
     play(tmp_path, main, listen)
 
 
-def test_restored_a_stream_is_replayed_and_the_one_under_way_asked_again(tmp_path):
-    """Cut in the middle of the second stream, with drain none."""
+def test_a_restore_replays_a_complete_stream_and_resends_the_one_in_flight(tmp_path):
+    """The cut falls in the middle of the second stream, with drain="none"."""
 
     async def main(world, model):
         model.will_say("a", "b")
@@ -84,11 +84,12 @@ def test_restored_a_stream_is_replayed_and_the_one_under_way_asked_again(tmp_pat
         model.say(chunk("c", 3))
         by = fence(1)
         snapshot, saved = await world.save(by, drain="none")
-        model.say(chunk("x", 4))  # under the hold: nobody hears it
+        model.say(chunk("x", 4))  # This arrives during the hold, so the loop does not receive it.
         await settle()
         assert HEARD == ["a", "b"]
         [journal] = lines(world.root / snapshot / "gym/agent/agent0/journals.jsonl")
-        assert json.dumps(journal).count("[DONE]") == 1  # whole, and nothing of the other
+        # The journal has all of the first stream and none of the second.
+        assert json.dumps(journal).count("[DONE]") == 1
         killed.cancel()
         again, later = GymHarness(tmp_path, listen, upstream=model), fence(2, incarnation=2)
         await again.stage(later, snapshot, saved)
@@ -101,12 +102,12 @@ def test_restored_a_stream_is_replayed_and_the_one_under_way_asked_again(tmp_pat
         assert (reply.result, reply.replayed) == (["a", "b", "1", "d", "e", "3"], 1)
         assert HEARD == ["a", "b", "a", "b", "d", "e"]
         assert reply.rows == ("p7_g2/call-1", "p7_g2-a1/call-2")
-        assert len(again.counter.applied) == 1  # the first tool call was not done again
+        assert len(again.counter.applied) == 1  # The first tool call was not repeated.
 
     play(tmp_path, main, listen)
 
 
-def test_released_a_stream_goes_on_where_it_was_held(tmp_path):
+def test_a_held_stream_continues_after_the_release(tmp_path):
     async def main(world, model):
         run = asyncio.create_task(world.run(task={"turns": 1}))
         await until(lambda: model.calls)
@@ -122,8 +123,8 @@ def test_released_a_stream_goes_on_where_it_was_held(tmp_path):
     play(tmp_path, main, listen)
 
 
-def test_a_closed_agent_hands_on_nothing_that_its_model_still_says(tmp_path):
-    """The policy server may be open yet, or be none of ours."""
+def test_a_closed_agent_forwards_no_model_output_to_the_loop(tmp_path):
+    """The policy server may still be open, or may not be a quiesce server."""
 
     async def main(world, model):
         run = asyncio.create_task(world.run(task={"turns": 1}))
@@ -142,7 +143,7 @@ def test_a_closed_agent_hands_on_nothing_that_its_model_still_says(tmp_path):
     play(tmp_path, main, listen)
 
 
-def test_drained_by_calls_a_stream_is_a_turn(tmp_path):
+def test_a_stream_that_ends_during_the_drain_is_saved_as_a_turn(tmp_path):
     async def main(world, model):
         run = world.start(task={"turns": 2})
         await until(lambda: model.calls)
@@ -162,7 +163,7 @@ def test_drained_by_calls_a_stream_is_a_turn(tmp_path):
     play(tmp_path, main, listen)
 
 
-def test_a_stream_that_breaks_before_its_first_word_is_asked_again(tmp_path):
+def test_a_stream_that_breaks_before_its_first_word_is_retried(tmp_path):
     async def main(world, model):
         model.script = [["break"]]
         model.will_say("a")
@@ -173,7 +174,7 @@ def test_a_stream_that_breaks_before_its_first_word_is_asked_again(tmp_path):
     play(tmp_path, main, listen)
 
 
-def test_a_stream_that_breaks_half_way_is_asked_again_and_leaves_one_row(tmp_path):
+def test_a_stream_that_breaks_halfway_is_retried_and_leaves_one_row(tmp_path):
     async def main(world, model):
         model.will_say("a")
         model.will_say("b", "c", end=["break"])
@@ -189,7 +190,7 @@ def test_a_stream_that_breaks_half_way_is_asked_again_and_leaves_one_row(tmp_pat
     play(tmp_path, main, listen)
 
 
-def test_the_turn_of_a_stream_that_the_loop_left_early_is_recorded_whole(tmp_path):
+def test_a_stream_that_the_loop_closes_early_is_recorded_completely(tmp_path):
     async def main(world, model):
         model.will_say("a", "b")
         reply = await world.run(task={})
@@ -199,7 +200,7 @@ def test_the_turn_of_a_stream_that_the_loop_left_early_is_recorded_whole(tmp_pat
     play(tmp_path, main, listen_to_one_word)
 
 
-def test_a_stream_of_a_retired_run_is_left(tmp_path):
+def test_the_stream_of_a_retired_run_is_abandoned(tmp_path):
     async def main(world, model):
         run = world.start(task={"turns": 1})
         await until(lambda: model.calls)
@@ -211,7 +212,7 @@ def test_a_stream_of_a_retired_run_is_left(tmp_path):
     play(tmp_path, main, listen)
 
 
-async def test_a_plain_answer_to_a_request_for_a_stream_is_handed_on(tmp_path):
+async def test_a_plain_response_to_a_streaming_request_is_forwarded(tmp_path):
     async def ask(_: Any, http: httpx.AsyncClient) -> Any:
         body = {"stream": True, "messages": [{"content": "hi"}]}
         answer = await http.post("http://policy/v1/chat/completions", json=body)

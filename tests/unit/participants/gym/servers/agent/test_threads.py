@@ -1,4 +1,4 @@
-"""Blocking code in threads: what waits for its model keeps its own thread busy only (H4)."""
+"""Blocking code that waits for the model in a thread blocks only that thread (H4)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def test_a_snapshot_is_written_while_many_threads_wait(tmp_path):
     running = world.start()
     async with asyncio.timeout(60):
         while len(world.upstream.asked) < MORE_THAN_A_DEFAULT_POOL_HAS:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)  # threads need real time
+            await asyncio.sleep(0.001)  # Threads need real time to make progress.
         await world.ask("agent", "prepare", prepare(fence(1), drain="none"))
         assert (await world.ask("agent", "drain", drain(fence(1)))).quiet
         (world.root / folder_of(fence(1))).mkdir()
@@ -41,7 +41,7 @@ async def test_a_snapshot_is_written_while_many_threads_wait(tmp_path):
         assert (await running).json()["result"] == [200] * MORE_THAN_A_DEFAULT_POOL_HAS
 
 
-async def test_a_blocking_client_in_an_executor_asks_through_the_run(tmp_path):
+async def test_a_blocking_client_in_an_executor_sends_its_calls_through_the_run(tmp_path):
     """An executor's thread has no context of its own, unlike that of `asyncio.to_thread`."""
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:

@@ -1,4 +1,4 @@
-"""Lines of one rollout, put together again, are its whole history, whatever changed in it."""
+"""Joining a rollout's saved lines gives its complete history, however that history changed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NAMES = ("a", "b")
 
 
 class Saved:
-    """Two histories, and what a log has of them: each line as it was written."""
+    """Two histories, and a simulated log that holds each of their lines as it was written."""
 
     def __init__(self) -> None:
         self.now: dict[str, list[int]] = {name: [] for name in NAMES}
@@ -75,30 +75,30 @@ def saved(monkeypatch) -> Saved:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_any_history_comes_back(saved, seed):
+def test_a_randomly_changing_history_is_read_back_exactly(saved, seed):
     chance = random.Random(seed)
     for _ in range(60):
         for name in NAMES:
             items = saved.now[name]
             if chance.random() < 0.8:
                 items = [*items, *chance.choices(range(100), k=chance.randrange(5))]
-            if chance.random() < 0.2:  # something is settled late
+            if chance.random() < 0.2:  # An earlier item is settled late.
                 at = chance.randrange(len(items) + 1)
                 items = [*items[:at], chance.randrange(100), *items[at + 1 :]]
-            if chance.random() < 0.03:  # another run begins
+            if chance.random() < 0.03:  # A new run begins.
                 items = []
             saved.change(name, items)
             if chance.random() < 0.02:
                 saved.records.drop(name)
         if chance.random() < 0.9:
             saved.see()
-        saved.write()  # perhaps of what has moved since it was seen
+        saved.write()  # This may write a history that has changed since the last `see()`.
         saved.see()
         saved.write()
         assert saved.read() == saved.now
 
 
-def test_what_does_not_change_is_written_once(saved):
+def test_unchanged_items_are_not_rewritten(saved):
     for number in range(1000):
         saved.change("a", [*saved.now["a"], number])
         saved.see()
@@ -117,13 +117,13 @@ def test_lines_that_are_changed_again_and_again_do_not_pile_up(saved):
 
 
 @pytest.mark.parametrize("numbers", [(0, 0), (1,), (0, 2)])
-def test_a_part_that_is_missing_or_there_twice_is_refused(numbers):
+def test_a_missing_or_duplicate_increment_is_refused(numbers):
     lines = [("a", number, "a", GrowingList((1,))) for number in numbers]
     with pytest.raises(ValueError, match=r"rollout a (appears twice|is missing)"):
         list(join_increments(lines))
 
 
 @pytest.mark.parametrize("part", [3, [1], [1, "2"], [True, 2], [1, 2, 3], [1, -1]])
-def test_a_part_is_read_strictly(part):
+def test_a_malformed_part_field_is_refused(part):
     with pytest.raises(ValueError, match="`part` must be 2 whole numbers"):
         parse_increment({"part": part}, 1)

@@ -1,4 +1,4 @@
-"""In a pause Gym servers look again only at rollouts that have stirred: none is overlooked (H4)."""
+"""In a pause, Gym servers refresh only the rollouts that have changed, and miss none (H4)."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from tests.gym_world import GymHarness, settle, until
 from tests.unit.participants.gym.servers.policy.test_server import Policy
 
 
-async def test_what_an_agent_and_its_tools_did_since_the_last_look_is_seen(tmp_path):
+async def test_agent_and_tool_changes_since_the_last_refresh_are_exported(tmp_path):
     world = GymHarness(tmp_path)
     agent, tools = world.agent._part, world.resource._part
     world.counter.open.clear()
     task = world.start()
-    await until(lambda: world.resource.live_runs())  # it waits for a tool
+    await until(lambda: world.resource.live_runs())  # The run is waiting for a tool.
     agent.refresh_changed()
     tools.refresh_changed()
     world.upstream.open.clear()
@@ -29,8 +29,8 @@ async def test_what_an_agent_and_its_tools_did_since_the_last_look_is_seen(tmp_p
     assert (await task).status_code == 200
 
 
-async def test_a_call_that_is_recorded_after_a_later_one_is_seen(tmp_path):
-    """The agents' index stays as it was: it names the later one."""
+async def test_a_call_that_is_recorded_after_a_later_one_is_exported(tmp_path):
+    """The agent's continuation does not change, because it already names the later call."""
     policy = Policy(tmp_path)
     part = policy.server._part
     await policy.call(2)

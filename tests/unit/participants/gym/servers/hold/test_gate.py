@@ -39,7 +39,7 @@ class GateHarness:
         self.gate = ServerGate(self.part, root)
 
     def pass_time(self, seconds: float) -> None:
-        """At once."""
+        """Advance the event loop's clock without waiting."""
         loop = asyncio.get_running_loop()
         real = loop.time
         loop.time = lambda: real() + seconds
@@ -72,8 +72,8 @@ async def refused(work: Any) -> str:
     return caught.value.code
 
 
-async def test_a_server_that_sees_another_root_says_so(tmp_path):
-    """Not that the snapshot is bad: the trainer has seen that it is whole."""
+async def test_a_server_that_sees_a_different_root_reports_the_root_as_the_cause(tmp_path):
+    """The error must not blame the snapshot, which the trainer has already found intact."""
     rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     with pytest.raises(FileNotFoundError, match="snapshot root"):
@@ -83,7 +83,7 @@ async def test_a_server_that_sees_another_root_says_so(tmp_path):
         await rig.gate.stage(stage(by, "snapshot_000001-000001", ()))
 
 
-async def test_a_server_that_was_started_during_a_save_says_so(tmp_path):
+async def test_a_server_that_was_started_during_a_save_refuses_the_drain(tmp_path):
     with pytest.raises(Refused, match="phase is open"):
         await GateHarness(tmp_path).gate.drain(drain(fence(1)))
 
@@ -95,7 +95,7 @@ SAVE = (hold.CLOSING, hold.HELD, hold.COMMITTED)
 
 @pytest.mark.parametrize("state", STATES)
 @pytest.mark.parametrize("event", EVENTS)
-def test_full_product_of_the_table(state, event):
+def test_the_machine_follows_the_table_for_every_state_and_event(state, event):
     machine = Machine(HOLD)
     machine._model.state = state
     expected = HOLD.next(state, event)
@@ -119,9 +119,10 @@ OPERATIONS = {
 
 @pytest.mark.parametrize("state", STATES)
 @pytest.mark.parametrize("event", OPERATIONS)
-async def test_full_product_of_the_operations(tmp_path, state, event):
-    """Every operation in every state: the table's row, or refused with nothing changed; an
-    operation that was done already gives its recorded answer (H2)."""
+async def test_the_gate_follows_the_table_for_every_state_and_operation(tmp_path, state, event):
+    """An operation either makes the table's transition, or is refused and changes nothing. One
+    that was already done returns its recorded response (H2).
+    """
     rig = GateHarness(tmp_path)
     by = await rig.to(state)
     (tmp_path / folder_of(by)).mkdir(exist_ok=True)
@@ -174,7 +175,7 @@ async def test_late_repeats_change_nothing(tmp_path):
     rig = GateHarness(tmp_path)
     by = await rig.to(hold.COMMITTED)
     await rig.gate.resume(release(by))
-    assert (await rig.gate.resume(release(by))).phase == hold.OPEN  # the recorded answer
+    assert (await rig.gate.resume(release(by))).phase == hold.OPEN  # the recorded response
     for event in (hold.PREPARE, hold.COMMIT, hold.FENCE, hold.STAGE):
         assert await refused(OPERATIONS[event](rig.gate, by)) == wire.STALE_FENCE
     assert await refused(rig.gate.drain(drain(by))) == wire.STALE_FENCE
@@ -207,7 +208,7 @@ async def test_another_root_needs_an_empty_server_or_take_over(tmp_path):
 # -- H2 ---------------------------------------------------------------------------------------
 
 
-async def test_same_arguments_give_the_running_answer_others_conflict(tmp_path):
+async def test_a_repeat_shares_the_response_and_different_arguments_conflict(tmp_path):
     rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     (tmp_path / folder_of(by)).mkdir()
@@ -220,7 +221,7 @@ async def test_same_arguments_give_the_running_answer_others_conflict(tmp_path):
     assert await refused(rig.gate.prepare(prepare(by, lease_s=1.0))) == wire.CONFLICT
 
 
-async def test_an_answer_survives_the_caller_that_went_away(tmp_path):
+async def test_a_commit_completes_even_if_its_caller_is_cancelled(tmp_path):
     rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     (tmp_path / folder_of(by)).mkdir()
@@ -231,17 +232,17 @@ async def test_an_answer_survives_the_caller_that_went_away(tmp_path):
     assert rig.part.did.count("export") == 1
 
 
-async def test_a_failed_commit_is_not_an_answer(tmp_path):
+async def test_a_failed_commit_can_be_retried(tmp_path):
     rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
-    with pytest.raises(OSError, match="No such file"):  # a discarded folder never comes back
+    with pytest.raises(OSError, match="No such file"):  # A discarded folder is never recreated.
         await rig.gate.commit(commit(by))
     assert rig.gate.phase == hold.HELD
     (tmp_path / commit(by).folder).mkdir()
     assert (await rig.gate.commit(commit(by))).files
 
 
-async def test_a_commit_names_the_folder_of_its_attempt(tmp_path):
+async def test_a_commit_must_name_the_folder_of_its_own_save(tmp_path):
     rig = GateHarness(tmp_path)
     bad = evolve(commit(await rig.to(hold.HELD)), folder="../elsewhere")
     assert await refused(rig.gate.commit(bad)) == wire.BAD_REQUEST
@@ -251,7 +252,7 @@ async def test_a_commit_names_the_folder_of_its_attempt(tmp_path):
 
 
 @pytest.mark.parametrize("state", CLOSED)
-async def test_a_hold_that_nobody_renews_ends_by_itself(tmp_path, state):
+async def test_a_hold_expires_unless_it_is_renewed(tmp_path, state):
     rig = GateHarness(tmp_path)
     by = await rig.to(state)
     rig.pass_time(40.0)
@@ -266,13 +267,13 @@ async def test_a_hold_that_nobody_renews_ends_by_itself(tmp_path, state):
         assert await refused(OPERATIONS[event](rig.gate, by)) == wire.LEASE_EXPIRED
     if state in SAVE:
         assert (await rig.gate.resume(release(by))).phase == hold.OPEN
-    else:  # R1: what lapsed was dropped; a release must not claim that it was activated
+    else:  # Expiry dropped the restored state, so a release must not claim to activate it (R1).
         assert "drop" in rig.part.did
         assert await refused(rig.gate.resume(release(by))) == wire.LEASE_EXPIRED
         assert (await rig.gate.rollback(release(by))).phase == hold.OPEN
 
 
-async def test_after_a_stall_a_late_commit_comes_before_the_timer(tmp_path):
+async def test_a_commit_after_the_lease_is_refused_even_before_the_timer_fires(tmp_path):
     rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     rig.pass_time(60.0)
@@ -283,7 +284,7 @@ async def test_after_a_stall_a_late_commit_comes_before_the_timer(tmp_path):
 # -- H4 and S4 --------------------------------------------------------------------------------
 
 
-async def test_commit_answers_with_the_files_that_it_wrote(tmp_path):
+async def test_commit_reports_the_files_that_it_wrote(tmp_path):
     rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     (tmp_path / folder_of(by)).mkdir()
@@ -312,7 +313,7 @@ async def test_a_release_stops_and_awaits_a_writer(tmp_path):
     await asyncio.to_thread(started.wait)
     releasing = asyncio.create_task(rig.gate.resume(release(by)))
     try:
-        await until(lambda: rig.gate.phase == hold.OPEN)  # rollouts go on at once
+        await until(lambda: rig.gate.phase == hold.OPEN)  # Rollouts continue immediately.
         await settle()
         assert not releasing.done()
     finally:
@@ -322,7 +323,7 @@ async def test_a_release_stops_and_awaits_a_writer(tmp_path):
 
 
 @pytest.mark.parametrize("state", [hold.HELD, hold.COMMITTED])
-async def test_what_moves_under_a_quiet_hold_is_reported(tmp_path, state):
+async def test_a_change_during_a_quiet_hold_is_reported(tmp_path, state):
     rig = GateHarness(tmp_path)
     by = await rig.to(state)
     rig.gate.touch(included=False)
@@ -332,7 +333,7 @@ async def test_what_moves_under_a_quiet_hold_is_reported(tmp_path, state):
     assert (await rig.gate.renew(renew)).moved
 
 
-async def test_what_moves_while_closing_is_fine(tmp_path):
+async def test_a_change_while_the_gate_is_closing_is_not_reported(tmp_path):
     rig = GateHarness(tmp_path)
     by = await rig.to(hold.CLOSING)
     rig.gate.touch()
@@ -342,8 +343,8 @@ async def test_what_moves_while_closing_is_fine(tmp_path):
 # -- drain ------------------------------------------------------------------------------------
 
 
-async def test_a_renewal_says_who_is_waited_for(tmp_path):
-    """`quiesce status` has it from there, and a drain may take minutes."""
+async def test_a_renewal_reports_the_blockers(tmp_path):
+    """`quiesce status` gets the blockers from renewals, because a drain may take minutes."""
     rig = GateHarness(tmp_path)
     rig.part.moving = ["p7_g2"]
     by = await rig.to(hold.CLOSING)
@@ -379,7 +380,7 @@ async def test_a_drain_ends_when_its_hold_ends(tmp_path):
 
 
 @pytest.mark.parametrize("straggler", ["abort", "start_over"])
-async def test_stragglers_are_given_up_only_if_that_was_asked_for(tmp_path, straggler):
+async def test_stragglers_are_left_out_only_with_the_start_over_option(tmp_path, straggler):
     rig = GateHarness(tmp_path)
     by = fence(1)
     await rig.gate.prepare(prepare(by, timeout_s=10.0, straggler=straggler))
@@ -390,8 +391,8 @@ async def test_stragglers_are_given_up_only_if_that_was_asked_for(tmp_path, stra
     assert report.quiet == ("give_up" in rig.part.did) == (straggler == "start_over")
 
 
-async def test_a_restore_gives_up_what_does_not_end_soon(tmp_path):
-    """H8: nobody may be left who could end it."""
+async def test_a_restore_abandons_work_that_does_not_end_soon(tmp_path):
+    """There may be no process left that could end that work (H8)."""
     rig = GateHarness(tmp_path)
     await rig.gate.fence_off(fence_off(fence(1), timeout_s=300.0))
     rig.part.moving = ["p1"]

@@ -1,5 +1,7 @@
-"""Messages that overtake each other at a gate: what belongs to a hold that has ended changes
-nothing under another one (H1, H4, H8, H10)."""
+"""Messages that overtake each other at a gate.
+
+A message that belongs to an ended hold changes nothing in a later hold (H1, H4, H8, H10).
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from tests.unit.participants.gym.servers.hold.test_gate import GateHarness, refu
 
 
 async def test_an_operation_that_a_newer_fence_overtakes_is_not_begun(tmp_path):
-    """It was admitted, and waits for its turn of the loop, when the newer one is admitted."""
+    """The older operation has been admitted, but has not run yet, when the newer is admitted."""
     gate = GateHarness(tmp_path).gate
     late = asyncio.create_task(gate.prepare(prepare(fence(1))))
     newer = asyncio.create_task(gate.prepare(prepare(fence(2), drain="none")))
@@ -25,7 +27,7 @@ async def test_an_operation_that_a_newer_fence_overtakes_is_not_begun(tmp_path):
 
 
 async def test_a_commit_written_for_an_ended_hold_commits_no_other(tmp_path):
-    """Its last record was written when the hold ended, so the writer did not notice."""
+    """The last record was already written when the hold ended, so the writer did not notice."""
     rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
     (tmp_path / folder_of(by)).mkdir()
@@ -69,16 +71,16 @@ async def test_a_part_read_for_an_ended_hold_is_not_staged_in_another(tmp_path):
     assert rig.gate.phase == hold.FENCED
 
 
-async def test_nothing_staged_is_not_activated(tmp_path):
-    """R1: a server that was started anew since it staged must not confirm."""
+async def test_activation_is_refused_if_nothing_is_staged(tmp_path):
+    """A server that has restarted since it staged must not confirm the restore (R1)."""
     rig = GateHarness(tmp_path)
     activate = evolve(release(fence(1)), activate=True)
     assert await refused(rig.gate.resume(activate)) == wire.INVALID_PHASE
     assert rig.part.did == []
 
 
-async def test_giving_up_is_a_choice_of_one_attempt(tmp_path):
-    """H8."""
+async def test_the_straggler_option_applies_to_one_save_only(tmp_path):
+    """A later save does not inherit straggler="start_over" from an earlier one (H8)."""
     rig = GateHarness(tmp_path)
     await rig.gate.prepare(prepare(fence(1), timeout_s=10.0, straggler="start_over"))
     await rig.gate.resume(release(fence(1)))

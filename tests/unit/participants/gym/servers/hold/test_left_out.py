@@ -1,4 +1,4 @@
-"""A rollout of which no record can be made is left out of the snapshot; everybody else is in it."""
+"""A rollout that cannot be serialized is left out of the snapshot, and all others are saved."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def one_turn(task: dict[str, Any], http: Any) -> Any:
 
 
 async def parked(world: GymHarness) -> None:
-    """Three rollouts stand before their model call."""
+    """Start three rollouts and wait until each is blocked on its model call."""
     world.upstream.open.clear()
     for name in (ODD, *OTHERS):
         world.start(name)
@@ -48,7 +48,7 @@ def restarts(reports: dict[str, wire.Report]) -> dict[str, str]:
 
 
 async def continues(root: Any, snapshot: str, reports: dict[str, wire.Report]) -> set[str]:
-    """Who ends in new servers, after a restore without those that start over."""
+    """Restore all but the left-out rollouts into new servers, and return those that finish."""
     world, by = GymHarness(root, one_turn), fence(1, incarnation=2)
     for name in world.servers:
         await world.ask(name, "fence", wire.FenceOff(fence=by, lease_s=60, **TIMED))
@@ -74,14 +74,14 @@ async def continues(root: Any, snapshot: str, reports: dict[str, wire.Report]) -
         (lambda: nested(100_000), "state: board"),
     ],
 )
-async def test_a_session_that_cannot_be_exported_costs_its_own_rollout(
+async def test_a_session_that_cannot_be_exported_leaves_out_only_its_rollout(
     tmp_path, caplog, export, why
 ):
     world = GymHarness(tmp_path, one_turn)
     well = world.counter.export_session
     world.counter.export_session = lambda name: {"board": export()} if name == ODD else well(name)
     await parked(world)
-    for number in (1, 2):  # it is odd both times, and said once
+    for number in (1, 2):  # The export fails both times, but the warning is logged once.
         await world.ask("resource", "precopy", wire.Precopy(fence=fence(0), **TIMED))
         snapshot, reports = await world.save(fence(number), drain="none")
         assert restarts(reports) == LEFT_OUT
@@ -93,7 +93,7 @@ async def test_a_session_that_cannot_be_exported_costs_its_own_rollout(
     assert await continues(tmp_path, snapshot, reports) == set(OTHERS)
 
 
-async def test_it_is_saved_again_when_its_codec_is_well_again(tmp_path):
+async def test_a_left_out_rollout_is_saved_once_its_codec_works_again(tmp_path):
     world = GymHarness(tmp_path, one_turn)
     well = world.counter.export_session
     world.counter.export_session = lambda name: raises() if name == ODD else well(name)
@@ -109,10 +109,10 @@ async def test_it_is_saved_again_when_its_codec_is_well_again(tmp_path):
 
 
 @pytest.mark.parametrize("small_bytes", [0, writing.SMALL_BYTES])
-async def test_a_journal_that_cannot_be_written_costs_its_own_rollout(
+async def test_a_journal_that_cannot_be_written_leaves_out_only_its_rollout(
     tmp_path, monkeypatch, small_bytes
 ):
-    """It was written before, and the older record of it is gone too."""
+    """The record that an earlier save wrote for that rollout is dropped too."""
     world = GymHarness(tmp_path, one_turn)
     world.agent.gate._writer._small_bytes = small_bytes
     await parked(world)
@@ -120,7 +120,7 @@ async def test_a_journal_that_cannot_be_written_costs_its_own_rollout(
     assert restarts(reports) == {}
     await world.release(fence(1))
     journal = world.agent._rollouts.entries[ODD].journal
-    journal.abandon(journal.entry(1))  # it has changed
+    journal.abandon(journal.entry(1))  # This changes the journal, so it must be written again.
     well = saved.journal_line
     monkeypatch.setattr(
         saved,
@@ -135,7 +135,7 @@ async def test_a_journal_that_cannot_be_written_costs_its_own_rollout(
     assert await continues(tmp_path, snapshot, reports) == set(OTHERS)
 
 
-async def test_a_record_above_the_limit_costs_its_own_rollout(tmp_path, monkeypatch):
+async def test_a_record_above_the_size_limit_leaves_out_only_its_rollout(tmp_path, monkeypatch):
     monkeypatch.setattr(writing, "MAX_LINE_BYTES", 10_000)
     world = GymHarness(tmp_path, one_turn)
     well = world.counter.export_session
@@ -146,7 +146,7 @@ async def test_a_record_above_the_limit_costs_its_own_rollout(tmp_path, monkeypa
     assert await continues(tmp_path, snapshot, reports) == set(OTHERS)
 
 
-async def test_shared_state_is_saved_whole_or_not_at_all(tmp_path):
+async def test_shared_state_is_saved_completely_or_not_at_all(tmp_path):
     world = GymHarness(tmp_path, one_turn, isolation="shared")
     well = world.counter.export_session
     world.counter.export_session = lambda name: raises() if name == ODD else well(name)
@@ -158,15 +158,15 @@ async def test_shared_state_is_saved_whole_or_not_at_all(tmp_path):
     assert f"export_session('{ODD}')" in answer.json()["error"]["detail"]
 
 
-async def test_what_is_left_out_ahead_while_a_commit_begins_is_named_in_it(tmp_path):
-    """The copy ahead still runs when the commit has looked at everything."""
+async def test_a_commit_reports_a_rollout_that_a_concurrent_precopy_leaves_out(tmp_path):
+    """The precopy is still running after the commit has examined every rollout."""
     world = GymHarness(tmp_path, one_turn)
     well = world.counter.export_session
     world.counter.export_session = lambda name: raises() if name == ODD else well(name)
     await parked(world)
     await world.close(fence(1), drain="none")
     export = world.resource.export(commit(fence(1)))
-    export.without([ODD])  # as the copy ahead does
+    export.without([ODD])  # This is what the precopy does.
     (tmp_path / folder_of(fence(1))).mkdir()
     told = await world.resource.gate._writer.commit(
         commit(fence(1)), export, world.resource.gate._hold_ended
@@ -175,7 +175,7 @@ async def test_what_is_left_out_ahead_while_a_commit_begins_is_named_in_it(tmp_p
 
 
 @pytest.mark.parametrize(("depth", "kept"), [(340, True), (501, False), (100_000, False)])
-async def test_a_nested_result_is_kept_or_an_error_of_its_own_run(tmp_path, depth, kept):
+async def test_a_deeply_nested_result_is_saved_or_fails_only_its_own_run(tmp_path, depth, kept):
     async def loop(task: dict[str, Any], http: Any) -> Any:
         return nested(depth) if task["say"] == "deep" else "plain"
 

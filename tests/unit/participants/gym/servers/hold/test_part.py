@@ -1,4 +1,4 @@
-"""Parts of Gym servers that contradict themselves: none is saved, and none is staged (F3, H10)."""
+"""An inconsistent part of a Gym server is neither saved nor staged (F3, H10)."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.gym_world import TIMED, GymHarness, code, drain, fence, lines, send, 
 from tests.unit.participants.gym.servers.agent.test_server import _saved_at_call_2
 
 
-def test_a_turn_whose_call_still_moves_is_not_saved():
-    """The agent's index names it, but no reply is recorded here: the rollout starts over."""
+def test_a_turn_whose_call_is_still_in_flight_is_not_saved():
+    """The agent's index names the call, but the ledger has no reply, so the rollout starts over."""
     line = wire.Continuation(1, "p7_g2", 0, "p7_g2", "call-1", {})
     ledger = CallLedger(
         wire.RunId(1, 0), 0, {1: LedgerCall("digest", "p7_g2/call-1", waiting_for="row")}
@@ -35,7 +35,7 @@ def test_a_turn_whose_call_still_moves_is_not_saved():
 
 
 @pytest.mark.parametrize("text", ["plain", "Grüße 你好 \u2028 \x7f", "\udcff half of a pair"])
-def test_every_text_is_one_line_and_comes_back(text):
+def test_any_text_is_encoded_as_one_line_and_round_trips(text):
     line = trusted_json_line({"body": text, "revision": None})
     assert line.count(b"\n") == 1
     assert line.endswith(b"}\n")
@@ -50,7 +50,7 @@ CONTRADICTIONS = {
 
 @pytest.mark.parametrize("kind", CONTRADICTIONS)
 def test_parts_that_contradict_themselves_are_refused(tmp_path, kind):
-    """Each file is whole, and its digest right: only together they are wrong."""
+    """Each file is intact and has the right digest, but the files disagree with each other."""
     name, change = CONTRADICTIONS[kind]
     _refused(tmp_path, kind, name, lambda records: [record | change for record in records])
 
@@ -64,8 +64,8 @@ def test_parts_that_contradict_themselves_are_refused(tmp_path, kind):
         ("resource", "sessions.jsonl"),
     ],
 )
-def test_a_record_that_is_there_twice_is_refused(tmp_path, kind, name):
-    """Nobody could say which of them counts."""
+def test_a_duplicate_record_is_refused(tmp_path, kind, name):
+    """There is no way to tell which of the two is valid."""
     _refused(tmp_path, kind, name, lambda records: records * 2)
 
 

@@ -1,5 +1,7 @@
-"""What is written ahead of the pause, and carried from snapshot to snapshot, is what was saved
-before: the same rollouts go on at the same places (H11, F8)."""
+"""Precopying records and carrying them between snapshots does not change what is saved.
+
+The same rollouts continue from the same places (H11, F8).
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,10 @@ ROLLOUTS = [f"p{number}_g0" for number in range(6)]
 
 
 class PrecopyHarness:
-    """A world that carries even the smallest part, driven by an actor as the engine does."""
+    """Gym servers that carry even the smallest part from snapshot to snapshot.
+
+    A coordinator drives them as the engine would.
+    """
 
     def __init__(self, root: Path) -> None:
         self.world = GymHarness(root)
@@ -50,7 +55,7 @@ class PrecopyHarness:
         self.actor = GymCoordinator(listed, TOKEN, transport=ByHost(hosts))
 
     async def play_until(self, calls: int) -> None:
-        """Rollouts move until the model was asked so often; then it answers nobody."""
+        """Let rollouts run until the model has received `calls` requests, then block the model."""
         self.world.upstream.open.set()
         await until(lambda: len(self.world.upstream.asked) >= calls)
         self.world.upstream.open.clear()
@@ -71,7 +76,7 @@ class PrecopyHarness:
 
 
 async def _finished(root: Path, snapshot: str, saved: dict[str, wire.Report]) -> dict[str, Any]:
-    """Every rollout's result, played to its end from a snapshot by new servers."""
+    """Restore a snapshot into new servers, finish its continuations, and return their results."""
     world, by = GymHarness(root), fence(1, incarnation=2)
     await world.stage(by, snapshot, saved)
     await world.release(by)
@@ -89,7 +94,7 @@ async def _finished(root: Path, snapshot: str, saved: dict[str, wire.Report]) ->
 async def test_each_of_several_snapshots_continues_where_it_was_taken(
     tmp_path, monkeypatch, ahead, long
 ):
-    if long:  # every message is read and written in a thread, every line written by itself
+    if long:  # Read and write every message in a thread, and write every line separately.
         monkeypatch.setattr(offload, "LONG_BYTES", 0)
         monkeypatch.setattr(offload, "LONG_LISTS", 0)
         monkeypatch.setattr(writing, "BATCH_BYTES", 1)
@@ -99,7 +104,7 @@ async def test_each_of_several_snapshots_continues_where_it_was_taken(
     snapshots = []
     for number, calls in enumerate((4, 7, 9, 12, 14), start=1):
         if ahead:
-            await job.precopy()  # rollouts move between it and the pause
+            await job.precopy()  # Rollouts advance between the precopy and the pause.
         await job.play_until(calls)
         snapshots.append(await job.save(number))
     job.world.upstream.open.set()
@@ -110,7 +115,9 @@ async def test_each_of_several_snapshots_continues_where_it_was_taken(
         assert found == {name: whole[name] for name in found}
 
 
-async def test_after_the_copy_the_pause_writes_only_what_has_moved(tmp_path, monkeypatch):
+async def test_the_pause_does_not_rewrite_records_unchanged_since_the_precopy(
+    tmp_path, monkeypatch
+):
     job = PrecopyHarness(tmp_path)
     job.world.upstream.open.clear()
     for name in ROLLOUTS:
@@ -131,7 +138,7 @@ async def test_after_the_copy_the_pause_writes_only_what_has_moved(tmp_path, mon
     assert len(saved["agent"].continuations) == len(ROLLOUTS)
 
 
-async def test_a_server_that_cannot_write_ahead_saves_all_the_same(tmp_path, monkeypatch):
+async def test_a_server_whose_precopy_fails_can_still_save(tmp_path, monkeypatch):
     job = PrecopyHarness(tmp_path / "missing")
     job.world.upstream.open.clear()
     job.world.start(ROLLOUTS[0])
@@ -143,8 +150,10 @@ async def test_a_server_that_cannot_write_ahead_saves_all_the_same(tmp_path, mon
     assert [line.rollout_id for line in saved["agent"].continuations] == ROLLOUTS[:1]
 
 
-async def test_of_lines_that_could_not_be_written_ahead_none_counts(tmp_path, monkeypatch):
-    """The disk fails while the next ones are made."""
+async def test_lines_that_the_precopy_failed_to_write_are_written_by_the_save(
+    tmp_path, monkeypatch
+):
+    """The disk write fails while the next lines are being serialized."""
     monkeypatch.setattr(writing, "BATCH_BYTES", 1)
     job = PrecopyHarness(tmp_path)
     job.world.upstream.open.clear()
@@ -165,7 +174,7 @@ def _full(*_: object) -> None:
 
 
 class Part:
-    """With rollouts "a" and "b"; when the line of "a" is made, "b" is gone."""
+    """A part with the rollouts "a" and "b", where serializing "a" removes "b"."""
 
     def __init__(self) -> None:
         self._there = TrackedDict[int]()
@@ -183,8 +192,8 @@ class Part:
         return version, b"{}\n"
 
 
-async def test_a_rollout_that_a_pause_finds_gone_is_not_written_ahead(tmp_path):
-    """The copy ahead still runs when the server looks at its rollouts for the snapshot."""
+async def test_a_rollout_that_is_removed_during_the_precopy_is_not_written(tmp_path):
+    """The precopy may still be running when the server refreshes its rollouts for the snapshot."""
     writer = Writer(tmp_path, "gym/agent/a0", Part(), small_bytes=0)
     await writer.precopy(wire.Precopy(fence=fence(0), **TIMED))
     assert writer._logs["turns"]._at.keys() == {"a"}

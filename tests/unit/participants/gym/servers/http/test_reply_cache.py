@@ -1,4 +1,4 @@
-"""Cached replies come back byte for byte, and repeated token ids are stored once."""
+"""Cached replies are returned byte for byte, and repeated token ids are stored once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BODIES = st.lists(PIECES, max_size=8).map(b"".join)
 
 
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.sampled_from("123"), BODIES), max_size=8))
-def test_replies_come_back_unchanged_and_leave_nothing_behind(puts):
+def test_replies_are_returned_unchanged_and_dropping_them_empties_the_cache(puts):
     kept, latest = ReplyCache(), {}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "KEPT_BYTES", 60_000)

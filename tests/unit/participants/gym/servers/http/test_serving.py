@@ -1,4 +1,4 @@
-"""An app that is served in the background."""
+"""Serving an ASGI app in the background."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from quiesce.participants.gym.servers.http import listening
 
 
 @pytest.mark.parametrize("length", [0, 100], ids=["unanswered", "half sent"])
-async def test_a_peer_that_has_gone_silent_does_not_keep_it_from_stopping(length, monkeypatch):
+async def test_a_silent_peer_does_not_block_the_servers_shutdown(length, monkeypatch):
     monkeypatch.setattr(listening, "SHUTDOWN_S", 0.05)
     arrived = asyncio.Event()
 

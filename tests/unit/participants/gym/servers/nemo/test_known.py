@@ -1,4 +1,4 @@
-"""docs/reference/nemo-gym-servers.md says what a server needs, not how Python says it."""
+"""docs/reference/nemo-gym-servers.md states what a server needs, instead of a raw Python error."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def test_a_reason_is_one_short_sentence(raised: str, told: str) -> None:
     assert reason(raised) == told
 
 
-def test_the_page_has_no_place_of_the_machine_that_made_it() -> None:
+def test_the_pages_contain_no_paths_of_the_machine_that_generated_them() -> None:
     for page in PAGES.values():
         assert not re.search(r"site-packages|/tmp/|/home/|/root/", page.read_text())
 
 
-def test_checkpointed_knows_what_the_page_says_can_be_restored() -> None:
-    """And nothing else. A server is saved in the same way in every release."""
+def test_the_known_servers_are_exactly_those_that_the_pages_list_as_restorable() -> None:
+    """Each server is also saved in the same way in every release."""
     nothing, held, again = map(_listed, ("Stateless", "Dictionaries", "Replayed"))
     assert KNOWN.keys() == nothing | held | again
     assert {KNOWN[name] for name in nothing} == {()}

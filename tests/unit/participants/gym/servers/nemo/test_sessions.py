@@ -1,4 +1,4 @@
-"""What a server keeps by session is found and saved; what cannot be is refused by name (W40)."""
+"""A server's per-session state is found and saved. Unsavable state is refused by name (W40)."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ FROM_REQUEST = 'request.session["session_id"]'
 
 
 class Process:
-    """A stock server with one line edited, from modules of its own."""
+    """A stock server with one line edited, loaded from its own fresh modules."""
 
     def __init__(self, stock: type[Any], root: Path, sessions: Any) -> None:
         self.server = stock()
@@ -140,7 +140,7 @@ async def test_a_set_of_session_ids_is_saved(start: Start) -> None:
     assert new.server.flags == set()
 
 
-async def test_a_dictionary_that_is_replaced_is_saved_as_it_is_now(start: Start) -> None:
+async def test_a_reassigned_dictionary_is_saved_with_its_current_contents(start: Start) -> None:
     old, new = start("self.second = {sid: self.second.get(sid, 0) + 1}"), start()
     for count in (1, 2):
         await old.call()
@@ -160,7 +160,9 @@ async def test_a_dictionary_that_is_replaced_is_saved_as_it_is_now(start: Start)
         ("self.database.execute('INSERT INTO notes VALUES (?)', [sid])", "database"),
     ],
 )
-async def test_state_of_no_session_is_refused_by_name(start: Start, edit: str, name: str) -> None:
+async def test_state_that_is_not_keyed_by_session_is_refused_by_name(
+    start: Start, edit: str, name: str
+) -> None:
     process = start(edit)
     with contextlib.closing(sqlite3.connect(":memory:")) as process.server.database:
         process.server.database.execute("CREATE TABLE notes (session)")
@@ -169,7 +171,7 @@ async def test_state_of_no_session_is_refused_by_name(start: Start, edit: str, n
             process.codec.export_session("a")
 
 
-async def test_other_callers_and_calls_under_way_cost_no_rollout(start: Start) -> None:
+async def test_unmarked_callers_and_calls_in_flight_do_not_fail_an_export(start: Start) -> None:
     process = start("said = self.during() if sid == 'id-b' else 0")
     process.server.during = lambda: process.codec.export_session("a")
     await process.call()
@@ -177,7 +179,7 @@ async def test_other_callers_and_calls_under_way_cost_no_rollout(start: Start) -
     assert list(await process.call("b")) == ["id-a"]
 
 
-async def test_a_shared_number_is_warned_of_once(start: Start, caplog) -> None:
+async def test_a_number_shared_by_all_sessions_causes_one_warning(start: Start, caplog) -> None:
     process = start("self.tickets += 1")
     for _ in range(2):
         await process.call()
@@ -186,7 +188,9 @@ async def test_a_shared_number_is_warned_of_once(start: Start, caplog) -> None:
     assert "`tickets` is a number that all sessions share" in warning
 
 
-async def test_given_names_are_saved_and_others_warned_of(start: Start, caplog) -> None:
+async def test_listed_dictionaries_are_saved_and_unlisted_ones_cause_a_warning(
+    start: Start, caplog
+) -> None:
     edit = "self.store.notes[sid] = 1; self.second[sid] = lambda: 1; self.log.append(1)"
     old, new = (start(edit, sessions=("first", "store.notes")) for _ in range(2))
     await old.call()
@@ -196,7 +200,7 @@ async def test_given_names_are_saved_and_others_warned_of(start: Start, caplog) 
     assert "`second` has entries by session id, and is not saved" in warning
 
 
-async def test_a_dictionary_that_a_new_process_lacks_is_named(start: Start) -> None:
+async def test_an_import_reports_a_dictionary_that_the_new_process_lacks(start: Start) -> None:
     old = start("self.late = {sid: 1}")
     await old.call()
     with pytest.raises(ValueError, match="Server has no dictionary `late`"):
@@ -208,7 +212,7 @@ def test_a_stateless_server_that_was_given_sessions_saves_them(start: Start, sid
     assert start(name="mcqa", sid=sid).ours.mode == "export"
 
 
-async def test_a_stateless_server_that_keeps_something_is_warned_of(start: Start, caplog) -> None:
+async def test_a_stateless_server_that_keeps_state_causes_a_warning(start: Start, caplog) -> None:
     process = start(name="mcqa", sid="'an id of its own'")
     await process.call()
     assert process.ours.mode == "stateless"
@@ -225,7 +229,7 @@ async def test_one_walk_serves_all_sessions_of_a_pause(start: Start, monkeypatch
     assert len(walks) == 1
 
 
-def test_a_name_in_place_of_a_way_is_refused() -> None:
+def test_a_bare_dictionary_name_for_sessions_is_refused() -> None:
     with pytest.raises(ValueError, match=re.escape("write sessions=('boards',)")):
         checkpointed_nemo_server(object, sessions="boards")
 
@@ -243,7 +247,7 @@ def handle(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
         yield {"lock": threading.Lock(), "file": file, "generator": (_ for _ in ())}[request.param]
 
 
-def test_what_cannot_be_pickled_is_named_with_a_remedy(handle: Any) -> None:
+def test_an_unpicklable_value_is_reported_with_its_path_and_a_remedy(handle: Any) -> None:
     game: dict[str, Any] = {"score": 1}
     server = SimpleNamespace(games={"id": game})
     game["tools"] = [SimpleNamespace(game=game, server=server, handle=handle)]

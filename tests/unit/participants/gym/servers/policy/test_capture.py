@@ -1,4 +1,4 @@
-"""Every reply is captured, or its row says that it is not (W10-W12)."""
+"""The tokens of every reply are captured, or its row records what is missing (W10-W12)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ CHAT = "/v1/chat/completions"
 
 
 class Upstream:
-    """Answers with bytes, whatever it is asked. refuses: fields that it does not know (400)."""
+    """A model server that returns a fixed body.
+
+    The status is 400 if the request has one of the fields in `refuses`.
+    """
 
     def __init__(self, body: bytes, kind: str = "application/json", refuses: Any = ()) -> None:
         self.body, self.kind, self.refuses = body, kind, frozenset(refuses)
@@ -43,14 +46,14 @@ class Upstream:
         headers = [(b"content-type", self.kind.encode())]
         start = {"status": 200 if known else 400, "headers": headers}
         await send({"type": "http.response.start", **start})
-        for at in range(0, len(self.body), 7):  # events do not come in one piece
+        for at in range(0, len(self.body), 7):  # Split events across chunks.
             piece = self.body[at : at + 7]
             await send({"type": "http.response.body", "body": piece, "more_body": True})
         await send({"type": "http.response.body", "body": b""})
 
 
 class Policy:
-    """A policy server before an upstream."""
+    """A policy server in front of an upstream model server."""
 
     def __init__(self, root: Any, upstream: Upstream, **options: Any) -> None:
         self.upstream, self.sink = upstream, Rows()
@@ -96,7 +99,7 @@ def chat_of(*tokens: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("sample", ALL, ids=lambda sample: sample.name)
-def test_every_reply_gives_a_whole_row(tmp_path, sample):
+def test_every_reply_gives_a_complete_row(tmp_path, sample):
     policy = before(sample, tmp_path, tokens="required")
     [answer] = policy.ask(sample.request, path=sample.path)
     assert answer.status_code == 200, answer.text
@@ -123,7 +126,7 @@ def test_no_row_is_empty(tmp_path):
 
 
 @pytest.mark.parametrize("sample", ALL, ids=lambda sample: sample.name)
-def test_a_loop_that_asks_for_everything_gets_it_unchanged(tmp_path, sample):
+def test_a_loop_that_requests_all_token_fields_gets_the_reply_unchanged(tmp_path, sample):
     policy, wanted = before(sample, tmp_path), sample.format.asks_for(sample.request)[0]
     [answer] = policy.ask(sample.request | wanted, path=sample.path)
     assert answer.content == sample.body
@@ -131,15 +134,16 @@ def test_a_loop_that_asks_for_everything_gets_it_unchanged(tmp_path, sample):
 
 
 @pytest.mark.parametrize("sample", ALL, ids=lambda sample: sample.name)
-def test_a_loop_that_asks_for_nothing_gets_none_of_it(tmp_path, sample):
-    """What NeMo Gym's servers put into messages of themselves, and what is said in any reply of a
-    chat, stays."""
+def test_a_loop_that_requests_no_token_fields_gets_none(tmp_path, sample):
+    """The fields that NeMo Gym's servers add to messages unrequested are kept, and so is the
+    ordinary content of a chat reply.
+    """
     policy = before(sample, tmp_path)
     [answer] = policy.ask(sample.request, path=sample.path)
     left = answer.text
     if "NeMo Gym" in sample.name:
         assert "generation_token_ids" in left
-    elif sample.format.prompt == "token_ids":  # they are what it answers with
+    elif sample.format.prompt == "token_ids":  # In this format, the token ids are the reply itself.
         assert "token_logprobs" not in left
     else:
         gone = ("token_ids", "0.25", "output_token_logprobs", "raw_message_tokens")
@@ -150,7 +154,7 @@ def test_a_loop_that_asks_for_nothing_gets_none_of_it(tmp_path, sample):
 # -- what is asked of the upstream ------------------------------------------------------------
 
 
-def test_only_what_the_loop_did_not_ask_for_is_taken_out(tmp_path):
+def test_only_fields_that_the_loop_did_not_request_are_removed(tmp_path):
     choice = {"token_ids": IDS, "logprobs": {"content": [{"logprob": -1.0}, {"logprob": -2.0}]}}
     reply = {"prompt_token_ids": PROMPT, "choices": [choice]}
     policy = Policy(tmp_path, Upstream(json.dumps(reply).encode()))
@@ -167,7 +171,7 @@ def test_only_what_the_loop_did_not_ask_for_is_taken_out(tmp_path):
     assert all(row["token_ids"] == IDS for row in policy.sink.rows.values())
 
 
-def test_includes_of_responses_are_added_to(tmp_path):
+def test_the_include_list_of_a_responses_request_is_extended(tmp_path):
     known = api_of("/v1/responses")
     asked = with_capture_fields(
         read_request(known.path, b'{"include": ["x"]}', PromptParser()), known.asks[0]
@@ -178,7 +182,7 @@ def test_includes_of_responses_are_added_to(tmp_path):
     assert (own.body, own.extra) == (asked.body, frozenset())
 
 
-def test_an_upstream_that_does_not_know_a_field_is_asked_without_it(tmp_path, caplog):
+def test_a_request_is_resent_without_the_fields_that_the_upstream_rejects(tmp_path, caplog):
     reply = json.dumps(chat_of({"id": 7})).encode()
     policy = Policy(tmp_path, Upstream(reply, refuses=["return_token_ids"]))
     answers = policy.ask({"a": 1}, {"a": 2})
@@ -186,21 +190,21 @@ def test_an_upstream_that_does_not_know_a_field_is_asked_without_it(tmp_path, ca
     assert [sorted(asked) for asked in policy.upstream.asked] == [
         ["a", "logprobs", "return_meta_info", "return_prompt_token_ids", "return_token_ids"],
         ["a", "logprobs"],
-        ["a", "logprobs"],  # remembered
+        ["a", "logprobs"],  # The second request omits the rejected fields from the start.
     ]
     assert "return_token_ids" in caplog.text
 
 
-def test_a_request_that_is_wrong_by_itself_is_refused_as_the_loop_sent_it(tmp_path):
+def test_an_invalid_request_is_refused_in_the_form_that_the_loop_sent(tmp_path):
     policy = Policy(tmp_path, Upstream(b"{}", refuses=["bad"]))
     first, second = policy.ask({"bad": 1}, {"good": 1})
     assert (first.status_code, second.status_code) == (400, 200)
     assert policy.upstream.asked[-2] == {"bad": 1}
-    assert "return_token_ids" in policy.upstream.asked[-1]  # nothing was learned from it
+    assert "return_token_ids" in policy.upstream.asked[-1]  # The refusal disabled no capture field.
 
 
 @pytest.mark.parametrize("body", [b"not json", b"[]", b"", b"[" * 100_000])
-def test_requests_that_are_no_objects_go_on_as_they_are(body):
+def test_a_request_that_is_not_a_json_object_is_forwarded_unchanged(body):
     assert (
         with_capture_fields(read_request(CHAT, body, PromptParser()), {"logprobs": True}).body
         == body
@@ -225,7 +229,9 @@ BARE = [
 
 
 @pytest.mark.parametrize(("path", "reply"), BARE)
-def test_a_reply_without_tokens_is_marked_counted_and_warned_of_once(tmp_path, caplog, path, reply):
+def test_a_reply_without_tokens_is_marked_and_counted_with_one_warning(
+    tmp_path, caplog, path, reply
+):
     policy = Policy(tmp_path, Upstream(json.dumps(reply).encode()))
     answers = policy.ask({"a": 1}, {"a": 2}, path=path)
     assert [answer.status_code for answer in answers] == [200, 200]
@@ -236,7 +242,7 @@ def test_a_reply_without_tokens_is_marked_counted_and_warned_of_once(tmp_path, c
 
 
 @pytest.mark.parametrize(("path", "reply"), BARE)
-def test_where_tokens_are_required_such_a_reply_is_refused(tmp_path, path, reply):
+def test_a_reply_without_tokens_is_refused_if_tokens_are_required(tmp_path, path, reply):
     policy = Policy(tmp_path, Upstream(json.dumps(reply).encode()), tokens="required")
     [answer] = policy.ask({"a": 1}, path=path)
     assert code(answer) == (422, "tokens_missing")
@@ -244,7 +250,7 @@ def test_where_tokens_are_required_such_a_reply_is_refused(tmp_path, path, reply
     assert policy.sink.rows == {}
 
 
-def test_a_stream_without_tokens_is_refused_before_any_of_it_is_handed_on(tmp_path):
+def test_a_stream_without_tokens_is_refused_before_any_of_it_is_forwarded(tmp_path):
     body = b'data: {"choices": [{"delta": {"content": "hi"}}]}\n\ndata: [DONE]\n\n'
     policy = Policy(tmp_path, Upstream(body, "text/event-stream"), tokens="required")
     [answer] = policy.ask({"stream": True})
@@ -271,7 +277,7 @@ def test_status_and_commit_count_rows(tmp_path):
         (chat_of({"token": "token_id:7"}, {"token": "token_id:8"}), [7, 8], ""),
         (chat_of({"token": "7"}), [], "token_ids"),
         (chat_of({"token": "token_id:x"}), [], "token_ids"),
-        (chat_of({"id": 7}, {"token": "a"}), [], "token_ids"),  # half an answer is none
+        (chat_of({"id": 7}, {"token": "a"}), [], "token_ids"),  # Partial ids count as missing.
         (chat_of({"id": "7"}), [], "token_ids"),
         (chat_of({"id": True}), [], "token_ids"),
         (chat_of({"id": -1}), [], "token_ids"),
@@ -281,7 +287,7 @@ def test_status_and_commit_count_rows(tmp_path):
         ({"token_ids": [7, 8], "choices": [{}]}, [7, 8], "logprobs"),
     ],
 )
-def test_half_an_answer_is_none(reply, ids, missing):
+def test_partial_or_invalid_token_ids_count_as_missing(reply, ids, missing):
     row = row_of_reply(reply)
     assert (row["token_ids"], row["missing"]) == (ids, f"{missing} prompt_token_ids".strip())
 
@@ -294,7 +300,7 @@ def test_logprobs_that_do_not_fit_the_ids_are_left_out():
     assert row["missing"] == "logprobs prompt_token_ids"
 
 
-def test_of_two_spellings_the_one_that_fits_the_ids_is_taken():
+def test_of_two_logprob_fields_the_one_that_matches_the_ids_is_used():
     meta = {"output_token_logprobs": [[-0.25, 11, None], [-0.5, 12, None]]}
     choice = {"token_ids": IDS, "meta_info": meta, **chat_of({})["choices"][0]}
     assert row_of_reply({"choices": [choice]})["logprobs"] == LOGPROBS
@@ -314,14 +320,14 @@ def test_several_prompts_stay_apart():
 
 
 @pytest.mark.parametrize("name", ["prompt", "input_ids", "prompt_token_ids"])
-def test_a_loop_that_sends_token_ids_knows_its_prompt(name):
+def test_prompt_ids_are_taken_from_a_request_that_sends_token_ids(name):
     request = json.dumps({name: PROMPT}).encode()
     row = row_of_reply({"choices": [{"text": "a", "token_ids": [5]}]}, "/v1/completions", request)
     assert (row["prompt_token_ids"], row["prompt_lengths"]) == (PROMPT, [3])
 
 
-def test_logprobs_that_are_not_finite_are_kept_apart(tmp_path):
-    """JSON has no form for them, and a training step no use."""
+def test_non_finite_logprobs_are_replaced_and_recorded_separately(tmp_path):
+    """JSON cannot represent them, and a training step cannot use them."""
     said = '[NaN, Infinity, -Infinity, null, "-inf", -0.5, 1e999]'
     tokens = f'{{"tokens": [], "token_logprobs": {said}}}'
     body = f'{{"choices": [{{"text": "a", "token_ids": [1,2,3,4,5,6,7], "logprobs": {tokens}}}]}}'
@@ -337,7 +343,7 @@ def test_logprobs_that_are_not_finite_are_kept_apart(tmp_path):
     check_row("p7/call-1", row)
 
 
-def test_what_is_taken_out_of_an_event_leaves_its_other_lines():
+def test_stripping_fields_from_an_event_keeps_its_other_lines():
     event = b'event: x\nid: 7\ndata: {"choices": [{"token_ids": [1]}]}\n\n'
     asked = ModelRequest(b"", api_of(CHAT), PromptParser(), frozenset({"token_ids"}))
     less = asked.stripped(sse.text_of(event), sse.data_of(event))

@@ -1,5 +1,7 @@
-"""What real model servers do when they are asked for tokens, in short (W10, W12).
-`make test-model-servers` asks the servers themselves."""
+"""Small imitations of how real model servers respond to requests for tokens (W10, W12).
+
+`make test-model-servers` tests against the real servers.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ LOGPROBS = {"content": [TOKEN_7]}
 
 
 def answer(said, headers=None):
-    """said: the events of a stream if it is a list."""
+    """Build a response from `said`. A list becomes the events of a stream."""
     if isinstance(said, list):
         headers = {"content-type": "text/event-stream", **(headers or {})}
         return httpx.Response(200, headers=headers, content=b"".join(map(event_of, said)))
@@ -32,7 +34,10 @@ def answer(said, headers=None):
 
 @pytest.fixture
 def row_of(tmp_path):
-    """The row of a call to `model(request)`, whose caller hears the very bytes of a direct one."""
+    """Return a function that calls `model` through a policy server and returns the captured row.
+
+    It also checks that the caller receives exactly the bytes that a direct call would return.
+    """
 
     async def row(model, request, path=CHAT):
         sink, inner = (
@@ -105,7 +110,9 @@ def llama(asked):
         (llama, STREAM, [7]),
     ],
 )
-async def test_a_reply_has_the_nulls_and_events_of_a_direct_one(row_of, model, asked, ids):
+async def test_a_proxied_reply_has_the_same_nulls_and_events_as_a_direct_one(
+    row_of, model, asked, ids
+):
     row = await row_of(model, asked)
     assert (row["token_ids"], row["logprobs"]) == (ids, [-0.5] * len(ids))
 
@@ -118,7 +125,9 @@ async def test_a_reply_has_the_nulls_and_events_of_a_direct_one(row_of, model, a
         pytest.param({"top_logprobs": None}, {"top_logprobs": 0}, None, id="vLLM"),
     ],
 )
-async def test_a_response_says_no_logprobs_as_its_server_does(row_of, head, when_asked, none):
+async def test_a_responses_reply_represents_absent_logprobs_as_its_server_does(
+    row_of, head, when_asked, none
+):
     def model(asked):
         more, logprobs = (when_asked, [TOKEN_7]) if asked else ({}, none)
         output = [{"content": [{"text": "a", "logprobs": logprobs}]}]
@@ -142,7 +151,7 @@ async def test_nothing_is_added_that_changes_what_a_request_means(row_of, path, 
     assert "token_ids" in row["missing"]
 
 
-async def test_tgi_is_asked_in_its_own_words(row_of):
+async def test_tokens_are_requested_from_tgi_with_its_own_parameters(row_of):
     def tgi(asked):
         options = asked["parameters"]
         details = {"details": {"tokens": [TOKEN_7]}} if options.get("details") else {}
@@ -158,8 +167,8 @@ async def test_tgi_is_asked_in_its_own_words(row_of):
         ({"say": "🦀", "count": 2}, []),
         ({"say": "🦀", "count": 3} | STREAM, []),
         ({"say": "é", "count": 1}, [7]),
-        ({"say": "é", "count": 2} | STREAM, [7]),  # and the end of the text
-        ({"say": "a", "count": 4}, [7]),  # and a stop text
+        ({"say": "é", "count": 2} | STREAM, [7]),  # The count includes the end-of-text token.
+        ({"say": "a", "count": 4}, [7]),  # The count includes a stop string.
     ],
 )
 async def test_a_row_of_llama_cpp_has_no_gaps(row_of, asked, ids):
@@ -184,7 +193,7 @@ async def test_a_row_of_litellms_stream_has_no_gaps(row_of, delta, count, ids):
 
 
 @pytest.mark.parametrize("asked", [{}, STREAM])
-async def test_bytes_that_are_no_utf8_cost_no_tokens_and_stay_as_they_are(row_of, asked):
+async def test_invalid_utf8_is_forwarded_unchanged_and_tokens_are_still_captured(row_of, asked):
     def model(got):
         said = answer(llama(got))
         headers = {"content-type": said.headers["content-type"]}
@@ -193,7 +202,7 @@ async def test_bytes_that_are_no_utf8_cost_no_tokens_and_stay_as_they_are(row_of
     assert (await row_of(model, asked))["token_ids"] == [7]
 
 
-async def test_an_error_object_is_no_turn(row_of):
+async def test_an_error_object_is_not_a_turn(row_of):
     assert await row_of(lambda _: [{"object": "error", "message": "full"}, DONE], STREAM) is None
 
 

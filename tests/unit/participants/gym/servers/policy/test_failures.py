@@ -68,7 +68,7 @@ def once(failure):
 
 
 @pytest.mark.parametrize(("path", "failure"), DISGUISED.values(), ids=DISGUISED)
-async def test_a_generation_that_was_cut_short_is_repeated_unseen(tmp_path, path, failure):
+async def test_a_generation_that_was_cut_short_is_retried_transparently(tmp_path, path, failure):
     job = TransparencyHarness(tmp_path, once(failure))
     [heard] = await job.hears(PLAIN, url=f"http://policy{path}")
     assert (heard.json(), len(job.requests), len(job.column())) == (GOOD, 2, 1)
@@ -120,7 +120,7 @@ REQUEST_FAULTS = {
 
 
 async def end_of(root, failure, *prompts):
-    """The second call fails, and the loop swallows that."""
+    """Return how a rollout ends when its second call fails and the loop ignores the failure."""
 
     async def loop(http):
         for prompt in prompts:
@@ -135,18 +135,18 @@ async def end_of(root, failure, *prompts):
 
 
 @pytest.mark.parametrize("failure", SERVER_FAULTS.values(), ids=SERVER_FAULTS)
-async def test_a_failure_is_an_outage_unless_the_same_request_is_answered(tmp_path, failure):
+async def test_a_failure_is_an_outage_unless_a_retry_of_the_request_succeeds(tmp_path, failure):
     assert await end_of(tmp_path, failure, "a", "b") == "model_server"
     assert await end_of(tmp_path, failure, "a", "b", "c") == "model_server"
     assert await end_of(tmp_path, failure, "a", "b", "b") == "result"
 
 
 @pytest.mark.parametrize("failure", REQUEST_FAULTS.values(), ids=REQUEST_FAULTS)
-async def test_an_error_that_the_request_caused_is_the_agents_business(tmp_path, failure):
+async def test_an_error_that_the_request_caused_is_not_an_outage(tmp_path, failure):
     assert await end_of(tmp_path, failure, "a", "b") == "result"
 
 
-async def test_an_equal_request_beside_a_failed_one_is_no_retry(tmp_path):
+async def test_an_identical_concurrent_request_is_not_a_retry_of_a_failed_one(tmp_path):
     job = TransparencyHarness(tmp_path, after(error(503)()))
 
     async def loop(http):
@@ -168,7 +168,7 @@ async def test_an_agent_may_probe_for_an_api(tmp_path, falls_back, end):
 
 
 @pytest.mark.parametrize("limit", ["own_s", "http_s"])
-async def test_a_generation_that_the_agent_gives_up_is_cancelled(tmp_path, limit):
+async def test_a_generation_that_the_agent_abandons_is_cancelled(tmp_path, limit):
     async def loop(task, http):
         with contextlib.suppress(TimeoutError, httpx.ReadTimeout):
             async with asyncio.timeout(task.get("own_s")):

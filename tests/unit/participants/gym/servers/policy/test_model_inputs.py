@@ -1,4 +1,4 @@
-"""Rows keep what a forward pass needs beside token ids (T4)."""
+"""Rows retain the inputs that a forward pass needs in addition to token ids (T4)."""
 
 import json
 
@@ -25,7 +25,7 @@ def training_row(job):
     return assembled(list(job.world.sink.rows.values()))
 
 
-async def test_experts_images_and_finish_reasons_arrive_exactly(tmp_path):
+async def test_experts_images_and_finish_reasons_reach_the_training_row_unchanged(tmp_path):
     def sglang(request):
         turn = len(request["image_data"])
         meta = {"output_token_logprobs": [[-0.5, 7, None]], "routed_experts": f"AQ{turn}="}
@@ -61,12 +61,12 @@ async def test_the_image_of_a_call_that_failed_is_stored_with_the_next(tmp_path)
         ("a text", []),
     ],
 )
-def test_images_are_found_wherever_a_template_shows_them(prompt, images):
+def test_images_are_found_wherever_a_chat_template_renders_them(prompt, images):
     assert images_in({"messages": prompt}, "messages") == images
 
 
 @pytest.mark.parametrize("place", ["vLLM", "SGLang", "SGLang, streamed"])
-async def test_the_experts_of_a_chat_are_found(tmp_path, place):
+async def test_the_routed_experts_of_a_chat_reply_are_captured(tmp_path, place):
     experts, choice = {"routed_experts": "AQ=="}, {"token_ids": [7], "finish_reason": "stop"}
     answers = {
         "vLLM": httpx.Response(200, json={"choices": [choice | experts]}),
@@ -87,6 +87,6 @@ async def test_fields_that_the_user_names_are_kept(tmp_path):
 
 
 @pytest.mark.parametrize("path", ["usage", "reply", "reply..usage", 7])
-def test_a_field_needs_its_source(tmp_path, path):
+def test_a_keep_fields_path_must_name_a_field_of_the_request_or_reply(tmp_path, path):
     with pytest.raises(ValueError, match="keep_fields"):
         TransparencyHarness(tmp_path, after(), keep_fields=[path])

@@ -1,4 +1,4 @@
-"""Parsing only the new ids of a prompt gives exactly what parsing all of them gives."""
+"""Parsing only the new ids of a prompt gives exactly the same result as parsing all of them."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_any_text_is_read_and_written_as_json_does(texts):
 
 
 @pytest.mark.parametrize("end", [",]", ",,1]", "0]", ".5]", ",01]", ' ],"prompt_token_ids":null'])
-def test_an_array_that_ends_oddly_after_a_known_prefix(end):
+def test_an_array_with_an_odd_ending_after_a_known_prefix_is_parsed_as_json_does(end):
     parser, begun = PromptParser(), json.dumps({"prompt_token_ids": LONG})[:-2]
     for text in (f"{begun}]}}", f"{begun},7]}}", f"{begun}{end}}}"):
         value = parser.shorten(text.encode(), IN_REPLY).parse()
@@ -130,7 +130,7 @@ def test_plain_messages_are_measured_like_any_others(messages):
 
 
 class Rollout:
-    """Plays calls through a policy server, and records what each side gets."""
+    """Sends calls through a policy server, and records what each side receives."""
 
     def __init__(self, root: Any, **options: Any) -> None:
         self.seen: list[Any] = []
@@ -168,7 +168,7 @@ def with_prompt(sample: Sample, ids: list[int]) -> bytes:
 
 @pytest.fixture
 def parsed(monkeypatch) -> list[int]:
-    """The sizes of the texts that were parsed."""
+    """Record the size of each text that is parsed."""
     sizes = []
 
     def counted(parse: Any) -> Any:
@@ -218,7 +218,7 @@ def test_a_request_has_only_its_new_ids_parsed(tmp_path, parsed, path, name):
     assert [row["prompt_token_ids"] for row in rollout.rows.values()] == PROMPTS
 
 
-def test_a_row_names_what_it_shares_with_the_row_before_it(tmp_path):
+def test_a_row_reports_the_prefix_that_it_shares_with_the_previous_row(tmp_path):
     rollout = Rollout(tmp_path)
 
     def call(prompt: list[int], after_row: str | None = None) -> None:

@@ -67,12 +67,12 @@ def run(root: Any, main: Any) -> None:
 # -- the ledger -------------------------------------------------------------------------------
 
 
-def test_a_repeat_gets_the_recorded_or_the_running_answer(tmp_path):
+def test_a_repeated_call_gets_the_recorded_or_in_flight_response(tmp_path):
     async def main(policy):
         policy.upstream.open.clear()
         first, second = policy.start(1), policy.start(1)
         await until(lambda: policy.upstream.asked)
-        first.cancel()  # the caller goes away; the call goes on
+        first.cancel()  # The caller disconnects, but the call continues.
         policy.upstream.open.set()
         answer = await second
         assert answer.json() == (await policy.call(1)).json()
@@ -91,7 +91,7 @@ def test_another_body_for_the_same_call_is_a_conflict(tmp_path):
     run(tmp_path, main)
 
 
-def test_the_row_is_in_the_sink_before_the_reply_goes_out(tmp_path):
+def test_the_row_is_in_the_sink_before_the_reply_is_sent(tmp_path):
     async def main(policy):
         policy.world.sink.open.clear()
         call = policy.start(1)
@@ -113,7 +113,7 @@ def test_the_row_is_in_the_sink_before_the_reply_goes_out(tmp_path):
     run(tmp_path, main)
 
 
-def test_no_reply_without_a_row(tmp_path, monkeypatch, caplog):
+def test_a_call_fails_if_its_row_cannot_be_written(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("quiesce.participants.gym.servers.policy.capture.ROW_PAUSES_S", (0.0, None))
 
     async def main(policy):
@@ -129,7 +129,7 @@ def test_no_reply_without_a_row(tmp_path, monkeypatch, caplog):
         assert code(await policy.call(1)) == (500, wire.IO_ERROR)
         assert caplog.text.count("no space left") == 1, "its log says why, once"
         policy.world.sink.put = put
-        assert (await policy.call(1)).status_code == 200  # nothing was recorded: asked again
+        assert (await policy.call(1)).status_code == 200  # Nothing was recorded, so it is resent.
 
     run(tmp_path, main)
 
@@ -137,7 +137,8 @@ def test_no_reply_without_a_row(tmp_path, monkeypatch, caplog):
 @pytest.mark.parametrize("status", [400, 429, 500, 503])
 def test_upstream_errors_pass_through_and_are_not_recorded(tmp_path, status):
     async def main(policy):
-        policy.upstream.fail = [status] * (len(API.asks) + 1)  # some are asked again (W12)
+        # Some statuses make the policy server resend the request (W12).
+        policy.upstream.fail = [status] * (len(API.asks) + 1)
         answer = await policy.call(1)
         policy.upstream.fail = []
         assert (answer.status_code, answer.json()) == (status, {"error": "as told"})
@@ -148,7 +149,7 @@ def test_upstream_errors_pass_through_and_are_not_recorded(tmp_path, status):
     run(tmp_path, main)
 
 
-def test_an_upstream_that_is_away_is_502(tmp_path):
+def test_an_unreachable_upstream_gives_502(tmp_path):
     async def main(policy):
         async def down(request):
             raise httpx.ConnectError("refused")
@@ -162,7 +163,7 @@ def test_an_upstream_that_is_away_is_502(tmp_path):
     run(tmp_path, main)
 
 
-def test_a_server_that_lost_the_history_says_so(tmp_path):
+def test_a_call_that_follows_an_unknown_call_is_refused_as_lineage_lost(tmp_path):
     async def main(policy):
         assert code(await policy.call(3, after=2)) == (409, wire.LINEAGE_LOST)
         await policy.call(1)
@@ -173,7 +174,7 @@ def test_a_server_that_lost_the_history_says_so(tmp_path):
     run(tmp_path, main)
 
 
-def test_replies_that_the_caller_has_are_forgotten(tmp_path):
+def test_a_reply_is_dropped_once_the_caller_has_confirmed_it(tmp_path):
     async def main(policy):
         await policy.call(1)
         await policy.call(2, after=1)
@@ -185,7 +186,7 @@ def test_replies_that_the_caller_has_are_forgotten(tmp_path):
     run(tmp_path, main)
 
 
-def test_newer_runs_and_histories(tmp_path):
+def test_a_newer_run_or_history_supersedes_the_older_one(tmp_path):
     async def main(policy):
         await policy.call(1)
         assert (await policy.call(2, run="1.1", after=1)).headers[wire.ROW] == "p7_g2-a1/call-2"
@@ -194,14 +195,14 @@ def test_newer_runs_and_histories(tmp_path):
         assert started_over.headers[wire.ROW] == "p7_g2-a2/call-1"
         assert set(policy.server._ledgers.entries["p7_g2"].calls) == {1}
         assert code(await policy.call(3, run="1.2", lineage=1)) == (409, wire.STALE_ATTEMPT)
-        # Another controller without a restore: it knows nothing of this history.
+        # A new controller that did not restore knows nothing of this history.
         assert (await policy.call(1, "anew", run="3.0")).status_code == 200
 
     run(tmp_path, main)
 
 
 def test_callers_of_older_incarnations_are_stale(tmp_path):
-    """R4: also those of which this server knows nothing: their rollout was not restored."""
+    """This includes callers that the server does not know, whose rollout was not restored (R4)."""
 
     async def main(policy):
         by = fence(1, incarnation=4)
@@ -244,8 +245,8 @@ def test_bad_headers_are_400(tmp_path, wrong):
 # -- closed -----------------------------------------------------------------------------------
 
 
-def test_marked_callers_are_refused_others_pass(tmp_path):
-    """H7: one of them may be a judge, which a turn under way waits for."""
+def test_a_closed_server_refuses_rollout_calls_but_serves_unmarked_ones(tmp_path):
+    """An unmarked caller may be a judge that a turn in flight is waiting for (H7)."""
 
     async def main(policy):
         by = fence(1)
@@ -262,7 +263,7 @@ def test_marked_callers_are_refused_others_pass(tmp_path):
     run(tmp_path, main)
 
 
-def test_drain_calls_waits_for_calls_under_way(tmp_path):
+def test_drain_calls_waits_for_calls_in_flight(tmp_path):
     async def main(policy):
         policy.upstream.open.clear()
         call = policy.start(1)
@@ -274,13 +275,13 @@ def test_drain_calls_waits_for_calls_under_way(tmp_path):
         assert blocker.startswith("the model server http://model has not answered ")
         policy.upstream.open.set()
         assert (await policy.control("drain", drain(by))).quiet
-        assert (await call).status_code == 200  # handed on while closing
-        assert code(await policy.call(1)) == (409, wire.PARKED)  # but not under the hold
+        assert (await call).status_code == 200  # The reply is delivered while the gate is closing.
+        assert code(await policy.call(1)) == (409, wire.PARKED)  # The hold refuses a repeat.
 
     run(tmp_path, main)
 
 
-def test_drain_none_keeps_row_and_reply_until_the_release(tmp_path):
+def test_drain_none_holds_back_row_and_reply_until_the_release(tmp_path):
     async def main(policy):
         policy.upstream.open.clear()
         call = policy.start(1)
@@ -320,8 +321,8 @@ def test_drain_none_waits_for_a_row_that_is_being_written(tmp_path):
     run(tmp_path, main)
 
 
-def test_nothing_is_forgotten_under_a_hold(tmp_path):
-    """H9: what a snapshot under way names must be there when it is committed."""
+def test_a_retire_waits_until_the_hold_is_released(tmp_path):
+    """Everything that a save in progress refers to must still exist when it commits (H9)."""
 
     async def main(policy):
         await policy.call(1)
@@ -373,7 +374,7 @@ def test_only_the_turns_that_the_index_names_are_saved(tmp_path):
 # -- at any time -----------------------------------------------------------------------------------
 
 
-def test_retire_forgets(tmp_path):
+def test_retire_removes_the_rollouts_ledger(tmp_path):
     async def main(policy):
         await policy.call(1)
         answer = await send(

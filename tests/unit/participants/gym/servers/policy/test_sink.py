@@ -1,4 +1,4 @@
-"""A capture row over HTTP is in the trainer's plane when `put` returns, or an error says why."""
+"""HttpSink.put returns only once the row is in the trainer's data plane, or raises the reason."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ def served(plane: MemoryDataPlane) -> httpx.ASGITransport:
     return httpx.ASGITransport(receiver(plane, TOKEN))
 
 
-def test_a_row_arrives_whole() -> None:
+def test_a_row_arrives_intact() -> None:
     plane = MemoryDataPlane()
     row = {"token_ids": [1, 2], "logprobs": [-0.5, -1.25], "version": 3}
     through(served(plane), lambda sink: sink.put("p0_g0/call-1", row))
     assert asyncio.run(plane.get_rows(CAPTURE, ["p0_g0/call-1"])) == {"p0_g0/call-1": row}
 
 
-def test_signals_stay_with_the_trainer() -> None:
-    """One that is told to end takes a snapshot first, for which rows still have to arrive."""
+def test_the_receiver_leaves_the_trainers_sigterm_handler_in_place() -> None:
+    """A trainer that is told to stop saves first, and rows must keep arriving for that save."""
 
     async def main() -> None:
         before = signal.getsignal(signal.SIGTERM)
@@ -70,7 +70,7 @@ def test_a_wrong_token_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("row", [{}, {"x": None}, {"x": [[1], [1, 2]]}])
-def test_what_is_no_row_is_refused_by_name(row: Any) -> None:
+def test_an_invalid_row_is_refused_with_its_key(row: Any) -> None:
     plane = MemoryDataPlane()
     with pytest.raises(OSError, match=r"refused: 400 .*not a capture row.*p0_g0/call-1"):
         through(served(plane), lambda sink: sink.put("p0_g0/call-1", row))
@@ -85,7 +85,9 @@ def test_what_is_no_row_is_refused_by_name(row: Any) -> None:
         ("schlüssel", b'{"key": "k", "row": {"x": 1}}', 401),
     ],
 )
-async def test_who_sends_something_odd_is_told(token: str, body: bytes, status: int) -> None:
+async def test_a_malformed_body_or_token_gets_an_error_status(
+    token: str, body: bytes, status: int
+) -> None:
     transport = served(MemoryDataPlane())
     headers = [
         (b"authorization", f"Bearer {token}".encode()),
@@ -99,7 +101,9 @@ async def test_who_sends_something_odd_is_told(token: str, body: bytes, status: 
     ("failure", "raised"),
     [(httpx.ReadTimeout("late"), TimeoutError), (httpx.ConnectError("nobody"), ConnectionError)],
 )
-def test_a_trainer_that_is_away_is_an_os_error(failure: Exception, raised: type[OSError]) -> None:
+def test_an_unreachable_trainer_raises_an_os_error(
+    failure: Exception, raised: type[OSError]
+) -> None:
     def away(_: httpx.Request) -> httpx.Response:
         raise failure
 
@@ -143,7 +147,7 @@ class Measured(httpx.ASGITransport):
     ],
     ids=["equal", "missing", "different", "shorter", "no ids", "no prompt"],
 )
-async def test_a_prompt_is_sent_whole_only_if_its_base_does_not_fit(base, whole) -> None:
+async def test_a_prompt_is_sent_in_full_only_if_its_base_does_not_match(base, whole) -> None:
     plane = MemoryDataPlane()
     if base is not None:
         await plane.put("call-1", base)
@@ -154,7 +158,7 @@ async def test_a_prompt_is_sent_whole_only_if_its_base_does_not_fit(base, whole)
 
 
 @pytest.mark.parametrize("only_json", [False, True])
-async def test_a_receiver_that_needs_whole_rows_costs_one_extra_request(only_json) -> None:
+async def test_a_receiver_that_needs_complete_rows_costs_one_extra_request(only_json) -> None:
     rows = Rows()
     current = receiver(rows, TOKEN)
 

@@ -1,4 +1,4 @@
-"""Streamed replies at the policy server: handed on as they come, recorded whole (W14-W16, H5)."""
+"""The policy server forwards streams as they arrive and records them in full (W14-W16, H5)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.streaming import (
 from tests.waiting import settle
 
 
-def test_pieces_go_out_as_they_come_and_the_end_when_the_row_is_there(tmp_path):
+def test_chunks_are_forwarded_at_once_but_the_end_waits_for_the_row(tmp_path):
     async def main(world, model):
         world.sink.open.clear()
         ear = Listener()
@@ -42,7 +42,7 @@ def test_pieces_go_out_as_they_come_and_the_end_when_the_row_is_there(tmp_path):
     play(tmp_path, main)
 
 
-def test_a_repeat_hears_a_running_stream_and_a_recorded_one_from_the_start(tmp_path):
+def test_a_repeated_call_receives_a_running_or_recorded_stream_from_the_start(tmp_path):
     async def main(world, model):
         ears = [Listener() for _ in range(3)]
         tasks = [asyncio.create_task(ears[0].listen(world.clients["policy"]))]
@@ -62,12 +62,12 @@ def test_a_repeat_hears_a_running_stream_and_a_recorded_one_from_the_start(tmp_p
 @pytest.mark.parametrize(
     "end",
     [
-        ["break"],  # the connection
-        [None],  # a clean end, but no last event
+        ["break"],  # The connection breaks.
+        [None],  # The stream ends cleanly, but without its final event.
         [b"data: half an eve", None],
     ],
 )
-def test_a_stream_that_breaks_is_not_recorded_and_asked_again(tmp_path, end):
+def test_a_broken_stream_is_not_recorded_and_can_be_requested_again(tmp_path, end):
     async def main(world, model):
         model.will_say("a", end=end)
         broken, whole = Listener(), Listener()
@@ -92,16 +92,16 @@ def test_drain_calls_waits_for_the_end_of_a_stream(tmp_path):
         await world.ask("policy", "prepare", prepare(by))
         assert not (await world.ask("policy", "drain", drain(by, timeout_s=0.0))).quiet
         model.say(chunk("a", 1))
-        await until(lambda: ear.heard)  # it goes on
+        await until(lambda: ear.heard)  # The stream continues during the drain.
         model.say(DONE, None)
         assert (await world.ask("policy", "drain", drain(by))).quiet
-        await listening  # to its end, under the hold: the call is recorded
+        await listening  # The call is recorded, so its end is delivered even during the hold.
         assert ear.heard == stripped("a") + DONE
 
     play(tmp_path, main)
 
 
-def test_drain_none_hands_on_no_further_piece_until_the_release(tmp_path):
+def test_drain_none_forwards_no_further_chunk_until_the_release(tmp_path):
     async def main(world, model):
         ear = Listener()
         listening = asyncio.create_task(ear.listen(world.clients["policy"]))
@@ -124,7 +124,7 @@ def test_drain_none_hands_on_no_further_piece_until_the_release(tmp_path):
     play(tmp_path, main)
 
 
-def test_a_restore_breaks_the_streams_of_before(tmp_path):
+def test_a_restore_breaks_streams_that_began_before_it(tmp_path):
     async def main(world, model):
         ear = Listener()
         listening = asyncio.create_task(ear.listen(world.clients["policy"]))

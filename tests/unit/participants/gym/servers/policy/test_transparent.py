@@ -1,4 +1,4 @@
-"""A loop hears through quiesce what it would hear without it (W12, W15, W35-W37)."""
+"""A loop receives the same responses through quiesce as without it (W12, W15, W35-W37)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ NO_LOGPROBS = {"error": {"message": "logprobs are not supported"}}
 
 
 def stream(*pieces, kind="text/event-stream", framed=True):
-    """pieces: bytes, an error to raise, or an event to wait for."""
+    """Build a streamed response. Each piece is bytes, an error to raise, or an event to await."""
 
     async def body():
         for piece in pieces:
@@ -46,7 +46,7 @@ def stream(*pieces, kind="text/event-stream", framed=True):
 
 
 def generation(asked):
-    """With tokens, if they were asked for."""
+    """Return a successful response, which includes tokens only if the request asked for them."""
     if asked.get("stream"):
         return stream(chunk("hi", 7) if asked.get("logprobs") else stripped("hi"), DONE)
     tokens = {"content": [{"id": 7, "logprob": -0.5}]} if asked.get("logprobs") else None
@@ -54,13 +54,13 @@ def generation(asked):
 
 
 def after(*first):
-    """A model that answers so, and well from then on."""
+    """Return a model that gives these responses first, and successful ones afterwards."""
     left = list(first)
     return lambda asked: left.pop(0) if left else generation(asked)
 
 
 class TransparencyHarness:
-    """model: makes a response, or an error to raise, of a request's JSON."""
+    """Gym servers in front of `model`, which maps a request's JSON to a response or an error."""
 
     def __init__(self, root, model, **options):
         self.requests, self._model = [], model
@@ -108,28 +108,30 @@ class TransparencyHarness:
         [b'error: {"code": 400}\n\n'],
     ],
 )
-async def test_an_error_in_a_stream_is_heard_once_and_is_no_turn(tmp_path, tokens, before, end):
+async def test_an_error_in_a_stream_is_delivered_once_and_is_not_a_turn(
+    tmp_path, tokens, before, end
+):
     job = TransparencyHarness(tmp_path, after(stream(before, *end)), tokens=tokens)
     failed, _ = await job.hears(STREAMED, STREAMED)
     assert failed.content == before + b"".join(piece for piece in end if piece is not LOST)
     assert (failed.status_code, len(job.requests), job.column()) == (200, 2, [[7]])
 
 
-async def test_a_failed_response_that_repeats_our_fields_is_not_asked_again(tmp_path):
+async def test_a_failed_response_that_echoes_the_capture_fields_is_not_retried(tmp_path):
     failed = event_of({"type": "response.failed", "response": TOO_LONG | {"top_logprobs": 0}})
     job = TransparencyHarness(tmp_path, after(stream(failed)))
     [heard] = await job.hears(STREAMED, url="http://policy/v1/responses")
     assert (heard.content, len(job.requests)) == (failed, 1)
 
 
-async def test_a_caller_that_takes_no_correction_hears_the_error_as_it_is(tmp_path):
+async def test_a_caller_that_accepts_no_correction_receives_the_error_unchanged(tmp_path):
     job = TransparencyHarness(tmp_path, after(stream(chunk("hi", 7), event_of(NO_LOGPROBS))))
     heard = await job.world.clients["policy"].post(PATH, json=STREAMED, headers=MARKS)
     assert (heard.content, job.column()) == (stripped("hi") + event_of(NO_LOGPROBS), [])
 
 
 @pytest.mark.parametrize("status", [200, 401, 413, 429, 499, 503, 529])
-async def test_an_error_of_the_loops_own_is_heard_with_its_headers(tmp_path, status):
+async def test_an_error_for_the_loops_own_request_is_delivered_with_its_headers(tmp_path, status):
     async def loop(_):
         async with aiohttp.ClientSession() as session, session.post(URL, json=PLAIN) as reply:
             return reply.status, reply.headers["retry-after"], await reply.json()
@@ -177,7 +179,7 @@ SPELLINGS = {
 
 @pytest.mark.parametrize("kind", ["Text/Event-Stream; charset=utf-8", "text/plain"])
 @pytest.mark.parametrize("spelled", SPELLINGS.values(), ids=SPELLINGS)
-async def test_a_stream_arrives_byte_for_byte_however_it_is_spelled(tmp_path, spelled, kind):
+async def test_a_stream_arrives_byte_for_byte_however_it_is_formatted(tmp_path, spelled, kind):
     body = spelled(chunk("a\u2028", 1) + chunk("b", 2) + DONE)
     job = TransparencyHarness(tmp_path, after(stream(*(bytes([byte]) for byte in body), kind=kind)))
     [heard] = await job.hears(STREAMED)
@@ -186,7 +188,7 @@ async def test_a_stream_arrives_byte_for_byte_however_it_is_spelled(tmp_path, sp
 
 
 @pytest.mark.parametrize("then", [LOST, asyncio.Event()], ids=["cut", "left open"])
-async def test_a_reply_is_whole_with_its_last_event(tmp_path, monkeypatch, then):
+async def test_a_reply_is_complete_once_its_final_event_arrives(tmp_path, monkeypatch, then):
     monkeypatch.setattr(response_parser, "LINGER_S", 0.0)
     job = TransparencyHarness(tmp_path, after(stream(chunk("a", 1), DONE, then)))
     [heard] = await job.hears(STREAMED)
@@ -202,11 +204,11 @@ ODD = st.recursive(
 
 
 @given(st.sampled_from(APIS), st.lists(ODD, max_size=3))
-def test_no_reply_is_too_odd_to_be_handed_on(tmp_path_factory, known, said):
+def test_any_malformed_reply_is_forwarded_unchanged_or_retried(tmp_path_factory, known, said):
     body = b"".join(f"data: {json.dumps(data)}\n\n".encode() for data in said) + DONE
     job = TransparencyHarness(tmp_path_factory.getbasetemp(), after(stream(body)), tokens="given")
     [heard] = run(job.hears(STREAMED, url=f"http://policy{known.path}"))
-    repeated = len(job.requests) > 1  # it had no generation, or no end (W53)
+    repeated = len(job.requests) > 1  # A reply without a generation or an end is retried (W53).
     assert heard.content == body or repeated
 
 
@@ -228,7 +230,7 @@ async def test_a_lost_call_is_sent_again_on_a_new_connection(tmp_path, caplog, l
     assert caplog.text.count("Lost a connection to") == 1
 
 
-async def test_after_the_last_try_the_loop_hears_the_cause(tmp_path):
+async def test_the_loop_receives_the_cause_when_the_retries_run_out(tmp_path):
     job = TransparencyHarness(tmp_path, lambda _: LOSSES["half-way"]())
     [heard] = await job.hears(STREAMED)
     assert code(heard) == (502, wire.UNREACHABLE)
@@ -255,7 +257,7 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("refusal", REFUSALS.values(), ids=REFUSALS)
-async def test_no_loop_hears_a_refusal_of_our_fields(tmp_path, refusal):
+async def test_a_refusal_of_the_capture_fields_never_reaches_the_loop(tmp_path, refusal):
     job = TransparencyHarness(
         tmp_path, lambda asked: generation(asked) if asked == STREAMED else refusal()
     )
@@ -265,7 +267,7 @@ async def test_no_loop_hears_a_refusal_of_our_fields(tmp_path, refusal):
 
 
 @pytest.mark.parametrize("odd", [{"stream": True}, {"tools": [{}]}, {"model": "b"}, {"n": 2}])
-async def test_what_one_kind_of_request_cannot_have_the_others_still_get(tmp_path, odd):
+async def test_a_refusal_for_one_kind_of_request_does_not_disable_capture_for_others(tmp_path, odd):
     def model(asked):
         refused = asked.get("logprobs") and odd.items() <= asked.items()
         return REFUSALS["400"]() if refused else generation(asked)
@@ -276,13 +278,13 @@ async def test_what_one_kind_of_request_cannot_have_the_others_still_get(tmp_pat
 
 
 @pytest.mark.parametrize("status", [404, 500])
-async def test_passing_trouble_costs_no_tokens(tmp_path, status):
+async def test_a_transient_error_is_retried_with_the_capture_fields(tmp_path, status):
     job = TransparencyHarness(tmp_path, after(httpx.Response(status)))
     await job.hears(PLAIN, PLAIN)
     assert [sent.content for sent in job.requests] == [job.requests[0].content] * 3
 
 
-async def test_an_everyday_word_does_not_make_an_error_a_refusal(tmp_path):
+async def test_the_word_include_in_an_error_is_not_taken_for_a_refused_field(tmp_path):
     job = TransparencyHarness(
         tmp_path, after(httpx.Response(503, text="Please include the request ID"))
     )
@@ -290,7 +292,7 @@ async def test_an_everyday_word_does_not_make_an_error_a_refusal(tmp_path):
     assert (heard.status_code, len(job.requests)) == (503, 1)
 
 
-async def test_one_refusal_among_good_answers_is_not_learned(tmp_path):
+async def test_one_refusal_among_successes_does_not_disable_capture(tmp_path):
     def model(asked):
         refused = asked.get("logprobs") and asked["messages"] == ["NaN"]
         return REFUSALS["400"]() if refused else generation(asked)
@@ -300,7 +302,7 @@ async def test_one_refusal_among_good_answers_is_not_learned(tmp_path):
     assert job.column() == [[7], [], [7]]
 
 
-async def test_a_server_that_has_learned_our_fields_is_asked_for_them_again(tmp_path, monkeypatch):
+async def test_refused_capture_fields_are_tried_again_later(tmp_path, monkeypatch):
     def model(asked):
         return REFUSALS["400"]() if asked != PLAIN and not job.column() else generation(asked)
 
@@ -321,7 +323,7 @@ async def test_a_server_that_has_learned_our_fields_is_asked_for_them_again(tmp_
         "GET /v1/chat/completions", "DELETE /v1/responses/r1", "POST /models/m:countTokens",
     ],
 )  # fmt: skip
-async def test_a_call_that_generates_nothing_is_no_turn(tmp_path, call):
+async def test_a_call_that_generates_nothing_is_not_a_turn(tmp_path, call):
     method, route = call.split()
 
     async def loop(http):
@@ -343,7 +345,7 @@ async def test_a_generation_is_a_turn_whatever_its_path_is_called(tmp_path):
     assert job.column() == [[7]]
 
 
-def test_a_loop_is_restored_after_calls_that_are_no_turns():
+def test_a_loop_is_restored_after_calls_that_are_not_turns():
     async def loop(task, http):
         heard = [await http.get("http://policy/v1/models")]
         heard += [await http.post(URL, json=STREAMED) for _ in range(3)]
@@ -366,7 +368,9 @@ async def test_a_redirect_of_the_model_server_leads_through_the_policy_server(tm
 
 
 @pytest.mark.parametrize(("coding", "said"), [("gzip", None), ("x-new", "x-new")])
-async def test_a_coding_is_undone_or_named_and_never_asked_for(tmp_path, coding, said):
+async def test_a_content_encoding_is_never_requested_and_is_decoded_or_passed_on(
+    tmp_path, coding, said
+):
     packed = gzip.compress(b"{}")
     answer = httpx.Response(200, headers={"content-encoding": coding}, content=packed)
     job = TransparencyHarness(tmp_path, after(answer))

@@ -16,7 +16,7 @@ from tests.waiting import settle
 
 @pytest.fixture
 def clock(monkeypatch):
-    """The stopwatches' time, which moves only when a test adds to `clock[0]`."""
+    """Replace the stopwatches' clock with one that advances only when a test adds to `clock[0]`."""
     now_s = [0.0]
     monkeypatch.setattr(runs, "now_s", lambda: now_s[0])
     monkeypatch.setattr(server, "CHECK_LIMITS_S", 0.002)
@@ -24,7 +24,10 @@ def clock(monkeypatch):
 
 
 def harness(tool=None):
-    """It fails at an error of the model. tool: of the box and the turn, before its command."""
+    """Return a program that exits with code 1 if the model returns an error.
+
+    `tool(box, turn)` is awaited before the command of each turn.
+    """
 
     async def program(box):
         async def run_tool(turn):
@@ -51,7 +54,7 @@ def limited(sandbox, **limits):
     "limit", [{"max_turns": 4}, {"max_tokens": 7}, {"max_active_s": 35}], ids=str
 )
 async def test_a_limit_ends_a_rollout_after_the_same_tools(root, clock, limit, way):
-    """Each turn has two tokens and takes ten seconds, also when it is replayed."""
+    """Each turn has two tokens and takes ten seconds, even when it is replayed."""
 
     async def slow(*_):
         clock[0] += 10
@@ -100,7 +103,7 @@ async def test_parallel_conversations_share_the_turns(root):
 
 
 @pytest.mark.parametrize("hangs_in", ["command", "model"])
-async def test_a_program_that_hangs_gets_its_reward_when_its_time_is_over(root, clock, hangs_in):
+async def test_a_hung_program_gets_its_reward_when_its_time_limit_expires(root, clock, hangs_in):
     async def hang(box, turn):
         if (hangs_in, turn) == ("command", 2):
             await box.sh("hang", asyncio.Event().wait)
@@ -116,7 +119,7 @@ async def test_a_program_that_hangs_gets_its_reward_when_its_time_is_over(root, 
     assert (reply.turns, reply.result["code"], reply.result["limit"]) == (2, 124, "max_active_s")
 
 
-async def test_the_last_command_may_take_any_time_and_a_program_that_stays_is_left(root, clock):
+async def test_the_last_command_may_finish_but_a_program_that_does_not_exit_times_out(root, clock):
     async def slow():
         for _ in range(3):
             clock[0] += budget.GRACE_S

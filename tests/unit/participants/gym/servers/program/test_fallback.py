@@ -17,7 +17,10 @@ WHOLE_LOG = "fix it 1;child 1;child 2;child 3;fix it 3;"
 
 
 def delegating(random=""):
-    """Its second tool is a sub-agent. With `random`, its commands never match a replay."""
+    """Return a program whose second tool is a sub-agent.
+
+    With `random`, its commands never match in a replay.
+    """
 
     async def program(box):
         async def of_child(turn):
@@ -80,13 +83,13 @@ async def test_a_result_lists_each_restore_and_handoff_of_its_rollout(root, way,
         assert (await world.run()).resumptions == {"restored": (1, 3), **more}
 
 
-async def test_the_fallback_goes_when_the_parent_continues(root):
+async def test_the_fallback_is_dropped_when_the_parent_continues(root):
     async with ProgramServerHarness(root, DictSandbox(delegating()), turns=3) as world:
         await world.stop_at(3)
         assert world.live().saved.point.fallback is None
 
 
-async def test_each_state_comes_back_with_its_own_contents(root):
+async def test_a_save_point_and_its_fallback_are_each_restored_with_their_own_state(root):
     point = (await saved_in_the_sub_agent(root, DictSandbox(delegating()))).live().saved.point
     async with ProgramServerHarness(root, DictSandbox()) as world:
         restored = world.live().point
@@ -101,7 +104,7 @@ async def test_the_external_state_of_a_fallback_is_kept(root):
     assert {state.value for state in world.server._states()} == {4, 1}
 
 
-async def test_a_shell_that_opens_later_leaves_the_replay_its_save_point(root):
+async def test_a_shell_opened_later_does_not_discard_the_save_point_that_a_replay_needs(root):
     async def program(box):
         async def tool(turn):
             if (turn, box.start) == (2, 0):
@@ -126,7 +129,7 @@ def instruction(messages):
 
 @pytest.mark.parametrize("rewrite", [window, instruction])
 async def test_a_handoff_does_not_skip_what_the_program_did_at_its_next_turn(root, rewrite):
-    """A new start counts from one, so it would send its plain history instead."""
+    """A restarted program counts turns from one, so it would send its history unmodified."""
 
     async def program(box):
         messages = [{"role": "user", "content": "fix it"}]
@@ -143,7 +146,7 @@ async def test_a_handoff_does_not_skip_what_the_program_did_at_its_next_turn(roo
     assert again.model.asked == []
 
 
-async def test_a_second_phase_is_not_handed_to_the_first(root):
+async def test_a_handoff_does_not_give_a_later_phases_conversation_to_the_first_phase(root):
     async def program(box):
         messages = [{"role": "user", "content": "fix it"}]
         for phase in ("Review it.", "Test it.", ""):

@@ -15,7 +15,7 @@ from tests.unit.participants.gym.servers.program.test_memory import MemorySandbo
 
 
 class ForkingHarness(ProgramServerHarness):
-    """Two replicas. A rollout's result is the commands whose effects its files have."""
+    """Two replicas, where a rollout's result lists the commands whose effects are in its files."""
 
     def __init__(self, root, sandbox, **options):
         self.points = root.parent / "points"
@@ -126,7 +126,7 @@ async def test_a_program_without_retained_save_points_is_refused(root):
         assert "forkable=True" in await world.refusal(await world.runner.run({}), 2)
 
 
-async def test_a_folder_that_cannot_be_written_costs_only_the_forks(root):
+async def test_an_unwritable_save_point_folder_prevents_only_forks(root):
     async with ForkingHarness(root, DictSandbox(), agents=["agent"]) as world:
         world.points.touch()
         await world.refusal(await world.runner.run({}), 2)

@@ -36,7 +36,7 @@ def agent(rewrite, tool=reads, at=3):
     async def program(box):
         messages, turn = [{"role": "system", "content": "fix it"}, user("the task")], 0
         while call := await box.ask(messages):
-            turn = int(call.split("_")[1])  # the number of the call, which a handoff keeps
+            turn = int(call.split("_")[1])  # This is the call's number, which a handoff keeps.
             printed = await tool(box, turn)
             messages.append({"role": "tool", "tool_call_id": call, "content": printed})
             messages = await rewrite(box, messages) if turn == at else messages
@@ -81,7 +81,9 @@ async def undisturbed(root, program):
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("rewrite", REWRITES)
-async def test_a_replay_on_each_turns_files_keeps_the_turns_and_sends_the_same(root, rewrite):
+async def test_a_replay_with_each_turns_files_keeps_the_turns_and_sends_the_same_requests(
+    root, rewrite
+):
     expected = await undisturbed(root, agent(rewrite))
     await saved_at(root, sandbox := SplittingSandbox(agent(rewrite)), 2)
     await saved_at(root, sandbox, 3)
@@ -93,7 +95,9 @@ async def test_a_replay_on_each_turns_files_keeps_the_turns_and_sends_the_same(r
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("way", ["replay", "handoff"])
 @pytest.mark.parametrize("rewrite", REWRITES)
-async def test_a_program_that_remembers_otherwise_starts_over_at_a_rewrite(root, rewrite, way):
+async def test_a_program_whose_history_differs_starts_over_when_it_rewrites_that_history(
+    root, rewrite, way
+):
     expected = await undisturbed(root, agent(rewrite, at=4))
     await saved_at(root, sandbox := DictSandbox(agent(rewrite, at=4)), 3)
     world = await starts_over(root, sandbox, f"after its {way}, .* {DIFFERENT}", resume=way)
@@ -111,7 +115,7 @@ async def test_an_instruction_that_follows_every_turn_does_not_prevent_a_handoff
         assert (await world.run()).replayed == 2
 
 
-async def test_a_changed_system_prompt_beside_the_messages_starts_over(root):
+async def test_a_changed_top_level_system_prompt_makes_the_rollout_start_over(root):
     async def program(box):
         messages = [user("fix it")]
         for _ in range(3):
@@ -142,7 +146,7 @@ async def test_a_program_without_commands_is_shown_each_turns_files(root):
         box.files.setdefault("log", "")
         await agent(summarizes, edits)(box)
 
-    async def meanwhile(method):  # as a helper process would
+    async def meanwhile(method):  # Change a file as a helper process would.
         if method == "save" and len(sandbox.boxes) == 1:
             sandbox.boxes[0].files["log"] = sandbox.boxes[0].files["log"].upper()
 
@@ -166,7 +170,7 @@ async def test_ids_that_differ_do_no_harm_unless_a_request_quotes_them(root):
     await starts_over(root, sandbox, DIFFERENT)
 
 
-async def test_other_words_than_ids_may_leak_without_being_quoted(root):
+async def test_differing_words_other_than_ids_cause_a_start_over_even_if_not_quoted(root):
     async def spells_its_start(box, _):
         return ["found", "missing"][box.start]
 
@@ -174,7 +178,7 @@ async def test_other_words_than_ids_may_leak_without_being_quoted(root):
     await starts_over(root, sandbox, DIFFERENT)
 
 
-async def test_digits_count_as_a_difference_if_a_turns_files_cannot_be_put_back(root):
+async def test_digits_count_as_a_difference_if_a_turns_files_cannot_be_restored(root):
     puts = []
 
     async def refuse_once(method):
@@ -197,7 +201,7 @@ async def test_earlier_files_are_dropped_when_they_grow_too_large(root, monkeypa
 
 
 async def saved_after_a_summary(root, sandbox):
-    """At the first call of the new history, which replaces one of six messages."""
+    """Save at the first call after a summary has replaced a history of six messages."""
     async with ProgramServerHarness(root, sandbox, turns=3) as world:
         first = world.model.hold(3)
         world.run()

@@ -48,7 +48,7 @@ async def test_a_program_continues_from_its_memory(root):
     assert (world.model.asked[0], world.server.counts["by_memory"]) == (before[-1], 1)
 
 
-async def test_memory_is_saved_only_for_a_snapshot_and_once_for_a_call(root):
+async def test_memory_is_saved_only_for_a_snapshot_and_at_most_once_per_call(root):
     async with ProgramServerHarness(root, MemorySandbox()) as world:
         await world.stop_at(3)
         await world.save()
@@ -115,7 +115,7 @@ async def test_a_save_point_of_another_kind_of_sandbox_starts_over(root, kinds):
 
 
 def dying(times):
-    """Return a sandbox whose first starts die in their third command."""
+    """Return a sandbox whose first `times` starts die in their third command."""
 
     async def program(box):
         async def tool(turn):

@@ -1,4 +1,4 @@
-"""A new start of a program gets back to its save point, or starts over."""
+"""A restarted program returns to its save point, or its rollout starts over."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ WHOLE = ["fix it 1", "fix it 2", "fix it 3", "fix it 4"]
 
 @pytest.mark.parametrize("way", ["replay", "handoff"])
 @pytest.mark.parametrize("turn", [1, 3, 5])
-async def test_no_command_runs_twice_and_the_model_sees_the_same(root, turn, way):
+async def test_no_command_runs_twice_and_the_model_sees_the_same_history(root, turn, way):
     sandbox = DictSandbox()
     before = await saved_at(root, sandbox, turn)
     async with ProgramServerHarness(root, sandbox, resume=way) as world:
@@ -53,7 +53,7 @@ async def test_a_restored_program_is_saved_and_restored_again(root, ways):
     assert len(world.model.asked[-1]["messages"]) == 9
 
 
-async def test_what_nobody_has_continued_yet_is_in_the_next_snapshot(root):
+async def test_a_restored_program_that_has_not_continued_yet_is_in_the_next_snapshot(root):
     sandbox = DictSandbox()
     await saved_at(root, sandbox, 3)
     async with ProgramServerHarness(root, sandbox) as world:
@@ -64,7 +64,7 @@ async def test_what_nobody_has_continued_yet_is_in_the_next_snapshot(root):
 
 
 async def editing(box):
-    """Its tool is its own, so a replay runs it again. It prints what differs in each start."""
+    """A program with a built-in tool, which a replay runs again. Its output differs per start."""
 
     async def edit(turn):
         box.files["log"] = f"{box.files.get('log', '')}{turn}"
@@ -73,7 +73,7 @@ async def editing(box):
     await box.talk(tool=edit)
 
 
-async def test_what_its_own_tools_did_again_is_taken_back_and_never_seen(root):
+async def test_replayed_built_in_tools_change_no_files_and_their_output_is_discarded(root):
     sandbox = DictSandbox(editing)
     await saved_at(root, sandbox, 3)
     async with ProgramServerHarness(root, sandbox) as world:
@@ -106,7 +106,7 @@ async def ends_early(box):
         (ends_early, "code 3 before it reached its save point"),
     ],
 )
-async def test_a_replay_that_goes_another_way_is_handed_off(root, program, said, caplog):
+async def test_a_replay_that_diverges_falls_back_to_a_handoff(root, program, said, caplog):
     sandbox = DictSandbox(program)
     await saved_at(root, sandbox, 3)
     async with ProgramServerHarness(root, sandbox) as world:
@@ -118,7 +118,7 @@ async def test_a_replay_that_goes_another_way_is_handed_off(root, program, said,
     assert sandbox.boxes[-1].files["log"].startswith("fix it 1;fix it 2;")
 
 
-async def test_without_handoff_it_starts_over(root):
+async def test_a_replay_that_diverges_starts_over_if_handoff_is_disabled(root):
     sandbox = DictSandbox(other_command)
     await saved_at(root, sandbox, 3)
     world = await starts_over(root, sandbox, "rm -r", resume="replay")
@@ -133,12 +133,12 @@ async def test_a_history_is_not_handed_to_a_program_with_other_tools(root):
 
 async def test_the_history_of_a_sub_agent_is_not_handed_to_its_parent(root):
     sandbox = DictSandbox(lambda box: box.talk("parent", lambda _: box.talk()))
-    await saved_at(root, sandbox, 2, resume="replay")  # which keeps no fallback for a handoff
+    await saved_at(root, sandbox, 2, resume="replay")  # This keeps no fallback for a handoff.
     await starts_over(root, sandbox, r"methods \['replay'\]", resume="handoff")
 
 
 async def test_a_save_point_that_claims_a_handoff_to_a_sub_agent_is_refused(root, monkeypatch):
-    """The first release allowed a handoff wherever one call was open."""
+    """Snapshots from the first release allow a handoff wherever exactly one call is open."""
     sandbox = DictSandbox(lambda box: box.talk("parent", lambda _: box.talk()))
     with monkeypatch.context() as patch:
         patch.setattr(Saver, "_with_fallback", lambda _, point: evolve(point, ways=("handoff",)))
@@ -147,7 +147,7 @@ async def test_a_save_point_that_claims_a_handoff_to_a_sub_agent_is_refused(root
 
 
 @pytest.mark.parametrize("method", ["start", "put"])
-async def test_files_that_cannot_be_put_back_make_it_start_over(root, method):
+async def test_a_rollout_starts_over_if_its_files_cannot_be_restored(root, method):
     async def refuse(called):
         if called == method:
             raise StateRejected("the image has other files")
@@ -176,7 +176,7 @@ async def test_a_failed_start_is_retried_three_times(root, monkeypatch, failures
         assert ((await world.run()).replayed, sandbox.ran) == (2, WHOLE)
 
 
-async def test_a_saved_call_that_never_comes_is_a_mismatch(root, monkeypatch):
+async def test_a_saved_call_that_is_never_repeated_is_a_mismatch(root, monkeypatch):
     async def program(box):
         if box.start == 0:
             await box.talk("a title", tools=[])
@@ -188,7 +188,7 @@ async def test_a_saved_call_that_never_comes_is_a_mismatch(root, monkeypatch):
     await starts_over(root, sandbox, "not repeated call-1", resume="replay")
 
 
-async def test_a_call_beside_the_conversation_does_not_get_the_handoff(root):
+async def test_a_call_outside_the_main_conversation_does_not_get_the_handoff(root):
     async def program(box):
         assert (await box.talk("a title", tools=[]))[-1]["content"] == "done"
         await box.talk()
@@ -204,7 +204,7 @@ async def test_random_names_and_helper_commands_do_not_prevent_a_replay(root):
     async def program(box):
         async def tool(turn):
             helper = await box.http.post("/commands", content=f"-c\0prepare {box.start}")
-            assert helper.status_code == 204  # it runs, and is not recorded
+            assert helper.status_code == 204  # The command runs, but is not recorded.
             return await box.sh(f"fix it {turn} > /tmp/out-{box.start}")
 
         await box.talk(tool=tool)
@@ -270,7 +270,7 @@ async def test_a_program_that_hangs_up_at_its_save_point_still_gets_the_saved_re
         assert (await again.run()).turns == 5
 
 
-async def test_equal_requests_at_once_each_get_their_own_saved_reply(root):
+async def test_identical_concurrent_requests_each_get_their_own_saved_reply(root):
     async def program(box):
         await asyncio.gather(*(box.talk(tools=[]) for _ in range(2)))
         await box.sh("test", None if box.start else asyncio.Event().wait)

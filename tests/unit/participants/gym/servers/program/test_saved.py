@@ -31,7 +31,7 @@ def stored_bytes(root):
     return sum({status.st_ino: status.st_size for status in files}.values())
 
 
-async def test_snapshots_share_what_did_not_change_and_pruning_frees_the_rest(root, monkeypatch):
+async def test_snapshots_share_unchanged_files_and_pruning_frees_the_rest(root, monkeypatch):
     monkeypatch.setattr(contents, "SLACK_BYTES", 0)
     store = FolderStore(root, keep_latest=2)
     async with ProgramServerHarness(
@@ -43,7 +43,7 @@ async def test_snapshots_share_what_did_not_change_and_pruning_frees_the_rest(ro
     assert spooled <= 5
 
 
-async def test_a_restore_on_a_machine_with_an_empty_disk(tmp_path):
+async def test_a_program_is_restored_from_a_bucket_on_a_machine_with_an_empty_disk(tmp_path):
     def options(machine):
         staging = tmp_path / machine / "root"
         return staging, {"store": BucketStore((tmp_path / "bucket").as_uri(), staging)}
@@ -59,7 +59,7 @@ async def test_a_restore_on_a_machine_with_an_empty_disk(tmp_path):
     assert second.boxes[-1].files == first.boxes[0].files
 
 
-async def test_programs_move_to_another_number_of_servers(root):
+async def test_programs_are_restored_onto_a_different_number_of_servers(root):
     rollouts = [f"p{number}_g0" for number in range(6)]
     sandbox = DictSandbox(lambda box: box.talk(box.launch.name[:5]))
     async with ProgramServerHarness(root, sandbox, agents=("agent/0",), turns=2) as world:
@@ -74,7 +74,7 @@ async def test_programs_move_to_another_number_of_servers(root):
     ]
 
 
-async def test_the_command_shows_and_verifies_programs(root, capsys):
+async def test_the_cli_shows_and_verifies_saved_programs(root, capsys):
     await saved_at(root, DictSandbox(), 3, rows=True)
     assert await _command("verify", root) == 0
     assert await _command("show", root, "--json") == 0
@@ -107,7 +107,7 @@ DAMAGE = {
 
 
 @pytest.mark.parametrize("said", DAMAGE)
-async def test_a_part_that_does_not_fit_together_is_refused(root, said):
+async def test_an_inconsistent_part_is_refused(root, said):
     await saved_at(root, DictSandbox(), 3)
     records = {
         path.stem: [json.loads(line) for line in path.read_bytes().splitlines()]
@@ -123,7 +123,10 @@ async def test_a_part_that_does_not_fit_together_is_refused(root, said):
 
 
 async def swept(world):
-    """Sweeps begin with a save, and run beside it."""
+    """Return the states forgotten after the running sweep and one more have finished.
+
+    A save starts a sweep, which runs in the background.
+    """
     forgetting = world.server._state_collector
     await forgetting._task
     forgetting.sweep_soon()
@@ -132,7 +135,7 @@ async def swept(world):
 
 
 async def test_a_state_is_forgotten_when_its_last_snapshot_is_pruned(root):
-    """State n is that of call n + 1."""
+    """State n is the one saved at call n + 1."""
     store = FolderStore(root, keep_latest=2)
     async with ProgramServerHarness(
         root, DictSandbox(external=True), turns=5, store=store
@@ -141,7 +144,7 @@ async def test_a_state_is_forgotten_when_its_last_snapshot_is_pruned(root):
     assert forgotten == [[0], [0], [0, 1, 3], [0, 1, 2, 3]]
 
 
-async def test_the_next_server_forgets_what_a_dead_one_made_after_its_snapshot(root):
+async def test_a_new_server_forgets_the_states_that_a_dead_one_made_after_its_snapshot(root):
     sandbox = DictSandbox(external=True)
     async with ProgramServerHarness(root, sandbox) as world:
         world.model.hold(4)
@@ -164,12 +167,12 @@ async def test_a_snapshot_whose_files_are_elsewhere_keeps_older_states(root):
     sandbox = DictSandbox(external=True)
     await saved_at(root, sandbox, 2)
     await saved_at(root, sandbox, 3)
-    shutil.rmtree(min(root.glob("snapshot_*")) / "gym")  # as in the copy of a bucket
+    shutil.rmtree(min(root.glob("snapshot_*")) / "gym")  # A bucket's local copy can look like this.
     async with ProgramServerHarness(root, sandbox) as world:
         assert 1 not in await swept(world)
 
 
-async def test_a_service_that_fails_to_forget_is_asked_again(root, caplog):
+async def test_a_failed_request_to_forget_states_is_retried(root, caplog):
     class Failing(DictSandbox):
         async def forget(self, states):
             if not caplog.text:

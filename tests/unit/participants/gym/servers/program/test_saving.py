@@ -1,4 +1,4 @@
-"""What a snapshot holds of a program, and whom a save waits for."""
+"""What a snapshot holds of a program, and what a save waits for."""
 
 import asyncio
 import contextlib
@@ -16,7 +16,7 @@ WHOLE_LOG = "fix it 1;fix it 2;fix it 3;fix it 4;"
 
 
 def hanging_in(turn, running):
-    """A program whose first start never ends that turn's command."""
+    """Return a program that, in its first start, hangs in the command of the given turn."""
 
     async def program(box):
         async def hang():
@@ -58,8 +58,10 @@ async def test_a_save_waits_for_the_model_and_keeps_its_reply(root):
         assert (await again.run()).replayed == 2
 
 
-async def test_nothing_of_a_snapshot_moves_while_the_server_is_held(root):
-    """The program goes on to its next call, which waits at the door with its copy made."""
+async def test_a_programs_saved_state_does_not_change_while_the_server_is_held(root):
+    """The program continues to its next call. Its files are copied, but the call waits at the
+    gateway.
+    """
     running, go_on = asyncio.Event(), asyncio.Event()
 
     async def work():
@@ -174,7 +176,7 @@ async def test_an_error_of_the_model_is_not_saved_as_the_reply(root):
         assert (await again.run()).turns == 5
 
 
-async def test_a_call_that_its_program_gave_up_is_no_turn(root):
+async def test_a_call_that_its_program_abandoned_is_not_a_turn(root):
     async def program(box):
         first = asyncio.create_task(box.ask([{"role": "user", "content": "too slow"}]))
         await world.model.until(1, "too slow")
@@ -224,11 +226,11 @@ async def test_there_is_no_save_point_while_a_command_runs(root):
         *((line, False) for line in ("-c ls", "-lc ls", "-o posix -c ls", "a.sh -s", "--version")),
     ],
 )
-def test_an_open_shell_is_known_by_its_arguments(arguments, reads):
+def test_an_open_shell_is_recognized_by_its_arguments(arguments, reads):
     assert commands.reads_commands(arguments.replace(" ", "\0").encode()) is reads
 
 
-async def test_replies_from_elsewhere_are_named(root, caplog):
+async def test_a_reply_from_another_model_causes_a_warning(root, caplog):
     async def program(box):
         messages = [{"role": "user", "content": "fix it"}]
         await box.ask(messages, [])
@@ -241,7 +243,7 @@ async def test_replies_from_elsewhere_are_named(root, caplog):
     assert world.server.counts["bypassed"] == 1
 
 
-async def test_a_program_that_shortens_its_history_is_saved_and_not_suspected(root, caplog):
+async def test_a_program_that_shortens_its_history_is_saved_without_a_warning(root, caplog):
     async def program(box):
         messages = [{"role": "user", "content": "fix it"}]
         while call := await box.ask(messages):
@@ -272,7 +274,10 @@ async def test_output_beyond_the_limit_is_not_kept(root, monkeypatch, caplog):
 
 
 def with_sub_agents(tool):
-    """The parent's first tool is two sub-agents at once. tool: of a box, a name and a turn."""
+    """Return a program whose first tool runs two sub-agents concurrently.
+
+    The sub-agents use `tool(box, name, turn)` as their tool.
+    """
 
     async def program(box):
         async def of_parent(turn):
@@ -315,7 +320,7 @@ async def test_sub_agents_are_saved_when_all_of_them_wait(root, in_shell):
             world.model.hold(1, name).set()
         await world.model.until(3, "a")
         await world.live().until_copied()
-        assert world.live().unsaved_turns == 1  # b is still at its first tool
+        assert world.live().unsaved_turns == 1  # Sub-agent b is still in its first tool call.
         go_on.set()
         await world.model.until(2, "b")
         await world.live().until_copied()
@@ -327,7 +332,7 @@ async def test_sub_agents_are_saved_when_all_of_them_wait(root, in_shell):
     assert sorted(sandbox.boxes[-1].files["log"].split(";")) == ["", "a1", "a2", "b1", "b2"]
 
 
-async def test_a_command_that_asked_the_model_is_replayed_without_its_calls(root, monkeypatch):
+async def test_a_command_that_called_the_model_is_replayed_without_its_calls(root, monkeypatch):
     async def program(box):
         async def judge():
             await box.talk("judge", tools=[])

@@ -59,7 +59,7 @@ def test_the_program_finds_its_model_in_its_environment_and_its_files():
         ({"door_host": "http://node7:80"}, "door_host must be"),
     ],
 )
-def test_a_wrong_argument_is_refused_where_it_is_given(root, given, said):
+def test_an_invalid_argument_is_refused_by_the_constructor(root, given, said):
     arguments = {"command": "a", "servers": {"policy": "http://p"}, "sandbox": DictSandbox()}
     with pytest.raises(ValueError, match=said):
         ProgramServer("agent", root=root, token=None, **arguments | given)
@@ -77,13 +77,13 @@ def test_a_wrong_argument_is_refused_where_it_is_given(root, given, said):
         ({"command": "timeout 1h a"}, "Set max_active_s"),
     ],
 )
-def test_an_argument_that_does_not_do_what_it_says_gives_a_warning(root, given, said, caplog):
+def test_an_ineffective_or_misleading_argument_gives_a_warning(root, given, said, caplog):
     arguments = {"command": "a", "servers": {"policy": "http://p"}, "sandbox": DictSandbox()}
     ProgramServer("agent", root=root, token=None, **arguments | given)
     assert (said in caplog.text, len(caplog.records)) == (True, bool(said))
 
 
-async def test_going_back_where_a_replay_diverges_gives_a_warning(root, caplog):
+async def test_if_diverged_go_back_gives_a_warning_that_it_is_unsupported(root, caplog):
     await saved_at(root, sandbox := DictSandbox(), 2)
     async with ProgramServerHarness(root, sandbox) as world:
         assert (await world.run(go_back=True)).turns == 5
@@ -97,7 +97,7 @@ async def test_a_sandbox_that_cannot_be_replayed_gives_a_warning_at_once(root, c
     assert "every restored rollout starts over" in caplog.text
 
 
-async def test_a_field_that_the_task_lacks_is_named(root):
+async def test_a_field_that_the_task_lacks_is_named_in_the_error(root):
     async with ProgramServerHarness(root, DictSandbox(), command=["a", "{promt}"]) as world:
         reply = await world.run(task={"prompt": "fix it"})
     assert "the task has no 'promt' (did you mean 'prompt'?)" in reply.error
@@ -117,7 +117,7 @@ async def runs_the_tests(finished):
         (lambda finished: {"reward": 2, "why": "so"}, {"reward": 2, "why": "so"}),
     ],
 )
-async def test_the_reward_makes_the_result(root, reward, result):
+async def test_the_reward_function_determines_the_result(root, reward, result):
     async with ProgramServerHarness(root, DictSandbox(), turns=0, reward=reward) as world:
         assert (await world.run(task={"worth": 0.5})).result == result
         assert world.sandbox.running == {}
@@ -142,7 +142,7 @@ async def gives_up(box):
         (gives_up, 400, None),
     ],
 )
-async def test_an_end_that_is_not_the_agents_doing_gets_no_reward(root, program, status, said):
+async def test_an_ending_that_the_agent_did_not_cause_gets_no_reward(root, program, status, said):
     async with ProgramServerHarness(root, DictSandbox(program), reward=lambda _: 0.0) as world:
         world.model.instead = {2: httpx.Response(status)}
         reply = await world.run()
@@ -168,13 +168,13 @@ def without_a_grader(_):
         (gives_up, 400, "tool_server"),
     ],
 )
-async def test_the_reply_says_what_broke(root, program, status, end):
+async def test_the_reply_reports_which_component_failed(root, program, status, end):
     async with ProgramServerHarness(root, DictSandbox(program), reward=without_a_grader) as world:
         world.model.instead = {2: httpx.Response(status)}
         assert (await world.run()).end == end
 
 
-async def test_a_sandbox_that_cannot_be_removed_costs_no_result(root, caplog):
+async def test_the_result_is_returned_even_if_the_sandbox_cannot_be_removed(root, caplog):
     class Sticky(DictSandbox):
         async def stop(self, name):
             await super().stop(name)
@@ -211,7 +211,7 @@ async def test_a_run_that_is_retired_leaves_no_sandbox(root, when):
         assert (len(stopped), sandbox.running, world.server._gateway._clients) == (1, {}, {})
 
 
-async def test_going_back_ends_the_living_program(root):
+async def test_going_back_stops_the_running_program(root):
     async with ProgramServerHarness(root, DictSandbox()) as world:
         await world.stop_at(2)
         await world.save()
@@ -225,7 +225,7 @@ async def test_going_back_ends_the_living_program(root):
     assert world.sandbox.boxes[-1].files["log"] == "fix it 1;fix it 2;fix it 3;fix it 4;"
 
 
-async def test_status_has_the_counts(root):
+async def test_status_reports_save_points_and_unsaved_turns(root):
     async with ProgramServerHarness(root, DictSandbox()) as world:
         await world.stop_at(3)
         status = world.server.app.routes[f"{wire.CHECKPOINT}/status"]

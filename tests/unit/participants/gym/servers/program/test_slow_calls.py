@@ -1,4 +1,4 @@
-"""Model calls that take long: keep-alives, late errors, and programs that hang up."""
+"""Slow model calls: keep-alives, late errors, and programs that hang up."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ def quick(monkeypatch):
 
 
 async def read_slowly(box, path, body, release, headers=None):
-    """Return the response and its body. release: awaited after two keep-alives."""
+    """Return the response and its body, awaiting `release()` after two keep-alives."""
     async with box.http.stream("POST", path, json=body, headers=headers) as response:
         pieces = response.aiter_raw()
         early = await anext(pieces) + await anext(pieces)
@@ -81,7 +81,7 @@ async def test_a_call_that_waits_for_a_pause_gets_keep_alives(root, quick):
         ({"x-stainless-read-timeout": "None"}, gateway.INTERVAL_S),
     ],
 )
-def test_the_status_waits_as_long_as_the_client_says_that_it_can(headers, start_s):
+def test_the_status_line_is_delayed_according_to_the_clients_timeout_header(headers, start_s):
     assert gateway._start_s(headers) == start_s
 
 
@@ -118,7 +118,7 @@ async def test_a_late_error_breaks_the_response_and_answers_its_retry(
 
 
 async def played(root, then, *, held=False):
-    """A program makes one turn, hangs up on its second call, and then awaits `then`."""
+    """Run a program that makes one turn, hangs up on its second call, and then awaits `then`."""
 
     async def program(box):
         await box.talk("first", tools=[])
@@ -196,7 +196,7 @@ async def test_a_program_that_ends_before_its_hang_up_is_noticed_gets_no_reward(
     await asyncio.gather(*calls, return_exceptions=True)
 
 
-async def test_a_failed_call_of_a_sub_agent_is_no_result_of_its_parent(root):
+async def test_a_failed_model_call_of_a_sub_agent_ends_the_rollout_as_an_outage(root):
     async def program(box):
         world.model.instead = {1: httpx.Response(503)}
         with contextlib.suppress(httpx.HTTPStatusError):

@@ -1,4 +1,4 @@
-"""Calls that outlive a restore: their trainer is gone, and they go on (R4, H8)."""
+"""Tool calls that keep running through a restore, after their trainer has died (R4, H8)."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def no_patience(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Tools:
-    """A counter with a codec, of which one more call hangs in a thread: nobody can cancel that."""
+    """A counter with a codec, plus routes that hang in a thread and so cannot be cancelled."""
 
     def __init__(self, root: Any, **options: Any) -> None:
         self.root, self.counter = root, Counter()
@@ -128,13 +128,13 @@ async def saved_and_hung(
 
 
 @pytest.mark.parametrize(("path", "restores"), [("/hang", 1), ("/hang/in/pool", 2)])
-async def test_only_its_own_rollout_waits_for_a_call_that_does_not_end(
+async def test_a_hung_call_blocks_only_its_own_rollout(
     tools: Tools, path: str, restores: int
 ) -> None:
     saved, hung = await saved_and_hung(tools, path)
     for incarnation in range(2, 2 + restores):
         await tools.restore(fence(1, incarnation), saved)
-    assert tools.put_in_place == [OTHER] * restores  # a codec is not called during a call
+    assert tools.put_in_place == [OTHER] * restores  # The codec skips a session that is in a call.
     run = f"{incarnation}.1"
     assert (await tools.call(OTHER, 1, run)).json() == {"count": 2}
     again = asyncio.create_task(tools.call(HUNG, 1, run))
@@ -146,12 +146,12 @@ async def test_only_its_own_rollout_waits_for_a_call_that_does_not_end(
     assert meanwhile.revisions == {OTHER: 2}
 
     tools.let_go.set()
-    assert (await again).json() == {"count": 2}  # what the old call did is undone
+    assert (await again).json() == {"count": 2}  # The old call's effect has been undone.
     assert code(await hung) == (409, wire.STALE_ATTEMPT)
     assert (await tools.save(fence(3, incarnation))).revisions == {HUNG: 2, OTHER: 2}
 
 
-async def test_a_rollout_that_starts_over_finds_nothing_of_it(tools: Tools) -> None:
+async def test_a_rollout_that_starts_over_sees_no_effect_of_its_hung_call(tools: Tools) -> None:
     _, hung = await saved_and_hung(tools)
     by = fence(1, 2)
     await tools.fence(by)
@@ -165,7 +165,7 @@ async def test_a_rollout_that_starts_over_finds_nothing_of_it(tools: Tools) -> N
     await hung
 
 
-async def test_after_a_rollback_it_goes_on(tools: Tools) -> None:
+async def test_a_hung_call_completes_normally_after_a_rollback(tools: Tools) -> None:
     _, hung = await saved_and_hung(tools)
     by = fence(1, 2)
     assert (await tools.fence(by)).quiet
@@ -175,9 +175,9 @@ async def test_after_a_rollback_it_goes_on(tools: Tools) -> None:
     assert (await tools.call(HUNG, 2, "1.0")).json() == {"count": 100}
 
 
-async def test_a_call_that_can_be_cancelled_is(tools: Tools) -> None:
+async def test_a_restore_cancels_a_call_that_can_be_cancelled(tools: Tools) -> None:
     saved, in_a_thread = await saved_and_hung(tools)
-    tools.counter.open.clear()  # for ever
+    tools.counter.open.clear()  # The next call blocks until it is cancelled.
     hung = asyncio.create_task(tools.call(OTHER, 1, "1.0"))
     await until(lambda: len(tools.server._calls.in_flight) == 2)
     await tools.restore(fence(1, 2), saved)
@@ -190,7 +190,7 @@ async def test_a_call_that_can_be_cancelled_is(tools: Tools) -> None:
     await in_a_thread
 
 
-def test_a_restore_waits_for_shared_state_and_names_the_server(tmp_path: Any) -> None:
+def test_a_restore_waits_for_a_call_on_shared_state_and_reports_its_rollout(tmp_path: Any) -> None:
     async def main() -> None:
         tools = Tools(tmp_path, isolation="shared")
         tools.counter.open.clear()

@@ -1,4 +1,4 @@
-"""The state of an MCP tool's question (W72). tests/environments has the real SDK."""
+"""The state of a question that an MCP tool asks. tests/environments uses the real SDK (W72)."""
 
 import pytest
 from starlette.applications import Starlette

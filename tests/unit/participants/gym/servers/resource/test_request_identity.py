@@ -1,4 +1,4 @@
-"""The names by which an app without a codec knows its sessions."""
+"""The names by which an app without a codec identifies its sessions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sessions that are saved as the requests that made them (specs/adr/0018)."""
+"""Replay mode: a session is saved as the requests that built it (specs/adr/0018)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.gym_world import (
 
 
 class Dice:
-    """Knows nothing of snapshots: draws ids and numbers as it likes, in one process's memory."""
+    """An app without snapshot support that keeps random ids and numbers in memory."""
 
     def __init__(self, first: int = 0) -> None:
         self.games: dict[str, list[Any]] = {}
@@ -51,7 +51,7 @@ class Dice:
         self.games[game] = [time.time(), request.headers.get("authorization")]
         return JSONResponse({"game": game})
 
-    def roll(self, request: Request) -> JSONResponse:  # not async: in a thread
+    def roll(self, request: Request) -> JSONResponse:  # Not async, so it runs in a thread.
         rolled = self.games[request.headers["x-game"]]
         rolled.append(random.randrange(10**9))
         return JSONResponse(rolled)
@@ -62,7 +62,7 @@ class Dice:
 
 
 class Served:
-    """One process's server of such an app, without sockets."""
+    """A resource server around an app, called without sockets. It stands for one process."""
 
     def __init__(self, root: Path, dice: Dice, **options: Any) -> None:
         self.dice, self.root, self.made = dice, root, 0
@@ -70,7 +70,7 @@ class Served:
         self.client = control(ResourceServer("dice", dice.app, root=root, token=TOKEN, **options))
 
     async def ask(self, path: str, at: int, run: str = "1.0", **headers: str) -> Any:
-        """at: the revision that the caller knows."""
+        """Send a request that expects the session to be at revision `at`."""
         self.made += 1
         marks = {
             wire.ROLLOUT: "p7_g2",
@@ -97,7 +97,7 @@ class Served:
         report(await send(self.client, "resume", release(by)))
 
 
-async def test_another_process_deals_the_same_game(tmp_path: Path) -> None:
+async def test_replay_in_another_process_reproduces_ids_and_random_numbers(tmp_path: Path) -> None:
     old = Served(tmp_path, Dice())
     begun = await old.ask("/new", 0, authorization="Bearer of-a-person")
     game = {"x-game": begun.json()["game"]}
@@ -109,7 +109,7 @@ async def test_another_process_deals_the_same_game(tmp_path: Path) -> None:
 
     new = Served(tmp_path, Dice())
     await new.restore(fence(1, 2), *saved)
-    again = await new.save(fence(2, 2))  # before anybody called
+    again = await new.save(fence(2, 2))  # This saves before the session gets any request.
     newest = Served(tmp_path, Dice())
     await newest.restore(fence(1, 3), *again)
     for server, run in ((new, "2.1"), (newest, "3.2")):
@@ -120,8 +120,8 @@ async def test_another_process_deals_the_same_game(tmp_path: Path) -> None:
         assert answer.json() == expected
 
 
-async def test_what_every_call_brings_is_not_remembered() -> None:
-    """Or the app would get it twice when the session is made again."""
+async def test_authorization_and_rollout_headers_are_not_logged() -> None:
+    """Every call carries them, so the app would get them twice when the session is rebuilt."""
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await Response("done")(scope, receive, send)
@@ -133,7 +133,7 @@ async def test_what_every_call_brings_is_not_remembered() -> None:
     assert log.record().entries[0].headers == (("x-game", "1"),)
 
 
-async def test_an_app_that_answers_otherwise_starts_over_by_name(
+async def test_a_different_response_on_replay_is_logged_and_the_session_starts_over(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     old = Served(tmp_path, Dice())
@@ -149,7 +149,7 @@ async def test_an_app_that_answers_otherwise_starts_over_by_name(
 
 
 class Episode:
-    """Limits itself by the time that has passed."""
+    """An app that measures the age of each session, as one with a time limit would."""
 
     def __init__(self) -> None:
         self.begun: dict[str, tuple[float, float]] = {}
@@ -167,7 +167,7 @@ async def test_a_restored_session_has_not_aged_by_any_clock(
     old, new = (Served(tmp_path, Episode()) for _ in range(2))  # type: ignore[arg-type]
     assert (await old.ask("/age", 0)).json() == [0, 0]
     saved = await old.save(fence(1))
-    shifts_s = {"_wall_us": 1e5, "_now_us": -1e9}  # another machine, a day later
+    shifts_s = {"_wall_us": 1e5, "_now_us": -1e9}  # Simulate another machine, a day later.
     for name, shift_s in shifts_s.items():
         shifted_us = int((time.time() + shift_s) * 1e6)
         monkeypatch.setattr(request_log, name, lambda now_us=shifted_us: now_us)
@@ -178,7 +178,7 @@ async def test_a_restored_session_has_not_aged_by_any_clock(
 
 
 class Handshake:
-    """Like a server of MCP: its session id is the protocol's, what its tools know a codec's."""
+    """An MCP-like server. Its session ids come from the protocol; a codec saves its tool state."""
 
     def __init__(self) -> None:
         self.sessions: set[str] = set()
@@ -209,7 +209,7 @@ class Handshake:
         self.texts.pop(rollout_id, None)
 
 
-async def test_beside_a_codec_only_the_handshake_is_asked_again(tmp_path: Path) -> None:
+async def test_with_a_codec_only_the_handshake_is_replayed(tmp_path: Path) -> None:
     marks = {wire.ROLLOUT: "p7_g2", wire.RUN: "1.0", wire.LINEAGE: "0"}
 
     async def say(server: Served, method: str, **headers: str) -> Any:
@@ -233,7 +233,7 @@ async def test_beside_a_codec_only_the_handshake_is_asked_again(tmp_path: Path) 
     assert answer.json()[0] == "aab"
 
 
-async def test_one_session_that_its_codec_refuses_costs_one_rollout(
+async def test_a_failed_session_import_affects_only_its_own_rollout(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Picky(Handshake):
@@ -271,6 +271,6 @@ async def test_one_session_that_its_codec_refuses_costs_one_rollout(
     assert code(refused) == (409, wire.REVISION_MISMATCH)
 
 
-def test_shared_state_is_not_made_again_session_by_session(tmp_path: Path) -> None:
+def test_replay_mode_rejects_shared_isolation(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"'replay' .* shared"):
         Served(tmp_path, Dice(), isolation="shared")

@@ -69,7 +69,7 @@ def run(root: Any, main: Any, **options: Any) -> None:
     asyncio.run(main(Tools(root, **options)))
 
 
-def test_a_repeat_has_no_second_effect(tmp_path):
+def test_a_repeated_request_is_applied_once(tmp_path):
     async def main(tools):
         first = await tools.call("r1", 0)
         again = await tools.call("r1", 0)
@@ -81,12 +81,12 @@ def test_a_repeat_has_no_second_effect(tmp_path):
     run(tmp_path, main)
 
 
-def test_a_repeat_while_it_runs_waits_for_its_answer(tmp_path):
+def test_a_repeat_of_a_request_in_flight_waits_for_its_response(tmp_path):
     async def main(tools):
         tools.counter.open.clear()
         first = asyncio.create_task(tools.call("r1", 0))
         await until(lambda: tools.server.blockers() == ["p7_g2"])
-        first.cancel()  # a caller that goes away does not cut the mutation off
+        first.cancel()  # The mutation continues although its caller has disconnected.
         second = asyncio.create_task(tools.call("r1", 0))
         tools.counter.open.set()
         assert (await second).json() == {"count": 1}
@@ -96,7 +96,7 @@ def test_a_repeat_while_it_runs_waits_for_its_answer(tmp_path):
     run(tmp_path, main)
 
 
-def test_a_caller_that_goes_away_cuts_no_mutation_off(tmp_path):
+def test_a_disconnecting_caller_does_not_interrupt_a_mutation(tmp_path):
     async def main(tools):
         began, go, handlers = asyncio.Event(), asyncio.Event(), []
 
@@ -108,7 +108,8 @@ def test_a_caller_that_goes_away_cuts_no_mutation_off(tmp_path):
 
         server = ResourceServer("tools", app, tools.counter, root=tmp_path, token=TOKEN)
         tools.client = control(server)
-        tools.client._transport = httpx.ASGITransport(server.app)  # cuts the app off, as some do
+        # Like some servers, this transport cancels the app when the caller disconnects.
+        tools.client._transport = httpx.ASGITransport(server.app)
         caller = asyncio.create_task(tools.call("r1", 0))
         await began.wait()
         caller.cancel()
@@ -120,7 +121,7 @@ def test_a_caller_that_goes_away_cuts_no_mutation_off(tmp_path):
     run(tmp_path, main)
 
 
-def test_a_run_overtaken_while_it_waited_is_stale(tmp_path):
+def test_a_request_queued_behind_a_newer_run_is_stale(tmp_path):
     async def main(tools):
         tools.counter.open.clear()
         first = asyncio.create_task(tools.call("r1", 0))
@@ -138,7 +139,7 @@ def test_a_run_overtaken_while_it_waited_is_stale(tmp_path):
 
 
 def test_callers_of_older_incarnations_are_stale(tmp_path):
-    """R4: also those of which this server knows nothing: their rollout was not restored."""
+    """This includes callers that the server does not know, whose rollout was not restored (R4)."""
 
     async def main(tools):
         by = fence(1, incarnation=4)
@@ -153,14 +154,14 @@ def test_callers_of_older_incarnations_are_stale(tmp_path):
     run(tmp_path, main)
 
 
-def test_a_caller_of_another_state_is_refused(tmp_path):
+def test_a_request_that_expects_another_revision_is_refused(tmp_path):
     async def main(tools):
         await tools.call("r1", 0)
         for expected in (0, 2):
             answer = await tools.call("r2", expected)
             assert code(answer) == (409, wire.REVISION_MISMATCH)
         assert (await tools.call("r2", 1)).headers[wire.REVISION] == "2"
-        assert (await tools.call("r3")).status_code == 200  # no expectation
+        assert (await tools.call("r3")).status_code == 200  # This expects no particular revision.
         assert tools.counter.counts == {"p7_g2": 3}
 
     run(tmp_path, main)
@@ -176,8 +177,8 @@ def test_reads_change_nothing_and_need_no_request_id(tmp_path):
     run(tmp_path, main, reads={"/look"})
 
 
-def test_a_read_of_another_state_is_refused(tmp_path):
-    """A server that was started anew would answer from an empty session."""
+def test_a_read_that_expects_another_revision_is_refused(tmp_path):
+    """Otherwise a restarted server would respond from an empty session."""
 
     async def main(tools):
         assert code(await tools.call("", 3, path="/look")) == (409, wire.REVISION_MISMATCH)
@@ -188,13 +189,13 @@ def test_a_read_of_another_state_is_refused(tmp_path):
     run(tmp_path, main, reads={"/look"})
 
 
-def test_recorded_answers_are_bounded(tmp_path):
+def test_the_number_of_recorded_responses_is_bounded(tmp_path):
     async def main(tools):
         for n in range(3):
             await tools.call(f"r{n}", n)
         assert list(tools.server._sessions.entries["p7_g2"].answers) == [
             "r2"
-        ]  # the caller has the others
+        ]  # The caller has already received the other responses.
         answers = tools.server._sessions.entries["p7_g2"].answers
         for n in range(MAX_ANSWERS + 5):
             tools.server._sessions.entries["p7_g2"].record(f"x{n}", next(iter(answers.values())))
@@ -208,17 +209,17 @@ def test_a_newer_history_drops_the_session(tmp_path):
         await tools.call("r1", 0)
         assert (await tools.call("r2", 1, run="1.1")).json() == {"count": 2}
         assert code(await tools.call("r3", 2)) == (409, wire.STALE_ATTEMPT)
-        over = await tools.call("r1", 0, run="1.2", lineage=2)  # the same request id, anew
+        over = await tools.call("r1", 0, run="1.2", lineage=2)  # The request id is reused.
         assert (over.json(), over.headers[wire.REVISION]) == ({"count": 1}, "1")
         assert code(await tools.call("r4", 1, run="1.3", lineage=0)) == (409, wire.STALE_ATTEMPT)
-        # Another controller without a restore: it knows nothing of this history.
+        # A new controller that started without a restore does not know this history.
         assert (await tools.call("r1", 0, run="3.0")).json() == {"count": 1}
 
     run(tmp_path, main)
 
 
-def test_a_new_session_finds_nothing_of_a_process_before(tmp_path):
-    """Its database is a file, and has what rollouts did since the snapshot."""
+def test_a_new_session_drops_state_left_by_an_earlier_process(tmp_path):
+    """A tool whose database is a file still has the changes made since the snapshot."""
 
     async def main(tools):
         tools.counter.counts["p7_g2"] = 5
@@ -231,7 +232,8 @@ def test_a_mutation_that_raised_is_never_exported(tmp_path):
     async def main(tools):
         broken = await tools.call("r1", 0, path="/break")
         assert broken.status_code == 500
-        assert (await tools.call("r1", 0, path="/break")).status_code == 500  # not applied again
+        # The repeated request is not applied again.
+        assert (await tools.call("r1", 0, path="/break")).status_code == 500
         await tools.call("r1", 0, rollout="p8")
         by = fence(1)
         await tools.held(by)
@@ -242,7 +244,7 @@ def test_a_mutation_that_raised_is_never_exported(tmp_path):
     run(tmp_path, main)
 
 
-def test_shared_state_after_a_torn_mutation_aborts(tmp_path):
+def test_with_shared_state_a_failed_mutation_makes_the_commit_fail(tmp_path):
     async def main(tools):
         await tools.call("r1", 0, path="/break")
         by = fence(1)
@@ -296,13 +298,13 @@ def test_a_stateless_server_has_no_revisions(tmp_path):
 
 
 @pytest.mark.parametrize("wrong", [{"mode": "stateless"}, {"codec": None, "mode": "export"}])
-def test_mode_and_codec_go_together(tmp_path, wrong):
+def test_mode_and_codec_must_be_consistent(tmp_path, wrong):
     with pytest.raises(ValueError, match=r"'export' .* codec"):
         GymHarness(tmp_path, **wrong)
 
 
 def test_a_closed_server_lets_calls_pass_until_it_freezes(tmp_path):
-    """H7: a turn under way could not end without them."""
+    """A turn in flight could not finish without these calls (H7)."""
 
     async def main(tools):
         by = fence(1)
@@ -322,7 +324,7 @@ def test_a_closed_server_lets_calls_pass_until_it_freezes(tmp_path):
 
 @pytest.mark.parametrize("isolation", ["per_session", "shared"])
 def test_callers_without_a_rollout_wait_only_where_state_is_shared(tmp_path, isolation):
-    """H7: one may be a tool whose own server does not come to rest before it is answered."""
+    """The caller may be a tool whose own server cannot drain until it gets the response (H7)."""
 
     async def main(tools):
         by = fence(1)
@@ -337,8 +339,8 @@ def test_callers_without_a_rollout_wait_only_where_state_is_shared(tmp_path, iso
     run(tmp_path, main, isolation=isolation)
 
 
-def test_a_call_that_waited_does_not_begin_under_a_hold(tmp_path):
-    """H7: it waited behind another call of its rollout when the server froze."""
+def test_a_queued_call_does_not_start_during_a_hold(tmp_path):
+    """The call was queued behind another call of its rollout when the server froze (H7)."""
 
     async def main(tools):
         tools.counter.open.clear()
@@ -360,8 +362,8 @@ def test_a_call_that_waited_does_not_begin_under_a_hold(tmp_path):
     run(tmp_path, main)
 
 
-def test_nothing_is_forgotten_under_a_hold(tmp_path):
-    """H9: what a snapshot under way names must be there when it is committed."""
+def test_retiring_a_rollout_waits_for_the_hold_to_end(tmp_path):
+    """Everything that a save in progress refers to must still exist at its commit (H9)."""
 
     async def main(tools):
         await tools.call("r1", 0)
@@ -399,7 +401,7 @@ def test_drain_waits_for_calls_that_may_change_what_is_saved(tmp_path, isolation
 
 
 @pytest.mark.parametrize("mode", ["stateless", "restart_only"])
-def test_a_server_that_saves_nothing_waits_for_nobody(tmp_path, mode):
+def test_a_server_that_saves_nothing_drains_without_waiting_for_calls(tmp_path, mode):
     async def main(tools):
         tools.counter.open.clear()
         call = asyncio.create_task(tools.call("r1", 0))
@@ -416,11 +418,12 @@ def test_a_server_that_saves_nothing_waits_for_nobody(tmp_path, mode):
     run(tmp_path, main, codec=None, mode=mode)
 
 
-def test_a_session_that_a_stranger_may_have_changed_is_saved_again(tmp_path):
-    """A tool of another server may have asked for the turn that called it."""
+def test_a_session_is_saved_again_while_a_call_without_a_rollout_is_in_flight(tmp_path):
+    """The call may come from another server's tool, acting for a turn of this rollout."""
 
     async def main(tools):
-        counts, much = tools.counter.counts, "x" * 2 * SMALL_BYTES  # little is written each time
+        # The state must be large, because a small one is written by every save anyway.
+        counts, much = tools.counter.counts, "x" * 2 * SMALL_BYTES
         tools.counter.export_session = lambda rollout: {"count": counts[rollout], "much": much}
         await tools.call("r1", 0)
         tools.counter.open.clear()
@@ -440,7 +443,7 @@ def test_a_session_that_a_stranger_may_have_changed_is_saved_again(tmp_path):
     run(tmp_path, main)
 
 
-def test_sessions_and_recorded_answers_come_back(tmp_path):
+def test_sessions_and_recorded_responses_are_restored(tmp_path):
     async def main(tools):
         await tools.call("r1", 0, n=4)
         by = fence(1)
@@ -454,7 +457,7 @@ def test_sessions_and_recorded_answers_come_back(tmp_path):
         await new.control("drain", drain(by))
         staged = await new.control("restore", stage(by, "snapshot_000001-000001", report.files))
         assert staged.revisions == {"p7_g2": 1}
-        assert new.counter.counts == {}  # staged only (R1)
+        assert new.counter.counts == {}  # The session is only staged so far (R1).
         await new.control("resume", release(by))
         assert new.counter.counts == {"p7_g2": 4}
         again = await new.call("r1", 0, n=4, run="2.1")
@@ -482,7 +485,7 @@ def test_an_export_is_a_copy(tmp_path):
 
 
 @pytest.mark.parametrize("state", [float("nan"), {1, 2}, object(), {1: 2, "1": 3}])
-def test_a_codec_that_gives_no_json_leaves_its_rollout_out(tmp_path, caplog, state):
+def test_a_rollout_is_left_out_if_its_exported_state_is_not_json(tmp_path, caplog, state):
     async def main(tools):
         tools.counter.export_session = lambda rollout_id: {"boards": [state]}
         await tools.call("r1", 0)
@@ -497,7 +500,7 @@ def test_a_codec_that_gives_no_json_leaves_its_rollout_out(tmp_path, caplog, sta
     run(tmp_path, main)
 
 
-def test_a_missing_request_id_is_named(tmp_path):
+def test_a_missing_or_overlong_request_id_is_rejected(tmp_path):
     async def main(tools):
         assert code(await tools.call("")) == (400, wire.BAD_REQUEST)
         assert code(await tools.call("x" * 201)) == (400, wire.BAD_REQUEST)
@@ -506,7 +509,7 @@ def test_a_missing_request_id_is_named(tmp_path):
     run(tmp_path, main)
 
 
-async def test_lifespan_belongs_to_the_wrapped_app(tmp_path):
+async def test_lifespan_events_go_to_the_wrapped_app(tmp_path):
     seen = []
 
     async def app(scope, receive, send):

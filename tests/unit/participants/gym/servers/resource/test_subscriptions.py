@@ -1,4 +1,4 @@
-"""W21: streams of events that have no end, as clients of MCP open them beside their calls."""
+"""Endless event streams, which MCP clients open alongside their calls (W21)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ LISTENS = {"accept": "application/json, text/event-stream"}
 
 
 async def listens_and_works(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
-    """As the client of MCP does: a task waits for what the server says beside the calls."""
+    """Subscribe to the server's events in a background task, as an MCP client does."""
     heard = asyncio.create_task(http.get("http://tools/events", headers=LISTENS))
     counts = []
     for turn in range(task["turns"]):
@@ -42,7 +42,7 @@ async def listens_and_works(task: dict[str, Any], http: httpx.AsyncClient) -> An
     return [(await heard).status_code, counts]
 
 
-async def test_a_loop_that_listens_goes_on_and_is_replayed(tmp_path: Path) -> None:
+async def test_a_loop_that_subscribes_gets_405_continues_and_is_replayed(tmp_path: Path) -> None:
     old = GymHarness(tmp_path, listens_and_works)
     old.upstream.open.clear()
     running = old.start()
@@ -66,7 +66,7 @@ async def test_a_loop_that_listens_goes_on_and_is_replayed(tmp_path: Path) -> No
     assert (await running).json()["result"] == again.result
 
 
-async def test_no_drain_waits_for_somebody_who_listens(tmp_path: Path) -> None:
+async def test_a_drain_does_not_wait_for_a_subscription(tmp_path: Path) -> None:
     asked, never = asyncio.Event(), asyncio.Event()
 
     async def endless(scope: Any, receive: Any, send: Any) -> None:
@@ -85,7 +85,10 @@ async def test_no_drain_waits_for_somebody_who_listens(tmp_path: Path) -> None:
 
 
 class Asks:
-    """A server of MCP whose tool asks its client something, in its answer or beside it."""
+    """An MCP server whose tool sends a request to its client.
+
+    The request goes into the tool's response or, with `beside`, onto the separate event stream.
+    """
 
     def __init__(self, *, beside: bool) -> None:
         self.beside, self.told = beside, asyncio.Queue[Any]()
@@ -120,8 +123,10 @@ async def begin(send: Any) -> None:
 
 
 @pytest.mark.parametrize("beside", [False, True])
-async def test_a_tool_that_asks_is_told_that_nobody_answers(tmp_path: Path, beside: bool) -> None:
-    """W24. The loop hears nothing of it."""
+async def test_a_request_from_a_tool_to_its_client_gets_method_not_found(
+    tmp_path: Path, beside: bool
+) -> None:
+    """The agent loop never receives the tool's request (W24)."""
 
     server = ResourceServer("tools", Asks(beside=beside), mode="replay", root=tmp_path, token=TOKEN)
     marks = {wire.ROLLOUT: "p7", wire.RUN: "1.0", wire.LINEAGE: "0", wire.REQUEST: "r1"}

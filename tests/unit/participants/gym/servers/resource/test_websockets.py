@@ -51,7 +51,7 @@ def client_of(state, app):
     return httpx.AsyncClient(transport=httpx.ASGITransport(state.wrap(app, "p0_g0")))
 
 
-def test_a_hidden_draw_in_a_thread_pool_is_the_same_after_a_restore():
+def test_a_random_number_drawn_in_a_thread_pool_is_the_same_after_a_restore():
     async def loop(task, http):
         await http.post(URL, json={"action": "open"})
         await http.post(URL, json={"action": "send", "frame": {"text": "draw"}})
@@ -91,7 +91,7 @@ async def test_an_impossible_operation_is_refused(mode, action, status):
         assert (await http.post(URL, json={"action": action})).status_code == status
 
 
-def test_a_websocket_of_aiohttp_gets_a_warning(caplog):
+def test_opening_a_websocket_with_aiohttp_logs_a_warning(caplog):
     async def loop(task, http):
         async with aiohttp.ClientSession() as session:
             with contextlib.suppress(aiohttp.WSServerHandshakeError):
