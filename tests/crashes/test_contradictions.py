@@ -18,7 +18,7 @@ from quiesce._query import inspection
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.forging import places, put, rewrite
-from tests.crashes.whole import ThreeSpeeds, Whole, with_whole
+from tests.crashes.saved_job import ThreeSpeeds, Whole, with_whole
 from tests.harness.job import InProcessTrainer
 from tests.http_faults.scenarios import finish
 

@@ -16,7 +16,7 @@ import pytest
 from quiesce._query import inspection
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.format.names import MANIFEST
-from tests.crashes.whole import ThreeSpeeds, Whole, calls_of, told, with_whole
+from tests.crashes.saved_job import ThreeSpeeds, Whole, calls_of, told, with_whole
 from tests.harness.job import InProcessTrainer
 from tests.http_faults.scenarios import finish
 

@@ -22,7 +22,7 @@ from quiesce.storage.folder.root import Root
 from quiesce.storage.parts.part import HashingWriter
 from tests import sampling
 from tests.crashes.disk import FILE_SYSTEMS, Disk, State, skip_without
-from tests.crashes.life import Step, StoreWorkload, check
+from tests.crashes.store_workload import Step, StoreWorkload, check
 
 pytestmark = pytest.mark.timeout(3600)  # This allows for running all cases.
 

@@ -11,8 +11,8 @@ from quiesce.rollouts import read
 from quiesce.testing import ToolCall
 from tests.environments.drill import drill
 from tests.released import HERE, unpack
+from tests.unit.participants.histories.sample_histories import played
 from tests.unit.participants.histories.test_atif import interleaved
-from tests.unit.participants.histories.told import played
 from tests.unit.quiesce.cli.test_rollout import MARKUP, reading, saying
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(600)]

@@ -48,7 +48,7 @@ ROWS = (
               f"{FORKS}::test_forks_draw_the_parents_random_numbers_up_to_their_turn_and_their_own_after"),
     Safeguard(f"{SERVERS}/agent/calls.py", "if self._run.journal.is_inherited(number):",
               "if False:", "B5: a recovered fork is not rewound past its fork point",
-              "tests/branches/test_branches_in_trouble.py::"
+              "tests/branches/test_branch_failures.py::"
               "test_a_recovered_fork_never_rewinds_past_its_fork_point[marked]"),
     Safeguard("participants/rollouts/journal.py", "turns and not turns[-1].shared", "turns",
               "B6: no policy server is asked for a shared turn",

@@ -32,7 +32,7 @@ OF_OVERTAKEN = "tests/unit/participants/gym/servers/hold/test_gate_overtaken.py"
 MODEL_CALLS = "participants/gym/servers/runs/calls.py"
 KNOWN = "participants/gym/servers/runs/rollout_states.py"
 OF_SEEN = "tests/unit/participants/gym/servers/hold/test_export_cache.py"
-OF_RESTLESS = "tests/unit/participants/gym/servers/agent/test_restless.py"
+OF_DRAIN_CHECKS = "tests/unit/participants/gym/servers/agent/test_drain_checks.py"
 OF_AGENT = "tests/unit/participants/gym/servers/agent/test_server.py"
 OF_CALLS = "tests/unit/participants/gym/servers/agent/test_calls.py"
 OF_POLICY = "tests/unit/participants/gym/servers/policy/test_server.py"
@@ -148,7 +148,7 @@ ROWS = (
 
     Safeguard(ROLLOUTS, "(unparked := self._unparked_rollouts())", "False",
               "H4: rollouts that may have advanced are rechecked before they are saved",
-              f"{OF_RESTLESS}::test_commit_is_refused_if_the_drain_missed_a_busy_run"),
+              f"{OF_DRAIN_CHECKS}::test_commit_is_refused_if_the_drain_missed_a_busy_run"),
     Safeguard(KNOWN, "partial(mark_dirty, request.rollout_id)", "lambda: None",
               "H4: a run that may have changed is re-examined during the pause",
               f"{OF_SEEN}::test_agent_and_tool_changes_since_the_last_refresh_are_exported"),
@@ -160,7 +160,7 @@ ROWS = (
               f"{OF_SEEN}::test_a_call_that_is_recorded_after_a_later_one_is_exported"),
     Safeguard(ROLLOUTS, "if self._parked_on_held_replies and not self.gate.holds_replies:", "if False:",
               "H5: a drain for calls waits for all of them",
-              f"{OF_RESTLESS}::test_the_next_hold_waits_for_a_run_that_was_saved_during_a_model_call"),
+              f"{OF_DRAIN_CHECKS}::test_the_next_hold_waits_for_a_run_that_was_saved_during_a_model_call"),
 
     Safeguard("participants/rollouts/journal.py", "not entry.is_kind(*kind)", "False",
               "W9: a call that the saved run did not make here is a mismatch",

@@ -8,8 +8,8 @@ SERVERS, PATCHES = "participants/gym/servers", "participants/replay/patches"
 RETIRING = "participants/gym/client/retire_queue.py"
 OF_RETIRING = "tests/unit/participants/gym/client/test_retire_queue.py"
 OLDER_BOOKS = f"{OF_RETIRING}::test_a_retire_from_an_older_incarnation_does_not_end_a_newer_run"
-WAY_OUT = "tests/security/test_way_out.py"
-NO_CONTROL = f"{WAY_OUT}::test_a_loop_cannot_send_control_messages"
+OUTBOUND = "tests/security/test_outbound_requests.py"
+NO_CONTROL = f"{OUTBOUND}::test_a_loop_cannot_send_control_messages"
 
 # fmt: off
 ROWS = (
@@ -54,15 +54,15 @@ ROWS = (
               NO_CONTROL),
     Safeguard(f"{SERVERS}/agent/control_messages.py", "_is_run_request(request.content)", "False",
               "W32: a loop starts no rollouts",
-              f"{WAY_OUT}::test_a_loop_cannot_start_rollouts"),
+              f"{OUTBOUND}::test_a_loop_cannot_start_rollouts"),
     Safeguard("participants/gym/servers/http/asgi.py", 'if path and ".." in segments(route):', "if False:",
               "W28: a request cannot escape the upstream's base path",
-              f"{WAY_OUT}::test_a_policy_server_refuses_paths_that_escape_its_upstream_prefix"),
+              f"{OUTBOUND}::test_a_policy_server_refuses_paths_that_escape_its_upstream_prefix"),
     Safeguard("participants/gym/servers/http/asgi.py", "range(MAX_DECODED)", "range(1)",
               "W28: double encoding does not hide a path traversal",
-              f"{WAY_OUT}::test_a_policy_server_refuses_paths_that_escape_its_upstream_prefix"),
+              f"{OUTBOUND}::test_a_policy_server_refuses_paths_that_escape_its_upstream_prefix"),
     Safeguard("participants/gym/servers/http/asgi.py", '_PASSED_OVER.sub("", segment)', "segment",
               "W28: characters that some parsers ignore do not hide a path traversal",
-              f"{WAY_OUT}::test_a_policy_server_refuses_paths_that_escape_its_upstream_prefix"),
+              f"{OUTBOUND}::test_a_policy_server_refuses_paths_that_escape_its_upstream_prefix"),
 )
 # fmt: on

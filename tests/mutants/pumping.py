@@ -23,7 +23,7 @@ ROWS = (
               f"{TESTS}/test_routing.py::test_a_task_stays_with_the_replicas_of_its_agent_when_it_starts_over"),
     Safeguard("participants/controller/dispatch.py", " + (entry.reason == NO_ANSWER)", "",
               "W30: one unreachable agent server does not fail every group",
-              "tests/http_faults/test_agent_away.py::test_no_group_is_lost_when_an_agent_server_never_comes_back"),
+              "tests/http_faults/test_unreachable_agent.py::test_no_group_is_lost_when_an_agent_server_never_comes_back"),
     Safeguard(PUMPS, "if len(sent) > len(self._running):", "if False:",
               "W30: a restarted pump continues the rollouts in flight",
               f"{TESTS}/test_pumps.py::test_a_restarted_pump_continues_the_runs_in_flight"),

@@ -12,7 +12,7 @@ from quiesce.metrics import Metrics
 from quiesce.participants.data_plane.plane import CAPTURE
 from tests.branches.job import PARENT
 from tests.branches.job import ForkableJob as Forking
-from tests.crashes.whole import told
+from tests.crashes.saved_job import told
 from tests.harness.job import MODEL_S
 from tests.recovery.job import GROUP, ROLLOUTS, Long, RecoveryJob, simulated
 

@@ -1,7 +1,7 @@
 """Writes snapshots of jobs in simulated processes, each in a small root, and defines those jobs.
 
-The snapshots come from the job in `tests/crashes/whole.py`. Changing its loop or its servers' names
-makes it a different job, so keep the old version for these snapshots.
+The snapshots come from the job in `tests/crashes/saved_job.py`. Changing its loop or its servers'
+names makes it a different job, so keep the old version for these snapshots.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from quiesce.participants.gym.servers.nemo.sessions import SESSION_ID
 from quiesce.participants.gym.servers.nemo.wrapping import NemoSettings, resource_server
 from quiesce.storage.format.names import MANIFEST, records_in
 from quiesce.testing import ToolCall
-from tests.crashes.whole import ThreeSpeeds, Whole, with_whole
+from tests.crashes.saved_job import ThreeSpeeds, Whole, with_whole
 from tests.gym_world import TOKEN
 
 KEPT = ("root.json", "lineage")

@@ -9,7 +9,7 @@ import pytest
 
 from quiesce import Restored
 from quiesce._query import inspection
-from tests.crashes.whole import simulated
+from tests.crashes.saved_job import simulated
 from tests.http_faults.scenarios import finish
 from tests.released import UNRELEASED, kept, named
 from tests.released.roots import JOBS, form, write

@@ -23,7 +23,7 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.folder import key
 from quiesce.storage.folder.store import FolderStore
 from tests.crashes.forging import rewrite
-from tests.crashes.whole import ThreeSpeeds, Whole, told, with_whole
+from tests.crashes.saved_job import ThreeSpeeds, Whole, told, with_whole
 from tests.gym_world import Counter
 from tests.harness import job as jobs
 

@@ -23,7 +23,7 @@ from quiesce.storage.bucket.store import BucketStore
 from quiesce.storage.folder import key
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format.names import MANIFEST
-from tests.crashes.whole import Whole, told, with_whole
+from tests.crashes.saved_job import Whole, told, with_whole
 from tests.folders import newest, root_with, times
 from tests.gym_world import KINDS, GymHarness, code, commit, fence, send
 

@@ -21,9 +21,9 @@ from quiesce._query.search import read
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.storage.disk import durable
-from tests.crashes.whole import told
+from tests.crashes.saved_job import told
 from tests.folders import save
-from tests.unit.participants.histories.told import history_of, model_call, says
+from tests.unit.participants.histories.sample_histories import history_of, model_call, says
 
 
 def ended(name: str = "p0_g0", **more: Any) -> History:

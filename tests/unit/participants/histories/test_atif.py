@@ -2,7 +2,7 @@
 
 from quiesce.participants.histories.atif import trajectory
 from quiesce.participants.histories.conversation import conversation
-from tests.unit.participants.histories.told import history_of, model_call, says
+from tests.unit.participants.histories.sample_histories import history_of, model_call, says
 
 
 def calling(*arguments):

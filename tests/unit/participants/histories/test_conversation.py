@@ -36,7 +36,7 @@ from quiesce.participants.rollouts.model_apis.sse import event_of
 from quiesce.participants.rollouts.program_journal import SHELL, ProgramJournal
 from quiesce.participants.rollouts.reply import Reply
 from tests.fresh import REPOSITORY
-from tests.unit.participants.histories.told import (
+from tests.unit.participants.histories.sample_histories import (
     CHAT,
     history_of,
     model_call,

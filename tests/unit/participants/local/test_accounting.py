@@ -11,7 +11,7 @@ from quiesce import Anchor, Config, Engine, FolderStore, MemoryParticipant, Part
 from quiesce._monitoring.watch import outcome_to_json
 from quiesce.local import LocalJob, LocalRollouts, play, recorded
 from quiesce.metrics import Metrics
-from tests.crashes.whole import told
+from tests.crashes.saved_job import told
 from tests.unit.participants.local.job import life
 
 

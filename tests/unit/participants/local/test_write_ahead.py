@@ -21,7 +21,7 @@ from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.write_ahead import LogFile
 from quiesce.participants.testing import virtual_time
 from quiesce.storage.disk import durable
-from tests.crashes.whole import told
+from tests.crashes.saved_job import told
 from tests.unit.participants.local.job import TURNS, Dice, LocalRolloutsHarness, life
 from tests.unit.participants.local.test_catch_up import BATCH, STEPS, AsynchronousTrainer, begun
 from tests.unit.participants.local.test_versions import Handle, labels, talk, update

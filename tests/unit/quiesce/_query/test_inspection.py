@@ -18,7 +18,7 @@ from quiesce.participants.gym.participant import Gym
 from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.forging import rewrite
-from tests.crashes.whole import ThreeSpeeds, simulated
+from tests.crashes.saved_job import ThreeSpeeds, simulated
 from tests.released import kept
 
 GYM = {"_needs": {"capture row": {"p0_g0/call-1": "p0_g0", "p1_g0/call-1": "p1_g0"}}}

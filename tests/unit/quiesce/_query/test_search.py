@@ -22,7 +22,7 @@ from quiesce.participants.histories.found import StoredHistory
 from quiesce.participants.testing import virtual_time
 from quiesce.storage.bucket.store import BucketStore
 from tests.branches import job as branches
-from tests.crashes.whole import told
+from tests.crashes.saved_job import told
 from tests.fresh import REPOSITORY
 from tests.harness.job import MODEL_S
 from tests.recovery.job import TURNS, RecoveryJob, simulated

@@ -23,7 +23,12 @@ from quiesce.participants.histories.history import History
 from quiesce.participants.rollouts.journal import SUPPLIED, Fork
 from quiesce.participants.rollouts.reply import Reply
 from tests.security.test_text import HARMFUL, harmful_in
-from tests.unit.participants.histories.told import history_of, model_call, says, tool_call
+from tests.unit.participants.histories.sample_histories import (
+    history_of,
+    model_call,
+    says,
+    tool_call,
+)
 from tests.unit.quiesce.cli.test_trace import BROWSER
 
 Show = Callable[..., str]

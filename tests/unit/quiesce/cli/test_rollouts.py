@@ -15,9 +15,9 @@ from quiesce.cli import main
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.participants.rollouts.journal import Fork
-from tests.crashes.whole import told
+from tests.crashes.saved_job import told
 from tests.recovery.job import RecoveryJob, simulated
-from tests.unit.participants.histories.told import history_of, model_call, says
+from tests.unit.participants.histories.sample_histories import history_of, model_call, says
 
 
 def played(name: str, turns: int, reward: Any, task: str = "sum", **more: Any) -> History:

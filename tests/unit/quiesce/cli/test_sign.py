@@ -17,7 +17,7 @@ from quiesce.object_store import BucketStore
 from quiesce.storage.folder.reader import read_manifest, verify_snapshot
 from quiesce.storage.format.manifest import encode, is_signed
 from tests import s3
-from tests.crashes.whole import told
+from tests.crashes.saved_job import told
 from tests.folders import fill, newest, newest_id, root_with, times
 
 OLDER, NEWER = "snapshot_000001-000001", "snapshot_000001-000002"

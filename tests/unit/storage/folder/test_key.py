@@ -11,7 +11,7 @@ from quiesce import FolderStore
 from quiesce.cli import main
 from quiesce.storage.format import manifest
 from quiesce.storage.format.manifest import normalized
-from tests.crashes.whole import told
+from tests.crashes.saved_job import told
 from tests.folders import root_with
 
 KEY = "0123456789abcdef" * 2

@@ -11,7 +11,7 @@ import pytest
 from quiesce import FolderStore
 from quiesce.fsm.ports.store import SnapshotSelector
 from quiesce.object_store import BucketStore
-from tests.crashes.whole import told
+from tests.crashes.saved_job import told
 from tests.folders import FORMATS, TOPOLOGY, fill, newest, root_with, times
 
 FIRST, SECOND = "snapshot_000001-000001", "snapshot_000001-000002"

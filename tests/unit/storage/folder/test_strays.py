@@ -11,7 +11,7 @@ import pytest
 
 from quiesce import FolderStore, SnapshotRejected
 from quiesce._query import inspection
-from tests.crashes.whole import told
+from tests.crashes.saved_job import told
 from tests.folders import fill, newest_id, root_with
 
 
