@@ -53,7 +53,7 @@ async def _run(interval_s: float | None) -> tuple[float, list[Saved]]:
     meanwhile."""
     saves = list[Saved]()
 
-    def heard(outcome: Any) -> None:
+    def on_outcome(outcome: Any) -> None:
         if isinstance(outcome, Saved):
             saves.append(outcome)
 
@@ -61,7 +61,7 @@ async def _run(interval_s: float | None) -> tuple[float, list[Saved]]:
         root = Path(folder) / "root"
         fleet = Fleet(root, SIZE)
         job = Job(root, fleet, parts=[SlowCut()], snapshot_attempt_interval_s=interval_s)
-        job.engine.listen(heard)
+        job.engine.listen(on_outcome)
         async with job.engine.running():
             starting = asyncio.create_task(fleet.start())
             took_s = await turns_taken_s(fleet.model, fleet.names)

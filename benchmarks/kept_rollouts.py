@@ -38,28 +38,32 @@ def history_of(turns: int) -> History:
         ids += dice.choices(range(100_000), k=READ)
         messages.append({"role": "user", "content": dice.randbytes(2 * READ).hex()})
         request = bodies.patch(number, json.dumps({"messages": messages}))
-        said = dice.choices(range(100_000), k=GENERATED)
-        logprobs = [-dice.random() for _ in said]
+        generated = dice.choices(range(100_000), k=GENERATED)
+        logprobs = [-dice.random() for _ in generated]
         messages.append({"role": "assistant", "content": dice.randbytes(2 * GENERATED).hex()})
         content = [
             {"token": "word", "logprob": logprob, "bytes": [119, 111, 114, 100], "top_logprobs": []}
             for logprob in logprobs
         ]
-        choice = {"message": messages[-1], "token_ids": said, "logprobs": {"content": content}}
+        choice = {"message": messages[-1], "token_ids": generated, "logprobs": {"content": content}}
         body = json.dumps({"choices": [choice], "prompt_token_ids": ids}, separators=(",", ":"))
         call, reply = f"call-{number}", Reply(200, (), body.encode())
         route = "policy", "POST", "/v1/chat/completions", "0" * 64
         entries.append(Entry(number, *route, call, reply, row=f"p0/{call}", request=request))
-        rows[f"p0/{call}"] = {"prompt_token_ids": [*ids], "token_ids": said, "logprobs": logprobs}
-        ids += said
+        rows[f"p0/{call}"] = {
+            "prompt_token_ids": [*ids],
+            "token_ids": generated,
+            "logprobs": logprobs,
+        }
+        ids += generated
     journal = Record(Beginning("00", 0, 0), tuple(entries), task="{}")
     return History(rollout_id="p0", journal=journal, finished=True, result={"reward": 1}, rows=rows)
 
 
 async def keep(folder: Path, history: History, times: int) -> str:
-    keeper, began_s = RolloutArchive(folder), time.process_time()
+    archive, began_s = RolloutArchive(folder), time.process_time()
     for number in range(times):
-        await keeper.keep(evolve(history, rollout_id=f"p{number}"), 1)
+        await archive.keep(evolve(history, rollout_id=f"p{number}"), 1)
     cpu_s = time.process_time() - began_s
     size_bytes = sum(file.stat().st_size for file in os.scandir(folder))
     return f"{size_bytes / times / 1e3:,.0f} kB and {cpu_s / times * 1e3:.1f} ms of CPU each"

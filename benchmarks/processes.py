@@ -73,13 +73,13 @@ def processes(folder: Path, size: Size) -> Iterator[Processes]:
     ports = dict(zip(names, free_ports(len(names)), strict=True))
     job = Job(str(folder / "root"), secrets.token_hex(16), asdict(size), ports)
     (folder / "root").mkdir()
-    said = folder / "job.json"
-    said.write_text(json.dumps(asdict(job)), encoding="utf-8")
+    spec_file = folder / "job.json"
+    spec_file.write_text(json.dumps(asdict(job)), encoding="utf-8")
     group = ProcessGroup(folder / "logs")
     try:
         forkserver = group.start_forkserver("benchmarks.served", (), env={}, python=sys.executable)
         for name in names:
-            group.fork(name, forkserver, name, str(said), env={})
+            group.fork(name, forkserver, name, str(spec_file), env={})
         yield Processes(job, group)
     finally:
         group.kill()

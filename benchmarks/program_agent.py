@@ -63,11 +63,11 @@ def converse(task: Task, name: str) -> None:
         asked = {"user": name, "turn": turn, "took_s": took_s, "messages": messages, "tools": TOOLS}
         gateway, begun_s = http.client.HTTPConnection(address), time.perf_counter()
         gateway.request("POST", f"/{path}/chat/completions", json.dumps(asked).encode())
-        said = json.load(gateway.getresponse())["choices"][0]["message"]
+        message = json.load(gateway.getresponse())["choices"][0]["message"]
         took_s = time.perf_counter() - begun_s
         gateway.close()
         work(task, turn, draw)
-        messages += [said, {"role": "tool", "content": "done"}]
+        messages += [message, {"role": "tool", "content": "done"}]
 
 
 def main(task: Task) -> None:

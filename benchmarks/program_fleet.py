@@ -168,8 +168,8 @@ class ToolModel(Model):
         self.took_s.append(asked["took_s"])
         await super().handle_async_request(request)
         self.answered_s.append(time.perf_counter())
-        said = Generation(len(self.answered_s), "policy", "", [ToolCall("work")])
-        return httpx.Response(200, json=chat.reply(said))
+        generation = Generation(len(self.answered_s), "policy", "", [ToolCall("work")])
+        return httpx.Response(200, json=chat.reply(generation))
 
 
 class Programs:

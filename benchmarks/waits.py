@@ -45,9 +45,9 @@ async def _pause(
 ) -> tuple[str, str, float]:
     times = 1 if LONG_S < call_s < NEVER_S else TIMES
     outcomes = [await _save(call_s, choice | limit) for _ in range(times)]
-    said = ", ".join(f"{key}={value}" for key, value in choice.items())
+    label = ", ".join(f"{key}={value}" for key, value in choice.items())
     kinds = " or ".join({type(outcome).__name__.lower() for outcome in outcomes})
-    return said, kinds, statistics.median(map(_paused_s, outcomes)) * 1e3
+    return label, kinds, statistics.median(map(_paused_s, outcomes)) * 1e3
 
 
 async def _save(call_s: float, config: dict[str, Any]) -> Saved | Aborted:

@@ -30,8 +30,8 @@ class Rollouts(Participant):
     async def play(self, rollout: str) -> None:
         while len(self.histories[rollout]) < TURNS:
             await self.may_run.wait()  # the turn boundary: a rollout parks here, nowhere else
-            past = self.histories[rollout]
-            past.append(random.Random(f"{rollout} {past}").randrange(100))
+            history = self.histories[rollout]
+            history.append(random.Random(f"{rollout} {history}").randrange(100))
             await asyncio.sleep(0.05)
 
     async def prepare(self, attempt: Attempt) -> None:
@@ -40,8 +40,8 @@ class Rollouts(Participant):
     async def commit(self, attempt: Attempt) -> Mapping[str, int]:
         async with attempt.part() as part:
             write = part.records("histories")
-            for rollout, past in self.histories.items():
-                write({"rollout": rollout, "past": past})
+            for rollout, history in self.histories.items():
+                write({"rollout": rollout, "past": history})
         return {"turns": sum(map(len, self.histories.values()))}
 
     async def restore(self, restore: Restore) -> None:
@@ -64,7 +64,7 @@ async def main(folder: str) -> None:
     weights = Anchor(0, "a digest of the weights that this program would have")
     engine = Engine(config, FolderStore(folder), [rollouts], anchor=lambda: weights)
     restored = await engine.restore(if_none="start")
-    turns = {name: len(past) for name, past in rollouts.histories.items()}
+    turns = {name: len(history) for name, history in rollouts.histories.items()}
     print(f"from {restored.snapshot or 'nothing'}: {turns}", flush=True)
     async with engine.running(), asyncio.TaskGroup() as group:
         for rollout in rollouts.histories:

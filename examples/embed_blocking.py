@@ -41,11 +41,11 @@ class Pool(Participant):
 
     def play(self, prompt: int) -> None:
         with self.turn():
-            past = self.turns.setdefault(f"p{prompt}", [])
-        while len(past) < TURNS:
+            history = self.turns.setdefault(f"p{prompt}", [])
+        while len(history) < TURNS:
             with self.turn():
                 threading.Event().wait(0.01)  # the model call
-                past.append(prompt + len(past))
+                history.append(prompt + len(history))
 
     def generate_sequences(self, prompts: list[int]) -> list[int]:
         workers = [threading.Thread(target=self.play, args=(prompt,)) for prompt in prompts]

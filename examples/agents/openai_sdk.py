@@ -34,8 +34,8 @@ async def chat(task, http):
         if not message.tool_calls:
             return message.content
         for call in message.tool_calls:
-            said = await buy(call.function.arguments)
-            messages.append({"role": "tool", "tool_call_id": call.id, "content": said})
+            receipt = await buy(call.function.arguments)
+            messages.append({"role": "tool", "tool_call_id": call.id, "content": receipt})
 
 
 async def chat_streamed(task, http):
@@ -51,8 +51,8 @@ async def chat_streamed(task, http):
         if not message.tool_calls:
             return message.content
         for call in message.tool_calls:
-            said = await buy(call.function.arguments)
-            messages.append({"role": "tool", "tool_call_id": call.id, "content": said})
+            receipt = await buy(call.function.arguments)
+            messages.append({"role": "tool", "tool_call_id": call.id, "content": receipt})
 
 
 async def responses(task, http):
@@ -65,8 +65,10 @@ async def responses(task, http):
         if not calls:
             return reply.output_text
         for call in calls:
-            said = await buy(call.arguments)
-            items.append({"type": "function_call_output", "call_id": call.call_id, "output": said})
+            receipt = await buy(call.arguments)
+            items.append(
+                {"type": "function_call_output", "call_id": call.call_id, "output": receipt}
+            )
 
 
 async def responses_streamed(task, http):
@@ -82,5 +84,7 @@ async def responses_streamed(task, http):
         if not calls:
             return reply.output_text
         for call in calls:
-            said = await buy(call.arguments)
-            items.append({"type": "function_call_output", "call_id": call.call_id, "output": said})
+            receipt = await buy(call.arguments)
+            items.append(
+                {"type": "function_call_output", "call_id": call.call_id, "output": receipt}
+            )

@@ -18,20 +18,20 @@ def complete(model: Any, tokenizer: Any, asked: dict[str, Any]) -> dict[str, Any
     """The reply to POST /v1/completions, with token ids as vLLM's `return_token_ids` has them."""
     prompt, allowed = asked["prompt"], torch.tensor(asked["allowed_token_ids"])
     chance = torch.Generator().manual_seed(asked["seed"])
-    said: list[int] = []
+    generated: list[int] = []
     logprobs: list[float] = []
     with torch.no_grad():
         for _ in range(asked["max_tokens"]):
-            logits = model(torch.tensor([prompt + said]), logits_to_keep=1).logits[0, -1]
+            logits = model(torch.tensor([prompt + generated]), logits_to_keep=1).logits[0, -1]
             logits = logits.log_softmax(-1)
             picked = torch.multinomial(logits[allowed].softmax(-1), 1, generator=chance)
-            said.append(int(allowed[picked]))
-            logprobs.append(float(logits[said[-1]]))
+            generated.append(int(allowed[picked]))
+            logprobs.append(float(logits[generated[-1]]))
     choice = {
         "index": 0,
-        "text": tokenizer.decode(said),
+        "text": tokenizer.decode(generated),
         "prompt_token_ids": prompt,
-        "token_ids": said,
+        "token_ids": generated,
         "logprobs": {"token_logprobs": logprobs},
         "finish_reason": "length",
     }

@@ -7,7 +7,7 @@ import pytest
 
 from quiesce import FolderStore
 from quiesce.local import checkpointed, recorded
-from tests.unit.participants.local.job import life
+from tests.unit.participants.local.job import job_attempt
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
 TURNS = 4
@@ -60,19 +60,19 @@ def table():
 
 @pytest.mark.parametrize("turns", range(TURNS))
 async def test_a_rollout_resumes_with_its_state(table, tmp_path, turns, caplog):
-    async with life(FolderStore(tmp_path)) as first:
+    async with job_attempt(FolderStore(tmp_path)) as first:
         env = table()
         env.stall_at = turns
         first.play(env.play)
         await env.stalled.wait()
         await first.save()
-    async with life(FolderStore(tmp_path)) as second:
+    async with job_attempt(FolderStore(tmp_path)) as second:
         said, cards, reward = played = await second.play((env := table()).play)
         await second.save()
     assert env.asked == env.moves == TURNS - turns
     assert said[1::2] == [f"{said[2 * n]}: {sum(cards[: n + 1])}" for n in range(TURNS)]
     assert reward == sum(cards)
-    async with life(FolderStore(tmp_path)) as third:
+    async with job_attempt(FolderStore(tmp_path)) as third:
         env = table()
         assert await third.play(env.play) == played
     assert (env.asked, env.moves, caplog.messages) == (0, 0, [])

@@ -267,7 +267,7 @@ async def test_a_fork_that_starts_over_keeps_its_shared_rows(root):
 
 @pytest.mark.parametrize("after_s", [0, 5])
 @simulated
-async def test_a_save_does_not_wait_for_a_long_fork_and_loses_nothing(root, after_s):
+async def test_a_save_during_a_long_fork_loses_nothing(root, after_s):
     job = ForkableJob(root)
     job.turns = 24
     await job.until_turn(22)

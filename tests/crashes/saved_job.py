@@ -64,7 +64,7 @@ def _at_its_speed(model: Any) -> Any:
 
 
 @frozen
-class Whole:
+class SavedJob:
     """A job whose trainer was killed but whose servers still run, and its newest snapshot."""
 
     job: InProcessJob
@@ -90,8 +90,8 @@ class Whole:
                 path.write_bytes(data)
 
 
-def with_whole(
-    root: Path, test: Callable[[Whole], Awaitable[None]], kind: type[InProcessJob] = ThreeSpeeds
+def with_saved_job(
+    root: Path, test: Callable[[SavedJob], Awaitable[None]], kind: type[InProcessJob] = ThreeSpeeds
 ) -> None:
     """Run a test on a freshly saved snapshot."""
 
@@ -116,7 +116,7 @@ def simulated(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
         logging.disable(logging.NOTSET)
 
 
-async def _saved(job: InProcessJob) -> Whole:
+async def _saved(job: InProcessJob) -> SavedJob:
     trainer = job.start_trainer()
     await trainer.restore()
     for _ in range(SAVES):
@@ -130,7 +130,7 @@ async def _saved(job: InProcessJob) -> Whole:
     }
     assert any(".index." in name for name in files), "no segments"
     assert any(path.stat().st_nlink > 1 for path in files.values()), "no hard links"
-    return Whole(job, folder, {name: path.read_bytes() for name, path in files.items()})
+    return SavedJob(job, folder, {name: path.read_bytes() for name, path in files.items()})
 
 
 @contextmanager
@@ -148,7 +148,7 @@ def calls_of(trainer: InProcessTrainer, job: InProcessJob) -> Iterator[list[str]
         yield asked
 
 
-def told(arguments: list[str]) -> tuple[int, str]:
+def run_cli(arguments: list[str]) -> tuple[int, str]:
     """Run `quiesce` with these arguments, and return its exit code and all of its output."""
     out = io.StringIO()
     with redirect_stdout(out), redirect_stderr(out):

@@ -18,7 +18,7 @@ from quiesce._query import inspection
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.forging import places, put, rewrite
-from tests.crashes.saved_job import ThreeSpeeds, Whole, with_whole
+from tests.crashes.saved_job import SavedJob, ThreeSpeeds, with_saved_job
 from tests.harness.job import InProcessTrainer
 from tests.http_faults.scenarios import finish
 
@@ -76,7 +76,7 @@ NAMED: dict[str, tuple[tuple[str, ...], Callable[[list[Any]], object], str]] = {
 def test_each_contradiction_is_reported_with_its_own_message(
     tmp_path: Path, tried: Callable[[], None]
 ) -> None:
-    async def walk(whole: Whole) -> None:
+    async def walk(whole: SavedJob) -> None:
         trainer = whole.job.start_trainer()
         for files, edit, said in NAMED.values():
             for file in whole.content:
@@ -89,7 +89,7 @@ def test_each_contradiction_is_reported_with_its_own_message(
         trainer.process.kill()
         await finish(whole.job)
 
-    with_whole(tmp_path / "root", walk)
+    with_saved_job(tmp_path / "root", walk)
 
 
 @pytest.mark.tries("contradictions: a value changed, digests right")
@@ -98,7 +98,7 @@ def test_verify_and_restore_agree_on_a_changed_value(
 ) -> None:
     """Both accept the snapshot or both reject it, and neither fails with an internal error."""
 
-    async def walk(whole: Whole) -> None:
+    async def walk(whole: SavedJob) -> None:
         job, trainer = whole.job, None
         cases = [(place, other) for place in places(whole.content) for other in OTHERS]
         for place, other in sample(cases, 75):
@@ -116,10 +116,10 @@ def test_verify_and_restore_agree_on_a_changed_value(
             whole.put_back()
             tried()
 
-    with_whole(tmp_path / "root", walk)
+    with_saved_job(tmp_path / "root", walk)
 
 
-def _verdict(whole: Whole) -> str | None:
+def _verdict(whole: SavedJob) -> str | None:
     """Return the reason why `verify`, which needs no server, rejects the snapshot, or None."""
     refused = None
     try:

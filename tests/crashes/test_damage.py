@@ -16,7 +16,7 @@ import pytest
 from quiesce._query import inspection
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.format.names import MANIFEST
-from tests.crashes.saved_job import ThreeSpeeds, Whole, calls_of, told, with_whole
+from tests.crashes.saved_job import SavedJob, ThreeSpeeds, calls_of, run_cli, with_saved_job
 from tests.harness.job import InProcessTrainer
 from tests.http_faults.scenarios import finish
 
@@ -77,7 +77,7 @@ def test_damage_is_refused_by_restore_verify_and_show(
     tried: Callable[[], None],
     sample: Callable[..., list[Damage]],
 ) -> None:
-    async def walk(whole: Whole) -> None:
+    async def walk(whole: SavedJob) -> None:
         trainer = whole.job.start_trainer()
         for file, damage in sample(list(kind(whole.content)), 12):
             damage(whole.snapshot / file)
@@ -89,14 +89,14 @@ def test_damage_is_refused_by_restore_verify_and_show(
         trainer.process.kill()
         await finish(whole.job)
 
-    with_whole(tmp_path / "root", walk)
+    with_saved_job(tmp_path / "root", walk)
 
 
 @pytest.mark.tries("damage: added")
 def test_added_files_change_nothing_that_is_restored(
     tmp_path: Path, tried: Callable[[], None]
 ) -> None:
-    async def walk(whole: Whole) -> None:
+    async def walk(whole: SavedJob) -> None:
         before = inspection.show(whole.snapshot)["parts"]
         folders = {folder for file in whole.content for folder in Path(file).parents}
         names = (".DS_Store", "journals-000009.jsonl", "continuations.index.jsonl")
@@ -108,7 +108,7 @@ def test_added_files_change_nothing_that_is_restored(
         assert inspection.show(whole.snapshot)["parts"] == before
         await finish(whole.job)
 
-    with_whole(tmp_path / "root", walk)
+    with_saved_job(tmp_path / "root", walk)
 
 
 ROOT_DAMAGE: dict[str, Callable[[Path], object]] = {
@@ -127,7 +127,7 @@ def test_a_damaged_root_never_restores_a_different_state(
     """After damage to any file outside the snapshots, the restore either loads the newest snapshot
     or raises. It never starts from nothing, although `if_none="start"` allows that."""
 
-    async def walk(whole: Whole) -> None:
+    async def walk(whole: SavedJob) -> None:
         kept = shutil.copytree(whole.root, tmp_path / "kept")
         files = [path.relative_to(kept) for path in sorted(kept.rglob("*")) if path.is_file()]
         beside = [path for path in files if not path.parts[0].startswith("snapshot_")]
@@ -144,10 +144,10 @@ def test_a_damaged_root_never_restores_a_different_state(
             trainer.process.kill()
             tried()
 
-    with_whole(tmp_path / "root", walk)
+    with_saved_job(tmp_path / "root", walk)
 
 
-async def _refused(whole: Whole, trainer: InProcessTrainer, file: str, *, others: bool) -> None:
+async def _refused(whole: SavedJob, trainer: InProcessTrainer, file: str, *, others: bool) -> None:
     with pytest.raises(SnapshotRejected) as restoring:
         await trainer.does(trainer.engine.restore(if_none="start"))
     with pytest.raises(SnapshotRejected) as verifying:
@@ -157,12 +157,12 @@ async def _refused(whole: Whole, trainer: InProcessTrainer, file: str, *, others
         assert others or error.what.endswith(file) or file == MANIFEST, (file, str(error))
         assert error.way_out or "quiesce adopt" in error.why, str(error)
     for command in (["verify"], ["show"], ["show", "--why-not"]):
-        code, said = told([*command, str(whole.snapshot)])
+        code, said = run_cli([*command, str(whole.snapshot)])
         assert "Traceback" not in said
         assert re.search(r"(?s)refused: .+", said), (command, file, said)
         assert code == (0 if "--why-not" in command else 1)
     for command in ("list", "trace", "status"):
-        assert "Traceback" not in told([command, str(whole.root)])[1]
+        assert "Traceback" not in run_cli([command, str(whole.root)])[1]
     assert whole.snapshot.is_dir(), "put aside by nobody's choice"
 
 

@@ -47,7 +47,9 @@ def test_a_killed_example_resumes_and_gives_the_same_result(
 def test_the_embed_example_gives_the_same_result_when_run_again(tmp_path: Path) -> None:
     whole = run("embed.py", tmp_path / "root")
     assert whole[0].startswith("from nothing")
-    assert run("embed.py", tmp_path / "root")[-1] == whole[-1]
+    again = run("embed.py", tmp_path / "root")
+    assert again[0].startswith("from snapshot_")
+    assert again[-1] == whole[-1]
 
 
 def test_a_preemption_leaves_a_snapshot_behind(tmp_path: Path) -> None:

@@ -400,7 +400,7 @@ def test_a_restore_ends_the_old_runs_on_surviving_servers(tmp_path: Path) -> Non
 def test_a_restore_succeeds_while_a_tool_call_from_before_the_crash_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And the rollout of that call waits for it, nobody else."""
+    """The restore cancels that call, so it cannot change the restored session."""
     monkeypatch.setattr(gate, "FENCE_WAIT_S", 0.1)
 
     async def main() -> None:
@@ -417,6 +417,7 @@ def test_a_restore_succeeds_while_a_tool_call_from_before_the_crash_hangs(
             await world.engine.restore()
             await asyncio.wait(runs)
             world.counter.slow = ""
+            world.counter.go_on.set()
             found = world.controller.gym
             assert found["_continuations"].keys() == set(ROLLOUTS)
             expect = {"expect": "continuation", "expect_call": "call-2"}

@@ -72,7 +72,6 @@ class GoingBack(RuleBasedStateMachine):
         self.head = outcome.snapshot
         self.parents = {k: v for k, v in self.parents.items() if k in self.world.disk.snapshots}
         self.parents = {k: v if v in self.parents else None for k, v in self.parents.items()}
-        # The first save after going back does not prune the abandoned snapshots (F4.4).
         assert self.head in self.world.disk.snapshots
 
     @rule()

@@ -12,7 +12,7 @@ from quiesce.metrics import Metrics
 from quiesce.participants.data_plane.plane import CAPTURE
 from tests.branches.job import PARENT
 from tests.branches.job import ForkableJob as Forking
-from tests.crashes.saved_job import told
+from tests.crashes.saved_job import run_cli
 from tests.harness.job import MODEL_S
 from tests.recovery.job import GROUP, ROLLOUTS, Long, RecoveryJob, simulated
 
@@ -22,7 +22,7 @@ def recovered(job):
 
 
 def reported(*arguments):
-    return json.loads(told([*map(str, arguments), "--json"])[1])
+    return json.loads(run_cli([*map(str, arguments), "--json"])[1])
 
 
 @pytest.mark.parametrize("server", ["tools", "policy", "agent"])
@@ -35,7 +35,7 @@ async def test_rollouts_wait_while_their_server_is_dead_and_are_then_recovered_o
     await asyncio.sleep(200.0)
     assert recovered(job) == 0
     assert reported("status", root)["waiting"] == {"rollouts": GROUP, "servers": [server]}
-    assert f"{GROUP} (no answer from {server}" in told(["status", str(root)])[1]
+    assert f"{GROUP} (no answer from {server}" in run_cli(["status", str(root)])[1]
     assert registry.get_sample_value("quiesce_waiting_rollouts") == GROUP
     job.start_server(server)
     await asyncio.sleep(6 * MODEL_S)

@@ -24,7 +24,7 @@ from quiesce.participants.gym.servers.nemo.sessions import SESSION_ID
 from quiesce.participants.gym.servers.nemo.wrapping import NemoSettings, resource_server
 from quiesce.storage.format.names import MANIFEST, records_in
 from quiesce.testing import ToolCall
-from tests.crashes.saved_job import ThreeSpeeds, Whole, with_whole
+from tests.crashes.saved_job import SavedJob, ThreeSpeeds, with_saved_job
 from tests.gym_world import TOKEN
 
 KEPT = ("root.json", "lineage")
@@ -67,14 +67,14 @@ JOBS: dict[str, type[ThreeSpeeds]] = {"whole": ThreeSpeeds, "pickled": Pickled}
 def write(name: str, root: Path, folder: Path) -> None:
     """Run the named job in the working directory `folder`, and copy its snapshot to `root`."""
 
-    async def keep(whole: Whole) -> None:
+    async def keep(whole: SavedJob) -> None:
         for one in (*KEPT, whole.snapshot.name):
             source = whole.root / one
             copy = shutil.copytree if source.is_dir() else shutil.copy
             copy(source, root / one)
 
     root.mkdir(parents=True)
-    with_whole(folder / "root", keep, JOBS[name])
+    with_saved_job(folder / "root", keep, JOBS[name])
 
 
 def form(root: Path) -> set[str]:

@@ -23,7 +23,7 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.folder import key
 from quiesce.storage.folder.store import FolderStore
 from tests.crashes.forging import rewrite
-from tests.crashes.saved_job import ThreeSpeeds, Whole, told, with_whole
+from tests.crashes.saved_job import SavedJob, ThreeSpeeds, run_cli, with_saved_job
 from tests.gym_world import Counter
 from tests.harness import job as jobs
 
@@ -62,7 +62,7 @@ def loaded(sentinel: Path) -> bool:
     return sentinel.exists()
 
 
-def plant(whole: Whole, sentinel: Path) -> None:
+def plant(whole: SavedJob, sentinel: Path) -> None:
     """Put a malicious pickle in every session, with valid sizes and digests but no signing key."""
     evil = base64.b64encode(pickle.dumps(Evil(sentinel))).decode()
 
@@ -78,7 +78,7 @@ def plant(whole: Whole, sentinel: Path) -> None:
 def test_with_a_key_no_planted_pickle_is_loaded(
     tmp_path: Path, sentinel: Path, monkeypatch: pytest.MonkeyPatch, tried: Callable[[], None]
 ) -> None:
-    async def attack(whole: Whole) -> None:
+    async def attack(whole: SavedJob) -> None:
         plant(whole, sentinel)
         trainer = whole.job.start_trainer()
         with pytest.raises(SnapshotRejected, match="not signed, and a key is configured"):
@@ -86,21 +86,21 @@ def test_with_a_key_no_planted_pickle_is_loaded(
         with pytest.raises(SnapshotRejected, match="not signed"):
             inspection.verify(whole.snapshot, KEY.encode())
         for command in ("verify", "show", "trace"):
-            told([command, str(whole.snapshot)])
+            run_cli([command, str(whole.snapshot)])
             tried()
         for command in (
             ["list"],
             ["show", "--why-not", whole.snapshot.name],
             ["prune", "--keep=1"],
         ):
-            told([*command, str(whole.root)])
+            run_cli([*command, str(whole.root)])
             tried()
         assert not loaded(sentinel)
         whole.put_back()
-        assert told(["verify", str(whole.snapshot)])[0] == 0
+        assert run_cli(["verify", str(whole.snapshot)])[0] == 0
 
     monkeypatch.setenv(key.KEY, KEY)
-    with_whole(tmp_path / "root", attack)
+    with_saved_job(tmp_path / "root", attack)
 
 
 @pytest.mark.tries("evil pickles, looked at without a key")
@@ -109,15 +109,15 @@ def test_without_a_key_only_a_restore_loads_planted_pickles(
 ) -> None:
     """This is the risk behind the warning. It also proves that the tests detect a loaded pickle."""
 
-    async def attack(whole: Whole) -> None:
+    async def attack(whole: SavedJob) -> None:
         plant(whole, sentinel)
         for command in ("verify", "show", "list", "trace"):
-            told([command, str(whole.root)])
+            run_cli([command, str(whole.root)])
             assert not loaded(sentinel), command
             tried()
         whole.snapshot.rename(whole.root / "copy")
         for command in (["adopt", str(whole.root), "copy"], ["prune", str(whole.root), "--keep=1"]):
-            assert told(command)[0] == 0
+            assert run_cli(command)[0] == 0
             assert not loaded(sentinel), command
             tried()
         job = ThreeSpeeds(whole.root)
@@ -125,7 +125,7 @@ def test_without_a_key_only_a_restore_loads_planted_pickles(
         assert isinstance(await trainer.does(trainer.engine.restore()), Restored)
         assert loaded(sentinel)
 
-    with_whole(tmp_path / "root", attack)
+    with_saved_job(tmp_path / "root", attack)
 
 
 @pytest.mark.tries("evil pickles, for a plugin's inspect")
@@ -137,17 +137,17 @@ def test_an_inspect_plugin_reads_only_verified_files(
     def inspect(part: Any) -> Any:
         return {"state": pickle.loads((part.path / "ledger.jsonl").read_bytes())}
 
-    async def attack(whole: Whole) -> None:
+    async def attack(whole: SavedJob) -> None:
         monkeypatch.setattr(inspection, "inspector", lambda *_: inspect)
         size, evil = len(whole.content[LEDGER]), pickle.dumps(Evil(sentinel))
         assert len(evil) < size
         (whole.snapshot / LEDGER).write_bytes(evil.ljust(size, b"\0"))
-        code, said = told(["show", str(whole.snapshot)])
+        code, said = run_cli(["show", str(whole.snapshot)])
         assert (code, loaded(sentinel)) == (1, False)
         assert f"{LEDGER}: its SHA-256" in said
         tried()
 
-    with_whole(tmp_path / "root", attack)
+    with_saved_job(tmp_path / "root", attack)
 
 
 def test_a_key_comes_from_a_private_file_or_the_environment(

@@ -149,7 +149,8 @@ def test_a_policy_server_only_calls_its_upstream(tmp_path, parser, target, tried
         for method in ("GET", "POST"):
             assert b"HTTP/1.1 " in raw(urls["policy"], f"{method} {target} HTTP/1.1", b"")
             tried()
-    assert {(url.host, url.port) for url in called} <= {("up", 1)}
+        raw(urls["policy"], "GET /v1/models HTTP/1.1", b"")
+    assert {(url.host, url.port) for url in called} == {("up", 1)}
 
 
 def raw(url: str, line: str, rest: bytes, *headers: str) -> bytes:

@@ -23,7 +23,7 @@ from quiesce.storage.bucket.store import BucketStore
 from quiesce.storage.folder import key
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format.names import MANIFEST
-from tests.crashes.saved_job import Whole, told, with_whole
+from tests.crashes.saved_job import SavedJob, run_cli, with_saved_job
 from tests.folders import newest, root_with, times
 from tests.gym_world import KINDS, GymHarness, code, commit, fence, send
 
@@ -61,7 +61,7 @@ def test_with_a_key_a_manifest_is_not_parsed_until_its_signature_is_verified(
         parsed.append(data.encode() if isinstance(data, str) else data)
         return loads(data, **options)
 
-    async def attack(whole: Whole) -> None:
+    async def attack(whole: SavedJob) -> None:
         good = whole.content[MANIFEST]
         trainer = whole.job.start_trainer()
         planted = whole.root / "snapshot_000007-000001"  # This is newer than every real snapshot.
@@ -74,7 +74,7 @@ def test_with_a_key_a_manifest_is_not_parsed_until_its_signature_is_verified(
                 with pytest.raises(SnapshotRejected):
                     await trainer.does(trainer.engine.restore())
                 for command in ("list", "show", "verify"):
-                    told([command, str(whole.root)])
+                    run_cli([command, str(whole.root)])
             assert parsed, "the other snapshots are signed"
             assert not [data for data in parsed if MARK in data], odd[:80]
             tried()
@@ -84,7 +84,7 @@ def test_with_a_key_a_manifest_is_not_parsed_until_its_signature_is_verified(
         assert isinstance(await trainer.does(trainer.engine.restore()), Restored)
 
     monkeypatch.setenv(key.KEY, KEY)
-    with_whole(tmp_path / "root", attack)
+    with_saved_job(tmp_path / "root", attack)
 
 
 def nest(folder: Path, levels: int) -> None:
@@ -212,8 +212,10 @@ def test_a_world_writable_root_is_used_with_a_warning(
     )
     (said,) = started(root, caplog, key=KEY.encode())
     assert said == f"{open_root}delete snapshots, or have an older one restored: chmod 700 {root}"
-    assert "others may write" in told(["verify", str(root)])[1]
-    assert "others may write" not in told(["verify", str(root), f"--key-file={a_key(tmp_path)}"])[1]
+    assert "others may write" in run_cli(["verify", str(root)])[1]
+    assert (
+        "others may write" not in run_cli(["verify", str(root), f"--key-file={a_key(tmp_path)}"])[1]
+    )
     copy = tmp_path / "copy"
     copy.mkdir()
     copy.chmod(others)

@@ -107,7 +107,6 @@ def test_without_a_run_token_the_server_falls_back_to_loopback_and_warns(tmp_pat
     said = capsys.readouterr().err
     assert f"listening on 127.0.0.1 and not on {host}: " in said
     assert "run_token" in said
-    assert "run_token" in said
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2", "::1", "localhost"])

@@ -34,7 +34,7 @@ def client(kind: str, port: int, prefix: str) -> ObjectStore:
     return GCSStore(BUCKET, service_account_key=account, **options)
 
 
-async def life(objects: ObjectStore, disk: Path, step: int) -> int:
+async def job_attempt(objects: ObjectStore, disk: Path, step: int) -> int:
     """Restore, save `step` and prune. Return the restored step, or 0 if there was no snapshot."""
     store = BucketStore(objects, disk, keep_latest=1)
     try:
@@ -52,7 +52,7 @@ async def life(objects: ObjectStore, disk: Path, step: int) -> int:
 
 async def job(objects: ObjectStore, disks: Path) -> None:
     for step in STEPS:
-        assert await life(objects, disks / str(step), step) == step - 1
+        assert await job_attempt(objects, disks / str(step), step) == step - 1
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from quiesce.storage.bucket.requests import PIECE_BYTES, Bucket
 from tests import sampling
 from tests.counts import KINDS
 from tests.s3 import own_environment
-from tests.stores.job import STEPS, client, job, life
+from tests.stores.job import STEPS, client, job, job_attempt
 from tests.stores.relay import Answer, Request, relay
 from tests.stores.servers import NAMES, running
 
@@ -95,7 +95,7 @@ def killed_at(number: int, place: Place, disks: Path) -> tuple[list[Request], in
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("lands", ["at once", "after the next life"])
+@pytest.mark.parametrize("lands", ["at once", "after the next attempt"])
 async def test_a_job_killed_at_any_request_restores_on_an_empty_disk(server, lands, tmp_path, held):
     for number in sampling.numbers(partial(sampling.some, of=f"{server.kind} {lands}"), STRIDE):
         place, disks = server.new(), tmp_path / str(number)
@@ -107,10 +107,10 @@ async def test_a_job_killed_at_any_request_restores_on_an_empty_disk(server, lan
             last = on_the_way.pop(0)
             last.deliver()
             published += is_commit(last)
-        assert await life(place.client(), disks / "empty", 7) == published, number
+        assert await job_attempt(place.client(), disks / "empty", 7) == published, number
         for request in on_the_way:
             request.deliver()
-        assert await life(place.client(), disks / "empty too", 8) == 7, number
+        assert await job_attempt(place.client(), disks / "empty too", 8) == 7, number
         held(f"killed at a request, which lands {lands}")
 
 
@@ -136,7 +136,7 @@ async def test_a_job_loses_nothing_when_every_request_fails_once(place, fault, t
     bucket = Bucket(place.client())
     assert len(bucket.names("snapshots")) == 1
     assert {name.partition("/")[0] for name in bucket.names("data")} == {"000002"}
-    assert await life(place.client(), tmp_path / "empty", 7) == STEPS[-1]
+    assert await job_attempt(place.client(), tmp_path / "empty", 7) == STEPS[-1]
 
 
 def test_a_bulk_delete_continues_past_missing_objects(place, held):

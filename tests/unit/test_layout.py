@@ -110,7 +110,7 @@ def test_only_storage_disk_touches_the_disk() -> None:
             packages = {name.partition("/")[0] for name in imported(tree)}
             assert not packages & {"shutil", "fcntl", "tempfile", "ctypes"}, path
             text = (REPOSITORY / f"{path}.py").read_text()
-            calls = (" os.rename", " os.fsync", " .unlink(", " .write_text(", " .write_bytes(")
+            calls = ("os.rename", "os.fsync", ".unlink(", ".write_text(", ".write_bytes(")
             assert not [call for call in calls if call in text], path
 
 

@@ -181,9 +181,9 @@ def message_of_choice(choice: Mapping[str, Any]) -> Message:
     """Convert one choice of a model response to an assistant message."""
     if not choice.keys() & {"message", "text"}:
         return message(ASSISTANT, ids_text(choice.get("token_ids") or choice.get("output_ids")))
-    said = joined(ASSISTANT, messages_of({**mapping(choice.get("message")), "role": ASSISTANT}))
-    said["text"] = said["text"] or text_of(choice.get("text"))
-    return said
+    merged = joined(ASSISTANT, messages_of({**mapping(choice.get("message")), "role": ASSISTANT}))
+    merged["text"] = merged["text"] or text_of(choice.get("text"))
+    return merged
 
 
 def ids_text(ids: Any) -> str:

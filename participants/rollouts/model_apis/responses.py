@@ -45,8 +45,8 @@ def outputs(reply: Any) -> list[Output]:
     top = mapping(reply)
     items = mappings(top.get("output"))
     places = (top, {"logprobs": fields.merged(_parts(items))["logprobs"]})
-    said = items or top.get("token_ids") is not None
-    return fields.trained_outputs(items) or ([fields.output(places, items)] if said else [])
+    has_output = items or top.get("token_ids") is not None
+    return fields.trained_outputs(items) or ([fields.output(places, items)] if has_output else [])
 
 
 def finish_reasons(reply: Any) -> list[str]:

@@ -21,7 +21,7 @@ from quiesce._query.search import read
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.storage.disk import durable
-from tests.crashes.saved_job import told
+from tests.crashes.saved_job import run_cli
 from tests.folders import save
 from tests.unit.participants.histories.sample_histories import history_of, model_call, says
 
@@ -183,6 +183,6 @@ async def test_the_store_and_its_commands_leave_the_folder_alone(tmp_path: Path,
         await save(store, 1)
         await store.close()
     for command in (["list"], ["verify"], ["prune", "--keep", "1", "--left", "0s"], ["show"]):
-        code, said = told([*command, str(tmp_path)])
+        code, said = run_cli([*command, str(tmp_path)])
         assert (code, "rollouts/" in said) == (0, False), said
     assert (ids_in(tmp_path), caplog.messages) == (["p0_g0"], [])

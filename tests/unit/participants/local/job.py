@@ -70,7 +70,7 @@ class LocalRolloutsHarness:
 
 
 @asynccontextmanager
-async def life(store, if_diverged="start_over", **options):
+async def job_attempt(store, if_diverged="start_over", **options):
     """Yield a restored job. On exit, cancel its remaining tasks without saving, like a crash."""
     living, before = LocalRolloutsHarness(store, **options), asyncio.all_tasks()
     Dice.moves = 0

@@ -11,8 +11,8 @@ from quiesce import Anchor, Config, Engine, FolderStore, MemoryParticipant, Part
 from quiesce._monitoring.watch import outcome_to_json
 from quiesce.local import LocalJob, LocalRollouts, play, recorded
 from quiesce.metrics import Metrics
-from tests.crashes.saved_job import told
-from tests.unit.participants.local.job import life
+from tests.crashes.saved_job import run_cli
+from tests.unit.participants.local.job import job_attempt
 
 
 class SlowWriter(Participant):
@@ -66,22 +66,22 @@ async def test_a_save_counts_as_held_only_the_rollouts_that_it_holds(store, capl
 
 
 async def test_calls_lost_in_a_crash_are_counted_once(tmp_path):
-    async with life(FolderStore(tmp_path)) as first:
+    async with job_attempt(FolderStore(tmp_path)) as first:
         first.tasks = [asyncio.create_task(talk(first.rollouts, name)) for name in "ab"]
         await asyncio.sleep(2.5)
         await first.save()
         await asyncio.sleep(10)
         first.rollouts.forget(["b"])  # The trainer has b's result and will not play it again.
     for _ in range(2):
-        async with life(FolderStore(tmp_path)) as later:
+        async with job_attempt(FolderStore(tmp_path)) as later:
             assert later.engine.status()["costs"]["turns_redone/restore"] == 4
 
 
 async def test_a_start_over_is_counted_with_its_calls(store):
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         await talk(first.rollouts, "g", task="one")
         await first.save()
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         await talk(second.rollouts, "g", task="another")
         assert costs(second.engine) == {"start_overs/other_task": 1, "turns_redone/other_task": 6}
 
@@ -127,10 +127,10 @@ async def test_a_finished_job_lists_its_rollouts_as_finished_and_with_their_call
         await asyncio.sleep(2.5)
         early = (await job.engine.save()).snapshot
         await playing
-    (listed,) = json.loads(told(["rollouts", str(tmp_path), "--json"])[1])
+    (listed,) = json.loads(run_cli(["rollouts", str(tmp_path), "--json"])[1])
     assert (listed["state"], listed["turns"]) == ("finished", 6)
-    assert len(json.loads(told(["rollout", str(tmp_path), "g/0", "--json"])[1])["turns"]) == 6
-    assert "the trainer has stopped" in told(["rollouts", str(tmp_path), "--snapshot", early])[1]
+    assert len(json.loads(run_cli(["rollout", str(tmp_path), "g/0", "--json"])[1])["turns"]) == 6
+    assert "the trainer has stopped" in run_cli(["rollouts", str(tmp_path), "--snapshot", early])[1]
 
 
 async def test_the_engine_may_be_closed_inside_the_running_block(tmp_path):

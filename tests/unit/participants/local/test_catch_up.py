@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from quiesce import MemoryStore
 from quiesce.local import recorded
 from quiesce.participants.testing import virtual_time
-from tests.unit.participants.local.job import life
+from tests.unit.participants.local.job import job_attempt
 
 BATCH, WORKERS, STEPS = 2, 3, 5
 
@@ -65,7 +65,7 @@ def test_repeated_steps_get_the_same_batches_and_weights_never_go_back(
     async def job():
         store, known, checkpoint = MemoryStore(), {}, {}
         for kill_s in [*kills_s, 1000]:
-            async with life(store) as living:
+            async with job_attempt(store) as living:
                 trainer = AsynchronousTrainer(living, turns_s, checkpoint)
                 training = asyncio.create_task(trainer.train(checkpoint_at))
                 await asyncio.wait([training], timeout=kill_s + 0.5)
@@ -82,7 +82,7 @@ def test_repeated_steps_get_the_same_batches_and_weights_never_go_back(
 
 async def two_steps_and_one_unfinished(store):
     """Save a job: step 1 consumed b, step 2 consumed a, d and then c finished, and e did not."""
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         for group in "badc":
             await first.play(group=group)
         first.rollouts.consumed(1, ["b"])
@@ -101,7 +101,7 @@ def begun(living, groups):
 
 async def test_restored_rollouts_finish_step_by_step_and_then_in_their_original_order(store):
     await two_steps_and_one_unfinished(store)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         ended = begun(second, "abcde")
         await asyncio.sleep(60)
         assert ended == ["b"]
@@ -115,7 +115,7 @@ async def test_restored_rollouts_finish_step_by_step_and_then_in_their_original_
 
 async def test_a_rollout_that_the_snapshot_lacks_ends_the_catch_up(store, caplog):
     await two_steps_and_one_unfinished(store)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         ended = begun(second, "aez")
         await asyncio.sleep(60)
     assert sorted(ended) == list("aez")
@@ -127,7 +127,7 @@ async def test_a_rollout_that_the_snapshot_lacks_ends_the_catch_up(store, caplog
 )
 async def test_a_stalled_catch_up_times_out(store, caplog, groups, awaited):
     await two_steps_and_one_unfinished(store)
-    async with life(store, catch_up_timeout_s="1m") as second:
+    async with job_attempt(store, catch_up_timeout_s="1m") as second:
         await asyncio.sleep(600)  # The trainer loads its weights.
         ended = begun(second, groups)
         await asyncio.sleep(59)
@@ -138,21 +138,21 @@ async def test_a_stalled_catch_up_times_out(store, caplog, groups, awaited):
         await second.save()
     assert f"waited 60 s for {awaited}" in caplog.text
     caplog.clear()
-    async with life(store) as third:
+    async with job_attempt(store) as third:
         await asyncio.gather(*(third.play(group=group) for group in groups))
     assert caplog.messages == []
 
 
 async def test_with_fewer_workers_the_catch_up_stops_waiting_after_five_minutes(store, caplog):
     await two_steps_and_one_unfinished(store)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         await asyncio.wait_for(second.play(group="a"), 301)
     assert "waited 300 s for rollout b/0" in caplog.text
 
 
 async def test_the_wait_does_not_count_against_the_time_limits_of_a_loop(store):
     await two_steps_and_one_unfinished(store)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         begun(second, "abcd")
         held = second.play(lambda: asyncio.wait_for(second.game(), 10), "e")
         for step, group in enumerate("ba", start=1):
@@ -166,20 +166,20 @@ async def test_the_catch_up_does_not_wait_for_a_group_that_had_a_failure(store, 
     async def fails():
         raise ConnectionError
 
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         with pytest.raises(ConnectionError):
             await first.play(fails)
         await first.play(member=1)  # This replaces the failed rollout.
         await first.play(group="other")
         await first.save()
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         await asyncio.gather(second.play(), second.play(group="other"))
     assert caplog.messages == []
 
 
 async def test_a_trainer_may_resume_from_a_checkpoint_newer_than_the_snapshot(store, caplog):
     await two_steps_and_one_unfinished(store)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         second.rollouts.saved(3)
         second.rollouts.forget(["d"])
         await asyncio.gather(second.play(group="c"), second.play(group="e"))
@@ -187,16 +187,16 @@ async def test_a_trainer_may_resume_from_a_checkpoint_newer_than_the_snapshot(st
 
 
 async def test_a_checkpoint_older_than_the_snapshots_is_refused(store):
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         first.rollouts.saved(6)
         await first.save()
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         with pytest.raises(ValueError, match=r"of step 6.* anchor.step == 3"):
             second.rollouts.saved(3)
 
 
 async def test_histories_stay_until_a_checkpoint_contains_their_step(store):
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         for step, group in enumerate("abc", start=1):
             await first.play(group=group)
             first.rollouts.consumed(step, [group])
@@ -206,7 +206,7 @@ async def test_histories_stay_until_a_checkpoint_contains_their_step(store):
 
 async def test_restored_rollouts_that_the_trainer_never_plays_again_are_dropped(store):
     await two_steps_and_one_unfinished(store)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         await second.play(group="z")
         second.rollouts.consumed(3, ["z"])
         second.rollouts.saved(3)

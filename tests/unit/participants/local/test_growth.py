@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from quiesce import FolderStore
 from quiesce.local import recorded
 from quiesce.participants.rollouts.pickled import ReplyCodec
-from tests.unit.participants.local.job import life
+from tests.unit.participants.local.job import job_attempt
 
 TOKENS, TURNS = 200, 30
 
@@ -47,12 +47,12 @@ async def three_at_once():
     [(converse, 1, 0), (three_at_once, 3, 0), (partial(converse, tool_calls=9), 1, 9 * 1200)],
 )
 async def test_prompt_ids_in_replies_are_stored_about_once(store, loop, conversations, tool_bytes):
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         before = await first.play(loop)
         await first.save()
     stored = sum(len(one.outcome.body) for one in first.rollouts.history("g", 0).journal.entries)
     assert stored < TURNS * (2.5 * conversations * len(pickle.dumps(new_ids())) + tool_bytes)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert await second.play(loop) == before
 
 
@@ -61,18 +61,18 @@ async def test_a_save_after_one_more_turn_writes_about_one_turn_even_after_a_res
         found = (path.stat() for path in tmp_path.glob("snapshot_*/local_rollouts/*"))
         return {one.st_ino: one.st_size for one in found}
 
-    async with life(FolderStore(tmp_path)) as first:
+    async with job_attempt(FolderStore(tmp_path)) as first:
         playing = first.play(lambda: converse(101))
         await asyncio.sleep(100.5)
         await first.save()
         old = files()
         before = await playing
         await first.save()
-    async with life(FolderStore(tmp_path)) as second:
+    async with job_attempt(FolderStore(tmp_path)) as second:
         after = await second.play(lambda: converse(102))
         await second.save()
     assert sum(size for file, size in files().items() if file not in old) < sum(old.values()) / 20
-    async with life(FolderStore(tmp_path)) as third:
+    async with job_attempt(FolderStore(tmp_path)) as third:
         assert await third.play(lambda: converse(102)) == [*before, after[-1]]
 
 
@@ -86,7 +86,7 @@ async def test_replies_encoded_against_a_rejected_reply_still_decode_after_a_res
 
     shared, results = random.randbytes(5000), [(None, None)]
     for _ in range(3):
-        async with life(store) as living:
+        async with job_attempt(store) as living:
             results.append(await living.play(partial(loop, results[-1][0])))
             await living.save()
     firsts, seconds = zip(*results[1:], strict=True)

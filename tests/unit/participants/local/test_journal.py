@@ -18,7 +18,7 @@ from quiesce.cli import main
 from quiesce.local import LocalRollouts, checkpointed, play, recorded
 from quiesce.rollouts import conversation, read
 from quiesce.testing import replay
-from tests.unit.participants.local.job import Dice, life
+from tests.unit.participants.local.job import Dice, job_attempt
 
 SECRET = "sk-not-for-snapshots"
 
@@ -102,7 +102,7 @@ async def test_requests_stay_readable_across_restores(store):
             await recorded(prompt(turn), partial(answer, "yes"))
 
     for turns in (7, 14, 21):
-        async with life(store) as living:
+        async with job_attempt(store) as living:
             await living.play(partial(loop, turns))
             await living.save()
     read_back = conversation(living.rollouts.history("g", 0))
@@ -127,17 +127,17 @@ async def throws(living, actions):
 async def test_going_back_keeps_the_matching_calls_and_their_random_state(
     tmp_path, changed, write_ahead
 ):
-    async with life(FolderStore(tmp_path), write_ahead=write_ahead) as first:
+    async with job_attempt(FolderStore(tmp_path), write_ahead=write_ahead) as first:
         before = await first.play(partial(throws, first, [1, 2, 3, 4]))
         await first.save()
-    async with life(FolderStore(tmp_path), "go_back", write_ahead=write_ahead) as second:
+    async with job_attempt(FolderStore(tmp_path), "go_back", write_ahead=write_ahead) as second:
         after = await second.play(partial(throws, second, changed))
         if not write_ahead:
             await second.save()
     assert after[:3] == before[:3]
     assert (Dice.moves, len(second.asked)) == ((2, 1) if changed[2:] else (0, 0))
     assert second.rollouts.counts()["started_over"] == 0
-    async with life(FolderStore(tmp_path), write_ahead=write_ahead) as third:
+    async with job_attempt(FolderStore(tmp_path), write_ahead=write_ahead) as third:
         assert await third.play(partial(throws, third, changed)) == after
     assert (Dice.moves, third.asked) == (0, [])
     assert third.rollouts.history("g", 0).turns == len(changed)
@@ -150,10 +150,10 @@ async def test_a_session_cannot_go_back_to_a_point_between_overlapping_calls(sto
         await asyncio.gather(dice.step(1), dice.step(second))
         return len(dice.throws)
 
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         await first.play(partial(loop, 2))
         await first.save()
-    async with life(store, "go_back") as second:
+    async with job_attempt(store, "go_back") as second:
         assert await second.play(partial(loop, 3)) == 3
     assert second.rollouts.counts()["started_over"] == 1
 
@@ -163,7 +163,7 @@ async def test_a_session_cannot_go_back_to_a_point_between_overlapping_calls(sto
 
 @pytest.mark.parametrize("turn", [0, 1, 2, 3, None])
 async def test_a_fork_shares_turns_state_and_versions_and_survives_a_restore(store, turn):
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         async with first.engine.paused("weights") as pause:
             await pause.set_policy_version(4)
         seen = await first.play()
@@ -179,14 +179,14 @@ async def test_a_fork_shares_turns_state_and_versions_and_survives_a_restore(sto
     history = first.rollouts.history("fork", 0)
     assert (provenance.shared_turns, history.parent) == (shared, "g/0")
     assert sum(turn["shared"] for turn in conversation(history)["turns"]) == shared
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert (await asyncio.gather(second.play(), second.play(group="fork")))[1] == forked
     assert second.asked == []
 
 
 @pytest.mark.parametrize("other", [{"prompt": "another"}, {"turns": 1}])
 async def test_a_fork_that_does_not_repeat_the_shared_turns_is_refused(store, other):
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         await living.play()
         fork = partial(living.play, group="fork", parent=living.rollouts.history("g", 0), turn=2)
         with pytest.raises(Refused) as refusal:
@@ -348,10 +348,10 @@ async def test_a_changed_session_invalidates_calls_that_take_it_as_an_argument(s
             tally.step(action)
         return grader.score(tally)
 
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         await first.play(partial(loop, 1, 1))
         await first.save()
-    async with life(store, "go_back") as second:
+    async with job_attempt(store, "go_back") as second:
         assert await second.play(partial(loop, first_action, 5)) == first_action + 5
 
 
@@ -361,7 +361,7 @@ async def test_a_fork_does_not_go_back_into_its_shared_session_calls(store, acti
         tally = Tally()
         return [tally.step(action) for action in actions]
 
-    async with life(store, "go_back") as living:
+    async with job_attempt(store, "go_back") as living:
         await living.play(partial(loop, [1, 1]))
         parent = living.rollouts.history("g", 0)
         with pytest.raises(Refused):

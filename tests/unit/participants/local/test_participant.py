@@ -20,7 +20,7 @@ from quiesce.local import LocalRollouts, play, recorded
 from quiesce.rollouts import conversation, read
 from quiesce.testing import IN_PROCESS, Conformance
 from tests.unit.participants.local.environments import PARTIAL, Tally, own
-from tests.unit.participants.local.job import TURNS, LocalRolloutsHarness, life
+from tests.unit.participants.local.job import TURNS, LocalRolloutsHarness, job_attempt
 from tests.unit.participants.local.test_growth import converse
 
 
@@ -40,7 +40,7 @@ class TestLocalRollouts(Conformance):
 
 @pytest.mark.parametrize(("generations", "waited_s"), [("finish", 10), ("freeze", 0.5)])
 async def test_a_pause_holds_model_calls(store, generations, waited_s):
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         clock = asyncio.get_running_loop().time
         began, playing = clock(), living.play(lambda: living.game(seconds=10))
         await asyncio.sleep(0.5)
@@ -64,7 +64,7 @@ async def stay_paused(engine):
 
 @pytest.mark.parametrize("use", [freeze, stay_paused])
 async def test_an_option_that_does_nothing_warns_once(store, caplog, use):
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         await living.save()
         async with living.engine.paused("weights"):
             pass
@@ -76,7 +76,7 @@ async def test_an_option_that_does_nothing_warns_once(store, caplog, use):
 
 
 async def test_a_split_restore_preserves_the_histories(tmp_path):
-    async with life(FolderStore(tmp_path)) as first:
+    async with job_attempt(FolderStore(tmp_path)) as first:
         before = await first.play()
         await first.save()
     driver, trainer = (
@@ -90,7 +90,7 @@ async def test_a_split_restore_preserves_the_histories(tmp_path):
 
 
 async def test_a_restore_is_refused_while_a_rollout_is_running(store):
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         playing = living.play()
         await living.save()
         with pytest.raises(RestoreFailed, match="before the first play"):
@@ -125,7 +125,7 @@ async def test_a_history_from_an_earlier_release_is_replayed_and_saved_again(cap
     released = json.loads(Path(__file__).with_name(file).read_text())
     store = await stored(released["history"])
     for _ in range(2):
-        async with life(store) as living:
+        async with job_attempt(store) as living:
             assert await living.play(partial(living.game, turns=1)) == released["seen"]
             await living.save()
         assert (living.asked, caplog.messages) == ([], [])
@@ -137,7 +137,7 @@ async def test_parts_and_a_log_without_journals_are_replayed_read_and_saved_agai
         archive.extractall(tmp_path, filter="data")
     results = json.loads((tmp_path / "results.json").read_text())
     for saves in (False, True, False):
-        async with life(FolderStore(tmp_path / "root"), write_ahead=True) as living:
+        async with job_attempt(FolderStore(tmp_path / "root"), write_ahead=True) as living:
             game, replies = await asyncio.gather(
                 living.play(partial(living.game, turns=6)),
                 living.play(partial(converse, 5), "long"),
@@ -153,7 +153,7 @@ async def test_parts_and_a_log_without_journals_are_replayed_read_and_saved_agai
 @pytest.mark.parametrize(("version", "label"), [(None, 0), (5, -1)])
 async def test_calls_of_the_first_release_have_no_known_version(version, label):
     first = json.loads(Path(__file__).with_name("format_1.json").read_text())
-    async with life(await stored(first["history"])) as living:
+    async with job_attempt(await stored(first["history"])) as living:
         await living.play(lambda: living.game(turns=2))
         if version:
             async with living.engine.paused("weights") as held:
@@ -171,7 +171,7 @@ async def test_a_state_of_the_first_release_is_trusted_only_if_it_is_complete(na
         env = (PARTIAL | {"plain": own(Tally)})[name]()
         return [env.step(1) for _ in range(5)]
 
-    async with life(await stored(RELEASED[name])) as living:
+    async with job_attempt(await stored(RELEASED[name])) as living:
         assert await living.play(loop) == [1, 2, 3, 4, 5]
     counts = living.rollouts.counts()
     assert (counts["started_over"], counts["sessions_rerun"]) == (0, name != "plain")
@@ -179,13 +179,13 @@ async def test_a_state_of_the_first_release_is_trusted_only_if_it_is_complete(na
 
 async def test_a_damaged_history_is_refused():
     with pytest.raises(SnapshotRejected, match=r"local_rollouts: .*\$.member"):
-        async with life(await stored({"group": "g", "member": "0", "task": ""})):
+        async with job_attempt(await stored({"group": "g", "member": "0", "task": ""})):
             pass
 
 
 def test_show_summarizes_the_saved_rollouts(tmp_path):
     async def job():
-        async with life(FolderStore(tmp_path)) as living:
+        async with job_attempt(FolderStore(tmp_path)) as living:
             for group in "ab":
                 await living.play(lambda: living.model("x", 0), group)
             living.rollouts.consumed(4, ["a"])

@@ -6,12 +6,12 @@ import pytest
 
 from quiesce.local import play, recorded
 from quiesce.participants.local.playing import OWNERS
-from tests.unit.participants.local.job import TURNS, Dice, life
+from tests.unit.participants.local.job import TURNS, Dice, job_attempt
 
 
 async def saved_at(store, seconds, loop=lambda living: living.game()):
     """Play a rollout to its end, saving once after `seconds`, and return its result."""
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         playing = first.play(lambda: loop(first))
         await asyncio.sleep(seconds)
         await first.save()
@@ -21,7 +21,7 @@ async def saved_at(store, seconds, loop=lambda living: living.game()):
 @pytest.mark.parametrize("calls", range(2 * TURNS + 1))
 async def test_a_rollout_continues_after_its_last_saved_call(store, calls):
     before = await saved_at(store, calls + 0.5)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         after = await second.play()
     assert after[: calls + 2] == before[: calls + 2]
     assert len(second.asked) == TURNS - (calls + 1) // 2
@@ -32,19 +32,19 @@ async def test_a_rollout_continues_after_its_last_saved_call(store, calls):
 async def test_a_rollout_survives_one_kill_after_another(store):
     asked = []
     for _ in range(TURNS):
-        async with life(store) as living:
+        async with job_attempt(store) as living:
             living.play()
             await asyncio.sleep(2.5)
             await living.save()
         asked.append(living.asked[0])
-    async with life(store) as last:
+    async with job_attempt(store) as last:
         seen = await last.play()
     assert last.asked == []
     assert asked == [seen[:2], seen[:4], seen[:6]]
 
 
 async def test_a_save_holds_no_rollout(store):
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         await living.engine.save(then="stay_paused")
         assert len(await asyncio.wait_for(living.play(), 60)) == 2 + 2 * TURNS
 
@@ -56,10 +56,10 @@ async def test_siblings_and_equal_calls_keep_their_own_replies(store):
     async def both(living):
         return [await living.play(lambda: twice(living), member=member) for member in (0, 1)]
 
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         before = await both(first)
         await first.save()
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert await both(second) == before
     assert second.asked == []
 
@@ -73,7 +73,7 @@ async def test_parallel_tasks_keep_their_own_replies_whichever_comes_first(store
         return await asyncio.gather(branch(living, "slow", 9), branch(living, "fast", 1))
 
     before = await saved_at(store, 99, loop)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert await second.play(lambda: loop(second)) == before
     assert (second.asked, caplog.messages) == ([], [])
 
@@ -84,7 +84,7 @@ async def test_a_task_may_go_live_while_another_still_replays(store, caplog, sec
         return await asyncio.gather(living.game(seconds=5), living.game(seconds=0.25))
 
     await saved_at(store, seconds + 0.1, loop)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         await second.play(lambda: loop(second))
     assert caplog.messages == []
 
@@ -97,11 +97,11 @@ async def test_tasks_of_the_run_that_started_over_leave_no_trace(store):
         return await asyncio.gather(beside(), living.game(prompt))
 
     await saved_at(store, 9, lambda living: loop(living, "old"))
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         after = await second.play(lambda: loop(second, "new"))
         await second.save()
     assert second.asked.count("then") == 1
-    async with life(store) as third:
+    async with job_attempt(store) as third:
         assert await third.play(lambda: loop(third, "new")) == after
 
 
@@ -112,7 +112,7 @@ async def test_mutating_a_reply_does_not_change_the_recorded_reply(store):
         return reply
 
     assert await saved_at(store, 1, appends) == [1, 2]
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert await second.play(lambda: appends(second)) == [1, 2]
 
 
@@ -121,7 +121,7 @@ async def test_a_call_in_flight_is_repeated_while_a_parallel_session_is_restored
         return await asyncio.gather(living.game(), living.model("slow", 100))
 
     game, _ = await saved_at(store, 50, beside)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert (await second.play(lambda: beside(second)))[0] == game
     assert (second.asked, caplog.messages) == (["slow"], [])
 
@@ -131,7 +131,7 @@ async def test_without_a_session_a_changed_loop_keeps_the_matching_calls(store, 
         return [await living.model("first"), await living.model(second)]
 
     before = await saved_at(store, 9, lambda living: talks(living, "old"))
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         after = await second.play(lambda: talks(second, "new"))
     assert (after[0], second.asked) == (before[0], ["new"])
     assert "saved replies are not used" in caplog.text
@@ -142,7 +142,7 @@ async def test_the_order_of_keys_does_not_change_a_request(store):
         return asyncio.gather(living.model(request), living.model({"bias": {7: 1.0}}))
 
     before = await saved_at(store, 9, lambda living: asks(living, {"a": 1, "b": 2}))
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert await second.play(lambda: asks(second, {"b": 2, "a": 1})) == before
 
 
@@ -158,18 +158,18 @@ async def test_a_loop_that_diverges_from_its_saved_session_starts_over(store, ca
             return "swallowed"
 
     before = await saved_at(store, 9)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         after = await second.play(lambda: forgiving(second))
         await second.save()
     assert after[1] != before[1]
     assert f"g/0 starts over: {why}" in caplog.text
-    async with life(store) as third:
+    async with job_attempt(store) as third:
         assert await third.play(lambda: forgiving(third)) == after
 
 
 async def test_a_changed_task_drops_the_history(store, caplog):
     before = await saved_at(store, 9)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert (await second.play(task={"level": np.arange(2)}))[1] != before[1]
     assert "another task" in caplog.text
 
@@ -200,7 +200,7 @@ class Flaky:
 
 async def test_a_failure_that_the_loop_survived_is_raised_again(store):
     await saved_at(store, 9, lambda _: Flaky(1).retries())
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert await second.play(Flaky(9).retries) == ("away 503", "card")
 
 
@@ -208,18 +208,18 @@ async def test_a_failure_that_ended_the_loop_loses_no_saved_turn(store):
     async def loop(living, failures):
         return await living.model("first"), await recorded("x", Flaky(failures).generate)
 
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         with pytest.raises(Away):
             await first.play(lambda: loop(first, 1))
         await first.save()
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert (await second.play(lambda: loop(second, 0)))[1] == "card"
     assert second.asked == []
 
 
 async def test_a_saved_failure_does_not_end_every_later_attempt(store):
     await saved_at(store, 9, lambda _: Flaky(1).retries())
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert await second.play(lambda: recorded("x", Flaky(0).generate)) == "card"
 
 
@@ -228,7 +228,7 @@ async def test_a_reply_that_cannot_be_pickled_is_requested_again(store, caplog):
         return [await recorded("x", lambda: asyncio.sleep(0, threading.Lock())) for _ in range(2)]
 
     await saved_at(store, 1, locks)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert len(await second.play(lambda: locks(second))) == 2
     assert caplog.text.count("a reply of type lock cannot be pickled") == 1
 
@@ -243,7 +243,7 @@ async def test_an_aborted_generation_is_repeated_and_never_saved(store):
         return await recorded("x", lambda: asyncio.sleep(1, next(left)), repeat_if=aborted)
 
     assert await saved_at(store, 1.5, lambda _: loop("abort", "abort", "card")) == "card"
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert second.rollouts._histories["g/0"].calls == {}
         assert await second.play(lambda: loop("abort", "other")) == "other"
         assert second.rollouts.counts()["calls_repeated"] == 1
@@ -258,17 +258,17 @@ async def test_a_saved_abort_is_replayed_only_to_a_loop_that_handles_it(store, r
         return recorded("x", lambda: asyncio.sleep(0, reply), repeat_if=repeat_if)
 
     await saved_at(store, 1, lambda _: loop("abort", None))
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert await second.play(lambda: loop("card", repeat_if)) == expected
 
 
 async def test_outside_of_play_nothing_is_recorded(store):
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         assert await living.game() != await living.game()
 
 
 async def test_a_rollout_name_cannot_be_played_twice(store):
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         first = living.play()
         for _ in ("while it runs", "and after its end"):
             with pytest.raises(ValueError, match="epoch"):
@@ -277,7 +277,7 @@ async def test_a_rollout_name_cannot_be_played_twice(store):
 
 
 async def test_invalid_arguments_are_rejected_with_advice(store):
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         for arguments, advice in [
             ((living.rollouts, 7, 0, living.game), "group must be a str"),
             ((living.engine, "g", 0, living.game), "neither a LocalRollouts"),

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from quiesce.local import checkpointed, play, recorded
 from quiesce.participants.rollouts import binary_deltas
-from tests.unit.participants.local.job import Dice, life
+from tests.unit.participants.local.job import Dice, job_attempt
 
 
 class Counter:
@@ -91,10 +91,10 @@ class Wrapping(Locked):
 
 async def twice(store, loop, changed=None):
     """Return the loop's result before a save, and its result after the restore."""
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         before = await first.play(loop)
         await first.save()
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         return before, await second.play(changed or loop)
 
 
@@ -172,7 +172,7 @@ async def test_replies_that_repeat_the_conversation_do_not_take_quadratic_space(
         chat = Chat()
         return [hash(str(chat.step())) for _ in range(60)]
 
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         before = await first.play(loop)
         await first.save()
     history = first.rollouts._histories["g/0"]
@@ -180,7 +180,7 @@ async def test_replies_that_repeat_the_conversation_do_not_take_quadratic_space(
     limit = 2 * len(pickle.dumps(random.choices(range(100_000), k=60 * 500)))
     assert sum(len(entry.outcome.body) for entry in history.journal.entries) < limit
     assert sum(len(state.delta) for state in session.states) < limit
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert await second.play(loop) == before
 
 
@@ -264,12 +264,12 @@ async def test_a_shared_tool_saves_the_state_that_it_is_given_between_calls(stor
         await asyncio.gather(*(tool.execute("id", seconds, state=state) for seconds in (1, 9)))
         return first, state["begun"], len(state["throws"])
 
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         playing = [first.play(loop, member=member) for member in (0, 1)]
         await asyncio.sleep(5)
         await first.save()
         before = await asyncio.gather(*playing)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         assert [await second.play(loop, member=member) for member in (0, 1)] == before
     assert caplog.messages == []
 
@@ -299,7 +299,7 @@ async def test_two_rollouts_cannot_share_a_session(store):
         dice.reset()
         await dice.step(1)
 
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         living.play(loop)
         with pytest.raises(ValueError, match=r"g/0 and g/1 use the same Dice.*session="):
             await living.play(loop, member=1)
@@ -343,7 +343,7 @@ async def test_the_exception_of_a_call_is_saved_with_its_state(store):
 
 async def test_an_environment_outlives_its_rollout(store):
     counter = Plain()
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         await play(living.rollouts, "g", 0, lambda: asyncio.sleep(0, counter.add(1)))
     assert counter.add(1) > 2
 

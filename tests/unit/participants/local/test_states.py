@@ -16,7 +16,7 @@ from gymnasium.utils import EzPickle
 from quiesce.local import checkpointed, recorded
 from tests.unit.participants.local import environments
 from tests.unit.participants.local.environments import COMPLETE, PARTIAL, STEPS, Gym, Tally, own
-from tests.unit.participants.local.job import life
+from tests.unit.participants.local.job import job_attempt
 
 pytestmark = pytest.mark.usefixtures("clean_environments")
 NOTHING_REDONE = {"started_over": 0, "sessions_rerun": 0, "calls_repeated": 0}
@@ -24,13 +24,13 @@ NOTHING_REDONE = {"started_over": 0, "sessions_rerun": 0, "calls_repeated": 0}
 
 async def restored(store, loop, changed=None, after_s=3.5):
     """Return the results without and with a restore, and the restored job."""
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         playing = first.play(loop)
         await asyncio.sleep(after_s)
         await first.save()
         before = await playing
     environments.new_process()
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         return before, await second.play(changed or loop), second.rollouts
 
 
@@ -52,7 +52,7 @@ async def test_a_partial_pickle_is_not_trusted(store, name):
 @pytest.mark.parametrize("name", ["own Ez", "left out Process", "around ForgetsLater"])
 async def test_a_partial_pickle_survives_one_restore_after_another(store, name):
     for _ in range(4):
-        async with life(store) as living:
+        async with job_attempt(store) as living:
             playing = living.play(lambda: five_steps(PARTIAL[name]()))
             await asyncio.sleep(1.5)
             await living.save()

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from quiesce.local import play, recorded
-from tests.unit.participants.local.job import life
+from tests.unit.participants.local.job import job_attempt
 
 
 async def update(living, version, generations="finish"):
@@ -27,7 +27,7 @@ def labels(living, group="g"):
 
 
 async def saved_with_versions_3_and_4(store):
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         await update(first, 3)
         first.play(lambda: talk(first))
         await asyncio.sleep(0.5)
@@ -37,11 +37,11 @@ async def saved_with_versions_3_and_4(store):
 
 
 async def test_a_job_that_sets_no_version_labels_every_call_with_0(store, caplog):
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         first.play(lambda: talk(first))
         await asyncio.sleep(2.5)
         await first.save()
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         await second.play(lambda: talk(second))
     assert (labels(second), caplog.messages) == (((0,) * 4, (0,) * 4), [])
 
@@ -51,7 +51,7 @@ async def test_a_job_that_sets_no_version_labels_every_call_with_0(store, caplog
     [("finish", 7, (0, 0, 7, 7)), ("freeze", 7, (0, -1, 7, 7)), ("freeze", None, (0, 0, 0, 0))],
 )
 async def test_a_call_that_overlaps_an_update_has_no_version(store, generations, version, expected):
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         playing = living.play(lambda: talk(living))
         await asyncio.sleep(1.95)  # The second call ends before the version is set.
         await update(living, version, generations)
@@ -61,7 +61,7 @@ async def test_a_call_that_overlaps_an_update_has_no_version(store, generations,
 
 
 async def test_a_rollout_that_ends_during_an_update_has_no_version_yet(store):
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         await update(living, 1)
         playing = living.play(lambda: talk(living, 1))
         await asyncio.sleep(0.5)
@@ -87,7 +87,7 @@ class Handle:
 @pytest.mark.parametrize(("checkpoint", "rolled_back"), [(4, (0, 0)), (3, (0, 1)), (0, (1, 1))])
 async def test_replayed_calls_keep_their_versions(store, caplog, checkpoint, rolled_back):
     await saved_with_versions_3_and_4(store)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         await update(second, checkpoint)
         await play(Handle(second.rollouts), "g", 0, lambda: talk(second))
         await update(second, 9)
@@ -97,7 +97,7 @@ async def test_replayed_calls_keep_their_versions(store, caplog, checkpoint, rol
 
 async def test_after_a_restore_the_version_is_unknown_until_it_is_set(store, caplog):
     await saved_with_versions_3_and_4(store)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         await second.play(lambda: talk(second))
         assert labels(second) == ((3, 4, -1, -1), (0, 1, 0, 0))
     (warning,) = caplog.messages
@@ -106,12 +106,12 @@ async def test_after_a_restore_the_version_is_unknown_until_it_is_set(store, cap
 
 async def test_labels_survive_a_second_restore(store):
     await saved_with_versions_3_and_4(store)
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         await update(second, 3)
         second.play(lambda: talk(second))
         await asyncio.sleep(1.5)
         await second.save()
-    async with life(store) as third:
+    async with job_attempt(store) as third:
         await update(third, 5)
         await third.play(lambda: talk(third))
     assert labels(third) == ((3, 4, 3, 5), (0, 1, 0, 0))
@@ -128,11 +128,11 @@ async def test_turns_from_before_a_repeated_step_stay_marked_as_rolled_back(
             await update(living, 10 * step)
             living.rollouts.consumed(step, [str(step)])
 
-    async with life(store) as first:
+    async with job_attempt(store) as first:
         await train(first, [1, 2, 3, 4])
         first.rollouts.saved(1)
         await first.save()
-    async with life(store) as second:
+    async with job_attempt(store) as second:
         second.rollouts.saved(1)
         if sets_it_at_startup:
             await update(second, 10)
@@ -142,7 +142,7 @@ async def test_turns_from_before_a_repeated_step_stay_marked_as_rolled_back(
 
 
 async def test_a_checkpoint_newer_than_the_snapshot_has_no_known_version(store):
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         living.rollouts.saved(6)
         await living.play(lambda: talk(living, 1))
         await update(living, 7)
@@ -155,7 +155,7 @@ async def test_only_calls_that_returned_a_reply_are_listed(store):
             await recorded(0, lambda: 1 / 0)
         return await living.model("then")
 
-    async with life(store) as living:
+    async with job_attempt(store) as living:
         playing = living.play(loop)
         with pytest.raises(ValueError, match="has not finished"):
             labels(living)

@@ -21,8 +21,8 @@ from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.write_ahead import LogFile
 from quiesce.participants.testing import virtual_time
 from quiesce.storage.disk import durable
-from tests.crashes.saved_job import told
-from tests.unit.participants.local.job import TURNS, Dice, LocalRolloutsHarness, life
+from tests.crashes.saved_job import run_cli
+from tests.unit.participants.local.job import TURNS, Dice, LocalRolloutsHarness, job_attempt
 from tests.unit.participants.local.test_catch_up import BATCH, STEPS, AsynchronousTrainer, begun
 from tests.unit.participants.local.test_versions import Handle, labels, talk, update
 
@@ -35,7 +35,7 @@ def no_fsync(monkeypatch):
 
 
 def logged(root, **options):
-    return life(FolderStore(root, **options), write_ahead=True)
+    return job_attempt(FolderStore(root, **options), write_ahead=True)
 
 
 def log_files(root):
@@ -149,7 +149,7 @@ async def test_a_published_snapshot_trims_the_log(tmp_path):
 
 async def test_a_job_without_write_ahead_still_uses_and_trims_an_existing_log(tmp_path):
     await crash_after_two_calls(tmp_path)
-    async with life(FolderStore(tmp_path)) as living:
+    async with job_attempt(FolderStore(tmp_path)) as living:
         await living.play(lambda: talk(living))
         await living.save()
     assert (living.asked, log_files(tmp_path)) == ([2, 3], [])
@@ -220,12 +220,12 @@ async def test_the_log_of_a_bucket_is_in_its_staging_folder(tmp_path, staging, a
     objects = pytest.importorskip("obstore.store").MemoryStore()
     from quiesce.object_store import BucketStore
 
-    async with life(BucketStore(objects, tmp_path / "first"), write_ahead=True) as first:
+    async with job_attempt(BucketStore(objects, tmp_path / "first"), write_ahead=True) as first:
         first.play(lambda: talk(first))
         await asyncio.sleep(1.5)
         await first.save()
         await asyncio.sleep(1)
-    async with life(BucketStore(objects, tmp_path / staging), write_ahead=True) as second:
+    async with job_attempt(BucketStore(objects, tmp_path / staging), write_ahead=True) as second:
         await second.play(lambda: talk(second))
     assert second.asked == asked
 
@@ -233,7 +233,7 @@ async def test_the_log_of_a_bucket_is_in_its_staging_folder(tmp_path, staging, a
 def test_commands_work_on_a_root_with_a_log_and_leave_it_alone(tmp_path):
     virtual_time.run(crash_after_two_calls(tmp_path))
     for command, *options in (["list"], ["rollouts"], ["verify"], ["prune", "--keep", "1"]):
-        assert told([command, str(tmp_path), *options])[0] == 0
+        assert run_cli([command, str(tmp_path), *options])[0] == 0
     assert virtual_time.run(calls_to_finish(tmp_path)) == [2, 3]
 
 
@@ -276,7 +276,7 @@ async def test_rollouts_wait_once_for_a_disk_that_hangs(tmp_path, monkeypatch, c
 
 
 async def test_write_ahead_warns_if_it_has_no_effect(store, caplog):
-    async with life(store, write_ahead=True) as living:
+    async with job_attempt(store, write_ahead=True) as living:
         await living.play()
     assert "write_ahead=True has no effect" in caplog.text
     with pytest.raises(ValueError, match="write_ahead must be"):

@@ -7,6 +7,7 @@ import datetime
 import gc
 import json
 import random
+import re
 import time
 import uuid
 
@@ -160,8 +161,7 @@ async def test_a_journal_in_an_older_format_is_rejected_with_a_clear_error(tmp_p
     lines = [json.loads(line) for line in journal.read_text().splitlines()]
     for line in lines:
         line["entries"] = line.pop("journal")["entries"]
-    assert OLDER_FORM
-    with pytest.raises(ValueError, match="the release that wrote it"):
+    with pytest.raises(ValueError, match=re.escape(OLDER_FORM)):
         world.agent.check(
             lambda name: iter(
                 lines

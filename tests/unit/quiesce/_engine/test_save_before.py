@@ -131,7 +131,8 @@ def test_a_drain_that_overruns_its_share_still_gets_its_snapshot() -> None:
 
 def test_a_slow_release_takes_no_time_from_the_seal() -> None:
     async def main() -> None:
-        engine, _ = new(release_at="cut")
+        engine, servers = new(release_at="cut")
+        servers.fault("resume", *[Fault.hang()] * 5)
         saved = await in_time(engine)
         assert isinstance(saved, Saved)
         assert list(saved.phases)[-1] == "resume"

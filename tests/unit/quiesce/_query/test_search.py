@@ -22,13 +22,13 @@ from quiesce.participants.histories.found import StoredHistory
 from quiesce.participants.testing import virtual_time
 from quiesce.storage.bucket.store import BucketStore
 from tests.branches import job as branches
-from tests.crashes.saved_job import told
+from tests.crashes.saved_job import run_cli
 from tests.fresh import REPOSITORY
 from tests.harness.job import MODEL_S
 from tests.recovery.job import TURNS, RecoveryJob, simulated
 from tests.released import kept, named, unpack
 from tests.unit.participants.histories.test_archive import ended
-from tests.unit.participants.local.job import life
+from tests.unit.participants.local.job import job_attempt
 
 RELEASED = REPOSITORY / "tests" / "released"
 SNAPSHOT = "snapshot_000001-000005"  # In it, p0 is sealed, p1 has one turn and p2 has none.
@@ -137,7 +137,7 @@ async def test_the_history_of_a_sealed_fork_comes_from_the_kept_rollouts(root: P
 
 def test_local_rollouts_are_counted_and_not_unpickled(tmp_path: Path, monkeypatch) -> None:
     async def playing() -> None:
-        async with life(FolderStore(tmp_path)) as living:
+        async with job_attempt(FolderStore(tmp_path)) as living:
             await living.play(member=0)
             living.play(member=1)
             await asyncio.sleep(1.5)
@@ -256,17 +256,17 @@ def test_changed_bytes_are_refused(released: Path) -> None:
 def test_a_signed_root_needs_its_key(released: Path, tmp_path: Path) -> None:
     (key := tmp_path / "key").touch(0o600)
     key.write_text("0123456789abcdef" * 4)
-    assert told(["sign", str(released), "--key-file", str(key)])[0] == 0
+    assert run_cli(["sign", str(released), "--key-file", str(key)])[0] == 0
     with pytest.raises(SnapshotRejected, match="it is signed"):
         read(released)
     assert len(list(read(released, key=key))) == 6
-    assert told(["rollouts", str(released), "--key-file", str(key)])[0] == 0
+    assert run_cli(["rollouts", str(released), "--key-file", str(key)])[0] == 0
 
 
 def test_a_bucket_is_read_by_its_url(tmp_path: Path) -> None:
     async def playing() -> None:
         store = BucketStore(LocalStore(tmp_path / "bucket", mkdir=True), tmp_path / "staging")
-        async with life(store) as living:
+        async with job_attempt(store) as living:
             await living.play(lambda: living.model("hello", seconds=0))
             await living.save()
 
@@ -278,7 +278,7 @@ def test_search_uses_the_next_snapshot_if_one_is_pruned_during_the_read(
     tmp_path, monkeypatch
 ) -> None:
     async def playing() -> None:
-        async with life(FolderStore(tmp_path / "root")) as living:
+        async with job_attempt(FolderStore(tmp_path / "root")) as living:
             for member in range(2):
                 await living.play(member=member)
                 await living.save()

@@ -15,7 +15,7 @@ from quiesce.cli import main
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.participants.rollouts.journal import Fork
-from tests.crashes.saved_job import told
+from tests.crashes.saved_job import run_cli
 from tests.recovery.job import RecoveryJob, simulated
 from tests.unit.participants.histories.sample_histories import history_of, model_call, says
 
@@ -55,7 +55,7 @@ def test_the_table_has_a_row_per_rollout_and_a_summary(
     folder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "82")
-    assert told(["rollouts", folder])[1].splitlines() == [
+    assert run_cli(["rollouts", folder])[1].splitlines() == [
         "ID        TURNS  TOKENS  REWARD  STATE     END          PARENT  TASK",
         'p2_g0         3      30     0.5  finished  result       -       ask="Straße Straße St...',
         'p2_g0-f1      2      20       1  finished  result       p2_g0   ask="sum"',
@@ -63,7 +63,7 @@ def test_the_table_has_a_row_per_rollout_and_a_summary(
         'p10_g0        1      10      -1  finished  result       -       ask="sum"',
         "4 rollouts in 1 kept file: 4 finished; mean reward 0.1667",
     ]
-    assert told(["rollouts", folder, "--turns", "9"]) == (0, "0 of 4 rollouts in 1 kept file\n")
+    assert run_cli(["rollouts", folder, "--turns", "9"]) == (0, "0 of 4 rollouts in 1 kept file\n")
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_the_table_has_a_row_per_rollout_and_a_summary(
     ],
 )
 def test_rollouts_are_filtered_and_sorted(folder: str, options: str, ids: str) -> None:
-    lines = told(["rollouts", folder, *options.split()])[1].splitlines()
+    lines = run_cli(["rollouts", folder, *options.split()])[1].splitlines()
     assert [line.split()[0] for line in lines[1:-1]] == ids.split()
 
 
@@ -109,44 +109,44 @@ def test_a_path_without_kept_rollouts_is_explained(tmp_path: Path) -> None:
     (empty := tmp_path / "rollouts").mkdir()
     (other := tmp_path / "events.jsonl").write_text("{}\n{}\n")
     for place, why in ((empty, "has no kept rollouts yet"), (other, ":1: ")):
-        code, said = told(["rollouts", str(place)])
+        code, said = run_cli(["rollouts", str(place)])
         assert (code, why in said, said.count("\n")) == (1, True, 1)
 
 
 def test_runs_with_the_same_number_are_distinguished_by_incarnation(tmp_path: Path) -> None:
     kept(tmp_path, played("p0", 1, 0))
     kept(tmp_path, played("p0", 1, 1), incarnation=2)
-    lines = told(["rollouts", str(tmp_path), "--all"])[1].splitlines()
+    lines = run_cli(["rollouts", str(tmp_path), "--all"])[1].splitlines()
     assert [line.split()[0] for line in lines[1:-1]] == ["p0@1.0", "p0@2.0"]
 
 
 def test_json_and_jsonl_list_the_same_rollouts(folder: str) -> None:
-    listed = json.loads(told(["rollouts", folder, "--json"])[1])
-    lines = [json.loads(line) for line in told(["rollouts", folder, "--jsonl"])[1].splitlines()]
+    listed = json.loads(run_cli(["rollouts", folder, "--json"])[1])
+    lines = [json.loads(line) for line in run_cli(["rollouts", folder, "--jsonl"])[1].splitlines()]
     assert [len(line.pop("conversation")["turns"]) for line in lines] == [3, 2, 4, 1]
     assert lines == listed
     assert listed[3].items() >= {"id": "p10_g0", "task": {"ask": "sum"}, "reward": -1}.items()
-    assert told(["rollouts", folder, "--json", "--jsonl"])[0] == 2
+    assert run_cli(["rollouts", folder, "--json", "--jsonl"])[0] == 2
 
 
 def test_only_the_journals_that_are_shown_are_parsed(folder: str, monkeypatch) -> None:
     load, depths = archive_files.load, []
     monkeypatch.setattr(archive_files, "load", lambda *of: depths.append(of[-1]) or load(*of))
-    told(["rollouts", folder, "--id", "p10*"])
+    run_cli(["rollouts", folder, "--id", "p10*"])
     assert depths == ["figures", "journal"]
-    told(["rollouts", folder, "--sort", "tokens", "--limit", "1"])
+    run_cli(["rollouts", folder, "--sort", "tokens", "--limit", "1"])
     assert depths[2:] == ["figures"] * 4 + ["journal"]
 
 
 def test_untrusted_text_is_escaped_in_the_table(tmp_path: Path) -> None:
     evil = "\x1b[2J\n\u202e"
-    _, said = told(["rollouts", kept(tmp_path, played(evil, 1, evil, evil, parent=evil))])
+    _, said = run_cli(["rollouts", kept(tmp_path, played(evil, 1, evil, evil, parent=evil))])
     assert (said.count("\n"), said.isascii(), "\x1b" in said) == (3, True, False)
 
 
 @simulated
 async def test_rollouts_that_start_over_are_explained_below_the_table(root: Path) -> None:
     await RecoveryJob(root, agent={"mode": "restart_only"}).begin()
-    *_, why, summary = told(["rollouts", str(root)])[1].splitlines()
+    *_, why, summary = run_cli(["rollouts", str(root)])[1].splitlines()
     assert why.startswith("p0_g0, p0_g1, p1_g0, p1_g1, p2_g0 and 1 more (starts_over): its agent")
     assert summary.endswith(": 6 starts_over")

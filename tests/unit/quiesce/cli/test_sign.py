@@ -17,7 +17,7 @@ from quiesce.object_store import BucketStore
 from quiesce.storage.folder.reader import read_manifest, verify_snapshot
 from quiesce.storage.format.manifest import encode, is_signed
 from tests import s3
-from tests.crashes.saved_job import told
+from tests.crashes.saved_job import run_cli
 from tests.folders import fill, newest, newest_id, root_with, times
 
 OLDER, NEWER = "snapshot_000001-000001", "snapshot_000001-000002"
@@ -43,16 +43,16 @@ def rewrite(snapshot: Path, key: bytes | None, new_key: bytes | None) -> None:
 async def test_the_advised_command_makes_an_unsigned_root_restorable(root: Path) -> None:
     with pytest.raises(SnapshotRejected, match=f"run: quiesce sign {root}$"):
         await newest_id(root)
-    listed = told(["list", str(root)])[1]
+    listed = run_cli(["list", str(root)])[1]
     assert ("takes" in listed, f"quiesce sign {root}" in listed) == (False, True)
-    assert told(["sign", str(root)])[0] == 0
+    assert run_cli(["sign", str(root)])[0] == 0
     assert await newest_id(root) == NEWER
 
 
 def test_signing_twice_changes_nothing(root: Path) -> None:
-    told(["sign", str(root)])
+    run_cli(["sign", str(root)])
     before = times(root / NEWER)
-    results = json.loads(told(["sign", str(root), "--json"])[1])
+    results = json.loads(run_cli(["sign", str(root), "--json"])[1])
     assert results == [{"id": name, "changed": False, "problem": None} for name in (NEWER, OLDER)]
     assert times(root / NEWER) == before
 
@@ -60,49 +60,49 @@ def test_signing_twice_changes_nothing(root: Path) -> None:
 def test_a_manifest_keeps_its_owner_and_mode(root: Path) -> None:
     file, owner = root / NEWER / "manifest.json", os.geteuid() or 1234
     os.chown(file, owner, -1)
-    assert told(["sign", str(root)])[0] == 0
+    assert run_cli(["sign", str(root)])[0] == 0
     assert (file.stat().st_uid, file.stat().st_mode & 0o777) == (owner, 0o640)
 
 
 def test_a_damaged_snapshot_is_not_signed(root: Path) -> None:
     file = root / NEWER / "tq/rows.jsonl"
     file.write_bytes(file.read_bytes().replace(b"2", b"3"))
-    code, output = told(["sign", str(root)])
+    code, output = run_cli(["sign", str(root)])
     assert (code, "SHA-256" in output, signed(root)) == (1, True, [True, False])
 
 
 def test_another_keys_signature_is_replaced_only_with_that_key(root: Path, tmp_path: Path) -> None:
     rewrite(root / NEWER, None, b"old")
-    assert told(["sign", str(root), "1-2"])[0] == 1
+    assert run_cli(["sign", str(root), "1-2"])[0] == 1
     verify_snapshot(root / NEWER, b"old")
     (tmp_path / "old").touch(0o600)
     (tmp_path / "old").write_text("old\n")
-    assert told(["sign", str(root), f"--old-key-file={tmp_path}/old"])[0] == 1
+    assert run_cli(["sign", str(root), f"--old-key-file={tmp_path}/old"])[0] == 1
     verify_snapshot(root / NEWER, KEY)
     assert signed(root) == [False, True]
 
 
 def test_a_snapshot_that_lost_its_signature_is_signed_only_by_name(root: Path) -> None:
-    told(["sign", str(root)])
+    run_cli(["sign", str(root)])
     rewrite(root / NEWER, KEY, None)
-    code, output = told(["sign", str(root)])
+    code, output = run_cli(["sign", str(root)])
     assert (code, "may be forged" in output, signed(root)) == (1, True, [True, False])
-    assert (told(["sign", str(root), "1-2"])[0], signed(root)) == (0, [True, True])
+    assert (run_cli(["sign", str(root), "1-2"])[0], signed(root)) == (0, [True, True])
 
 
 def test_a_snapshot_of_another_root_is_neither_signed_nor_listed_as_restorable(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (root / "root.json").write_text('{"schema_version": 1, "root": "other"}')
-    assert (told(["sign", str(root)])[0], signed(root)) == (1, [False, False])
+    assert (run_cli(["sign", str(root)])[0], signed(root)) == (1, [False, False])
     monkeypatch.delenv("QUIESCE_KEY")
-    assert "takes" not in told(["list", str(root)])[1]
-    assert "no key: set QUIESCE_KEY_FILE" in told(["sign", str(root)])[1]
+    assert "takes" not in run_cli(["list", str(root)])[1]
+    assert "no key: set QUIESCE_KEY_FILE" in run_cli(["sign", str(root)])[1]
 
 
 async def test_a_root_in_use_is_not_signed(root: Path) -> None:
     store = await root_with(root, 0)
-    code, output = told(["sign", str(root)])
+    code, output = run_cli(["sign", str(root)])
     await store.close()
     assert (code, f"pid {os.getpid()}" in output, signed(root)) == (1, True, [False, False])
 
@@ -124,11 +124,11 @@ def test_a_crash_at_any_write_loses_nothing_and_a_second_run_finishes(
     with monkeypatch.context() as patched:
         for name in ("write", "fsync", "rename"):
             patched.setattr(os, name, observed(getattr(os, name)))
-        told(["sign", str(root)])
+        run_cli(["sign", str(root)])
     assert calls == ["write", "fsync", "rename", "fsync"] * 2, "the order that survives a power cut"
     for state in states:
         assert signed(state) != [True, False]
-        assert (told(["sign", str(state)])[0], signed(state)) == (0, [True, True])
+        assert (run_cli(["sign", str(state)])[0], signed(state)) == (0, [True, True])
         assert not list(state.rglob("*.new"))
 
 
@@ -155,7 +155,12 @@ async def test_a_signed_bucket_restores_with_an_old_or_an_empty_staging_folder(
     assert warning.getMessage().endswith(f"quiesce sign {URL}")
     puts, denied = itertools.count(), s3.Refused(403, "AccessDenied")
     bucket.fault = lambda method, _: denied if method == "PUT" and next(puts) == 1 else None
-    assert [told([name, URL])[0] for name in ("sign", "verify", "sign", "verify")] == [1, 1, 0, 0]
+    assert [run_cli([name, URL])[0] for name in ("sign", "verify", "sign", "verify")] == [
+        1,
+        1,
+        0,
+        0,
+    ]
     for staging in ("staging", "empty"):
         store = BucketStore(URL, tmp_path / staging)
         await store.open()
@@ -171,5 +176,5 @@ def test_a_trainer_that_starts_while_a_bucket_is_signed_is_reported(bucket: s3.B
             bucket.objects["run7/lineage/incarnation_000002"] = b"other"
 
     bucket.fault = start
-    code, output = told(["sign", URL])
+    code, output = run_cli(["sign", URL])
     assert (code, "Stop the trainer" in output) == (1, True)

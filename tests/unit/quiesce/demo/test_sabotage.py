@@ -116,6 +116,7 @@ def test_the_audit_reports_each_sabotage_with_the_expected_message(
 
 def test_only_one_rollout_has_its_effects_doubled(tmp_path: Path) -> None:
     found = audit(played(tmp_path, app=sabotage.double_effect)).problems
+    assert found
     assert all("p0_g0" in problem for problem in found)
 
 

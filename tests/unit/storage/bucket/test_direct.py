@@ -19,7 +19,7 @@ def objects():
     return store
 
 
-def test_a_node_that_sees_another_bucket_uploads_nothing(objects, tmp_path):
+def test_a_node_that_sees_another_bucket_cannot_open_an_uploader(objects, tmp_path):
     with pytest.raises(FileNotFoundError):
         BucketAddress(objects, b"theirs").open(tmp_path)
 

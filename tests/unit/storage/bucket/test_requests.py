@@ -15,7 +15,7 @@ from quiesce.storage.bucket.store import BucketStore
 from tests import s3
 from tests.faults.network import FaultyNetwork
 from tests.folders import sealed
-from tests.stores.job import life
+from tests.stores.job import job_attempt
 
 CONFLICT, DENIED = s3.Refused(409, "ConditionalRequestConflict"), s3.Refused(403, "AccessDenied")
 NAMES = [f"data/{number:02}" for number in range(40)]
@@ -35,20 +35,20 @@ def refuse(served: s3.Bucket, begins: str, answer: s3.Refused, times: int = 10_0
 @pytest.mark.parametrize("name", ["root.json", "lineage", "data", "snapshots"])
 async def test_a_put_is_sent_again_after_a_conflict(served, tmp_path, name):
     refuse(served, f"PUT run7/{name}", CONFLICT, times=2)
-    await life(served.store(), tmp_path / "one", 1)
-    assert await life(served.store(), tmp_path / "two", 2) == 1
+    await job_attempt(served.store(), tmp_path / "one", 1)
+    assert await job_attempt(served.store(), tmp_path / "two", 2) == 1
 
 
 async def test_a_start_that_fails_on_repeated_conflicts_does_not_affect_the_next(served, tmp_path):
     refuse(served, "PUT", CONFLICT, times=3)
     with pytest.raises(OSError, match=r"\(409\).*root.json"):
-        await life(served.store(), tmp_path / "one", 1)
-    assert await life(served.store(), tmp_path / "one", 1) == 0
+        await job_attempt(served.store(), tmp_path / "one", 1)
+    assert await job_attempt(served.store(), tmp_path / "one", 1) == 0
 
 
 async def test_an_empty_identity_in_the_folder_is_replaced(served, tmp_path):
     (tmp_path / "root.json").touch()
-    await life(served.store(), tmp_path, 1)
+    await job_attempt(served.store(), tmp_path, 1)
     assert (tmp_path / "root.json").read_bytes() == served.objects["run7/root.json"]
 
 
@@ -85,15 +85,15 @@ async def test_a_store_that_ignores_conditions_is_refused_from_the_first_start(s
         with pytest.raises(
             OSError, match=r"conditional puts \(If-None-Match\).*second create-only put"
         ):
-            await life(served.store(), tmp_path / disk, 1)
+            await job_attempt(served.store(), tmp_path / disk, 1)
     assert list(served.objects) == ["run7/root.json"]
 
 
 async def test_a_root_on_a_store_that_ignores_conditions_stays_intact(served, tmp_path):
-    await life(served.store(), tmp_path / "one", 1)
+    await job_attempt(served.store(), tmp_path / "one", 1)
     served.conditions, before = False, dict(served.objects)
     with pytest.raises(OSError, match="move the prefix"):
-        await life(served.store(), tmp_path / "two", 2)
+        await job_attempt(served.store(), tmp_path / "two", 2)
     assert served.objects == before
 
 
@@ -101,18 +101,18 @@ async def test_a_root_on_a_store_that_ignores_conditions_stays_intact(served, tm
 async def test_a_store_that_rejects_conditions_is_refused(served, tmp_path, status):
     refuse(served, "PUT", s3.Refused(status, "NotImplemented"))
     with pytest.raises(OSError, match=rf"conditional puts.*{status}.*NotImplemented"):
-        await life(served.store(), tmp_path, 1)
+        await job_attempt(served.store(), tmp_path, 1)
 
 
 async def test_a_client_with_conditions_turned_off_is_refused(served, tmp_path):
     with pytest.raises(OSError, match=r"conditional puts.*disabled"):
-        await life(served.store(conditional_put="disabled"), tmp_path, 1)
+        await job_attempt(served.store(conditional_put="disabled"), tmp_path, 1)
 
 
 async def test_a_store_whose_listings_lag_is_refused(served, tmp_path, monkeypatch):
     monkeypatch.setattr(s3, "listed", lambda bucket, prefix: s3.listing({}))
     with pytest.raises(OSError, match="does not list what was just written"):
-        await life(served.store(), tmp_path, 1)
+        await job_attempt(served.store(), tmp_path, 1)
 
 
 # -- deleting --------------------------------------------------------------------------------------
@@ -161,7 +161,7 @@ def test_an_unavailable_store_is_not_sent_a_delete_for_every_object(served, full
 
 
 async def test_inspecting_a_root_sends_only_get_requests(served, tmp_path):
-    await life(served.store(), tmp_path / "one", 1)
+    await job_attempt(served.store(), tmp_path / "one", 1)
     served.requests.clear()
     root = BucketRoot(tmp_path, "private", Bucket(served.store()))
     root.refresh()
@@ -173,10 +173,10 @@ async def test_a_denied_read_means_absent_only_if_the_listing_agrees(served, tmp
     served.fault = lambda method, key: (
         DENIED if method == "GET" and key and key not in served.objects else None
     )
-    await life(served.store(), tmp_path / "one", 1)
+    await job_attempt(served.store(), tmp_path / "one", 1)
     refuse(served, "GET run7/snapshots", DENIED)
     with pytest.raises(PermissionError, match="AccessDenied"):
-        await life(served.store(), tmp_path / "two", 2)
+        await job_attempt(served.store(), tmp_path / "two", 2)
 
 
 @pytest.mark.parametrize(
@@ -194,6 +194,6 @@ async def test_an_error_gives_advice_and_does_not_leak_the_token(
 ):
     refuse(served, "", s3.Refused(status, said))
     with pytest.raises(OSError, match=advice) as caught:
-        await life(served.store(), tmp_path, 1)
+        await job_attempt(served.store(), tmp_path, 1)
     assert caught.value.errno == code
     assert "caller's token" not in "".join(traceback.format_exception(caught.value))

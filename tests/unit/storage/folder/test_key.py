@@ -11,7 +11,7 @@ from quiesce import FolderStore
 from quiesce.cli import main
 from quiesce.storage.format import manifest
 from quiesce.storage.format.manifest import normalized
-from tests.crashes.saved_job import told
+from tests.crashes.saved_job import run_cli
 from tests.folders import root_with
 
 KEY = "0123456789abcdef" * 2
@@ -42,7 +42,7 @@ async def saved_with(key: bytes | Path | None, name: str = "root") -> str:
 async def test_a_key_file_gives_the_same_key_however_it_was_saved() -> None:
     root = await saved_with(key_file(SAVED[1]))
     for content in (KEY.encode(), *SAVED):
-        assert told(["verify", root, f"--key-file={key_file(content)}"])[0] == 0, content
+        assert run_cli(["verify", root, f"--key-file={key_file(content)}"])[0] == 0, content
 
 
 def test_a_binary_key_keeps_every_byte() -> None:
@@ -53,9 +53,9 @@ async def test_a_signature_made_with_a_files_exact_bytes_stays_valid() -> None:
     for number, content in enumerate((*BINARY, *SAVED)):
         with mock.patch.object(manifest, "normalized", return_value=content.rstrip(b"\r\n")):
             root = await saved_with(b"replaced", str(number))
-        assert told(["verify", root, f"--key-file={key_file(content)}"])[0] == 0, content
-    assert told(["sign", root, "--key-file=~/key"])[0] == 0
-    assert told(["verify", root, f"--key-file={key_file(KEY.encode())}"])[0] == 0
+        assert run_cli(["verify", root, f"--key-file={key_file(content)}"])[0] == 0, content
+    assert run_cli(["sign", root, "--key-file=~/key"])[0] == 0
+    assert run_cli(["verify", root, f"--key-file={key_file(KEY.encode())}"])[0] == 0
 
 
 async def test_a_key_that_does_not_match_is_described_and_never_printed() -> None:
@@ -68,7 +68,7 @@ async def test_a_key_that_does_not_match_is_described_and_never_printed() -> Non
         '""': "only blanks or quotes",
         f"{KEY}0": "signed with another key",
     }.items():
-        code, output = told(["verify", root, f"--key-file={key_file(content.encode())}"])
+        code, output = run_cli(["verify", root, f"--key-file={key_file(content.encode())}"])
         assert (code, cause in output, KEY in output) == (1, True, False), output
     with pytest.raises(OSError, match="looks like a key") as refused:
         FolderStore(root, key=Path(KEY))
@@ -83,8 +83,8 @@ async def test_store_and_command_agree_when_both_variables_are_set(
     monkeypatch.setenv("QUIESCE_KEY", variable)
     root = await saved_with(None)
     assert ("differ; using QUIESCE_KEY" in caplog.text) == (used != KEY)
-    assert told(["verify", root])[0] == 0
-    assert told(["verify", root, f"--key-file={key_file(used.encode())}"])[0] == 0
+    assert run_cli(["verify", root])[0] == 0
+    assert run_cli(["verify", root, f"--key-file={key_file(used.encode())}"])[0] == 0
 
 
 def test_an_empty_variable_never_turns_signing_off(

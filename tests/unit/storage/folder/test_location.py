@@ -11,7 +11,7 @@ import pytest
 from quiesce import FolderStore
 from quiesce.fsm.ports.store import SnapshotSelector
 from quiesce.object_store import BucketStore
-from tests.crashes.saved_job import told
+from tests.crashes.saved_job import run_cli
 from tests.folders import FORMATS, TOPOLOGY, fill, newest, root_with, times
 
 FIRST, SECOND = "snapshot_000001-000001", "snapshot_000001-000002"
@@ -87,9 +87,9 @@ def test_no_command_takes_a_mistyped_path_for_the_current_folder(
     monkeypatch.setenv("QUIESCE_KEY", "key")
     (name, *rest), before = command.split(), times(root)
     for given, why in MISTAKES.items():
-        code, output = told([name, given, *rest])
+        code, output = run_cli([name, given, *rest])
         assert (code, why in output) == (2, True), output
-    assert f"{root} is one" in told([name, "~", *rest])[1]
+    assert f"{root} is one" in run_cli([name, "~", *rest])[1]
     assert times(root) == before
 
 
@@ -135,7 +135,7 @@ async def test_a_mistyped_url_does_not_silently_create_a_root(
         with pytest.raises(ValueError, match=why):
             BucketStore(given, "staging")
     parent = url.removesuffix("run7")
-    assert f"{url} is one" in told(["list", parent])[1]
+    assert f"{url} is one" in run_cli(["list", parent])[1]
     assert await found_by(BucketStore(parent, "staging")) is None
     assert f"Did you mean the root {url}?" in caplog.text
 
@@ -154,10 +154,10 @@ async def test_a_restore_takes_a_short_id(root: Path) -> None:
 def test_commands_take_a_short_id(url: str) -> None:
     for where in ("~/run7/snapshots", url):
         for command in (["show", where], ["verify", where], ["show", where, "--why-not"]):
-            code, output = told([*command, "1-1"])
+            code, output = run_cli([*command, "1-1"])
             assert (code, output.startswith(FIRST), "refused" in output) == (0, True, False)
-            assert f"the newest there is {SECOND}" in told([*command, "2-5"])[1]
+            assert f"the newest there is {SECOND}" in run_cli([*command, "2-5"])[1]
     for path in ("~/run7/snapshots/1-1", f"{url}/{FIRST}", f"{url}/snapshots/{FIRST}.json"):
-        assert told(["verify", path])[1].startswith(f"{FIRST}: intact")
-    assert f"no trace of {FIRST}" in told(["trace", "~/run7/snapshots", "1-1"])[1]
-    assert "name the root first" in told(["show", "--why-not", "1-1"])[1]
+        assert run_cli(["verify", path])[1].startswith(f"{FIRST}: intact")
+    assert f"no trace of {FIRST}" in run_cli(["trace", "~/run7/snapshots", "1-1"])[1]
+    assert "name the root first" in run_cli(["show", "--why-not", "1-1"])[1]

@@ -11,7 +11,7 @@ import pytest
 
 from quiesce import FolderStore, SnapshotRejected
 from quiesce._query import inspection
-from tests.crashes.saved_job import told
+from tests.crashes.saved_job import run_cli
 from tests.folders import fill, newest_id, root_with
 
 
@@ -58,10 +58,10 @@ def test_commands_name_strays_and_succeed(snapshot: Path) -> None:
         if folder.is_dir():
             (folder / "link").symlink_to("nowhere")
     for command in ("verify", "show"):
-        code, output = told([command, root])
+        code, output = run_cli([command, root])
         assert (code, "not in the manifest: link" in output) == (0, True)
-    assert "takes this one" in told(["list", root])[1]
-    assert told(["prune", root, "--keep=1"])[0] == 0
+    assert "takes this one" in run_cli(["list", root])[1]
+    assert run_cli(["prune", root, "--keep=1"])[0] == 0
 
 
 async def test_a_snapshot_that_was_once_opened_as_a_root_is_restored(

@@ -131,7 +131,7 @@ async def test_a_server_started_after_the_restore_began_refuses_to_activate(tmp_
         assert code(answer) == (409, wire.INVALID_PHASE), kind
 
 
-async def test_a_slow_call_to_a_stateless_server_leaves_out_only_its_own_rollout(tmp_path):
+async def test_a_slow_call_to_a_stateless_server_leaves_out_its_rollout(tmp_path):
     """A stateless server has no session to leave out, and does not need to leave one out (H8)."""
     world, by = GymHarness(tmp_path, codec=None, mode="stateless"), fence(1)
     world.counter.open.clear()
