@@ -1,1 +1,5 @@
-"""How long a pause is and what it costs, as ratios to floors that are taken in the same run."""
+"""Benchmarks of how long a pause lasts and what it costs.
+
+Results are compared with floors that are measured in the same run. A floor is the least time that
+the hardware needs for the same bytes.
+"""

@@ -52,7 +52,7 @@ def sections_of(*, rollouts: int, turns: int, tokens: int, call_s: float) -> Sec
         "long-turn": lambda: long_turn(tokens),
         "peers": lambda: compare(few, CONTENDERS, call_s, repeats=5),
         "job-on-ray": lambda: reference_job(shape, TRANSFER_QUEUE),
-        # Early: what large fleets leave on the heap would be in its collections.
+        # This runs early, because objects that large fleets leave behind would slow collections.
         "garbage": lambda: garbage([10_000]),
         "short-rollouts": lambda: growth([Size(n) for n in (250, 1000, 10_000)], repeats=5),
         "servers": lambda: scale_out([Size(1000, agents=n) for n in (4, 16, 64)]),

@@ -1,4 +1,4 @@
-"""What it costs an agent server to write its journals ahead."""
+"""Measures what it costs an agent server to write its journals ahead (`write_ahead`)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def written_ahead(sizes: list[Size]) -> list[Table]:
 
 
 async def _turn_s(size: Size) -> float:
-    """The time of one rollout's turn, when all take one at once."""
+    """Return the median time per rollout when all rollouts take a turn at once."""
     times_s = []
     async with job(size) as trainer:
         for _ in range(TURNS):

@@ -1,4 +1,4 @@
-"""A measured process with all its descendants, and the commands that it takes."""
+"""Starts a process to be measured, sends it commands, and tracks all its descendants."""
 
 from __future__ import annotations
 
@@ -103,8 +103,8 @@ async def child(module: str, folder: Path, **options: Any) -> AsyncIterator[Chil
     """Start a module, wait until it is ready, and SIGKILL all its processes after the block.
 
     Args:
-        module: It gets `folder` and the options from `arguments`.
-        folder: Also its temporary folder, since a killed process cannot clean up.
+        module: The module to run. It reads `folder` and the options by calling `arguments`.
+        folder: The folder for its files. It is also TMPDIR, since a killed process cannot clean up.
     """
     ours, theirs = socket.socketpair()
     with theirs:
@@ -125,7 +125,7 @@ async def child(module: str, folder: Path, **options: Any) -> AsyncIterator[Chil
 
 
 def _kill(pids: list[int]) -> None:
-    """Stop all first, so that none of them sees another one die."""
+    """Kill the processes. All are stopped first, so that none of them sees another one die."""
     for number in (signal.SIGSTOP, signal.SIGKILL):
         for pid in pids:
             with suppress(ProcessLookupError):

@@ -1,4 +1,4 @@
-"""The pause of a `Job` on Ray with 64 real servers, and of simulated nodes with the same costs."""
+"""Measures a `Job`'s pause on Ray with 64 real servers, then simulates nodes with their costs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from quiesce.participants.gym.client.fan_out import BRANCHES, Wave
 from quiesce.participants.gym.servers.http.listening import serving
 
 RELAYS, WORKERS, ROLLOUTS, REPEATS = 4, 32, 1000, 5
-REQUESTS = 5  # that each server gets in a pause
+REQUESTS = 5  # the number of requests that each server gets in a pause
 
 
 async def agent(task: Mapping[str, Any]) -> None:

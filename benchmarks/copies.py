@@ -1,4 +1,4 @@
-"""Parked rollouts as copies of one that was run and saved: more of them than can live at once."""
+"""Makes parked rollouts by copying one saved rollout, to get more than could run at once."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from attrs import frozen
 
 @frozen
 class Template:
-    """The records of one saved rollout. lines: by kind of server, then by file."""
+    """The records of one saved rollout. `lines` has them by kind of server, then by file."""
 
     rollout: str
     lines: dict[str, dict[str, str]]
 
     @classmethod
     def of(cls, rollout: str, files: Iterable[Path]) -> Self:
-        """files: of a snapshot that has only this one."""
+        """Read the template from the files of a snapshot that contains only this rollout."""
         parts = {path.parent: path.parent.parent.name for path in files}
         lines = {
             kind: {file.stem: file.read_text().strip() for file in folder.glob("*.jsonl")}
@@ -30,13 +30,13 @@ class Template:
         return cls(rollout, lines)
 
     def copies(self, kind: str, names: Sequence[str], file: str) -> Iterator[Any]:
-        """The records that a server of this kind reads."""
+        """Yield a copy of the file's record for each name, as a server of this kind reads it."""
         if line := self.lines[kind].get(file):
             for name in names:
                 yield json.loads(line.replace(self.rollout, name))
 
 
 def park(server: Any, made_of: Template, names: Sequence[str]) -> None:
-    """These rollouts and no others, by the server's own reading."""
+    """Replace the server's rollouts with these copies, using its own code for a restore."""
     server.stage(server.check(partial(made_of.copies, server.kind, names)))
     server.activate(1)

@@ -20,10 +20,10 @@ class Save:
     """One measured save.
 
     Attributes:
-        cpu_s: Of the whole save, by process, and in total as "all".
-        turns: How many the rollouts took meanwhile. `cpu_s` includes them.
+        cpu_s: The CPU time of the whole save, by process, and in total as "all".
+        turns: How many turns the rollouts took during the save. `cpu_s` includes them.
         part_bytes: The size of each participant's folder, and of the manifest.
-        new_bytes: How much of all that the files of the earlier snapshots did not have.
+        new_bytes: How many of those bytes are not shared with earlier snapshots.
     """
 
     pause_s: float

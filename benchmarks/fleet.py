@@ -1,7 +1,7 @@
-"""Gym servers in this process with any number of live rollouts, each at a model call.
+"""A fleet: Gym servers in this process, with any number of live rollouts that wait for the model.
 
-Everything is real but the network and the model: loops, journals, gates, files. A rollout takes
-one more turn when `Model.allow` says so.
+Only the network and the model are simulated. The loops, journals, gates and files are real. A
+rollout takes one more turn each time `Model.allow` names it.
 """
 
 from __future__ import annotations
@@ -33,13 +33,18 @@ from quiesce.participants.testing.in_process import ByHost
 TOKEN = secrets.token_hex(16)
 AT_ONCE = 200  # rollouts that are started together
 STOP_S = 120.0
-MODEL_SHARE = 0.75  # of a turn's bytes; the rest is the tool's reply
+MODEL_SHARE = 0.75  # the model's share of a turn's bytes; the rest is the tool's reply
 
 
 @frozen
 class Size:
-    """agents: servers. bytes_each: of a rollout's journal, in `turns` turns. call_s: of a
-    model call; with `scattered` on average."""
+    """The size of a fleet.
+
+    Attributes:
+        bytes_each: The size of a rollout's journal after `turns` turns.
+        agents: The number of agent servers.
+        call_s: How long a model call takes. With `scattered`, calls vary around this mean.
+    """
 
     rollouts: int
     bytes_each: int = 2_000
@@ -51,14 +56,13 @@ class Size:
 
 
 class Model(httpx.AsyncBaseTransport):
-    """Answers the call number n of a rollout as soon as n turns of it are allowed, and not before
-    delay_s."""
+    """A model that answers a rollout's nth call once n turns are allowed, after `delay_s`."""
 
     def __init__(
         self, turns: int, reply_bytes: int, delay_s: float = 0.0, *, scattered: bool = False
     ) -> None:
         self._turns, self._text, self._delay_s = turns, "x" * reply_bytes, delay_s
-        self._scattered = scattered  # the same calls take as long in each run
+        self._scattered = scattered  # delays vary by call, but are the same in every run
         self._allowed: dict[str, int] = {}
         self._waiting: dict[str, asyncio.Event] = {}
         self._came = asyncio.Event()
@@ -69,20 +73,20 @@ class Model(httpx.AsyncBaseTransport):
         return cls(size.turns, reply_bytes, size.call_s, scattered=size.scattered)
 
     async def asked(self, rollout: str) -> None:
-        """Wait until its next turn is not allowed yet."""
+        """Wait until the rollout has sent a call for a turn that is not allowed yet."""
         while rollout not in self._waiting:
             self._came.clear()
             await self._came.wait()
 
     def allow(self, rollouts: Iterable[str]) -> None:
-        """One more turn for each."""
+        """Allow each of these rollouts one more turn."""
         for name in rollouts:
             self._allowed[name] = self._allowed.get(name, self._turns) + 1
             if name in self._waiting:
                 self._waiting.pop(name).set()
 
     def go_on(self, delay_s: float) -> None:
-        """From now on every call is answered, after so long."""
+        """Answer every call from now on, each after `delay_s`."""
         self._turns, self._delay_s = sys.maxsize, delay_s
         for event in self._waiting.values():
             event.set()
@@ -90,9 +94,9 @@ class Model(httpx.AsyncBaseTransport):
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         if not request.url.path.startswith("/v1/"):
-            return httpx.Response(200)  # to /pause and /resume
-        asked = json.loads(await request.aread())
-        name, turn = asked["user"], asked["turn"]
+            return httpx.Response(200)  # the response to /pause and /resume
+        payload = json.loads(await request.aread())
+        name, turn = payload["user"], payload["turn"]
         while turn > self._allowed.get(name, self._turns):
             self._came.set()
             await self._waiting.setdefault(name, asyncio.Event()).wait()
@@ -105,7 +109,7 @@ class Model(httpx.AsyncBaseTransport):
 
 
 async def turns_taken_s(model: Model, rollouts: Sequence[str]) -> float:
-    """From now until a rollout has taken its turns, on average over all of them."""
+    """Return the mean time from now until a rollout has taken all its allowed turns."""
     begun_s = time.perf_counter()
 
     async def taken_s(name: str) -> float:
@@ -116,7 +120,7 @@ async def turns_taken_s(model: Model, rollouts: Sequence[str]) -> float:
 
 
 class Tools:
-    """A tool that counts per rollout; its answers have a size."""
+    """A tool that counts each rollout's calls, and returns replies of a fixed size."""
 
     def __init__(self, reply_bytes: int) -> None:
         self._text, self.calls = "y" * reply_bytes, dict[str, int]()
@@ -144,7 +148,7 @@ class Tools:
 
 
 class Rows:
-    """A capture sink that keeps nothing: rows are measured by themselves."""
+    """A capture sink that discards its rows, because `benchmarks.rows` measures them separately."""
 
     async def put(self, key: str, row: Any) -> None:
         pass
@@ -166,7 +170,7 @@ def run_request(name: str) -> wire.RunRequest:
 
 
 class Fleet:
-    """One policy, one resource server, and `size.agents` agent servers below `root`."""
+    """One policy server, one resource server and `size.agents` agent servers that share `root`."""
 
     def __init__(self, root: Path, size: Size) -> None:
         self.size, self.model, self.tools = size, Model.of(size), Tools.of(size)
@@ -193,11 +197,11 @@ class Fleet:
         self._runs: list[asyncio.Task[Any]] = []
 
     async def start(self) -> None:
-        """Every rollout has taken its turns, and waits for the model."""
+        """Start all rollouts, and wait until each has taken its turns and waits for the model."""
         await self.begin(self.names)
 
     async def begin(self, names: list[str]) -> None:
-        """As `start`, of these rollouts."""
+        """Like `start`, but for these rollouts only."""
         agents = list(self.agents.values())
         for begun in range(0, len(names), AT_ONCE):
             some = names[begun : begun + AT_ONCE]
@@ -211,16 +215,16 @@ class Fleet:
         await self.settled(rollouts)
 
     async def settled(self, rollouts: list[str]) -> None:
-        """Each of them waits for the model."""
+        """Wait until each of these rollouts is waiting for the model."""
         for name in rollouts:
             await self.model.asked(name)
 
     async def stop(self) -> None:
-        """Nothing of any rollout is left."""
+        """Retire all rollouts, and wait until the servers have dropped them."""
         await self.actors[0].retire(self.names, STOP_S, incarnation=1)
         await asyncio.gather(*self._runs, return_exceptions=True)
         async with asyncio.timeout(STOP_S):
-            while self.policy.live_runs():  # noqa: ASYNC110  the actor tells it
+            while self.policy.live_runs():  # noqa: ASYNC110  the coordinator notifies it
                 await asyncio.sleep(0.01)
 
 

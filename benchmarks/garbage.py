@@ -18,7 +18,7 @@ FULL = 2  # the generation of a full collection
 
 @contextmanager
 def collections() -> Iterator[list[tuple[int, float]]]:
-    """The generation and the CPU seconds of each collection meanwhile."""
+    """Yield a list that gets the generation and CPU seconds of each collection in the block."""
     found, begun_s = list[tuple[int, float]](), 0.0
 
     def note(phase: str, info: dict[str, Any]) -> None:
@@ -36,7 +36,7 @@ def collections() -> Iterator[list[tuple[int, float]]]:
 
 
 async def garbage(sizes: Sequence[int]) -> list[Table]:
-    """sizes: numbers of rollouts."""
+    """Measure garbage collection for each number of rollouts in `sizes`."""
     table = Table("garbage")
     for rollouts in sizes:
         gc.collect()

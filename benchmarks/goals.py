@@ -14,8 +14,10 @@ from benchmarks.tables import Table
 class Figure:
     """One cell: `column` of the row that matches `where`, in a table of this `kind`.
 
-    where: values of the row or of its table's setup. per_rollout_of: another row; the figure is
-    then the ratio of the two rows' values per rollout.
+    Attributes:
+        where: Values that the row, or its table's setup, must have.
+        per_rollout_of: Selects a second row. The figure is then the ratio of the two rows' values
+            per rollout.
     """
 
     kind: str
@@ -25,7 +27,7 @@ class Figure:
     per_rollout_of: Mapping[str, Any] | None = None
 
     def value(self, tables: Sequence[Table]) -> float | None:
-        """None if the run did not measure it."""
+        """Return the figure, or None if the run did not measure it."""
         if (row := self._row(tables, self.where)) is None:
             return None
         if self.per_rollout_of is None:

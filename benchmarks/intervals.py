@@ -1,5 +1,4 @@
-"""What a `snapshot_attempt_interval_s` costs rollouts that take their turns, and what
-`quiesce plan` says of it."""
+"""Measures the rollout time lost at each save interval, and compares it with `quiesce plan`."""
 
 from __future__ import annotations
 
@@ -18,11 +17,11 @@ from quiesce._engine.planning import Workload as Planned
 from quiesce._engine.planning import mean_pause_delay_s
 
 SIZE = Size(16, turns=30, call_s=0.3, scattered=True)
-CUT_S = 0.15  # longer than noise: a pause of which a call is not much longer
+CUT_S = 0.15  # makes the pause longer than the noise, and not much shorter than a model call
 
 
 class SlowCut(Participant):
-    """A data plane with many rows."""
+    """Stands in for a data plane whose many rows make the cut slow."""
 
     name = "rows"
 
@@ -49,8 +48,7 @@ async def intervals(intervals_s: Sequence[float]) -> list[Table]:
 
 
 async def _run(interval_s: float | None) -> tuple[float, list[Saved]]:
-    """Until each rollout has taken its turns: how long that took on average, and the snapshots
-    meanwhile."""
+    """Play all turns. Return the mean time that a rollout took, and the saves during the run."""
     saves = list[Saved]()
 
     def on_outcome(outcome: Any) -> None:

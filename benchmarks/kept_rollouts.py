@@ -1,4 +1,4 @@
-"""What kept rollouts cost: the figures of docs/reference/history-formats.md.
+"""Measures what kept rollouts cost, for the figures in docs/reference/history-formats.md.
 
 Needs 4 GB in the temporary folder.
 
@@ -31,7 +31,7 @@ LOOKS = ("--id p77777", "--limit 20", "--sort reward --desc --limit 20", "")
 
 
 def history_of(turns: int) -> History:
-    """Its replies are vLLM's, with token ids and a log-probability for each token."""
+    """Return a history whose replies are in vLLM's format, with token ids and logprobs."""
     dice, bodies = random.Random(1), Patcher()
     ids, messages, entries, rows = list[int](), list[dict[str, str]](), [], {}
     for number in range(1, turns + 1):

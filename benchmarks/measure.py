@@ -1,5 +1,8 @@
-"""Clocks and floors. A floor is the least time that the hardware needs for the same bytes. It is
-measured right beside its benchmark, so that a busy machine slows both."""
+"""Helpers that measure time, memory and floors.
+
+A floor is the least time that the hardware needs for the same bytes. It is measured right next to
+its benchmark, so that a busy machine slows both.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +22,19 @@ from typing import Any
 from attrs import define
 
 CHUNK_BYTES = 1 << 20
-LOOK_EVERY_S = 0.005  # each look takes CPU time, which is in the numbers
+LOOK_EVERY_S = 0.005  # each check for a stall takes CPU time, which the results include
 
 
 @define
 class Stretch:
-    """How long something took, the CPU time of this process, and the most that the event loop's
-    thread used in one turn: so long it would stand on a machine of its own."""
+    """The measurements of one block of code.
+
+    Attributes:
+        took_s: The wall-clock time.
+        cpu_s: The CPU time of this process.
+        stall_s: The most CPU time that the event loop's thread used without yielding. The loop
+            would be blocked for this long on an otherwise idle machine.
+    """
 
     took_s: float = 0.0
     cpu_s: float = 0.0
@@ -43,13 +52,13 @@ def timed() -> Iterator[Stretch]:
 
 
 def cpu_s_of(pid: int) -> float:
-    """CPU time of any process, all its threads together: clock_getcpuclockid(3) of Linux."""
+    """Return the CPU time of all threads of a process, using Linux's clock_getcpuclockid(3) id."""
     return time.clock_gettime(~pid << 3 | 2)
 
 
 @asynccontextmanager
 async def watched() -> AsyncIterator[Stretch]:
-    """As `timed`, with stalls."""
+    """Like `timed`, but also measure the longest stall of the event loop."""
 
     async def look() -> None:
         last_s = time.thread_time()
@@ -67,7 +76,7 @@ async def watched() -> AsyncIterator[Stretch]:
 
 
 def median_of(measure: Callable[[], Any], times: int = 3) -> float:
-    """Seconds of the middle one of several runs."""
+    """Run `measure` several times, and return the median duration in seconds."""
     taken = []
     for _ in range(times):
         with timed() as stretch:
@@ -77,7 +86,7 @@ def median_of(measure: Callable[[], Any], times: int = 3) -> float:
 
 
 def raw_io(folder: Path, size_bytes: int) -> tuple[Stretch, Stretch]:
-    """Time one file of this size: SHA-256, write and fsync; and then read and SHA-256."""
+    """Time hashing, writing and fsyncing a file of this size, and then reading and hashing it."""
     data, file, runs = os.urandom(CHUNK_BYTES), folder / "floor", []
     for _ in range(3):
         digest, left = hashlib.sha256(), size_bytes
@@ -100,7 +109,7 @@ def writing_floor_s(folder: Path, size_bytes: int) -> float:
 
 
 def reading_floor_s(files: list[Path]) -> float:
-    """Read, SHA-256 and JSON decoding of these files, line by line."""
+    """Return the time to read these files, hash them with SHA-256 and decode their JSON lines."""
 
     def read() -> None:
         for path in files:
@@ -113,18 +122,18 @@ def reading_floor_s(files: list[Path]) -> float:
 
 
 class Memory:
-    """What a stretch of work adds to the resident memory of this process."""
+    """Measures how much the resident memory of this process grows after this object is created."""
 
     def __init__(self) -> None:
         Path("/proc/self/clear_refs").write_text("5")  # the peak is counted from now on
         self._begun_mb = _status_mb("VmRSS")
 
     def added_mb(self) -> float:
-        """At its peak."""
+        """Return how far the peak was above the memory at the start."""
         return _status_mb("VmHWM") - self._begun_mb
 
     def peak_gb(self) -> float:
-        """Of all that the process has."""
+        """Return the peak resident memory of the whole process."""
         return _status_mb("VmHWM") / 1000
 
 
@@ -146,6 +155,6 @@ def file_sizes(*paths: Path) -> dict[int, int]:
 
 @contextmanager
 def temporary_folder() -> Iterator[Path]:
-    """The name is short, because Ray puts Unix sockets deep inside it."""
+    """Yield a temporary folder with a short name, because Ray puts Unix sockets deep inside it."""
     with tempfile.TemporaryDirectory(prefix="bench_") as folder:
         yield Path(folder)

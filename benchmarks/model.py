@@ -1,5 +1,5 @@
 """The scripted model of the reference job. It runs in the process that measures, so its CPU time
-and memory are in no figure."""
+and memory do not count towards any result."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Model:
         self._shape, self._held_from = shape, 0
         self._held: list[tuple[int, asyncio.Event]] = []
         self._arrived = asyncio.Event()
-        self._contexts: dict[int, tuple[int, bytes]] = {}  # by rollout: turns, and their ids
+        self._contexts: dict[int, tuple[int, bytes]] = {}  # by rollout: turns encoded, their ids
 
     @asynccontextmanager
     async def served(self) -> AsyncIterator[None]:
@@ -121,7 +121,7 @@ class Model:
         return msgspec.json.encode(reply)
 
     def _prompt_ids(self, script: Script, turn: int) -> bytes:
-        """Return them as JSON. Encoding only the new ones keeps the model cheap."""
+        """Return the prompt's token ids as JSON. Only new ids are encoded, to save CPU time."""
         done, context = self._contexts.get(script.number, (0, b""))
         if done > turn:
             done, context = 0, b""

@@ -1,4 +1,4 @@
-"""The reference job's parts for a real TransferQueue on a Ray of its own."""
+"""The parts that run the reference job with a real TransferQueue on a private Ray cluster."""
 
 from __future__ import annotations
 

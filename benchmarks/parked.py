@@ -1,4 +1,4 @@
-"""More parked rollouts than can live on one machine."""
+"""Measures saves and restores of more parked rollouts than could run on one machine."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ async def template(size: Size) -> Template:
 
 
 def shares(names: Sequence[str], agents: int) -> list[Sequence[str]]:
-    """Of each agent server."""
+    """Split the rollouts evenly, and return each agent server's share."""
     return [names[number::agents] for number in range(agents)]
 
 
 def park_all(fleet: Fleet, made_of: Template, names: Sequence[str]) -> None:
-    """These rollouts and no others, evenly over the agent servers."""
+    """Replace the fleet's rollouts with these, spread evenly over the agent servers."""
     park(fleet.policy, made_of, names)
     park(fleet.resource, made_of, names)
     agents = list(fleet.agents.values())
@@ -38,7 +38,7 @@ def park_all(fleet: Fleet, made_of: Template, names: Sequence[str]) -> None:
 
 
 async def parked(sizes: Sequence[Size]) -> list[Table]:
-    """They differ in the number of rollouts only."""
+    """Measure each of the sizes, which must differ only in the number of rollouts."""
     table = Table("parked", {"size_kb": sizes[0].bytes_each // 1000, "agents": sizes[0].agents})
     for size in sizes:
         made_of = await template(size)
@@ -59,7 +59,7 @@ async def _measured(trainer: Job, fleet: Fleet, made_of: Template) -> tuple[floa
     await fleet.begin([f"new{n}" for n in range(max(1, fleet.size.rollouts // 100))])
     second = await trainer.save()
     reading_s = reading_floor_s([file for file in second.files if file.suffix == ".jsonl"])
-    park_all(fleet, made_of, ())  # or both would be in memory
+    park_all(fleet, made_of, ())  # free these rollouts before the restore loads them again
     restore = await restored(trainer, fleet.size)
     return (
         size_bytes / 1e6,

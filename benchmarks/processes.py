@@ -1,4 +1,4 @@
-"""A fleet whose Gym servers are processes of their own."""
+"""A fleet in which each Gym server runs in its own process."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from quiesce.demo.processes import ProcessGroup, free_ports
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 
-UP_S = 120.0  # for all servers, on a busy machine
+UP_S = 120.0  # long enough for all servers to start on a busy machine
 
 
 class Processes:
-    """Rollouts in servers that run already."""
+    """Drives rollouts on servers that are already running."""
 
     def __init__(self, job: Job, group: ProcessGroup) -> None:
         self.job, self.size, self._group = job, Size(**job.size), group
@@ -36,11 +36,11 @@ class Processes:
 
     @property
     def servers(self) -> dict[str, int]:
-        """Their pids."""
+        """The process id of each server, by name."""
         return {name: self._group.processes[name].pid for name in self.job.ports}
 
     async def start(self) -> None:
-        """Every rollout has taken its turns, and waits for the model."""
+        """Start all rollouts, and wait until each has taken its turns and waits for the model."""
         await self.actors[0].until_up(UP_S)
         for begin in range(0, len(self.names), AT_ONCE):
             some = self.names[begin : begin + AT_ONCE]
@@ -58,7 +58,7 @@ class Processes:
         await self._http.post(self.job.url("policy") + TURN, json=body)
 
     async def stop(self) -> None:
-        """The servers end with their group."""
+        """Cancel the rollouts and close the clients. The servers end with their process group."""
         for run in self._runs:
             run.cancel()
         await asyncio.gather(*self._runs, return_exceptions=True)
@@ -68,7 +68,10 @@ class Processes:
 
 @contextmanager
 def processes(folder: Path, size: Size) -> Iterator[Processes]:
-    """Started, and killed at the end. folder: a new one; the snapshot root is `folder/root`."""
+    """Start the servers, and kill them after the block.
+
+    `folder` must be a fresh folder. Snapshots go to `folder/root`.
+    """
     names = [*(f"agent{n}" for n in range(size.agents)), "policy", "tools"]
     ports = dict(zip(names, free_ports(len(names)), strict=True))
     job = Job(str(folder / "root"), secrets.token_hex(16), asdict(size), ports)

@@ -1,5 +1,7 @@
-"""The program of `benchmarks.programs`: `program_agent.py TASK`, with a `Task` as JSON. It does so
-little that the figures are quiesce's, and needs only the standard library."""
+"""The program that `benchmarks.programs` runs: `program_agent.py TASK`, with a `Task` as JSON.
+
+It does very little, so that the results show quiesce's costs. It needs only the standard library.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +22,14 @@ TOOLS = [{"type": "function", "function": {"name": "work"}}]
 
 
 class Task(TypedDict):
-    """files: in the workspace. makes: it makes them itself, in its first turn. changes: so many of
-    them in each other turn. tool_s: how long a turn's tool takes besides, on average."""
+    """What one program does.
+
+    Attributes:
+        files: The number of files in the workspace.
+        makes: Whether the program creates those files itself, in its first turn.
+        changes: How many of the files it changes in each of its other turns.
+        tool_s: The mean extra time that a turn's tool takes.
+    """
 
     name: str
     files: int
@@ -41,7 +49,7 @@ def write(path: Path) -> None:
 
 
 def work(task: Task, turn: int, draw: random.Random) -> None:
-    """Through the shell, so that a replay does not do it again."""
+    """Run a turn's tool. Files are written through the shell, so that a replay skips the writes."""
     every = range(task["files"])
     if task["changes"]:
         numbers = every if task["makes"] and turn == 1 else draw.sample(every, task["changes"])
@@ -56,13 +64,13 @@ def work(task: Task, turn: int, draw: random.Random) -> None:
 
 
 def converse(task: Task, name: str) -> None:
-    """Each request tells how long the previous one took."""
+    """Hold one endless conversation. Each request reports how long the previous one took."""
     _, _, address, path = os.environ["OPENAI_BASE_URL"].split("/", 3)
     messages, draw, took_s = [{"role": "user", "content": name}], random.Random(name), 0.0
     for turn in itertools.count(1):
-        asked = {"user": name, "turn": turn, "took_s": took_s, "messages": messages, "tools": TOOLS}
+        body = {"user": name, "turn": turn, "took_s": took_s, "messages": messages, "tools": TOOLS}
         gateway, begun_s = http.client.HTTPConnection(address), time.perf_counter()
-        gateway.request("POST", f"/{path}/chat/completions", json.dumps(asked).encode())
+        gateway.request("POST", f"/{path}/chat/completions", json.dumps(body).encode())
         message = json.load(gateway.getresponse())["choices"][0]["message"]
         took_s = time.perf_counter() - begun_s
         gateway.close()

@@ -41,7 +41,10 @@ PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}
 
 @cache
 def _task_clock() -> int:
-    """A descriptor, or -1. `getrusage` would miss what a sandbox's first process reaps."""
+    """Return the file descriptor of a perf counter for CPU time, or -1 if there is none.
+
+    `getrusage` would miss the processes that a sandbox's first process reaps.
+    """
     software, task_clock, inherit, unprivileged = 1, 1, 1 << 1, 1 << 5 | 1 << 6
     event = struct.pack("IIQ24xQ16x", software, 64, task_clock, inherit | unprivileged)
     number = PERF_EVENT_OPEN.get(platform.machine())
@@ -49,15 +52,17 @@ def _task_clock() -> int:
 
 
 def all_cpu_s() -> float:
-    """Of this thread, and of all threads and processes that it has started since the first call.
-    NaN where the kernel does not count for us."""
+    """Return the CPU time of this thread and of all threads and processes that it has started.
+
+    Counting begins at the first call. The result is NaN if the kernel provides no counter.
+    """
     fd = _task_clock()
     return math.nan if fd < 0 else struct.unpack("Q", os.read(fd, 8))[0] / 1e9
 
 
 @frozen
 class Copy:
-    """One save point. new_bytes: of contents that the one before did not have."""
+    """One measured save point. `new_bytes` is the size of contents that the previous one lacked."""
 
     took_s: float
     cpu_s: float
@@ -88,8 +93,11 @@ class Timed:
 
 
 class Folders:
-    """The cheapest `Provider`: a container is a bubblewrap around a few folders, which commands
-    enter. It works on the image itself, and cannot have its shells replaced."""
+    """The cheapest possible `Provider`.
+
+    A container is a bubblewrap sandbox around a few folders, and commands enter it with `nsenter`.
+    It works directly on the image, and its shells cannot be replaced.
+    """
 
     def __init__(self, image: Path, scratch: Path) -> None:
         self._places = {
@@ -132,7 +140,7 @@ class Folders:
         return output
 
     async def remove(self, container: str) -> None:
-        """The other folders go with the benchmark's."""
+        """Kill the container and delete its /tmp. The benchmark deletes the other folders later."""
         process, _ = self._running.pop(container)
         process.kill()
         await process.communicate()
@@ -153,19 +161,24 @@ def walk(image: Path, scratch: Path) -> Sandbox:
 
 
 class ToolModel(Model):
-    """Always calls a tool. answered_s: when. took_s: what the calls took, as programs measured."""
+    """A model whose every reply calls a tool.
+
+    Attributes:
+        answered_s: The time at which each call was answered.
+        took_s: How long each call took, as measured by the program.
+    """
 
     def __init__(self, *, scattered: bool) -> None:
         super().__init__(0, 0, scattered=scattered)
         self.answered_s, self.took_s = list[float](), list[float]()
 
     def go_on(self, delay_s: float) -> None:
-        self._allowed.clear()  # also for those that were allowed single turns
+        self._allowed.clear()  # lift the limits of rollouts that were allowed single turns, too
         super().go_on(delay_s)
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        asked = json.loads(await request.aread())
-        self.took_s.append(asked["took_s"])
+        body = json.loads(await request.aread())
+        self.took_s.append(body["took_s"])
         await super().handle_async_request(request)
         self.answered_s.append(time.perf_counter())
         generation = Generation(len(self.answered_s), "policy", "", [ToolCall("work")])
@@ -173,7 +186,7 @@ class ToolModel(Model):
 
 
 class Programs:
-    """To `benchmarks.saves.Job` it is a fleet."""
+    """A program server and a policy server, which `benchmarks.saves.Job` can use as its fleet."""
 
     def __init__(self, root: Path, sandbox: Sandbox, *, scattered: bool) -> None:
         self.model, self.sandbox = ToolModel(scattered=scattered), Timed(sandbox)
@@ -188,7 +201,7 @@ class Programs:
         self._runs: list[asyncio.Task[Any]] = []
 
     def begin(self, task: Task, saved_turns: int = 0) -> None:
-        """saved_turns: it goes on after so many, from the first restore."""
+        """Start a rollout. With `saved_turns`, resume it at that turn after the first restore."""
         again = int(saved_turns > 0)
         request = RunRequest(
             rollout_id=task["name"], attempt_index=again, incarnation=1 + again, lineage=0,
@@ -198,16 +211,16 @@ class Programs:
         self._runs.append(asyncio.create_task(self.server.run(request)))
 
     async def until(self, count: str, number: int) -> None:
-        """Until this count of the server has come so far. Raises RuntimeError if it never will."""
+        """Wait until the server's counter reaches `number`. Raises RuntimeError if it cannot."""
         while self.server.counts[count] < number:
             if self.server.counts["failed_saves"] or self.server.counts["incomplete_states"]:
-                raise RuntimeError("files were not saved; the log says why")
+                raise RuntimeError("A sandbox's files were not saved. The log says why.")
             for run in filter(asyncio.Task.done, self._runs):
-                raise RuntimeError(f"a program has ended: {run.result().error}")
+                raise RuntimeError(f"A program ended unexpectedly: {run.result().error}")
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def take_a_turn(self, names: Sequence[str]) -> None:
-        """Up to their next save points, at which the model has not answered yet."""
+        """Run each rollout to its next save point, where it waits for the model's reply."""
         for name in names:
             await self.model.asked(name)
         points = self.server.counts["save_points"]
@@ -223,7 +236,7 @@ class Programs:
 async def programs(
     folder: Path, sandbox: Sandbox, *, scattered: bool = False
 ) -> AsyncIterator[tuple[Programs, Job]]:
-    """With the engine that saves them into `folder/root`."""
+    """Yield a fleet of programs, and the job that saves them into `folder/root`."""
     fleet = Programs(folder / "root", sandbox, scattered=scattered)
     job = Job(folder / "root", fleet)
     try:

@@ -31,7 +31,7 @@ MODEL_S, REPLIES = 0.2, 20
 AT_ONCE = 64
 SUB_AGENTS, TOOL_SHARES, SUB_AGENT_MODEL_S, SUB_AGENT_S = (2, 4, 8), (0.2, 0.5), 1.0, 180.0
 NAME, NO_DOOR = "p0_g0", "http://127.0.0.1:0/key"
-Maker = Callable[[Path, Path], Sandbox]  # from an image and a scratch folder
+Maker = Callable[[Path, Path], Sandbox]  # makes a sandbox from an image and a scratch folder
 
 
 def task_of(name: str = NAME, **given: object) -> Task:
@@ -40,7 +40,10 @@ def task_of(name: str = NAME, **given: object) -> Task:
 
 
 def make_image(folder: Path, files: int, *, holes: bool = False) -> Path:
-    """holes: the files take no room. That is quick, and costs a save the same."""
+    """Create a folder with this many files.
+
+    With `holes`, the files are sparse. They are quick to create, and cost a save just as much.
+    """
     folder.mkdir()
     for path in (folder / path_of(number) for number in range(files)):
         if holes:
@@ -54,11 +57,17 @@ def make_image(folder: Path, files: int, *, holes: bool = False) -> Path:
 
 @frozen
 class Turns:
-    """copies, saves: the save point and the snapshot of each turn; the first is before any change.
-    late_s: by how much each copy outlasted the model. took_s: each call, for the program."""
+    """The measurements of one program's turns.
+
+    Attributes:
+        copies: The save point of each turn. The first is from before any change.
+        saves: The snapshot of each turn, in the same order.
+        late_s: How long each copy continued after the model had answered.
+        took_s: How long each model call took, as measured by the program.
+    """
 
     copies: Sequence[Copy]
-    saves: Sequence[tuple[Save, int]]  # with its new bytes, which the next snapshot shares
+    saves: Sequence[tuple[Save, int]]  # with its new bytes, counted before they are shared
     late_s: Sequence[float]
     took_s: Sequence[float]
 
@@ -68,8 +77,10 @@ class Turns:
 
 
 async def turns(folder: Path, sandbox: Sandbox, task: Task, count: int, replies: int) -> Turns:
-    """So many turns with a snapshot after each, then so many replies of a model that takes MODEL_S.
-    The newest snapshot is that of turn `count`."""
+    """Play `count` turns with a snapshot after each, then `replies` turns without snapshots.
+
+    In those later turns, a model call takes `MODEL_S`. The newest snapshot is that of turn `count`.
+    """
     async with programs(folder, sandbox) as (fleet, job):
         fleet.begin(task)
         await fleet.until("save_points", 1)
@@ -87,7 +98,7 @@ async def turns(folder: Path, sandbox: Sandbox, task: Task, count: int, replies:
 
 
 async def restore_s(folder: Path, sandbox: Sandbox, task: Task) -> tuple[float, float]:
-    """For the snapshot, and from then until the replayed program is at its save point."""
+    """Return the time to restore the snapshot, and then to replay the program to its save point."""
     async with programs(folder, sandbox) as (fleet, job):
         with timed() as reading:
             await job.engine.restore()
@@ -138,7 +149,10 @@ async def cost_of_a_turn(folder: Path) -> None:
 
 
 async def cost_of_a_start(folder: Path) -> None:
-    """The first start reads the whole image. Later ones only list it, except in a container."""
+    """Measure how long sandboxes take to start and stop.
+
+    The first start reads the whole image. Later ones only list it, except in a container.
+    """
     rows = []
     for files in (1000, FILES):
         image = make_image(folder / f"image{files}", files)
@@ -186,7 +200,7 @@ async def many_at_once(folder: Path) -> None:
 
 
 async def sub_agents(folder: Path) -> None:
-    """All cases at once: they mostly sleep."""
+    """Measure save points with sub-agents. All cases run at once, because they mostly sleep."""
     image = make_image(folder / "image", 0)
 
     async def case(count: int, share: float) -> tuple[object, ...]:
@@ -214,7 +228,7 @@ async def sub_agents(folder: Path) -> None:
 
 
 async def _save_points(fleet: Programs) -> list[tuple[int, float]]:
-    """The turns and the time at the beginning, at each save point and at the end."""
+    """Return the turn count and the time at the start, at each save point and at the end."""
 
     def now() -> tuple[int, float]:
         return len(fleet.model.answered_s), time.perf_counter()
@@ -237,7 +251,7 @@ def _descendants(process: Path) -> Iterator[Path]:
 
 
 def _pss_mb(process: Path) -> float:
-    """Pages that processes share are divided among them."""
+    """Return the process's memory, with shared pages divided among the processes that use them."""
     lines = (process / "smaps_rollup").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1000
 
@@ -246,7 +260,7 @@ def show(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     print(_grid(columns, rows), end="\n\n", flush=True)
 
 
-# The first measures memory, which the second would leave behind.
+# "many" runs first because it measures memory, and "start" would leave memory allocated.
 SECTIONS = {
     "many": many_at_once,
     "start": cost_of_a_start,
@@ -260,9 +274,9 @@ def main() -> None:
     parser.add_argument("sections", nargs="*", help=f"of {', '.join(SECTIONS)}; the default is all")
     names = parser.parse_args().sections or list(SECTIONS)
     if unknown := set(names) - set(SECTIONS):
-        parser.error(f"no section {min(unknown)}: there are {', '.join(SECTIONS)}")
+        parser.error(f"Unknown section {min(unknown)}. Choose from {', '.join(SECTIONS)}.")
     for name in filter(names.__contains__, SECTIONS):
-        # Sub-agents are warned of just what is measured.
+        # With sub-agents, quiesce warns about the very thing that the section measures.
         level = logging.ERROR if name == "sub-agents" else logging.WARNING
         logging.getLogger("quiesce.gym.program").setLevel(level)
         with tempfile.TemporaryDirectory(prefix="quiesce_bench_") as folder:

@@ -135,7 +135,10 @@ async def long_turn(tokens: int) -> list[Table]:
 
 
 def _reply_floor_s(shape: Shape) -> float:
-    """Compare the known prompt ids of the last reply as bytes, and parse only the rest."""
+    """Return the least time needed to parse the last reply.
+
+    The prompt ids that are already known are compared as bytes, and only the rest is parsed.
+    """
     model, key = Model(shape), b'"prompt_token_ids":['
     previous, last = (model.reply(0, shape.turns - back, with_ids=True) for back in (2, 1))
     known = previous.partition(key)[2].partition(b"]")[0] + b","

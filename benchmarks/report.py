@@ -22,7 +22,7 @@ SIZE = "{rollouts} live rollouts of {turns} turns and {tokens:,} tokens, and {wa
 
 
 def machine() -> str:
-    """Includes the load, which affects every wall-clock time."""
+    """Describe this machine, including its load, which affects every wall-clock time."""
     memory = Path("/proc/meminfo").read_text().split()[1]
     load = os.getloadavg()[0]
     return (
@@ -65,7 +65,7 @@ class Report:
         )
 
     def to_json(self) -> str:
-        """One line per row, so that two runs can be compared with diff."""
+        """Return JSON with one line per row, so that two runs can be compared with diff."""
         data = {
             name: {"machine": section.machine, "tables": list(map(_stored, section.tables))}
             for name, section in self.sections.items()

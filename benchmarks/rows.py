@@ -1,4 +1,4 @@
-"""The cut of a data plane: token-capture rows, of which a few are new."""
+"""Measures the cut of a data plane with many token-capture rows, of which a few are new."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KINDS = ("TransferQueue", "TransferQueueRows")
 
 
 class Histories(Participant):
-    """Names every row, as Gym does: only those are carried."""
+    """Stands in for Gym by listing every row, because a snapshot includes only the listed rows."""
 
     name = "gym"
 
@@ -47,7 +47,7 @@ async def cuts(count: int) -> list[Table]:
 
 
 async def top_logprobs(count: int) -> list[Table]:
-    """Rows as large as people have them who keep more than the token that was chosen."""
+    """Measure cuts of large rows, which store the top logprobs as well as the chosen tokens."""
     draw = random.Random(1)
     ids = [[draw.randrange(150_000) for _ in range(TOP)] for _ in range(TOKENS)]
     logprobs = [[-10 * draw.random() for _ in range(TOP)] for _ in range(TOKENS)]

@@ -34,7 +34,10 @@ TURNS = {
 
 
 async def measure(sandbox: CommandSandbox, folders: int) -> list[float]:
-    """The median CPU time of a save point after each kind of turn, inside and outside, in ms."""
+    """Return the median CPU time of a save point after each kind of turn, in ms.
+
+    It includes the time spent both inside and outside the sandbox.
+    """
     contents = Contents()
 
     async def turn(script: str) -> float:

@@ -1,4 +1,4 @@
-"""Pauses and restores of Gym's servers, by what there is and what has changed."""
+"""Measures pauses and restores of Gym servers, by how many rollouts exist and have changed."""
 
 from __future__ import annotations
 
@@ -39,8 +39,10 @@ MS = 1000
 
 
 class Stopwatch(Participant):
-    """The first to pause and the last to go on: the CPU time of this process and others in
-    between, by pid."""
+    """Measures the CPU time that this process and `others` use during a pause, by process id.
+
+    It is the first participant to pause and the last to resume.
+    """
 
     name, calls = "stopwatch", frozenset({"gym"})
 
@@ -59,8 +61,13 @@ class Stopwatch(Participant):
 
 @frozen
 class Save:
-    """One measured save. cpu_s: of its pause, by pid. serving_stall_s: before it. new_bytes: in
-    files that no earlier snapshot has."""
+    """One measured save.
+
+    Attributes:
+        cpu_s: The CPU time during the pause, by process id.
+        serving_stall_s: The longest stall of the event loop before the pause.
+        new_bytes: The size of the files that no earlier snapshot has.
+    """
 
     saved: Saved
     cpu_s: Mapping[int, float]
@@ -83,8 +90,12 @@ class Save:
 
 
 class Job:
-    """A fleet with the engine that saves it. others: processes whose CPU time is of interest.
-    parts: participants beside Gym."""
+    """A fleet, and the engine that saves it.
+
+    Args:
+        others: The ids of other processes whose CPU time is measured.
+        parts: Participants to save in addition to Gym.
+    """
 
     def __init__(
         self,
@@ -108,7 +119,7 @@ class Job:
             self.stopwatch.watched = stretch
             saved = await self.engine.save()
         if not isinstance(saved, Saved):
-            raise RuntimeError(f"the save that was to be measured: {saved}")
+            raise RuntimeError(f"The measured save did not succeed: {saved}")
         folder = self.root / saved.snapshot
         watch = self.stopwatch
         return Save(saved, watch.cpu_s, watch.serving_stall_s, stretch, folder)
@@ -120,7 +131,7 @@ class Job:
 
 @asynccontextmanager
 async def job(size: Size, **config: Any) -> AsyncIterator[Job]:
-    """With all rollouts of the fleet live, each waiting for the model."""
+    """Yield a job whose rollouts are all live and waiting for the model."""
     with tempfile.TemporaryDirectory(prefix="quiesce_bench_") as folder:
         root = Path(folder) / "root"
         trainer = Job(root, Fleet(root, size), **config)
@@ -132,8 +143,7 @@ async def job(size: Size, **config: Any) -> AsyncIterator[Job]:
 
 
 async def growth(sizes: Sequence[Size], repeats: int) -> list[Table]:
-    """Fleets of several sizes: first save, saves after 1 % has moved, a restore into new
-    servers."""
+    """Measure the first save, saves after 1% took a turn, and a restore into new servers."""
     pauses = Table("pause")
     wholes = Table("first save")
     for size in sizes:
@@ -141,7 +151,7 @@ async def growth(sizes: Sequence[Size], repeats: int) -> list[Table]:
             memory = Memory()
             first = await trainer.save()
             added_mb = memory.added_mb()
-            size_bytes = first.size_bytes  # later it is pruned
+            size_bytes = first.size_bytes  # read it now, before the snapshot is pruned
             floor_s = writing_floor_s(trainer.root.parent, size_bytes)
             pauses.rows.append((size.rollouts, *await _after_one_percent(trainer, repeats)))
             last = await trainer.save()
@@ -164,7 +174,7 @@ async def growth(sizes: Sequence[Size], repeats: int) -> list[Table]:
 
 
 async def after_one_percent(trainer: Job, repeats: int) -> AsyncIterator[Save]:
-    """So many saves, each after another 1 % of the rollouts has taken a turn."""
+    """Yield `repeats` saves, each after another 1% of the rollouts has taken a turn."""
     names = trainer.fleet.names
     share = max(1, len(names) // 100)
     for turn in range(repeats):
@@ -173,7 +183,7 @@ async def after_one_percent(trainer: Job, repeats: int) -> AsyncIterator[Save]:
 
 
 def middle(values: Iterable[float]) -> float:
-    """In ms."""
+    """Return the median of these durations, converted from seconds to milliseconds."""
     return statistics.median(values) * MS
 
 

@@ -24,7 +24,7 @@ async def scale_out(sizes: Sequence[Size]) -> list[Table]:
 
 
 async def _pauses(folder: Path, fleet: Processes) -> tuple[float, ...]:
-    """Medians in ms, in the order of the table's columns."""
+    """Return the medians in ms, in the order of the table's columns."""
     await fleet.start()
     servers = fleet.servers.values()
     trainer = Job(folder / "root", fleet, servers)

@@ -1,5 +1,8 @@
-"""The Gym servers of `benchmarks.processes`. A fork server (quiesce.demo.forkserver) imports this
-once and forks a process off for each: `main([name, job])`."""
+"""The Gym servers of `benchmarks.processes`.
+
+A fork server (quiesce.demo.forkserver) imports this module once. It then forks one process for each
+server, which calls `main([name, job_file])`.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,11 @@ HOST, TURN = "127.0.0.1", "/benchmark/turn"
 
 @frozen
 class Job:
-    """What all processes know. ports: by server."""
+    """The settings that all processes share. `ports` has each server's port, by name."""
 
     root: str
     token: str
-    size: dict[str, Any]  # of `Size`
+    size: dict[str, Any]  # the fields of a `Size`
     ports: dict[str, int]
 
     def url(self, name: str) -> str:
@@ -34,8 +37,11 @@ class Job:
 
 
 class WithModel:
-    """A policy server with its model. POST `TURN` lets rollouts take one more turn (`allow`), and
-    is answered when each of them waits for the model again."""
+    """A policy server with its model.
+
+    A POST to `TURN` returns once each of the listed rollouts waits for the model. If `allow` is
+    true, they take one more turn first.
+    """
 
     def __init__(self, job: Job, size: Size) -> None:
         self._model = Model.of(size)

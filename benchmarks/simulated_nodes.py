@@ -42,7 +42,7 @@ from quiesce.participants.gym.protocol import placement, recovery, wire
 
 LATENCY_S, FSYNC_S = 0.001, 0.01
 ROLLOUTS_PER_NODE, GROUP_SIZE, TURNS = 100, 10, 2
-FSYNCS = {"precopy": 1, "sync": 2}  # that a server makes in a row
+FSYNCS = {"precopy": 1, "sync": 2}  # how many a server makes in a row, by operation
 PHASES = {"prepare": hold.CLOSING, "drain": hold.HELD, "capture": hold.COMMITTED}
 PHASES["renew"] = hold.COMMITTED
 KINDS: tuple[wire.Kind, ...] = ("agent", "policy")
@@ -50,7 +50,13 @@ KINDS: tuple[wire.Kind, ...] = ("agent", "policy")
 
 @frozen
 class Costs:
-    """CPU seconds: for the caller of a relay, and for a relay and a server per request."""
+    """CPU costs in seconds.
+
+    Attributes:
+        call_s: What one call to a relay costs its caller.
+        relay_s: What one request costs a relay.
+        server_s: What one request costs a server.
+    """
 
     call_s: float
     relay_s: float
@@ -74,7 +80,7 @@ def _home(rollout_id: str, replicas: Sequence[str]) -> str:
 
 
 class Nodes(Participant):
-    """The servers' responses. As a participant, it plays turns that the precopy has missed."""
+    """Simulates the servers' responses. As a participant, it plays turns after the precopy."""
 
     name = "nodes"
 

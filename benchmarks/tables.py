@@ -173,7 +173,7 @@ LAYOUTS = {
 
 @frozen
 class Table:
-    """One benchmark's results. kind: a key of `LAYOUTS`. rows: values in column order."""
+    """One benchmark's results. `kind` is a key of `LAYOUTS`, and each row is in column order."""
 
     kind: str
     setup: Mapping[str, Any] = field(factory=dict)
@@ -192,7 +192,7 @@ class Table:
 
 
 def cell(value: Any) -> str:
-    """No measurement is good to more than three digits."""
+    """Format a value. Floats are rounded, since no measurement is accurate beyond three digits."""
     if not isinstance(value, float):
         return f"{value:,}" if isinstance(value, int) else "" if value is None else str(value)
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

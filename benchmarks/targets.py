@@ -30,7 +30,7 @@ def targets(tables: Sequence[Table]) -> list[Row]:
 
 
 def ratios(tables: Sequence[Table]) -> list[Row]:
-    """Return quiesce's figures as multiples of each peer's. Those that it loses are bold."""
+    """Return quiesce's figures as multiples of each peer's. Ratios above 1 are bold."""
     rows = []
     for ours in (LOCAL, JOB):
         for peer in PEERS:

@@ -27,7 +27,7 @@ from quiesce.sandbox import CommandSandbox, Contents, ExecRequest, Launch
 TURNS, MODEL_S = 10, 2.0
 CONFIG = {"snapshot_attempt_interval_s": 1}
 COMMAND = "for file in a b c; do head -c 20000 /dev/urandom > $file; done"
-TLS = httpx.create_ssl_context()  # each new client would load the certificates again
+TLS = httpx.create_ssl_context()  # shared, so that new clients do not load the certificates again
 
 
 async def loop(url: str, run: Callable[[str], Awaitable[object]], turns: int = TURNS) -> None:

@@ -79,7 +79,8 @@ async def main(
     policy, *others = server_specs(agent=agent, model=model, tools=TOOLS, agent_options=options)
     rows = DataPlanePart(MemoryDataPlane())
     if plane == TRANSFER_QUEUE:
-        # Before Ray is imported. At their default priority, its workers starve on few cores.
+        # Set these before importing Ray. At their default priority, its workers get too little CPU
+        # time on a machine with few cores.
         os.environ.update(local_ray.environment(), RAY_worker_niceness="0")
         from benchmarks import on_ray
 

@@ -1,4 +1,4 @@
-"""What a pause waits for while rollouts go on, by the choices that a trainer has."""
+"""Measures how long a pause waits for model calls in flight, under each of the settings."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ STRAGGLERS: tuple[dict[str, Any], ...] = (
 
 
 async def waits(calls_s: Sequence[float]) -> list[Table]:
-    """calls_s: how long the model takes for each call."""
+    """Measure the pause for each duration of a model call in `calls_s`."""
     setup = {"rollouts": ROLLOUTS, "repeats": TIMES, "long_s": LONG_S, "deadline_s": DEADLINE_S}
     table = Table("waits", setup)
     for call_s in calls_s:
@@ -56,7 +56,7 @@ async def _save(call_s: float, config: dict[str, Any]) -> Saved | Aborted:
         await asyncio.sleep(min(call_s, 1.0) / 2)
         outcome = await trainer.engine.save()
     if not isinstance(outcome, Saved | Aborted):
-        raise RuntimeError(f"the save that was to be measured: {outcome}")
+        raise RuntimeError(f"The measured save was neither saved nor aborted: {outcome}")
     return outcome
 
 

@@ -1,4 +1,4 @@
-"""The pause for a weight update, beside that for a snapshot of the same rollouts."""
+"""Compares the pause for a weight update with the pause for a snapshot of the same rollouts."""
 
 from __future__ import annotations
 
@@ -19,8 +19,11 @@ LIKE: dict[Generations, Drain] = {"finish": "calls", "freeze": "none"}
 
 
 class Answering(Participant):
-    """Has the model answer just when the servers have closed: these rollouts move in each pause,
-    and the time that a real model would still take is in none."""
+    """Makes the model answer the `moving` rollouts as soon as the servers have closed.
+
+    These rollouts therefore advance in every pause, but no pause includes the time that a real
+    model would need to finish.
+    """
 
     name, called_by = "answering", frozenset({"gym"})
 
@@ -32,7 +35,7 @@ class Answering(Participant):
 
 
 async def weight_updates(size: Size, live: Size, repeats: int) -> list[Table]:
-    """size: parked rollouts. live: rollouts that all wait for the model."""
+    """Measure a fleet of `size` with parked rollouts, and a `live` one that waits for the model."""
     table = Table("weights", {"repeats": repeats})
     for generations in LIKE:
         row = await _parked(size, generations, repeats)
@@ -63,7 +66,7 @@ async def _parked(size: Size, generations: Generations, repeats: int) -> tuple[f
 async def _compared(
     trainer: Job, generations: Generations, repeats: int, before: Callable[[], Awaitable[None]]
 ) -> tuple[float, ...]:
-    """In turns, so that both meet the same load."""
+    """Measure weight updates and saves alternately, so that both run under the same load."""
     updates_s, saves_s = list[float](), list[float]()
     await trainer.save()  # the first writes everything
     for version in range(repeats):
@@ -71,7 +74,7 @@ async def _compared(
         async with trainer.engine.paused("weights", generations=generations) as pause:
             await pause.set_policy_version(version)
         if pause.outcome is None or pause.lost or pause.outcome.unreleased:
-            raise RuntimeError(f"the pause that was to be measured: {pause.outcome}")
+            raise RuntimeError(f"The measured pause did not end cleanly: {pause.outcome}")
         updates_s.append(pause.outcome.pause_s)
         await before()
         saves_s.append((await trainer.save()).saved.pause_s)

@@ -60,7 +60,7 @@ class Shape:
 
     @property
     def floor_bytes(self) -> int:
-        """Each token id and logprob once in 4 bytes, and the text of the live rollouts."""
+        """The least size of a snapshot: 4 bytes per token id and logprob, plus the live text."""
         shared = self.observed_tokens * (self.group_size - 1) / self.group_size
         numbers = 4 * (self.tokens - shared + self.turns * GENERATED_TOKENS)
         text = CHARS_PER_TOKEN * (self.tokens - shared)
@@ -172,7 +172,7 @@ class Shell:
 
 
 class Shells:
-    """An ASGI app with a `Shell` for each rollout, and its own codec."""
+    """An ASGI app with a `Shell` for each rollout. It also serves as its own codec."""
 
     def __init__(self) -> None:
         self._files: dict[str, dict[str, str]] = {}

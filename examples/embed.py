@@ -1,4 +1,4 @@
-"""The shortest honest embedding: a trainer whose rollouts survive its death.
+"""The shortest complete use of the engine: a trainer whose rollouts survive a crash.
 
     python examples/embed.py FOLDER
 
@@ -16,8 +16,11 @@ TURNS = 20
 
 
 class Rollouts(Participant):
-    """Some rollouts in this process. Each turn needs a random number: the generator's state is
-    part of the rollout, or a restored one would go another way."""
+    """A few rollouts that run in this process.
+
+    Each turn draws a random number. The generator is seeded from the rollout's saved history,
+    because a restored rollout would otherwise draw different numbers.
+    """
 
     name, format_version = "rollouts", 1
 
@@ -29,7 +32,7 @@ class Rollouts(Participant):
 
     async def play(self, rollout: str) -> None:
         while len(self.histories[rollout]) < TURNS:
-            await self.may_run.wait()  # the turn boundary: a rollout parks here, nowhere else
+            await self.may_run.wait()  # a rollout pauses only here, between two turns
             history = self.histories[rollout]
             history.append(random.Random(f"{rollout} {history}").randrange(100))
             await asyncio.sleep(0.05)

@@ -1,9 +1,10 @@
-"""A trainer on an event loop: rollouts, optimizer steps, checkpoints, and a snapshot for each.
+"""An asyncio trainer with rollouts, optimizer steps, and a snapshot for each checkpoint.
 
     python examples/embed_async.py FOLDER
 
-Kill it at any instant and run it again: it loads the weights that the snapshot belongs to, and no
-turn of a rollout is lost or done twice. SIGTERM is a preemption: it leaves a last snapshot behind.
+Kill it at any instant and run it again. It loads the weights that the snapshot belongs to, and no
+turn is missing from a rollout or appears in it twice. SIGTERM counts as a preemption: the trainer
+saves a last snapshot before it exits.
 """
 
 import asyncio
@@ -29,7 +30,7 @@ class Rollouts(Participant):
 
     async def play(self, name: str) -> None:
         while len(self.turns[name]) < TURNS:
-            await self.open.wait()  # the turn boundary
+            await self.open.wait()  # a rollout pauses here, between two turns
             self.turns[name].append(len(self.turns[name]) * ROLLOUTS)
             await asyncio.sleep(0.02)
 
@@ -53,7 +54,7 @@ class Rollouts(Participant):
 
 
 class Trainer:
-    """One "weight", the sum of all rollouts; a checkpoint is a file with a number."""
+    """A toy trainer whose only weight is the sum of all rollouts. A checkpoint stores that sum."""
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.weight = folder, 0
@@ -87,8 +88,8 @@ async def main(folder: Path) -> None:
     print(f"from {restored.snapshot or 'nothing'}, step {trainer.anchor.step}", flush=True)
     step = trainer.anchor.step
     async with (
-        engine.running(),  # snapshots by the clock; a bug in one raises here
-        engine.until_preempted() as preemption,  # SIGTERM: a last snapshot, then the block ends
+        engine.running(),  # saves periodically; a bug in a background save raises here
+        engine.until_preempted() as preemption,  # on SIGTERM, saves and ends the block
     ):
         while step < ROLLOUTS:
             step += 1
@@ -96,7 +97,7 @@ async def main(folder: Path) -> None:
             with engine.hold_off("optimizer_commit"):  # no snapshot sees half a step
                 trainer.weight += sum(rollouts.turns[f"p{step - 1}"])
             if step % SAVE_PERIOD == 0:
-                async with engine.exclusive("trainer_save"):  # and the snapshot that belongs to it
+                async with engine.exclusive("trainer_save"):  # takes a snapshot after the block
                     trainer.save(step)
             print(f"step {step}", flush=True)
     print(preemption.outcome or f"done: weight {trainer.weight}", flush=True)

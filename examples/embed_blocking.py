@@ -1,4 +1,4 @@
-"""A trainer without an event loop: the driver loop of a synchronous PPO trainer.
+"""A trainer without an event loop, modelled on the driver loop of a synchronous PPO trainer.
 
     python examples/embed_blocking.py FOLDER
 
@@ -18,7 +18,7 @@ PROMPTS, TURNS, SAVE_FREQ = 12, 4, 2
 
 
 class Pool(Participant):
-    """Rollouts in threads; they park at a turn boundary and nowhere else."""
+    """Rollouts that run in threads, and pause only between two turns."""
 
     name = "pool"
 
@@ -56,7 +56,7 @@ class Pool(Participant):
         return [sum(self.turns[f"p{prompt}"]) for prompt in prompts]
 
     def forget(self) -> None:
-        """The weights that learned from them are on the disk."""
+        """Discard the rollouts. Call it once the weights that were trained on them are on disk."""
         self.turns = {}
 
     async def prepare(self, attempt: Attempt) -> None:
@@ -110,7 +110,7 @@ def fit(folder: Path) -> None:
                         (folder / f"step_{step}.json").write_text(json.dumps(weights))
                         anchor = Anchor(step, f"sum {sum(weights)}")
                         pool.forget()
-                engine.check()  # what went wrong in the background raises here
+                engine.check()  # raises any error that occurred in the background
                 print(f"step {step}", flush=True)
         print(f"done: {weights}", flush=True)
 

@@ -1,9 +1,9 @@
-"""A trainer with its own controller: own ledger, own loader, no Ray, no torch.
+"""A trainer with its own controller, ledger and data loader. It needs neither Ray nor torch.
 
     python examples/own_controller.py FOLDER
 
-Five calls (`RlState`) are all that quiesce needs of it. Training rows are in a data plane in
-memory; they die with the process, and come back with the snapshot.
+quiesce needs only the five methods of `RlState` from the controller. Training rows are kept in an
+in-memory data plane, so they are lost when the process dies, and restored from the snapshot.
 """
 
 import asyncio
@@ -28,12 +28,15 @@ PROMPTS, BATCH, SAVE_PERIOD = 24, 3, 2
 
 
 class Ledger:
-    """Prompts are drawn in order. A row waits, then a step claims it, then a checkpoint has it."""
+    """Draws prompts in order, and tracks their training rows.
+
+    A row waits until a step claims it, and stays claimed until a checkpoint contains that step.
+    """
 
     def __init__(self, plane: MemoryDataPlane, barrier: AsyncBarrier) -> None:
         self.plane, self.barrier = plane, barrier
-        self.drawn, self.waiting = 0, []  # the loader's place; rows for the trainer
-        self.claimed: dict[int, list[str]] = {}  # step → rows that no checkpoint has yet
+        self.drawn, self.waiting = 0, []  # the loader's position, and the rows not yet claimed
+        self.claimed: dict[int, list[str]] = {}  # by step, the rows that no checkpoint has yet
         self.open, self.grown = asyncio.Event(), asyncio.Event()
 
     # -- RlState -------------------------------------------------------------------------------
@@ -45,22 +48,22 @@ class Ledger:
         self.open.set()
 
     async def flush_acks(self, limit_s: float) -> int:
-        return 0  # nobody is owed any
+        return 0  # this trainer has no servers whose results it must acknowledge
 
     def state(self) -> RlCut:
-        books = [self.drawn, self.waiting, [list(pair) for pair in self.claimed.items()]]
-        return RlCut({"books": [copy.deepcopy(books)]}, {"drawn": self.drawn})
+        saved = [self.drawn, self.waiting, [list(pair) for pair in self.claimed.items()]]
+        return RlCut({"books": [copy.deepcopy(saved)]}, {"drawn": self.drawn})
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
         try:
-            books = (0, [], []) if state is None else copy.deepcopy(state["books"][0])
-            (self.drawn, self.waiting, claimed), self.claimed = books, {}
+            saved = (0, [], []) if state is None else copy.deepcopy(state["books"][0])
+            (self.drawn, self.waiting, claimed), self.claimed = saved, {}
         except (KeyError, IndexError, TypeError) as error:
-            raise ValueError(f"these are no books of this trainer: {error!r}") from error
+            raise ValueError(f"The saved state is not this trainer's ledger: {error!r}") from error
         for step, rows in reversed(claimed):
-            if found is None:  # a restore that failed: as it was
+            if found is None:  # a failed restore is rolling back, so put the claim back unchanged
                 self.claimed[step] = rows
-            elif step > (found.anchor_step or 0):  # not in the restored weights: used again
+            elif step > (found.anchor_step or 0):  # the restored weights lack it, so train again
                 self.waiting[:0] = rows
         return Loaded(keep_train=tuple(self.waiting))
 
@@ -70,7 +73,7 @@ class Ledger:
         while self.drawn < PROMPTS:
             await self.open.wait()
             await asyncio.sleep(0.02)  # the model call
-            async with self.barrier.mutation("finish"):  # row and ledger: both or none
+            async with self.barrier.mutation("finish"):  # a snapshot has both changes or neither
                 row = {"token_ids": [self.drawn] * 3, "reward": self.drawn % 5}
                 await self.plane.put_rows(TRAIN, {f"p{self.drawn}": row}, {})
                 self.waiting.append(f"p{self.drawn}")
@@ -87,14 +90,14 @@ class Ledger:
         return [row["reward"] for row in rows.values()]
 
     async def trained(self) -> None:
-        """A checkpoint has them: the rows may go."""
+        """Delete the claimed rows, now that a checkpoint contains their steps."""
         async with self.barrier.mutation("trained"):
             await self.plane.clear(TRAIN, [key for rows in self.claimed.values() for key in rows])
             self.claimed = {}
 
 
 async def main(folder: Path, back_to: int | None = None) -> None:
-    """back_to: go back on purpose, to the newest snapshot of a checkpoint up to this step."""
+    """Train. With `back_to`, restore the newest snapshot of a checkpoint at or before that step."""
     plane, barrier, anchor = MemoryDataPlane(), AsyncBarrier(), Anchor(0, "base")
     ledger, rewards = Ledger(plane, barrier), []
     engine = Engine(
@@ -103,7 +106,7 @@ async def main(folder: Path, back_to: int | None = None) -> None:
         [DataPlanePart(plane), Controller(ledger, calls=["data_plane"])],
         barrier=barrier,
         anchor=lambda: anchor,
-        # The newest snapshot of every checkpoint that is still there stays: one can go back to it.
+        # Keep the newest snapshot of every checkpoint on disk, so that `back_to` can restore it.
         kept_anchors=lambda: [int(path.stem[5:]) for path in folder.glob("step_*.json")],
     )
     choice = None if back_to is None else (lambda anchor: anchor.step <= back_to)

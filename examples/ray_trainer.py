@@ -31,7 +31,7 @@ TURNS = 3
 
 @ray.remote(num_cpus=0)
 class Sandboxes:
-    """The server side: it holds state, and stages what a restore brings."""
+    """The server side. It holds the sandboxes' state, and stages restored state until resume."""
 
     def __init__(self) -> None:
         self.images: dict[str, list[int]] = {}
@@ -52,7 +52,7 @@ class Sandboxes:
 
 
 class Pool(Participant):
-    """The sandboxes as a participant; both processes have one."""
+    """The participant that saves the sandboxes. The driver and the trainer each have one."""
 
     name = "pool"
 
@@ -76,7 +76,7 @@ class Pool(Participant):
 
 @ray.remote(num_cpus=0)
 class Trainer:
-    """The controller process: its books are the number of turns played (`RlState`)."""
+    """The controller process. It implements `RlState`; its state is the number of turns played."""
 
     def __init__(self, folder: str, sandboxes: Any) -> None:
         self.sandboxes, self.played, self.open = sandboxes, 0, asyncio.Event()
@@ -119,7 +119,7 @@ async def main(folder: str) -> None:
         Config(), FolderStore(folder), [Pool(sandboxes), Elsewhere("controller", calls=["pool"])]
     )
     token = await engine.restore(if_none="start", until="gym_restored")
-    trainer = Trainer.remote(folder, sandboxes)  # may take its time: the driver renews
+    trainer = Trainer.remote(folder, sandboxes)  # may start slowly: the driver renews the lease
     print("from", await trainer.go_on.remote(token), flush=True)
     await engine.let_go()
     print("done", await trainer.train.remote(), flush=True)

@@ -17,7 +17,8 @@ from benchmarks.saves import MS
 from benchmarks.tables import Table
 from benchmarks.workload import Shape, check_rows
 
-# Each attempt is killed after this share of all turns. They differ, to miss any timer's rhythm.
+# Each attempt is killed after this share of all turns. The shares differ, so that the kills do not
+# line up with a contender's timer.
 KILLS = (0.13, 0.16, 0.19)
 
 

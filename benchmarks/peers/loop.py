@@ -15,7 +15,7 @@ from benchmarks.child import arguments, take_commands
 from benchmarks.workload import CHAT, Message, Script, Shape, chat_request, checksum, reward_of
 from quiesce.participants.gym.client.connections import ConnectionPool
 
-# A message, and for the model's also "ids" (all since its previous reply) and "logprobs".
+# A message. The model's messages also have "logprobs" and "ids" (all tokens since its last reply).
 Entry = dict[str, Any]
 
 
@@ -41,7 +41,10 @@ def script_of(number: int) -> Script:
 
 @functools.cache
 def _client(_: asyncio.AbstractEventLoop) -> httpx.AsyncClient:
-    """httpx's own pool is slow with many connections, which would count against the peers."""
+    """Return this event loop's client, which uses quiesce's connection pool.
+
+    httpx's own pool is slow with many connections, which would count against the peers.
+    """
     return httpx.AsyncClient(transport=ConnectionPool(), timeout=None)
 
 

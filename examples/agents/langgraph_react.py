@@ -1,4 +1,4 @@
-"""langgraph's react agent, as `langchain.agents` makes it."""
+"""A LangGraph ReAct agent, built with `langchain.agents`."""
 
 import httpx
 from langchain.agents import create_agent
@@ -24,7 +24,7 @@ async def react(task, http):
 
 
 async def streamed(task, http):
-    asked = {"messages": [("user", task["question"])]}
-    async for state in agent.astream(asked, stream_mode="values"):
-        last = state["messages"][-1].content  # show it to somebody
+    inputs = {"messages": [("user", task["question"])]}
+    async for state in agent.astream(inputs, stream_mode="values"):
+        last = state["messages"][-1].content  # a real agent would display the stream here
     return last

@@ -1,4 +1,4 @@
-"""openai-agents: tools, a handoff, and a model of Responses or of chat completions."""
+"""An openai-agents agent with a tool, on the Responses API or the chat completions API."""
 
 import httpx
 from agents import (
@@ -11,7 +11,7 @@ from agents import (
 )
 from openai import AsyncOpenAI
 
-set_tracing_disabled(True)  # it would send every run to OpenAI
+set_tracing_disabled(True)  # tracing would send every run to OpenAI
 client = AsyncOpenAI(base_url="http://policy/v1", api_key="-")
 shop = httpx.AsyncClient(base_url="http://shop")
 
@@ -39,5 +39,5 @@ async def chat(task, http):
 async def streamed(task, http):
     run = Runner.run_streamed(shopper(OpenAIResponsesModel("policy", client)), task["question"])
     async for _ in run.stream_events():
-        pass  # show it to somebody
+        pass  # a real agent would display the stream here
     return run.final_output

@@ -1,4 +1,4 @@
-"""The openai SDK: chat completions and Responses, whole and streamed."""
+"""Agent loops on the openai SDK: chat completions and Responses, with and without streaming."""
 
 import json
 
@@ -42,10 +42,10 @@ async def chat_streamed(task, http):
     messages = [{"role": "user", "content": task["question"]}]
     tools = [{"type": "function", "function": BUY}]
     while True:
-        asked = client.chat.completions.stream(model=MODEL, messages=messages, tools=tools)
-        async with asked as stream:
+        request = client.chat.completions.stream(model=MODEL, messages=messages, tools=tools)
+        async with request as stream:
             async for _ in stream:
-                pass  # show it to somebody
+                pass  # a real agent would display the stream here
             message = (await stream.get_final_completion()).choices[0].message
         messages.append(message.model_dump(exclude_none=True, exclude={"parsed"}))
         if not message.tool_calls:
@@ -77,7 +77,7 @@ async def responses_streamed(task, http):
     while True:
         async with client.responses.stream(model=MODEL, input=items, tools=tools) as stream:
             async for _ in stream:
-                pass  # show it to somebody
+                pass  # a real agent would display the stream here
             reply = await stream.get_final_response()
         items += [item.model_dump(exclude_none=True) for item in reply.output]
         calls = [item for item in reply.output if item.type == "function_call"]

@@ -1,4 +1,4 @@
-"""pydantic-ai."""
+"""A pydantic-ai agent with a tool, with and without streaming."""
 
 import httpx
 from pydantic_ai import Agent

@@ -1,11 +1,11 @@
-"""Serves an agent of this folder, or the shop:
+"""Serve one of the agents in this folder, or the shop that they call.
 
-    export QUIESCE_TOKEN=...  # the same for all servers, and the trainer's GymCoordinator
+    export QUIESCE_TOKEN=...  # use the same token for all servers and the trainer's GymCoordinator
     python serve.py shop 8103 SNAPSHOTS
     python serve.py openai_sdk:chat 8102 SNAPSHOTS http://127.0.0.1:8101 http://127.0.0.1:8103
 
-SNAPSHOTS is the trainer's folder of snapshots; the URLs are those of the policy server, which
-stands before the model (docs/guide/agents.md), and of the shop.
+SNAPSHOTS is the trainer's folder of snapshots. The first URL is the policy server, the proxy in
+front of the model (docs/guide/agents.md). The second URL is the shop.
 """
 
 import os

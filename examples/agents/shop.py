@@ -1,4 +1,4 @@
-"""What the agents of this folder act on: a server of tools, one basket for each rollout."""
+"""The tool server that the agents in this folder call. It keeps one basket for each rollout."""
 
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse
@@ -6,7 +6,7 @@ from starlette.routing import Route
 
 from quiesce.gym import ResourceServer
 
-ROLLOUT = "x-quiesce-rollout"  # every call of an agent says for whom it is
+ROLLOUT = "x-quiesce-rollout"  # this header names the rollout that a call belongs to
 
 
 class Shop:
@@ -20,7 +20,7 @@ class Shop:
         basket[wanted["item"]] = basket.get(wanted["item"], 0) + wanted["count"]
         return JSONResponse(basket)
 
-    # How a basket is saved and restored.
+    # The codec: quiesce calls these three methods to save, restore and discard a basket.
 
     def export_session(self, rollout_id):
         return self.baskets.get(rollout_id, {})
@@ -33,6 +33,9 @@ class Shop:
 
 
 def shop(root, token):
-    """root: the folder of snapshots. token: of the control routes."""
+    """Return the resource server for a new shop.
+
+    `root` is the folder of snapshots. `token` is the secret that protects the control routes.
+    """
     shop = Shop()
     return ResourceServer("shop", shop.app, shop, root=root, token=token)

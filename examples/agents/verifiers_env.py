@@ -1,4 +1,4 @@
-"""verifiers: a ToolEnv with its rubric. Its rollout is the loop."""
+"""A verifiers `ToolEnv` with a rubric. The environment's own rollout serves as the agent loop."""
 
 import httpx
 import verifiers as vf
@@ -26,6 +26,6 @@ env = vf.ToolEnv(
 
 
 async def rollout(task, http):
-    asked = {"prompt": [{"role": "user", "content": task["question"]}], "example_id": 0}
-    state = await env.run_rollout(asked, client, "policy", {"temperature": 1.0})
+    inputs = {"prompt": [{"role": "user", "content": task["question"]}], "example_id": 0}
+    state = await env.run_rollout(inputs, client, "policy", {"temperature": 1.0})
     return {"said": state["completion"][-1]["content"], "reward": state["reward"]}

@@ -1,5 +1,6 @@
-"""A tool server that somebody had: a database for each rollout, to try SQL on. Its sessions are
-live objects, and a codec says how they are saved.
+"""Adds quiesce to an existing tool server, which gives each rollout a database to run SQL on.
+
+Its sessions are live objects, so a codec tells quiesce how to save them.
 
     QUIESCE_TOKEN=... python database.py SNAPSHOTS PORT
 """
@@ -37,7 +38,7 @@ app = Starlette(routes=[Route("/run", run, methods=["POST"])])
 
 
 class Codec:
-    """All that quiesce needs to know of it."""
+    """Saves, restores and discards a rollout's database. This is all that quiesce needs."""
 
     def export_session(self, rollout_id):
         return b64encode(database_of(rollout_id).serialize()).decode()
@@ -52,7 +53,10 @@ class Codec:
 
 
 def database(root, token):
-    """root: the folder of snapshots. token: of the control routes."""
+    """Return the resource server for the databases.
+
+    `root` is the folder of snapshots. `token` is the secret that protects the control routes.
+    """
     return ResourceServer("database", app, Codec(), root=root, token=token)
 
 

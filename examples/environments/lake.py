@@ -1,5 +1,7 @@
-"""A Gymnasium environment behind HTTP. It is a function of its seed and the actions, and is saved
-as those: no codec.
+"""A Gymnasium environment served over HTTP.
+
+Its state depends only on the seed and the actions, so it needs no codec: quiesce saves the requests
+and sends them again after a restore.
 
     QUIESCE_TOKEN=... python lake.py SNAPSHOTS PORT
 """
@@ -13,7 +15,7 @@ from fastapi import Body, FastAPI, Header
 
 from quiesce.gym import ResourceServer, serve
 
-Rollout = Annotated[str, Header(alias="x-quiesce-rollout")]  # every call says for whom it is
+Rollout = Annotated[str, Header(alias="x-quiesce-rollout")]  # the rollout that makes the call
 app, lakes = FastAPI(), {}
 
 
@@ -31,7 +33,10 @@ def step(action: Annotated[int, Body(embed=True)], rollout: Rollout):
 
 
 def lake(root, token):
-    """root: the folder of snapshots. token: of the control routes."""
+    """Return the resource server for the lakes.
+
+    `root` is the folder of snapshots. `token` is the secret that protects the control routes.
+    """
     return ResourceServer("lake", app, mode="replay", root=root, token=token)
 
 

@@ -14,24 +14,24 @@ async def ask(http, messages):
 
 
 async def walk(task, http):
-    """Over the lake, until it ends."""
-    seen = (await http.post("http://lake/reset", json={"seed": task["seed"]})).json()
+    """Walk across the frozen lake until the episode ends."""
+    observation = (await http.post("http://lake/reset", json={"seed": task["seed"]})).json()
     messages, rewards = [], []
-    while not seen.get("done"):
+    while not observation.get("done"):
         messages.append(
-            {"role": "user", "content": f"You are at {seen['position']}. 0, 1, 2 or 3?"}
+            {"role": "user", "content": f"You are at {observation['position']}. 0, 1, 2 or 3?"}
         )
         action = int(await ask(http, messages))
-        seen = (await http.post("http://lake/step", json={"action": action})).json()
-        rewards.append([seen["position"], seen["reward"]])
+        observation = (await http.post("http://lake/step", json={"action": action})).json()
+        rewards.append([observation["position"], observation["reward"]])
     return rewards
 
 
 async def query(task, http):
-    """SQL until the model says that it is done."""
+    """Run the SQL statements that the model writes, until it replies "done"."""
     messages, answers = [{"role": "user", "content": task["question"]}], []
-    while (said := await ask(http, messages)) != "done":
-        answers.append((await http.post("http://database/run", json={"sql": said})).json())
+    while (reply := await ask(http, messages)) != "done":
+        answers.append((await http.post("http://database/run", json={"sql": reply})).json())
         messages.append({"role": "user", "content": json.dumps(answers[-1])})
     return answers
 
@@ -46,7 +46,7 @@ async def write(task, http):
     async with Client("http://mail/mcp", elicitation_callback=answer) as mail:
         tools = [tool.name for tool in (await mail.list_tools()).tools]
         messages = [{"role": "user", "content": f"{task['wish']} Your tools: {tools}"}]
-        while (said := await ask(http, messages)) != "done":
-            result = await mail.call_tool("send", json.loads(said))
+        while (reply := await ask(http, messages)) != "done":
+            result = await mail.call_tool("send", json.loads(reply))
             messages.append({"role": "user", "content": result.content[0].text})
         return (await mail.call_tool("recipients")).structured_content["result"]

@@ -68,7 +68,10 @@ def make_app():
 
 
 def mail(root, token):
-    """root: the folder of snapshots. token: of the control routes."""
+    """Return the resource server for the mail tools.
+
+    `root` is the folder of snapshots. `token` is the secret that protects the control routes.
+    """
     return ResourceServer("mail", make_app(), Codec(), root=root, token=token)
 
 

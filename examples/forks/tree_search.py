@@ -35,11 +35,11 @@ from quiesce.gym import (
 )
 from quiesce.rollouts import Runner, conversation
 
-TURNS, SIDE, WAY = 20, 8, 14  # WAY: moves from the start to the goal
+TURNS, SIDE, WAY = 20, 8, 14  # WAY is the number of moves from the start to the goal
 
 
 def walk(history):
-    """Where each move of its first episode took it, as (row, column). Not the hole that ends it."""
+    """Yield the (row, column) after each move of the first episode, except a fall into a hole."""
     for turn in conversation(history)["turns"]:
         seen = json.loads(turn["calls"][0]["result"])
         if seen["episode_over"]:
@@ -53,10 +53,13 @@ def reached_goal(history):
 
 
 async def search(runner, lake):
-    """Best first: a rollout that reached the goal, or None. The lake's slips depend only on the
-    turn, so one visit to each place and turn is enough."""
+    """Search best first, and return a rollout that reached the goal, or None.
+
+    The lake's slips depend only on the turn, so one visit to each place at each turn is enough.
+    """
     history = await runner.run({"seed": lake, "turns": TURNS})
-    first, tried = {}, set()  # by (turn, place): who came there first; moves that were made there
+    # `first` maps (turn, place) to the first rollout there. `tried` holds each (turn, place, move).
+    first, tried = {}, set()
     while not reached_goal(history):
         for turn, place in enumerate([(0, 0), *walk(history)][:TURNS]):
             first.setdefault((turn, place), history)
@@ -88,7 +91,7 @@ async def compare(runner, model_calls, lakes):
 
 
 def run_server(name, ports, root, token):
-    """Each in a process of its own."""
+    """Run the named server. Each server gets its own process."""
     urls = {other: f"http://127.0.0.1:{port}" for other, port in ports.items()}
     if name == "model":
         app = Scripted().app

@@ -1,4 +1,4 @@
-"""The conformance suite on real sandbox processes, and what only this participant does."""
+"""Runs the conformance suite on real sandbox processes, and tests this participant's own logic."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ class TestSandboxes(Conformance):
 
 
 class Gym(MemoryParticipant):
-    """Gym could not save one rollout: it starts over."""
+    """A stand-in for Gym that could not save one rollout, which therefore starts over."""
 
     async def commit(self, attempt: Attempt) -> Any:
         return {**await super().commit(attempt), "restarts": {"p1_g0": "not_parked"}}
 
 
 class Controller(Participant):
-    """The join knows nothing of one rollout."""
+    """A stand-in for a controller that has no record of one restored rollout, and discards it."""
 
     name, restore_step = "controller", "load_controller"
 
@@ -75,7 +75,7 @@ def run(main: Coroutine[Any, Any, None]) -> None:
 
 
 class Alone(Sandboxes):
-    """Without Gym, so that all that is in the snapshot is its own."""
+    """The participant without its dependency on Gym, so that the snapshot has only its part."""
 
     called_by = frozenset[str]()
 

@@ -9,13 +9,14 @@ CPU = "arm64" if platform.machine() == "aarch64" else "x64"
 
 
 def options(folder):
-    """For `ProgramServer` and `check_program`. It finds the model by ANTHROPIC_BASE_URL.
+    """Return the options for `ProgramServer` and `check_program`.
 
-    Limit its turns with the server's `max_turns`: a handoff resets `--max-turns`.
+    Claude Code finds the model through ANTHROPIC_BASE_URL. Limit its turns with the server's
+    `max_turns`, because a handoff resets `--max-turns`.
     """
     return {
         "command": [
-            # Without install scripts, there is no `claude` but the platform's own.
+            # Without install scripts, only the platform's package has a `claude` binary.
             f"{folder}/node_modules/@anthropic-ai/claude-code-linux-{CPU}/claude",
             *("--model", "policy", "--allowedTools", "Bash,Edit,Read,Write"),
             *("--print", "{task}"),
@@ -31,8 +32,8 @@ def options(folder):
             "DISABLE_ERROR_REPORTING": "1",
             "DISABLE_TELEMETRY": "1",
         },
-        # For a replay: its commands name files of its own that differ at each start, and it needs
-        # what the two commands produce with which it prepares its shell.
+        # A replay needs both options. Claude Code's commands mention its own files, whose names
+        # differ at each start. It also prepares its shell with two commands whose results it needs.
         "random_names": [r"snapshot-bash-[\w-]+\.sh", r"claude-\w+-cwd$"],
         "helper_commands": [
             r"^\s*\\builtin echo '--- claude-code-snapshot-started",

@@ -29,11 +29,11 @@ shell_snapshot = false  # it puts a random name into every command, which preven
 
 
 def options(folder):
-    """For `ProgramServer` and `check_program`."""
+    """Return the options for `ProgramServer` and `check_program`."""
     return {
         "command": [
             *(f"{folder}/node_modules/.bin/codex", "exec", "--skip-git-repo-check"),
-            # It is in a sandbox already, where it cannot make its own.
+            # Codex already runs in a sandbox, and cannot create its own inside that one.
             *("--sandbox", "danger-full-access"),
             "{task}",
         ],

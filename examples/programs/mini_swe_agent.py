@@ -6,9 +6,10 @@ python -m venv FOLDER && FOLDER/bin/pip install mini-swe-agent==2.4.6
 
 
 def options(folder):
-    """For `ProgramServer` and `check_program`. It finds the model by OPENAI_API_BASE.
+    """Return the options for `ProgramServer` and `check_program`.
 
-    Limit its turns with the server's `max_turns`: a handoff resets `step_limit`.
+    mini-swe-agent finds the model through OPENAI_API_BASE. Limit its turns with the server's
+    `max_turns`, because a handoff resets `step_limit`.
     """
     return {
         "command": [
@@ -17,8 +18,8 @@ def options(folder):
             *("--task", "{task}"),
         ],
         "env": {
-            "MSWEA_CONFIGURED": "true",  # or it asks questions at its first start
+            "MSWEA_CONFIGURED": "true",  # otherwise it asks questions at its first start
             "MSWEA_COST_TRACKING": "ignore_errors",  # the policy has no price
-            "LITELLM_LOCAL_MODEL_COST_MAP": "True",  # or it downloads the prices
+            "LITELLM_LOCAL_MODEL_COST_MAP": "True",  # otherwise it downloads the prices
         },
     }

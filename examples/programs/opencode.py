@@ -29,12 +29,12 @@ CONFIG = {
 
 
 def options(folder):
-    """For `ProgramServer` and `check_program`."""
+    """Return the options for `ProgramServer` and `check_program`."""
     return {
         "command": [
-            # Without install scripts, there is no `opencode` but the platform's own.
+            # Without install scripts, only the platform's package has an `opencode` binary.
             f"{folder}/node_modules/opencode-linux-{CPU}/bin/opencode",
-            *("run", "--title", "rollout"),  # or the policy is asked for a title
+            *("run", "--title", "rollout"),  # otherwise it asks the model for a title
             "{task}",
         ],
         "env": {

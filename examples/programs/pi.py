@@ -15,7 +15,7 @@ SETTINGS = {"retry": {"provider": {"timeoutMs": 86_400_000}}}  # a call may wait
 
 
 def options(folder):
-    """For `ProgramServer` and `check_program`."""
+    """Return the options for `ProgramServer` and `check_program`."""
     return {
         "command": [
             f"{folder}/node_modules/.bin/pi",

@@ -1,4 +1,4 @@
-"""quiesce in SkyRL's fully asynchronous trainer: rollouts are saved between its checkpoints."""
+"""Adds quiesce to SkyRL's fully asynchronous trainer, to save rollouts between checkpoints."""
 
 import asyncio
 from contextvars import ContextVar
@@ -12,7 +12,7 @@ from skyrl.train.generators.skyrl_gym_generator import SkyRLGymGenerator
 
 from quiesce.local import LocalJob, play, recorded
 
-TRAINER = ContextVar["Trainer"]("trainer")  # unset in evaluation
+TRAINER = ContextVar["Trainer"]("trainer")  # unset during evaluation, which is not saved
 
 
 class Proxy(SimpleNamespace):
@@ -38,13 +38,13 @@ class Generator(SkyRLGymGenerator):
 class Trainer(FullyAsyncRayPPOTrainer):
     async def train(self) -> None:
         if self.resume_mode is not ResumeMode.LATEST:
-            raise ValueError("set trainer.resume_mode=latest: the snapshot names its checkpoint")
+            raise ValueError("Set trainer.resume_mode=latest. The snapshot selects the checkpoint.")
         self.folder, self.loop = Path(self.cfg.trainer.ckpt_path), asyncio.get_running_loop()
         self.job = LocalJob(self.folder / "snapshots", self.checkpoints, write_ahead=True)
         self.dispatch = Proxy(of=self.dispatch, save_weights_for_sampler=self.sync_weights)
         self.admission, slots = asyncio.Lock(), self._staleness_manager
         self._staleness_manager = Proxy(of=slots, acquire_submission_slot=self.admit)
-        async with self.job.running() as step:  # SkyRL's own choice may be half written
+        async with self.job.running() as step:  # SkyRL's latest checkpoint may be incomplete
             self.resume_mode = ResumeMode.FROM_PATH if step else ResumeMode.NONE
             self.cfg.trainer.resume_path = str(self.folder / f"global_step_{step}")
             await super().train()
@@ -55,7 +55,7 @@ class Trainer(FullyAsyncRayPPOTrainer):
 
     async def admit(self) -> None:
         TRAINER.set(self)
-        async with self.admission:  # in the data's order, or a restart would admit other groups
+        async with self.admission:  # keep the data's order, so a restart admits the same groups
             await self._staleness_manager.of.acquire_submission_slot()
 
     async def sync_weights(self) -> None:

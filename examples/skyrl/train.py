@@ -1,4 +1,4 @@
-"""Fully asynchronous GRPO with SkyRL, on rollouts that survive the trainer's death.
+"""Fully asynchronous GRPO with SkyRL, on rollouts that survive a crash of the trainer.
 
     python train.py data.train_data="['games.jsonl']" trainer.ckpt_path=/shared/run [KEY=VALUE ...]
 

@@ -1,4 +1,4 @@
-"""What `async_config` needs besides: the trainer forgets its queue of groups when it resumes."""
+"""Extra glue for `async_config`, where the trainer forgets its queue of groups when it resumes."""
 
 import json
 from pathlib import Path
@@ -27,22 +27,22 @@ class QueuedGroup(Group):
         await self.loop.cleanup()  # the group is not consumed yet: it waits in the queue
 
     def logging_tags(self) -> list[str]:
-        self.job.take(self.name)  # the trainer first asks for them when it trains on the group
+        self.job.take(self.name)  # the trainer first reads the tags when it trains on the group
         return super().logging_tags()
 
 
 class QueuedRollouts(Rollouts):
-    """Before each optimizer step, notes which groups a checkpoint of that step would still owe."""
+    """Before each optimizer step, records which groups are queued but not yet trained on."""
 
     def __init__(self, config: train.Config, settings: Config | None = None) -> None:
         if config.remove_constant_reward_groups:
-            raise ValueError("no hook tells which groups remove_constant_reward_groups removes")
+            raise ValueError("Turn off remove_constant_reward_groups. No hook reports its effect.")
         super().__init__(config, settings)
         self.size = config.async_groups_per_step()
         self.notes = Path(config.log_path) / "queue"
-        self.owed: dict[str, None] = {}  # in the order in which they were handed out
+        self.owed: dict[str, None] = {}  # groups not yet trained on, in the order they were queued
         self.taken: list[str] = []
-        self.asked = self.drawn = 0  # batches of the data set, counted through all epochs
+        self.asked = self.drawn = 0  # batches requested and drawn, counted across all epochs
 
     def get_batch(self, index: int) -> list[Group]:
         groups = [] if self.asked else self.still_owed()
@@ -76,7 +76,7 @@ class QueuedRollouts(Rollouts):
             self.step += 1
             note = {"drawn": self.drawn, "owed": list(self.owed)}
             (self.notes / f"{self.step}.json").write_text(json.dumps(note))
-            # No hook comes between the change of weights and the step's checkpoint.
+            # Report the step now: no hook runs between the weight update and its checkpoint.
             self.consumed(self.step, self.taken)
             self.taken = []
 

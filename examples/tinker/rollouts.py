@@ -1,4 +1,4 @@
-"""quiesce in tinker-cookbook: unfinished rollouts, and those since its last checkpoint."""
+"""Adds quiesce to tinker-cookbook, to save the rollouts that its last checkpoint lacks."""
 
 import json
 from functools import partial
@@ -33,7 +33,7 @@ class Group(types.RolloutLoop):
         return self.loop.logging_tags()
 
 
-class Rollouts(LocalJob):  # stands in for the config's data set builder, and for its data set
+class Rollouts(LocalJob):  # replaces both the config's data set builder and the data set it builds
     def __init__(self, config: train.Config, settings: Config | None = None) -> None:
         (folder := Path(config.log_path, "snapshots")).parent.mkdir(parents=True, exist_ok=True)
         super().__init__(folder, lambda: [self.checkpoint()], settings, write_ahead=True)
@@ -44,13 +44,13 @@ class Rollouts(LocalJob):  # stands in for the config's data set builder, and fo
         async with self.running(self.checkpoint()) as self.step:
             await train.main(chz.replace(self.config, dataset_builder=self))
 
-    def __deepcopy__(self, _: Any) -> Any:  # what the trainer logs as its config
+    def __deepcopy__(self, _: Any) -> Any:  # the trainer logs this copy as part of its config
         return self.config.dataset_builder
 
     def checkpoint(self) -> int:
         return getattr(get_last_checkpoint(self.config.log_path), "batch", 0)
 
-    def anchor(self) -> Anchor:  # no hook tells of a checkpoint, so each snapshot looks
+    def anchor(self) -> Anchor:  # no hook reports new checkpoints, so each save checks for one
         self.saved(max(self.checkpoint(), super().anchor().step))
         return super().anchor()
 

@@ -1,4 +1,4 @@
-"""RL on Tinker, with rollouts that survive the death of this process.
+"""RL on Tinker, with rollouts that survive a crash of this process.
 
     TINKER_API_KEY=... python train.py FOLDER MODEL [--async]
 

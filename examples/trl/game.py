@@ -18,7 +18,7 @@ sums: Counter[str] = Counter()  # by rollout; after a crash, the job rebuilds th
 
 
 async def play(tokenizer: Tokenizer, task: dict[str, Any], http: httpx.AsyncClient) -> float:
-    """Play one game and return its reward. Sending token ids trains exactly what was sampled."""
+    """Play a game and return its reward. It sends token ids, so training sees what was sampled."""
     ids = tokenizer.encode(task["prompt"]).ids
     for turn in range(TURNS):
         request = {

@@ -8,16 +8,16 @@ from quiesce import BlockingJob
 
 
 class Rollouts(TrainerCallback):
-    """The `rollout_func`, and a callback, of a `GRPOTrainer` that generates once per step."""
+    """Serves as `rollout_func` and as a callback of a `GRPOTrainer` that generates once a step."""
 
     def __init__(self, job: BlockingJob) -> None:
         self.job = job
 
     def __call__(self, prompts: list[str], trainer: Any) -> dict[str, list[Any]]:
         step = trainer.state.global_step + 1
-        tasks = [
+        tasks = [  # trl repeats each prompt `num_generations` times, so take one of each
             {"prompt": prompt, "seed": (trainer.args.seed * 10_000 + step) * 100 + number}
-            for number, prompt in enumerate(prompts[:: trainer.num_generations])  # trl repeats each
+            for number, prompt in enumerate(prompts[:: trainer.num_generations])
         ]
         rollouts = [rollout for group in self.job.play(step, tasks) for rollout in group]
         # trl takes one sequence per rollout, so this raises if there are more.
@@ -35,4 +35,4 @@ class Rollouts(TrainerCallback):
             raise RuntimeError("trl has not called rollout_func, so no rollout was recorded.")
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self.job.checkpoint()  # trl has just written it
+        self.job.checkpoint()  # trl has just written its checkpoint

@@ -1,7 +1,7 @@
-"""Completions of the weights that are being trained: what a vLLM server does elsewhere.
+"""Serves completions from the weights that are being trained, in place of a vLLM server.
 
-Sampling is a function of the weights, the prompt and the request's `seed`: one request at a time,
-so that no other one in the same batch changes the last bits of a logit.
+A sample depends only on the weights, the prompt and the request's `seed`. Requests run one at a
+time, because other requests in the same batch could change the last bits of a logit.
 """
 
 import json
@@ -14,17 +14,17 @@ from typing import Any
 import torch
 
 
-def complete(model: Any, tokenizer: Any, asked: dict[str, Any]) -> dict[str, Any]:
-    """The reply to POST /v1/completions, with token ids as vLLM's `return_token_ids` has them."""
-    prompt, allowed = asked["prompt"], torch.tensor(asked["allowed_token_ids"])
-    chance = torch.Generator().manual_seed(asked["seed"])
+def complete(model: Any, tokenizer: Any, request: dict[str, Any]) -> dict[str, Any]:
+    """Return the reply to POST /v1/completions, with token ids as in vLLM's `return_token_ids`."""
+    prompt, allowed = request["prompt"], torch.tensor(request["allowed_token_ids"])
+    generator = torch.Generator().manual_seed(request["seed"])
     generated: list[int] = []
     logprobs: list[float] = []
     with torch.no_grad():
-        for _ in range(asked["max_tokens"]):
+        for _ in range(request["max_tokens"]):
             logits = model(torch.tensor([prompt + generated]), logits_to_keep=1).logits[0, -1]
             logits = logits.log_softmax(-1)
-            picked = torch.multinomial(logits[allowed].softmax(-1), 1, generator=chance)
+            picked = torch.multinomial(logits[allowed].softmax(-1), 1, generator=generator)
             generated.append(int(allowed[picked]))
             logprobs.append(float(logits[generated[-1]]))
     choice = {
@@ -47,9 +47,9 @@ def serving(model: Any, tokenizer: Any) -> Iterator[str]:
         protocol_version, wbufsize, disable_nagle_algorithm = "HTTP/1.1", -1, True
 
         def do_POST(self) -> None:
-            asked = json.loads(self.rfile.read(int(self.headers["content-length"])))
+            request = json.loads(self.rfile.read(int(self.headers["content-length"])))
             with one_at_a_time:
-                body = json.dumps(complete(model, tokenizer, asked)).encode()
+                body = json.dumps(complete(model, tokenizer, request)).encode()
             self.send_response(200)
             self.send_header("content-type", "application/json")
             self.send_header("content-length", str(len(body)))
@@ -57,7 +57,7 @@ def serving(model: Any, tokenizer: Any) -> Iterator[str]:
             self.wfile.write(body)
 
         def log_message(self, *_: Any) -> None:
-            """Not a line for each turn."""
+            """Log nothing. The default would print a line for each turn."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         thread = threading.Thread(target=server.serve_forever, daemon=True)

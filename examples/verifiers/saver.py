@@ -1,4 +1,4 @@
-"""Plays the taskset piggy_bank.py. Its tool server imports it from PYTHONPATH.
+"""An agent that plays the taskset in piggy_bank.py, which the tool server finds on PYTHONPATH.
 
 export PYTHONPATH=$PWD
 python saver.py > tasks.jsonl

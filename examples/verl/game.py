@@ -39,7 +39,7 @@ def compute_score(extra_info: dict[str, Any], **_: Any) -> float:
 
 
 def game(index: int) -> dict[str, Any]:
-    """A row of the data set."""
+    """Return one row of the data set."""
     rules = f"Game {index}. Play {TURNS - 1} cards, one at a time, for a sum of {TARGET}."
     return {
         "data_source": "cards",

@@ -1,4 +1,4 @@
-"""quiesce in verl: rollouts run in verl's workers, and one Ray actor saves their histories."""
+"""Adds quiesce to verl. Rollouts run in its workers, and one Ray actor saves their histories."""
 
 import asyncio
 from functools import partial
@@ -17,7 +17,7 @@ class Loop(ToolAgentLoop):
     async def run(self, sampling_params: dict[str, Any], group: Any = None, **row: Any) -> Any:
         self.client, self.server_manager = self.server_manager, self
         loop, member = partial(super().run, sampling_params, **row), row["session_id"]
-        if group is None:  # validation
+        if group is None:  # validation rollouts are not saved
             return await loop()
         return await play(ray.get_actor("quiesce"), f"{group}", member, loop, task=row["index"])
 
@@ -26,7 +26,7 @@ class Loop(ToolAgentLoop):
         return await recorded(request, partial(self.client.generate, **call))
 
 
-class Job(LocalJob):  # an actor in which all rollouts may wait at once
+class Job(LocalJob):  # runs as a Ray actor, in which all rollouts may be waiting at the same time
     def __init__(self, verl: Any) -> None:
         self.folder, self.restored = Path(verl.trainer.default_local_dir), asyncio.Event()
         super().__init__(self.folder / "snapshots", self.checkpoints, write_ahead=True)
@@ -52,11 +52,11 @@ class Job(LocalJob):  # an actor in which all rollouts may wait at once
 class Manager(AgentLoopManagerTQ):
     def generate_sequences(self, prompts: Any) -> None:
         if self.config.trainer.v1.trainer_mode == "sync":
-            raise ValueError("choose an async trainer_mode: sync does not checkpoint TransferQueue")
+            raise ValueError("Use an async trainer_mode. Sync does not checkpoint TransferQueue.")
         if "validate" in prompts:
             return super().generate_sequences(prompts)
         step, uids, queue = prompts["global_steps"] - 1, prompts["uid"], tq.kv_list()
-        # A uid is random, so groups get numbers. In TransferQueue, verl's checkpoint includes them.
+        # Uids are random, so number the groups. The numbers go in TransferQueue, which verl saves.
         last, groups = queue["quiesce"]["groups"]["at"] if "quiesce" in queue else (0, {})
         first = max(groups.values(), default=-1) + 1
         prompts["group"] = sent = [groups.setdefault(uid, n) for n, uid in enumerate(uids, first)]
@@ -67,6 +67,6 @@ class Manager(AgentLoopManagerTQ):
         elif step > last:  # groups leave the queue when they are trained on or filtered out
             gone = [groups.pop(uid) for uid in groups.keys() - queue["train"].keys()]
             ray.get(self.actor.trained.remote(step, gone))
-        ray.get(ray.wait([self.running], timeout=0)[0])  # it ends only with an error
+        ray.get(ray.wait([self.running], timeout=0)[0])  # raises the actor's error, if it failed
         tq.kv_put("groups", "quiesce", tag={"at": (step, groups)})
         return super().generate_sequences(prompts)

@@ -1,4 +1,4 @@
-"""Asynchronous GRPO with verl, on rollouts of several turns that survive the trainer's death.
+"""Asynchronous GRPO with verl, on multi-turn rollouts that survive a crash of the trainer.
 
     python train.py FOLDER MODEL [OVERRIDE ...]
 

@@ -1,4 +1,4 @@
-"""A pool of sandboxes as a participant: the database of each rollout is in the snapshot."""
+"""A participant that saves a pool of sandboxes, with each rollout's database in the snapshot."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ INDEX, KIND = "sessions", "sandbox"
 
 
 class Sandboxes(Participant):
-    """Sessions are named like their rollouts. Gym calls the pool: it is told first, opened last."""
+    """Saves and restores a `SandboxPool` whose sessions are named after their rollouts.
+
+    The Gym servers call the pool, so they pause before it does and resume after it.
+    """
 
     name, format_version = "sandboxes", 1
     called_by = frozenset({"gym"})
@@ -36,7 +39,8 @@ class Sandboxes(Participant):
             part.document(INDEX, sessions)
             for name in sessions:
                 await self.pool.copy(name, part.path.absolute() / f"{name}.sqlite")
-            await attempt.in_thread(part.adopt)  # digested and fsynced: another process wrote them
+            # Other processes wrote these files, so `adopt` must checksum and fsync them.
+            await attempt.in_thread(part.adopt)
         return {"sandboxes": len(sessions)}
 
     async def fence(self, restore: Restore) -> None:
@@ -63,17 +67,17 @@ class Sandboxes(Participant):
 
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
-        """Every session that the index names needs its database."""
+        """Report the databases that the part has, and those that the sessions in its index need."""
         has = [Path(entry.path).stem for entry in saved.files() if entry.path.endswith(".sqlite")]
         needs = {name: name for name in saved.document(INDEX)}
         return {"sandboxes": len(has), "_has": {KIND: has}, "_needs": {KIND: needs}}
 
 
 def _copied(saved: SavedPart, stage: Path) -> dict[str, Path]:
-    """Copies to work on: opening a database writes to it, and the snapshot must stay as it is."""
+    """Copy the databases to `stage`, because opening one would modify the snapshot."""
     shutil.rmtree(stage, ignore_errors=True)
     stage.mkdir()
     found = {path.stem: path for path in saved.path.glob("*.sqlite")}
     if missing := set(saved.document(INDEX)) - found.keys():
-        raise SnapshotRejected("(this one)", "sandboxes", f"no database of {min(missing)}")
+        raise SnapshotRejected("(this one)", "sandboxes", f"{min(missing)} has no database")
     return {name: shutil.copyfile(path, stage / path.name) for name, path in found.items()}

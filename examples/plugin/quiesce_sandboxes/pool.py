@@ -17,7 +17,7 @@ SESSION = re.compile(r"[A-Za-z0-9_-]{1,100}")
 
 
 class Sandbox:
-    """One process. Its calls run one after another, each to its end."""
+    """One sandbox process. It runs one call at a time, and always runs it to completion."""
 
     def __init__(self, process: Process) -> None:
         self._process, self._turn = process, asyncio.Lock()
@@ -28,9 +28,10 @@ class Sandbox:
         return cls(await asyncio.create_subprocess_exec(*program, stdin=PIPE, stdout=PIPE))
 
     async def call(self, statement: str, *arguments: Any) -> list[Any]:
-        """Raises ValueError for SQL that fails, OSError if the process is gone.
+        """Run a statement and return its rows.
 
-        It ends even if its caller goes away: the next call must not read this one's answer.
+        The call completes even if its caller is cancelled, so that the next call does not read this
+        one's response. Raises ValueError if the SQL fails, and OSError if the process has exited.
         """
         return await asyncio.shield(asyncio.create_task(self._call(statement, *arguments)))
 
@@ -57,7 +58,7 @@ class Sandbox:
 
 
 class SandboxPool:
-    """Sandboxes by session; databases are in `folder`, which the pool makes and owns."""
+    """One sandbox for each session. The pool creates and owns `folder`, which has the databases."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -77,11 +78,11 @@ class SandboxPool:
         return not self._accepting.is_set()
 
     async def run(self, session: str, statement: str, *arguments: Any) -> list[Any]:
-        """One statement in the session's database. Waits while the pool is paused."""
+        """Run one statement in the session's database, after waiting while the pool is paused."""
         if not SESSION.fullmatch(session):
-            raise ValueError(f"{session!r} is no session: letters, digits, '_' and '-' only")
+            raise ValueError(f"Session name {session!r} must be 1 to 100 letters, digits, _ or -.")
         await self._accepting.wait()
-        # It counts from here on, and to its end even if the caller goes away.
+        # From here on, `empty` waits for this call to finish, even if the caller is cancelled.
         call = asyncio.create_task(self._call(session, statement, *arguments))
         self._calls.add(call)
         call.add_done_callback(self._calls.discard)
@@ -99,11 +100,11 @@ class SandboxPool:
             await asyncio.wait(self._calls)
 
     async def copy(self, session: str, target: Path) -> None:
-        """The session's database as one new file."""
+        """Copy the session's database to the new file `target`."""
         await self._sandboxes[session].call("VACUUM INTO ?", str(target))
 
     async def start_from(self, databases: Mapping[str, Path]) -> None:
-        """End all sandboxes and start one for each of these files. May be repeated."""
+        """Kill all sandboxes, and start one for each of these databases. Safe to repeat."""
         await self.kill()
         for session, database in databases.items():
             shutil.copyfile(database, self._database(session))

@@ -1,6 +1,7 @@
 """One sandbox: a process that runs SQL on its own database until its stdin ends.
 
-A line in: [statement, argument, ...]. A line out: {"rows": [...]} or {"error": "..."}.
+Each input line is a JSON list, [statement, argument, ...]. The response is one line of JSON, either
+{"rows": [...]} or {"error": "..."}.
 """
 
 import json
