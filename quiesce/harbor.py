@@ -33,7 +33,9 @@ def _needs_harbor(module: str) -> Any:
         return importlib.import_module(f"quiesce._harbor.{module}")
     except ModuleNotFoundError as error:
         advice = "Install it with: pip install 'harbor==0.26.*' 'quiesce[server]'"
-        raise ModuleNotFoundError(f"This needs {error.name}. {advice}", name=error.name) from error
+        raise ModuleNotFoundError(
+            f"quiesce.harbor needs {error.name}. {advice}", name=error.name
+        ) from error
 
 
 def __getattr__(name: str) -> object:

@@ -97,7 +97,12 @@ class LocalJob(LocalRollouts):
                 saved_steps = (anchor.step if anchor else None, self._logged_checkpoint())
                 step = max([candidate for candidate in steps if candidate in saved_steps] or steps)
                 if step < max(steps):
-                    log.warning("checkpoint %d has no snapshot: resuming from %d", max(steps), step)
+                    log.warning(
+                        "the checkpoint of step %d has no snapshot, so the job resumes from step "
+                        "%d",
+                        max(steps),
+                        step,
+                    )
             if anchor and anchor.step > step:
                 await self.engine.restore(
                     anchor=lambda older: older.step <= step, if_diverged=choice

@@ -337,7 +337,8 @@ class Restore(HookContext):
         """
         if self._snapshot is None:
             raise ValueError(
-                "there is no saved part, because the job is starting without a snapshot"
+                "this participant has no saved state to read, because the job is starting without "
+                "a snapshot"
             )
         return self._snapshot.part(self.participant)
 
@@ -546,7 +547,7 @@ def ranks(participants: Iterable[Participant]) -> list[list[Participant]]:
         check(participant)
         if participant.name in by_name:
             raise ValueError(
-                f"two participants are called {participant.name!r}; give one another name"
+                f"two participants are called {participant.name!r}; rename one of them"
             )
         by_name[participant.name] = participant
     callers: dict[str, set[str]] = {name: set() for name in by_name}

@@ -164,7 +164,9 @@ def _after_round_trip(value: Any) -> Any:
         return value
     read = {_json_key(key): _after_round_trip(item) for key, item in value.items()}
     if len(read) < len(value):
-        raise ValueError("two keys become the same string in JSON")
+        raise ValueError(
+            "two keys of a dict become the same string in JSON, as 1 and '1' do. Rename one"
+        )
     return read
 
 

@@ -60,7 +60,10 @@ class RestoreToken:
         if token.schema_version != 1:
             raise strict.BadInput(
                 "the restore token",
-                [f"version {token.schema_version}, not 1. Use the same quiesce release"],
+                [
+                    f"its format version is {token.schema_version}, but this release reads only "
+                    "1. Use the same quiesce release in both processes"
+                ],
             )
         return token
 

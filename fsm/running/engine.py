@@ -309,7 +309,8 @@ class SnapshotEngine:
         """
         if until not in (None, HANDED_OVER) or (token is not None and until is not None):
             raise ValueError(
-                f"until must be {HANDED_OVER!r} and cannot be combined with a token, got {until!r}"
+                f"until must be {HANDED_OVER!r} or None, and must be None if you pass a token. "
+                f"Got until={until!r}"
             )
         wanted = restore_steps.snapshot_selector(snapshot, anchor)
         options = RestoreOptions(wanted, if_none, if_bad, if_foreign, if_diverged)
@@ -722,8 +723,8 @@ class SnapshotEngine:
         """Become the store's only writer. `save` and `restore` do this for you (F6)."""
         if self._handed_over:
             raise ValueError(
-                "this engine passed its restore and its store to another process. Save in that "
-                "process, or call restore() here to start again"
+                "this engine no longer owns the store, because it handed its restore over to "
+                "another process. Save in that process, or call restore() here to start again"
             )
         await self._store_handle.open()
 

@@ -135,7 +135,8 @@ class ActivePause:
             raise ValueError(f"the policy version must be an int >= 0, not {version!r:.80}")
         if self._pausing.let_go.is_set():
             raise ValueError(
-                "this pause has ended. Call set_policy_version() inside the paused() block"
+                "cannot set the policy version, because this pause has ended. Call "
+                "set_policy_version() inside the paused() block"
             )
         await self._pausing.new_weights(version)
 

@@ -230,8 +230,8 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
                 await self.engine_context.store.withdraw()
         except (OSError, TimeoutError) as error:  # saves now have to wait for a restore
             log.warning(
-                "Could not undo the choice of snapshot after the rollback (%r). Call restore() "
-                "again before the next save",
+                "The restore was rolled back, but the store could not undo its record of that "
+                "restore (%r). Call restore() again before the next save",
                 error,
             )
 

@@ -242,7 +242,8 @@ class SaveSteps(OperationSteps, tables=SAVES):
         anchor = self.engine_context.anchor()
         if anchor is None and self.anchor is not None:
             raise TrainerMoved(
-                f"the checkpoint {self.anchor} is gone, and there is no newer checkpoint yet"
+                f"the trainer's checkpoint {self.anchor} is gone, and there is no newer "
+                "checkpoint yet"
             )
         self.anchor = anchor
 

@@ -344,7 +344,10 @@ class RlController:
             if entry.rollout_id in self._unsaved or entry.rollout_id in self.adrift
         }
         if names := join_names(name for name, _ in self._missed - before):
-            raise Unavailable(f"{names} are being recovered, and no agent server has them yet")
+            raise Unavailable(
+                f"the rollouts {names} are being recovered, and have not reached an agent server "
+                "yet"
+            )
 
     def _is_unfinished(self, rollout_id: str) -> bool:
         """Return whether the rollout is known, and is running or waiting to be sent."""
@@ -592,7 +595,8 @@ class RlController:
         unclaimed = [number for number in (*due, step) if self.replay.claimed_by(number) is None]
         if unclaimed:
             raise InvariantError(
-                f"Cannot commit step {unclaimed[0]}, which has claimed nothing. Call claim() first."
+                f"Cannot commit step {unclaimed[0]}, which has claimed no groups to train on. "
+                "Call claim() first."
             )
         steps = sorted(number for number in map(int, self.replay.claims) if number <= step)
         groups = [group for number in steps for group in self.replay.claimed_by(number) or ()]
@@ -730,7 +734,8 @@ class RlController:
                 if permit is None:
                     raise Refused(
                         RESTORED,
-                        f"Could not fork {point.parent}, because the job was restored meanwhile.",
+                        f"Could not fork {point.parent}, because the job was restored while the "
+                        "fork was being created.",
                     )
                 copies = (point.copies(name, shared).items() for name in names)
                 if rows := dict(chain.from_iterable(copies)):

@@ -143,7 +143,8 @@ class MutationPermit:
         """Raise `InvariantError` if the permit has expired, or its `kind` is not among `kinds`."""
         if not self._open:
             raise InvariantError(
-                f"The ledger was changed after the barrier mutation {self.kind!r} had ended."
+                f"The ledger was changed after its mutation({self.kind!r}) block had ended. Make "
+                "the change inside the block."
             )
         if self.kind not in kinds:
             raise InvariantError(

@@ -130,7 +130,9 @@ class ListPosition:
         """Parse a saved position. Raise ValueError if it is invalid or outside of its list."""
         position = strict.read(cls, state, "the loader's position")
         if not all(0 <= index < position.length for index in (position.next, *position.spare)):
-            raise ValueError(f"the loader's saved position is outside of its list ({position})")
+            raise ValueError(
+                f"the loader's saved position is outside of its list of tasks ({position})"
+            )
         return position
 
 
@@ -204,7 +206,10 @@ class ListLoader:
     def task(self, index: int) -> dict[str, Any]:
         """Return a shallow copy of the task at this index, or raise ValueError if there is none."""
         if not 0 <= index < self._position.length:
-            raise ValueError(f"prompt {index} is not in a list of {self._position.length} tasks")
+            raise ValueError(
+                f"prompt index {index} is out of range, because the loader has "
+                f"{self._position.length} tasks"
+            )
         return dict(self._tasks[index])
 
     def state_dict(self) -> dict[str, Any]:
@@ -217,7 +222,8 @@ class ListLoader:
         position = ListPosition.read(state)
         if difference := self._difference(position):
             _log.warning(
-                "The snapshot was taken with another data set (%s). Applying if_other=%r.",
+                "The snapshot was taken with another data set (%s). The restore continues with "
+                "the new data set, because if_other=%r.",
                 difference,
                 self._if_other,
             )

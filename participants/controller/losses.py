@@ -76,9 +76,9 @@ class RestoreLosses:
             _log.log(level, "%s", _summary(loaded, lost_turns))
         if staged.steps:
             _log.warning(
-                "The restore discarded the rows of steps %s (%d turns). The anchor says that the "
-                "checkpoint contains them, although the trainer had not committed them. Check "
-                "the step number in the Anchor that describes the checkpoint.",
+                "The restore discarded the rows of steps %s (%d turns). The trainer had not "
+                "committed those steps, but the checkpoint's Anchor says that they were trained. "
+                "Check the step number in that Anchor.",
                 *(sorted(staged.steps), sum(work.turns for work in staged.steps.values())),
             )
 
@@ -87,8 +87,8 @@ class RestoreLosses:
         if (work := self._discarded_steps.pop(step, None)) is not None:
             self._costs.redone(STEP_MISMATCH, work.turns, work.tokens)
             _log.warning(
-                "The trainer asks for step %d, which the restore discarded as trained, so %d saved "
-                "turns are lost. %s.",
+                "The trainer asks for step %d, but the restore treated that step as already "
+                "trained and discarded its rollouts, so %d saved turns are lost. %s.",
                 *(step, work.turns, SAME_NUMBER),
             )
 

@@ -179,7 +179,10 @@ class ControllerState:
         forks = ForkedGroups.read(records.get("forks", ()))
         late = tuple(records.get("late_steps", ()))
         if any(type(step) is not int or queue.claimed_by(step) is None for step in late):
-            raise ValueError(f"late_steps names a step that has claimed nothing: {late!r}")
+            raise ValueError(
+                "the controller's saved record 'late_steps' lists a step that has claimed no "
+                f"groups: {late!r}"
+            )
         return cls(
             ledger, queue, loader, strict.read(CostRecord, costs, "the run's costs"), forks, late
         )
@@ -308,7 +311,7 @@ def _align_with_checkpoint(
     if totals.trained_step > anchor:
         raise ValueError(
             f"step {totals.trained_step} was committed and its rows were deleted, but the "
-            f"trainer's checkpoint is from step {anchor}"
+            f"trainer's checkpoint is from step {anchor}, which is too old for this snapshot"
         )
     states: dict[str, RolloutState] = dict.fromkeys(trained, "trained")
     states |= dict.fromkeys(undone, "sealed")

@@ -127,7 +127,8 @@ class StepLoader:
     def put_back(self, index: int) -> None:
         """Raise ValueError, because only the trainer decides which prompts are repeated."""
         raise ValueError(
-            f"Cannot put prompt {index} back. Pass it to play() again in a later step."
+            f"Cannot return prompt {index} to the loader, because the trainer chooses each step's "
+            "prompts. Pass it to play() again in a later step."
         )
 
     def task(self, index: int) -> dict[str, Any]:
@@ -241,8 +242,8 @@ class StepRollouts:
         """Run and claim a step's rollouts. Return their ids, in the order of the tasks."""
         if enclosing_pause() is not None:
             _log.warning(
-                "Step %d waits until the block of paused() has ended. To evaluate inside the "
-                "block, use quiesce.rollouts.Runner.", step,
+                "Step %d waits until the paused() block has ended. To evaluate inside the block, "
+                "use quiesce.rollouts.Runner.", step,
             )  # fmt: skip
         for number, task in enumerate(tasks):
             as_json(task, "task", f"task {number} of step {step} is not JSON")

@@ -63,8 +63,8 @@ class TrainingQueue:
         claimed = self.ready(groups)
         if self.claimed_by(step) is not None or claimed is None:
             raise InvariantError(
-                f"Step {step} cannot claim {groups}. It has already claimed groups, or the "
-                "requested ones are not complete."
+                f"Step {step} cannot claim the requested groups ({groups}). Either the step has "
+                "already claimed its groups, or the requested ones are not all complete."
             )
         self.buffered = tuple(group for group in self.buffered if group not in claimed)
         self.claims[str(step)] = claimed

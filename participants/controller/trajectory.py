@@ -61,9 +61,9 @@ def _generations_of(row: Row) -> Iterator[CapturedChoice]:
     lengths = row["choice_lengths"]
     if (sum(choice_counts), sum(prompt_counts)) != (len(lengths), len(row["prompt_lengths"])):
         raise ValueError(
-            "the numbers of prompts and choices do not match the model calls. The row has "
-            f"{len(row['prompt_lengths'])} prompts and {len(lengths)} choices, but its calls "
-            f"account for {sum(prompt_counts)} and {sum(choice_counts)}"
+            "a training row is inconsistent: its numbers of prompts and choices do not match the "
+            f"model calls. The row has {len(row['prompt_lengths'])} prompts and {len(lengths)} "
+            f"choices, but its calls account for {sum(prompt_counts)} and {sum(choice_counts)}"
         )
     missing = [text.split() for text in json.loads(row.get("missing", "[]")) or [""] * turns]
     prompt_ids, generated = _token_columns(row)

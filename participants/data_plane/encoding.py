@@ -99,7 +99,10 @@ def decode_chunks(records: Iterable[Any]) -> dict[str, Chunk]:
         fits = parent.start < saved.start <= parent.stop if parent else saved.start == 0
         chunk = Chunk(parent, saved.start, _decode_numbers(saved.tokens).tobytes())
         if not fits or chunk.id != saved.id:
-            raise ValueError(f"token chunk {saved.id!r:.40} does not match its id or its parent")
+            raise ValueError(
+                f"token chunk {saved.id!r:.40} is damaged: its content does not match its id, or "
+                "its start does not fit its parent chunk"
+            )
         chunks[chunk.id] = chunk
     return chunks
 
@@ -123,7 +126,9 @@ def _span(chunks: Mapping[str, Chunk], chunk_id: str, start: int, stop: int) -> 
     """Return a range of a chunk's tokens. Raise ValueError if the chunk or range is invalid."""
     chunk = _get_chunk(chunks, chunk_id)
     if not 0 <= start < stop <= chunk.stop:
-        raise ValueError(f"token chunk {chunk_id} has no tokens from {start} to {stop}")
+        raise ValueError(
+            f"the range {start} to {stop} is empty or outside of token chunk {chunk_id}"
+        )
     return ChunkSpan(chunk, start, stop)
 
 

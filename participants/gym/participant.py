@@ -508,8 +508,9 @@ class Gym(Participant):
             )
         if alone := [name for name, others in found.items() if not others]:
             raise ValueError(
-                f"No other replica can take the rollouts of {merge.join_names(alone)}. Take a "
-                "snapshot with save_before(), and start a new server at the same address."
+                f"No other replica can take the rollouts of {merge.join_names(alone)}. Instead of "
+                "handing over, take a snapshot with save_before(), then start a replacement "
+                "server at the same address."
             )
 
     @contextlib.asynccontextmanager

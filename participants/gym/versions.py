@@ -121,8 +121,8 @@ class WeightsLog:
         if history.version == UNKNOWN_VERSION:
             log.warning(
                 "The version of the model servers' weights is unknown after this restore, so new "
-                "tokens are labelled -1. Load the checkpoint's weights inside job.new_weights(), "
-                "or inside engine.paused() with set_policy_version()."
+                "tokens are labelled with version -1. Load the checkpoint's weights inside "
+                "job.new_weights(), or inside engine.paused() with set_policy_version()."
             )
         return history
 

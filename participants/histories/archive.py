@@ -69,7 +69,8 @@ class RolloutArchive:
         else:
             if lost := self._errors.count:
                 log.warning(
-                    "Archiving in %s works again. Up to %d rollouts are missing there.",
+                    "Archiving in %s works again. Up to %d rollouts that finished while it was "
+                    "failing are not archived.",
                     *(self.folder, lost),
                 )
             self._errors.reset()

@@ -132,7 +132,8 @@ def actions_for(n: int | None, actions: Sequence[Action | None] | None) -> list[
     listed = list[Action | None]([None] * (1 if n is None else n) if actions is None else actions)
     if not listed or n not in (None, len(listed)):
         raise ValueError(
-            f"n is {n!r}, with {len(listed)} actions. Pass n >= 1, or one action for each fork."
+            f"Cannot fork with n={n!r} and {len(listed)} actions. Pass n >= 1, or one action for "
+            "each fork. If you pass both, n must equal the number of actions."
         )
     return listed
 

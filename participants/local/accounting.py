@@ -104,7 +104,7 @@ class LostCallTracker:
         if groups and self._is_recording_unchecked:
             self._is_recording_unchecked = False
             log.warning(
-                "Step %d has used rollouts, such as those of group %r, but no model call was "
+                "Step %d has consumed rollouts (of group %r, for example), but no model call was "
                 "recorded, so a crash would lose them. Check that this release of your trainer "
                 "calls play() and recorded(), and that consumed() comes after them.",
                 *(step, min(groups)),

@@ -149,9 +149,10 @@ class CatchUp:
     def _abandon(self, why: str) -> None:
         """Log a warning, and let all rollouts proceed without waiting for their saved order."""
         log.warning(
-            "Stopped waiting for the trainer to repeat its saved steps: %s. Saved turns are still "
-            "used, but repeated steps may get other batches. Check that the trainer resumed from "
-            "the snapshot's checkpoint, with the same data, batch size and number of workers.",
+            "Stopped waiting for the trainer to repeat the steps between its checkpoint and the "
+            "snapshot: %s. Saved turns are still used, but repeated steps may get other batches. "
+            "Check that the trainer resumed from the snapshot's checkpoint, with the same data, "
+            "batch size and number of workers.",
             why,
         )
         self.consumed.clear()

@@ -241,8 +241,9 @@ class HistoryStore:
         if step < self._saved_step:
             raise ValueError(
                 f"The trainer is at its checkpoint of step {step}, but the restored rollouts "
-                f"belong to that of step {self._saved_step}. Resume from that checkpoint, go back "
-                f"with restore(anchor=lambda anchor: anchor.step == {step}), or use an empty root."
+                f"belong to the checkpoint of step {self._saved_step}. Resume from the later "
+                f"checkpoint, go back with restore(anchor=lambda anchor: anchor.step == {step}), "
+                "or use an empty root."
             )
         self._saved_step = step
         self._note_schedule()

@@ -170,7 +170,7 @@ class Holder:
         if isinstance(obj, dict):
             return sorted_attributes(obj, self.leave_out) or None
         if libraries.is_native(kind):
-            raise ValueError(f"{self.kind} has fields in C, which its attributes do not show")
+            raise ValueError(f"{self.kind} keeps state in C code, which quiesce cannot inspect")
         is_custom = libraries.has_custom_pickling(kind)
         return sorted_attributes(obj, self.leave_out) if is_custom else None
 

@@ -236,7 +236,10 @@ async def play(
     if not callable(loop):
         raise ValueError("loop must be a function: write `lambda: agent_loop(...)`")
     if parent is None and turn is not None:
-        raise ValueError("`turn` is where a fork begins, so it needs a parent. Pass `parent` too.")
+        raise ValueError(
+            "`turn` was given without `parent`. Pass the rollout to fork as `parent`, or leave "
+            "out `turn`."
+        )
     options: RunOptions = await _call(rollouts, "run_options")
     task_json = _as_json(task, "task")
     journal = new_record("local", task_json.decode() if options.records_requests else "")

@@ -155,7 +155,9 @@ def _parts_in(saved: SavedPart, file: str) -> list[tuple[_StoredPart, Any]]:
     counts = Counter[str]()
     for part, _ in located:
         if part.number != counts[name := name_in(part.history)]:
-            raise ValueError(f"saved part {counts[name]} of rollout {name} is missing or repeated")
+            raise ValueError(
+                f"in the snapshot, part {counts[name]} of rollout {name} is missing or repeated"
+            )
         counts[name] += 1
     return located
 

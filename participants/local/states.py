@@ -271,7 +271,10 @@ class StateExporter:
                 if not only_verify and (
                     name := _reconnect(holder, before, reply, export.untouched)
                 ):
-                    raise Untrusted(f"{name!r} changes, and other code refers to it too")
+                    raise Untrusted(
+                        f"{name!r} changes, and other code refers to it too, so a restored copy "
+                        "cannot replace it"
+                    )
         except Untrusted:
             only_verify = True
             raise
@@ -295,7 +298,9 @@ class StateExporter:
             verdict = "differs from the saved one" if export.fingerprint else "cannot be verified"
             raise Untrusted(f"the restored state {verdict}, because its pickle may omit some of it")
         if export.fingerprint is None and (reason := self._find_unwatched(outside, seen)):
-            raise Untrusted(f"{reason}, and the snapshot does not say whether that had changed")
+            raise Untrusted(
+                f"{reason}, and the snapshot does not say whether it had changed before the save"
+            )
 
     def _find_unwatched(self, outside: OutsideState, seen: list[Any]) -> str:
         """Describe an excluded attribute, global or file that may hold unsaved state, or return "".

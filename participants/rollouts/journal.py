@@ -370,9 +370,9 @@ class Journal:
         event = self.next_event()
         if event is not None and self.issued >= event.issued:
             raise ReplayMismatch(
-                f"{method} {server}{route} is call {self.issued + 1}, but the saved run had made "
-                f"{event.issued} calls when it received {event.kind} {event.number}, which this "
-                "run has not received yet"
+                f"{method} {server}{route} is call {self.issued + 1}, but this run has not yet "
+                f"received {event.kind} {event.number}. The saved run received that after "
+                f"{event.issued} calls"
             )
         if self.unreplayed:
             return self._claim(server, method, route, digest)

@@ -146,7 +146,8 @@ class ProgramJournal(Journal):
         at = count - self._requests[number].kept if number in self._requests else 0
         if not 0 < at <= len(self._prefixes.get(number, ())):
             raise ValueError(
-                f"a request builds on item {count} of entry {number}, which the journal lacks"
+                f"a recorded request refers to item {count} of journal entry {number}, which the "
+                "journal lacks"
             )
         return self._prefixes[number][at - 1]
 

@@ -169,7 +169,10 @@ class _Outcomes:
                 if not any(_quotes(piece, waiting) for piece in outcome.pieces or ()):
                     self._built[number] = waiting.pop(number).build(self)
             if len(waiting) == count:
-                raise ValueError(f"the reply to call {min(waiting)} has circular references")
+                raise ValueError(
+                    f"the saved reply to call {min(waiting)} cannot be rebuilt, because saved "
+                    "replies have circular references to each other"
+                )
 
     def get(self, number: int) -> Reply | Failure | None:
         """Return the reply or failure of call `number`, or None if it has none."""
@@ -207,8 +210,8 @@ class _Outcome(Struct, gc=False):
             return Failure(self.error, self.message)
         if self.status is None or self.headers is None:
             raise ValueError(
-                "an outcome is neither a reply nor a failure. A recorded call's outcome needs a "
-                "status and headers, or an error and a message"
+                "a recorded call's outcome is neither a reply nor a failure. It needs a status "
+                "and headers, or an error and a message"
             )
         if self.body is not None:
             return Reply(self.status, self.headers, self.body.encode())

@@ -70,7 +70,7 @@ def inside_path(argument: str, path: object) -> str:
     """
     normal = posixpath.normpath(str(path))
     if not normal.startswith("/") or not normal.strip("/"):
-        raise ValueError(f"{argument}: {str(path)!r} must be an absolute path below /")
+        raise ValueError(f"{argument}: {str(path)!r} must be an absolute path, and not / itself")
     return normal
 
 
@@ -173,7 +173,8 @@ class _Program(RunningSandbox):
             self._setup_is_unknown = False
         if self._setup_is_unknown:
             raise IncompleteState(
-                "the sandbox's first save failed, so the changes made by its setup are unknown"
+                "the sandbox's first save failed, so later saves cannot tell which changes its "
+                "setup made"
             )
         # Check processes first, or one that ends during the copy could have half its files saved.
         expected = await self._processes.check()

@@ -133,7 +133,9 @@ class ExecSandbox(ToolSandbox):
         try:
             container = await self._provider.create(launch.name, launch.task)
         except Exception as error:
-            raise SandboxError(f"the provider cannot create a container: {error}") from error
+            raise SandboxError(
+                f"the sandbox provider cannot create a container: {error}"
+            ) from error
         await to_daemon(_write_container_id, folder, container)
         install_dir = INSTALL_DIR if self._records else TEMPORARY
         script, request = await to_daemon(self._installation, install_dir)

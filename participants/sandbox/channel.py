@@ -175,7 +175,10 @@ class Channel:
                         f"a restore would break an open connection to {report.peers[0]:.50}"
                     )
                 if foreign := [name for _, parent, name in state.processes if parent == 0]:
-                    raise IncompleteState(f"a restore would lose {foreign[0]!r} of `runsc exec`")
+                    raise IncompleteState(
+                        f"a restore would lose the process {foreign[0]!r}, which was started with "
+                        "`runsc exec`"
+                    )
                 yield state
             finally:
                 self._write(frames.THAW)

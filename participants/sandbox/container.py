@@ -138,7 +138,8 @@ class ContainerSandbox(ToolSandbox):
                 logs = await engines.run_program(self._engine.path, "logs", name, with_stderr=True)
                 raise SandboxError(
                     f"the container exited before it connected to quiesce: {logs[-500:]!r}. The "
-                    f"engine must run on this host, and let containers use {self._scratch.path}"
+                    "container engine must run on this host, and let containers use "
+                    f"{self._scratch.path}"
                 )
 
     async def _close(self, folder: Path) -> None:

@@ -136,8 +136,8 @@ class _RunningGvisor(RunningSandbox):
         size_bytes = sum(file.stat().st_size for file in folder.iterdir())
         if size_bytes > self._max_bytes:
             raise SandboxError(
-                f"the memory and the changed files have {size_bytes} bytes, "
-                f"and max_bytes is {self._max_bytes}"
+                f"the memory and the changed files have {size_bytes} bytes, which exceeds the "
+                f"sandbox's max_bytes of {self._max_bytes}"
             )
         files = {file.name: list(map(contents.add, _chunks(file))) for file in folder.iterdir()}
         index = contents.add(msgspec.json.encode(files))

@@ -40,8 +40,9 @@ def check_hidden(scratch: Path, visible: Iterable[Path]) -> None:
     for seen in visible:
         if scratch.resolve().is_relative_to(seen.resolve()):
             raise SandboxError(
-                f"programs would see each other in {seen}, which every sandbox can read. "
-                "Set `scratch`, where sandboxes keep their files, to a folder outside it."
+                f"programs would see each other's files, because `scratch` is inside {seen}, "
+                "which every sandbox can read. Set `scratch`, where sandboxes keep their files, "
+                "to a folder outside it."
             )
 
 
@@ -52,8 +53,8 @@ def relayed_ports(launch: Launch, ports: Iterable[int]) -> list[int]:
     gateway = urlsplit(launch.door)
     if gateway.hostname != "127.0.0.1" or gateway.port is None:
         raise SandboxError(
-            "this sandbox can reach the server's gateway only on 127.0.0.1. Do not pass "
-            "door_host to ProgramServer"
+            "this sandbox can reach its ProgramServer only on 127.0.0.1. Do not pass door_host to "
+            "ProgramServer"
         )
     return list({gateway.port, *ports})
 

@@ -61,14 +61,14 @@ def _check_scratch(folder: Path) -> None:
                 os.setxattr(file.fileno(), "user.quiesce", b"")
             except OSError as error:
                 raise SandboxError(
-                    f"the file system of {folder} has no user attributes ({error.strerror}), which "
-                    "programs and overlays need. Put `scratch` on ext4, XFS or Btrfs, or on a "
-                    "tmpfs of Linux 6.6 or newer"
+                    f"the file system of {folder} does not support extended user attributes "
+                    f"({error.strerror}), which programs and overlays need. Put `scratch` on "
+                    "ext4, XFS or Btrfs, or on a tmpfs of Linux 6.6 or newer"
                 ) from None
             if os.fstatvfs(file.fileno()).f_flag & os.ST_NOEXEC:
                 raise SandboxError(
-                    f"{folder} is mounted with noexec, so programs could run no file of theirs. "
-                    "Give another `scratch`"
+                    f"{folder} is mounted with noexec, so programs could not execute the files in "
+                    "their sandboxes. Give another `scratch`"
                 )
     except OSError as error:
         raise SandboxError(

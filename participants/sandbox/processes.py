@@ -379,7 +379,7 @@ class ProcessWatch:
                 f"{proc.label} is still busy" for proc in now.others.values() if proc.state == "R"
             ]
             if problem := _difference(now, expected) or "".join(busy[:1]):
-                raise SandboxError(f"its processes differ from the saved run: {problem}")
+                raise SandboxError(f"the sandbox's processes differ from the saved run: {problem}")
         self._setup = now
         return _summarize(now)
 
@@ -432,8 +432,8 @@ class ProcessWatch:
             if asyncio.get_running_loop().time() >= deadline:
                 self._patience_s = 0.0
                 raise IncompleteState(
-                    "its processes cannot be seen. All commands of a container must share one PID "
-                    "namespace, and its Python needs ctypes"
+                    "the sandbox's processes cannot be seen. All commands of a container must "
+                    "share one PID namespace, and its Python needs ctypes"
                 )
             await asyncio.sleep(POLL_S)
         return None

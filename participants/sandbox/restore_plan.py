@@ -82,8 +82,8 @@ def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
             to_write[path] = GONE
         elif _overwrote_needed_image(node, saved_node):
             raise SandboxError(
-                f"{display_path(path)} was changed, and the saved run had not changed it, "
-                "so the snapshot has no copy to restore"
+                f"{display_path(path)} was changed in this run but not in the saved run, so the "
+                "snapshot has no copy to restore it from"
             )
     return to_write
 
@@ -219,8 +219,9 @@ class RestorePlan:
             if self.setup is None or of_setup:
                 return True
             raise SandboxError(
-                f"{display_path(path)} holds the model's URL, and the saved run changed it. "
-                "The saved file has an outdated URL, and the new one lacks those changes"
+                f"{display_path(path)} holds the model's URL, and the saved run edited that file. "
+                "Neither version can be used: the saved one has an outdated URL, and the new one "
+                "lacks those edits"
             )
         is_read = self.running.has_services or (opened is not None and not opened.by_program)
         if not of_setup or not is_read or not set(raw(path).split(b"/")).isdisjoint(VARYING):
@@ -229,8 +230,9 @@ class RestorePlan:
         if private or (is_log and self._without_numbers(node) == self._without_numbers(saved_node)):
             return True
         raise SandboxError(
-            f"the setup wrote {display_path(path)} differently this time, "
-            "and its processes may rely on it"
+            f"the setup wrote {display_path(path)} differently this time than in the saved run. "
+            "Processes that the setup started may rely on the new content, so the saved file "
+            "cannot be restored"
         )
 
     def _was_written_by_setup(self, path: str, node: Node) -> bool:

@@ -430,8 +430,8 @@ class Workspace:
                 )
             where = min(differing)[0] if differing else _latin(self._layout.tops[0].path)
             raise StateRejected(
-                f"the image has other files than when the rollout was saved, "
-                f"in {display_path(where)}"
+                f"the image's files in {display_path(where)} have changed since the rollout was "
+                "saved"
             )
         tree = {path: node for page in pages for path, node in page.items()}
         return _Saved(tree, origin, frozenset(removed))
@@ -542,8 +542,8 @@ class Workspace:
         if size_bytes > self._max_bytes:
             path = max(unread, key=lambda path: _size_bytes(unread[path]), default="")
             raise SandboxError(
-                f"the changed files have {size_bytes} bytes, and max_bytes is {self._max_bytes}; "
-                f"the largest new one is {display_path(path)}"
+                f"the changed files have {size_bytes} bytes, which exceeds the sandbox's "
+                f"max_bytes of {self._max_bytes}; the largest new one is {display_path(path)}"
             )
         return unread
 

@@ -293,5 +293,7 @@ def _command_text(command: str) -> str:
 def _input(data: bytes | str) -> bytes:
     data = data.encode(errors="replace") if isinstance(data, str) else data
     if len(data) > MAX_INPUT_BYTES:
-        raise ValueError("A terminal takes at most 32 MiB at once. Put large files in the image.")
+        raise ValueError(
+            "A terminal takes at most 32 MiB of input at once. Put large files in the image."
+        )
     return data

@@ -132,7 +132,9 @@ async def _replace_folder(source: Exec, target: Exec, folder: str) -> None:
         try:
             await copy(target, how, path, data, user=ROOT)
         except CopyFailed as error:  # unlike unpacking, this does not depend on the agent's files
-            raise SandboxError(f"The clean copy could not be prepared. {error}") from None
+            raise SandboxError(
+                f"The new sandbox for clean_copy could not be prepared. {error}"
+            ) from None
 
     await copy(source, f'mkdir -p "$1"; ({PACK_FOLDER}) > {_ARCHIVE}', folder, user=ROOT)
     await prepare('rm -rf -- "$1"/* "$1"/.[!.]* "$1"/..?*', folder)

@@ -207,7 +207,10 @@ def resolved(env: Mapping[str, str]) -> dict[str, str]:
     for name, text in env.items():
         if found := _VARIABLE.fullmatch(text):
             if (value := os.environ.get(found[1], found[2])) is None:
-                raise ValueError(f"A task needs the environment variable {found[1]}. Set it.")
+                raise ValueError(
+                    f"A task's task.toml uses the environment variable {found[1]}, which is not "
+                    "set. Set it."
+                )
             values[name] = value
     return values
 
@@ -252,7 +255,10 @@ def _rewards(text: bytes) -> dict[str, Any]:
     except (ValueError, TypeError, OverflowError):
         values = {}
     if not values or not all(map(math.isfinite, values.values())):
-        raise _NoReward(f"The reward file has {text[:80]!r}, and not a finite number.")
+        raise _NoReward(
+            f"The reward file contains {text[:80]!r}, which is not a finite number or a JSON "
+            "object of such numbers."
+        )
     if len(values) == 1:
         return {"reward": next(iter(values.values()))}
     return {"rewards": values} | ({"reward": values["reward"]} if "reward" in values else {})

@@ -49,7 +49,10 @@ def task_sandbox(
         async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
             folder, config = describe(launch.task)
             if launch.command and launch.task.get("user"):
-                raise ValueError(f"{folder.parent} sets agent.user, which needs a TerminalAgent.")
+                raise ValueError(
+                    f"{folder.parent} sets agent.user, which only a TerminalAgent supports. Use "
+                    "one, or leave the task out."
+                )
             async with builds[key := f"{folder} {config.docker_image}"]:
                 if key not in images:
                     images[key] = await _image(folder, config)

@@ -213,7 +213,10 @@ class TerminalServer(Part[SavedTerminal]):
                     return _go_back(name, _request_id(key)[1], "its server has restarted")
                 retained = terminal.session.log
                 log.warning(
-                    "%s goes back to command %d: %s.", name, len(retained.commands) + 1, lost
+                    "%s is rewound to its terminal command %d, because %s.",
+                    name,
+                    len(retained.commands) + 1,
+                    lost,
                 )
                 why = f"{lost}. {FORK_ADVICE}" if branching.FORK in headers else str(lost)
                 return _go_back(name, _last_request_id(retained)[1], why)
@@ -259,7 +262,7 @@ class TerminalServer(Part[SavedTerminal]):
             return
         if request.position <= len(session.log.commands):  # the log is of another history
             session.saved = SavedTerminal()
-        raise CommandsLost("that state of its sandbox was not retained")
+        raise CommandsLost("the state of its sandbox at the requested command was not retained")
 
     # -- saves ---------------------------------------------------------------------------------
 
@@ -309,7 +312,11 @@ class TerminalServer(Part[SavedTerminal]):
                 elif session.log.point:
                     self._collector.note(session.log.point.state)
             except OSError as error:
-                log.warning("Could not retain a state of %s: %s", terminal.caller.rollout_id, error)
+                log.warning(
+                    "Could not retain a save point of the sandbox of %s: %s",
+                    terminal.caller.rollout_id,
+                    error,
+                )
 
     def _states(self) -> Iterator[State]:
         """Yield the sandbox states that may still go into a snapshot."""

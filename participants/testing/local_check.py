@@ -53,7 +53,8 @@ def check_local_loop(
     name = getattr(function, "__qualname__", type(function).__qualname__)
     if not callable(loop) or "<" in name or function.__module__ == "__main__":
         raise ValueError(
-            f"{loop!r} must be a function of a module, because new processes import it"
+            f"{loop!r} must be a module-level function outside the main script, because new "
+            "processes import it"
         )
     with tempfile.TemporaryDirectory(prefix="quiesce-local-") as folder:
         path = Path(folder, "verdicts.json")

@@ -183,7 +183,7 @@ class MemoryParticipant(Participant):
         async with _Call(self, "renew"):
             self._expect(attempt.fence, *(set(hold.HOLD.states) - {hold.OPEN}))
             if self._moved:
-                raise Refused("moved", f"{self.name} changed under the hold")
+                raise Refused("moved", f"{self.name} changed while it was paused")
             self._restart_lease(attempt.lease_s)
 
     async def resume(self, attempt: Attempt | Restore) -> None:
@@ -272,7 +272,8 @@ class MemoryParticipant(Participant):
         if self.staged is None:
             raise Refused(
                 "not_staged",
-                f"{self.name} cannot finish restore {restore.fence}: no items are loaded",
+                f"{self.name} cannot finish restore {restore.fence}: it has loaded no items from "
+                "the snapshot",
             )
         self.items, self._activated_by = self.staged, restore.fence
 

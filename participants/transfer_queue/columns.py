@@ -365,8 +365,8 @@ def _cell(key: str, name: str, value: Any, kinds: dict[str, str]) -> Any:
     dtype = _type(_kind(value))
     if kinds.setdefault(name, dtype) != dtype:
         raise ValueError(
-            f"row {key!r}, column {name!r}: {dtype} where earlier rows have {kinds[name]}. "
-            "TransferQueue allows one type per column, so use another column name"
+            f"row {key!r}, column {name!r}: the type is {dtype}, but earlier rows have "
+            f"{kinds[name]}. TransferQueue allows one type per column, so use another column name"
         )
     return value
 

@@ -140,8 +140,9 @@ class TransferQueue(_OnTransferQueue):
         if unreadable := await self.plane.unreadable():
             raise Skip(
                 SkipReason.PARTICIPANT,
-                f"TransferQueue cannot load a checkpoint with the type of column "
-                f"{', '.join(unreadable)}. Use another type, or save with TransferQueueRows.",
+                "TransferQueue cannot load this checkpoint again, because of the data type of "
+                f"column {', '.join(unreadable)}. Use another type, or save with "
+                "TransferQueueRows.",
             )
 
     async def precopy(self, attempt: Attempt) -> None:  # noqa: ARG002
@@ -418,7 +419,7 @@ def _save(folder: Path) -> None:
     """Write TransferQueue's checkpoint into the folder, or raise OSError."""
     if not folder.parent.is_dir():  # TransferQueue would create it again.
         raise FileNotFoundError(
-            f"Cannot write into {folder.parent}. The save has ended, and removed that folder."
+            f"Cannot write into {folder.parent}. That folder was removed when its save ended."
         )
     try:
         tq.save_checkpoint(folder)

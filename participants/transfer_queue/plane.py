@@ -257,7 +257,10 @@ class TransferQueuePlane:
         client = tq.get_client()
         for partition in await self._call("list partitions", client.async_get_partition_list()):
             if not await self._call("reset cursors", client.async_reset_consumption(partition)):
-                raise OSError(f"TransferQueue did not reset the cursors of partition {partition!r}")
+                raise OSError(
+                    f"TransferQueue did not reset the read cursors of partition {partition!r}, so "
+                    "consumers may not get its rows again"
+                )
 
     async def unreadable(self) -> list[str]:
         """Describe the columns that TransferQueue could save in a checkpoint but not load again."""
@@ -383,13 +386,15 @@ class TransferQueuePlane:
             get = tq.async_kv_batch_get(keys, partition, names)
             batch: TensorDict = await self._call("get rows", get)
         except ValueError as error:  # A row was cleared after it was looked up.
-            raise KeyError(f"partition {partition!r} lacks one of {keys}: {error}") from error
+            raise KeyError(
+                f"partition {partition!r} lacks one of the rows {keys}: {error}"
+            ) from error
         except OSError as error:
             if isinstance(error.__cause__, StorageKeyNotFoundError):
-                raise KeyError(f"partition {partition!r} lacks one of {keys}") from error
+                raise KeyError(f"partition {partition!r} lacks one of the rows {keys}") from error
             raise
         if len(batch) < len(keys):
-            raise KeyError(f"partition {partition!r} lacks one of {keys}")
+            raise KeyError(f"partition {partition!r} lacks one of the rows {keys}")
         return batch
 
     async def _call(self, what: str, call: Coroutine[Any, Any, T]) -> T:

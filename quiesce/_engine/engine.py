@@ -83,7 +83,10 @@ class Engine(SnapshotEngine):
             ValueError: The engine is already running.
         """
         if self._timer_runs:
-            raise ValueError("this engine is running already: enter running() once")
+            raise ValueError(
+                "this engine is running already. Do not enter running() again until its block has "
+                "ended"
+            )
         await self.open()
         self._warn_if_no_snapshot_will_come()
         self._timer_runs = True
@@ -251,9 +254,14 @@ def _check_arguments(
     `sources` has the optional arguments that must be functions, by name.
     """
     if not isinstance(config, EngineConfig):
-        raise ValueError(f"config is a {type(config).__name__}: use Config.from_mapping(...)")
+        raise ValueError(
+            f"config is a {type(config).__name__}, but must be a Config. Use "
+            "Config.from_mapping(...)"
+        )
     if isinstance(store, str | os.PathLike):
-        raise ValueError(f"store is a path: use FolderStore({os.fspath(store)!r})")
+        raise ValueError(
+            f"store is a path, but must be a store object: use FolderStore({os.fspath(store)!r})"
+        )
     if missing := [name for name in _STORE_MEMBERS if not hasattr(store, name)]:
         raise ValueError(
             f"{type(store).__name__} is not a store, because it lacks {', '.join(missing)}"

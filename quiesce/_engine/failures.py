@@ -148,7 +148,11 @@ def warn_if_skipped(outcome: SaveOutcome, total_s: float) -> None:
     """Warn if a save with a deadline was skipped, because no later save makes up for it."""
     needless = (SkipReason.NOTHING_CHANGED, SkipReason.STAYING_PAUSED)
     if isinstance(outcome, Skipped) and outcome.reason not in needless:
-        log.warning("no snapshot within %.0f s: %s", total_s, _failure_reason(outcome))
+        log.warning(
+            "no snapshot was saved within the deadline of %.0f s: %s",
+            total_s,
+            _failure_reason(outcome),
+        )
 
 
 def _is_trainer_failure(outcome: SaveOutcome) -> bool:

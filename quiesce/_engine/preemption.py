@@ -293,7 +293,7 @@ class NoticePoller:
     def _fire(self, name: object, left_s: float) -> float:
         """Record that a notice has fired, and return the seconds for its save."""
         self._end_s = min(self._end_s, now_s() + _clamped(left_s))
-        log.warning("notice from %s: %.0f s are left for a last snapshot", name, left_s)
+        log.warning("preemption notice from %s: %.0f s are left for a last snapshot", name, left_s)
         return _clamped(left_s)
 
 

@@ -127,12 +127,15 @@ class ContainerEnvironment(CommandEnvironment):
 
     def _check_settings(self) -> None:
         if self.refusal or self._host_mounts:
-            raise SandboxError(self.refusal or "Mounts cannot be saved. Leave them out.")
+            raise SandboxError(
+                self.refusal
+                or "Mounts of host folders cannot be saved. Remove them from the trial's settings."
+            )
         model_host = urlsplit(self.recorder.origin).hostname if self.recorder else None
         if others := set(self.network_policy.allowed_hosts) - {model_host}:
             raise SandboxError(
-                f"The task may reach {min(others)}, but quiesce can allow only the host of the "
-                'agent\'s base URL. Set network_mode = "public".'
+                f"The task's network policy allows {min(others)}, but quiesce can allow only the "
+                'host of the agent\'s base URL. Set network_mode = "public".'
             )
 
     async def stop(self, delete: bool) -> None:  # noqa: ARG002

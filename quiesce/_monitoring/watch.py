@@ -346,8 +346,8 @@ def _warn_if_latest_deleted(root: Path, restored: str | None) -> None:
     try:
         if missing := deleted_latest_snapshot(root):
             log.warning(
-                "%s: the latest snapshot, %s, was deleted from outside, so this restore went "
-                "back to %s",
+                "%s: the latest snapshot, %s, was deleted by something other than quiesce, so "
+                "this restore went back to %s",
                 *(root, missing, restored or "nothing"),
             )
     except OSError as error:

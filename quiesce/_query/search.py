@@ -110,7 +110,8 @@ class Search:
                     )
                 return
         raise Failed(
-            f"Snapshots keep being deleted while they are read ({self.snapshot}). Try again."
+            "Each snapshot was deleted while this command was reading it (the last was "
+            f"{self.snapshot}). Try again."
         )
 
     def runs(self, *, every: bool = False) -> list[FoundRun]:
@@ -202,7 +203,10 @@ def _archive_files_at(argument: str) -> list[Path]:
         return [path]
     files = archive_files.files_in(path)
     if not files and path.name == FOLDER and path.is_dir():
-        raise Failed(f"{argument} has no kept rollouts yet: no finished one was archived there")
+        raise Failed(
+            f"{argument} has no kept rollouts yet, because no finished rollout has been archived "
+            "there"
+        )
     return files
 
 

@@ -260,7 +260,7 @@ class ResultsFile:
                     )
             except ValueError as error:
                 raise JobError(
-                    f"{self._file.path}, line {number}, is not as it was written: {error}. Remove "
+                    f"{self._file.path}, line {number}, is damaged or was edited: {error}. Remove "
                     "all lines of that task to play it again, or use another --out."
                 ) from None
             data += line

@@ -252,8 +252,8 @@ class BatchRun:
             return
         if earlier.samples != self._settings.samples:
             raise JobError(
-                f"{self.folder} has {earlier.samples} samples of each task. Pass --samples "
-                f"{earlier.samples}, or use another --out."
+                f"{self.folder} has {earlier.samples} samples of each task, and that number "
+                f"cannot change. Pass --samples {earlier.samples}, or use another --out."
             )
         changes = self._settings.changes_since(earlier)
         if changes and (self.folder / results_file.RESULTS_FILE).exists():

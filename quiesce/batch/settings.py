@@ -131,13 +131,13 @@ class BatchSettings:
             (self.reexecute or self.clean_copy) and not self.has_sandbox
         ):
             raise ValueError(
-                "--reexecute and --clean-copy need --image or a folder of Harbor tasks, and "
-                "--reexecute needs --agent too."
+                "--reexecute and --clean-copy need --image or a folder of Harbor tasks. "
+                "--reexecute also needs --agent."
             )
         if self.agent is not None:
             if self.check or self.read_only or self.env or self.max_turns:
                 flags = "--check, --read-only, --env and --max-turns"
-                raise ValueError(f"{flags} go with --command, and not with --agent.")
+                raise ValueError(f"{flags} can be used only with --command, not with --agent.")
             if not self.has_sandbox:
                 return self.agent
             return TerminalAgent(
@@ -159,7 +159,9 @@ class BatchSettings:
         """Build a `Tool` for each --tool option. Raises ValueError for an unknown tool name."""
         forkable = {*self.forkable} - ({SANDBOX} if self.has_sandbox else set())
         if unknown := {*self.tool_modes, *forkable} - self.tools.keys():
-            raise ValueError(f"There is no tool {min(unknown)}. Add it with --tool.")
+            raise ValueError(
+                f"There is no tool {min(unknown)}, but another option names it. Add it with --tool."
+            )
         tools = {}
         for name, target in self.tools.items():
             mode: Any = self.tool_modes.get(name)

@@ -22,7 +22,7 @@ def _run(args: argparse.Namespace) -> int:
     """Run `quiesce adopt`, and return its exit code."""
     root = root_of(args.root)
     if not args.folder.strip():
-        raise Failed("the folder's name is empty: is a variable unset?", USAGE)
+        raise Failed("the name of the folder to adopt is empty: is a variable unset?", USAGE)
     folder = args.folder if (root / args.folder).exists() else long_id(args.folder)
     adopted = rename_back(root, folder, args.key)
     print_result(args, asdict(adopted), [str(adopted)])

@@ -72,7 +72,7 @@ def _run(args: argparse.Namespace) -> int:
     saving = {name: planning.turns_are_kept(*save) for name, save in saves.items()}
     if all(cost.lost >= 1 for cost in saving.values()):
         raise Failed(
-            f"no interval helps a job that crashes every {job.mtbf_s:g} s, with turns of "
+            f"no snapshot interval helps a job that crashes every {job.mtbf_s:g} s, with turns of "
             f"{job.turn_s:g} s and pauses of {job.pause_s:.4g} s; check the units",
             USAGE,
         )

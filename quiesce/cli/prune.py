@@ -51,9 +51,9 @@ def _run(args: argparse.Namespace) -> int:
         pruned = do(root, rule, time.time(), key=args.key)
     except SnapshotRejected as error:
         raise Failed(
-            f"nothing is deleted, because the newest snapshot does not verify, and you "
-            f"may need an older one: {error}; restore(if_bad='older') sets the bad snapshot aside "
-            "and tries an older one"
+            "nothing is deleted, because the newest snapshot fails verification and you may need "
+            f"an older one. The error is: {error}. restore(if_bad='older') sets the bad snapshot "
+            "aside and tries an older one"
         ) from error
     except BlockingIOError as error:
         raise Failed(
@@ -73,7 +73,7 @@ def _run(args: argparse.Namespace) -> int:
 def _rule(args: argparse.Namespace) -> PruneRule:
     """Build the rule for what to delete. Raises `Failed` if the options do not give one."""
     if args.keep is None and args.older_than is not None:
-        raise Failed("--older-than goes with --keep N; for abandoned snapshots, use --left", USAGE)
+        raise Failed("--older-than needs --keep N; for abandoned snapshots, use --left", USAGE)
     if args.keep is None and args.left is None:
         raise Failed("choose what to delete with --keep N or --left AGE", USAGE)
     return PruneRule(args.keep, args.older_than or 0.0, args.left)

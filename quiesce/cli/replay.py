@@ -118,8 +118,9 @@ def _import_agents(name: str) -> dict[Kind, Any]:
         if isinstance(found, VerifiersAgent):
             # Its loop would only read the saved episode back, and so pass after any change.
             raise Failed(
-                f"Cannot check {name}, because a verifiers episode needs its tools. "
-                "A restore starts over the rollouts whose requests have changed.",
+                f"Cannot check {name}, because a verifiers episode cannot be replayed without its "
+                "tools. If your change alters a rollout's requests, that rollout starts over "
+                "after a restore.",
                 USAGE,
             )
         if isinstance(found, TerminalAgent):
@@ -173,7 +174,7 @@ def _selected(arguments: argparse.Namespace) -> Iterator[StoredHistory]:
     known = ", ".join(sorted(agents - {""}))
     if agents and not any_selected:
         hint = f"its agents are: {known}" if arguments.agent and known else "see quiesce rollouts"
-        raise Failed(f"no rollout there matches; {hint}", USAGE)
+        raise Failed(f"no rollout matches the given ids or --agent; {hint}", USAGE)
     if arguments.agent is None and len(agents - {""}) > 1 and not arguments.ids:
         print_problem(
             "replay", f"these rollouts come from several agents ({known}); --agent selects one"

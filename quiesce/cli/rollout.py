@@ -69,7 +69,9 @@ def _run(args: argparse.Namespace) -> int:
     wanted = args.turns or [range(NO_END)]
     turns = [number for number in range(1, count + 1) if any(number in some for some in wanted)]
     if args.turns and not turns:
-        raise Failed(f"--turns names no turn of {name}, which has {counted(count, 'turn')}", USAGE)
+        raise Failed(
+            f"--turns selects no turn of {name}, which has {counted(count, 'turn')}", USAGE
+        )
     head, chosen = summary(found, readable), set(turns)
     if file is not None:
         file.write_text(page(name, head, list(sections(readable, chosen))), encoding="utf-8")

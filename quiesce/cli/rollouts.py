@@ -86,7 +86,7 @@ def _range(text: str) -> tuple[float, float]:
     if least is None or most is None or not (low or high) or "..." in text:
         raise argparse.ArgumentTypeError(f"{text!r} is not a range such as 1..5, 1.., ..5 or 1")
     if least > most:
-        raise argparse.ArgumentTypeError(f"{text!r} is empty: put the lower end first")
+        raise argparse.ArgumentTypeError(f"{text!r} is an empty range: put the lower end first")
     return least, most
 
 

@@ -252,7 +252,8 @@ def _check_command_forks(earlier: BatchSettings, env: dict[str, str]) -> None:
     """Raise `Failed` unless the programs of a run can be started again from its save points."""
     if not earlier.forkable:
         raise Failed(
-            "Rollouts run with --command cannot be forked, unless the run had --forkable sandbox.",
+            "The rollouts of this --command run cannot be forked, because it was started without "
+            "`--forkable sandbox`.",
             USAGE,
         )
     if missing := ", ".join(sorted(earlier.env.keys() - env.keys())):

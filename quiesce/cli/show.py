@@ -48,7 +48,9 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 def _run(args: argparse.Namespace) -> int:
     """Run `quiesce show`, and return its exit code."""
     if args.path is None and not args.why_not:
-        raise Failed("name a snapshot, or a root (see quiesce show --help)", USAGE)
+        raise Failed(
+            "give the path of a snapshot or of a snapshot root (see quiesce show --help)", USAGE
+        )
     # Imported here because it loads every participant, which would slow other subcommands.
     from quiesce._query import inspection
 

@@ -61,7 +61,7 @@ def _check(args: argparse.Namespace) -> int:
     """Model-check the state machines. Return 0 if invariants hold and expected transitions fire."""
     size = (args.servers, args.faults)
     if (args.servers is None) != (args.faults is None):
-        raise Failed("--servers and --faults go together", USAGE)
+        raise Failed("pass both --servers and --faults, or neither", USAGE)
     check, broken = Check((size,) if None not in size else SIZES), False
     for result in check.results():
         print_json(asdict(result), indent=None) if args.json else print_lines([result])

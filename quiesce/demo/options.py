@@ -118,23 +118,28 @@ class Options:
         if self.env not in ENVS:
             raise ValueError(f"--env must be one of {', '.join(ENVS)}, not {self.env!r}")
         if self.sabotage == "double_effect" and self.env.startswith(NEMO_GYM):
-            raise ValueError("--sabotage double_effect is for --env frozenlake or programs")
+            raise ValueError(
+                "--sabotage double_effect works only with --env frozenlake or programs"
+            )
         if self.env == PROGRAMS:
             self._check_programs()
         if self.lose is not None:
             self._check_lose()
         if self.policy == "llm" and self.env not in (*ENVS[:2], f"{NEMO_GYM}:blackjack"):
-            raise ValueError(f"--env {self.env} is for --policy scripted: the LLM is too small")
+            raise ValueError(
+                f"--env {self.env} works only with --policy scripted, because the demo's LLM is "
+                "too small for it"
+            )
         if self.llm != DEFAULT_LLM and self.policy != "llm":
-            raise ValueError("--llm is for --policy llm")
+            raise ValueError("--llm works only with --policy llm")
         if self.turns is not None and self.env != "frozenlake":
-            raise ValueError("--turns is for --env frozenlake")
+            raise ValueError("--turns works only with --env frozenlake")
         if self.turns is not None and not 2 <= self.turns <= MAX_TURNS:
             raise ValueError(f"--turns must be from 2 to {MAX_TURNS}, not {self.turns}")
         if self.rewind and self.crashes < REWIND_AFTER_KILL:
             raise ValueError(
-                f"--rewind goes back after kill {REWIND_AFTER_KILL}, so --crashes must be at "
-                f"least {REWIND_AFTER_KILL}"
+                f"--rewind restores an older snapshot after crash number {REWIND_AFTER_KILL}, so "
+                f"--crashes must be at least {REWIND_AFTER_KILL}"
             )
 
     def _check_lose(self) -> None:
@@ -142,7 +147,7 @@ class Options:
         if self.lose not in (*LOSSES, ALL):
             raise ValueError(f"--lose must be {', '.join(LOSSES)} or {ALL}, not {self.lose!r}")
         if self.env != "frozenlake":
-            raise ValueError("--lose is for --env frozenlake")
+            raise ValueError("--lose works only with --env frozenlake")
         if self.crashes or self.rewind or self.restore_onto or self.sabotage == "flip_bit":
             raise ValueError(
                 "--lose does not restore the job, so leave out --crashes, --rewind, "
@@ -152,7 +157,7 @@ class Options:
     def _check_programs(self) -> None:
         """Raise ValueError if an option conflicts with `--env programs`."""
         if self.gym_python is not None or self.model_server != "vllm_model":
-            raise ValueError(f"--gym-python and --model-server are for --env {NEMO_GYM}")
+            raise ValueError(f"--gym-python and --model-server work only with --env {NEMO_GYM}")
         if self.sabotage == "double_effect" and not self.crashes:
             raise ValueError(
                 "--sabotage double_effect only acts after a restore: give --crashes 1 or more"

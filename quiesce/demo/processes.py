@@ -221,4 +221,7 @@ def _own_ports() -> Iterator[int]:
             own.bind(f"\0quiesce ports {first}")
             own.detach()  # open until the process ends
             return itertools.cycle(range(first, first + PORTS_EACH))
-    raise OSError("cannot reserve ports, because over 60 other processes have reserved all blocks")
+    raise OSError(
+        "cannot reserve ports, because other demo processes have reserved all 63 port ranges. "
+        "Wait for some to end"
+    )

@@ -132,5 +132,5 @@ async def _discard(_: Message) -> None:
 def _first(found: list[T], what: str) -> T:
     """Return the first item, or raise LookupError saying that there is no `what` yet."""
     if not found:
-        raise LookupError(f"--sabotage has nothing to break: there is no {what} yet")
+        raise LookupError(f"--sabotage has nothing to damage, because there is no {what} yet")
     return found[0]

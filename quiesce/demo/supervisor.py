@@ -263,7 +263,8 @@ class Supervisor:
         self._sabotage(sabotage.leave_tmp)
         if not self.places.evidence.is_file():
             raise DemoFailed(
-                f"the trainer left no evidence for the audit:\n{self.mortal.tail('trainer')}"
+                "the trainer did not write the evidence file that the audit checks. Its log ends "
+                f"with:\n{self.mortal.tail('trainer')}"
             )
         found = json.loads(self.places.evidence.read_text(encoding="utf-8"))
         evidence = Evidence(

@@ -289,8 +289,8 @@ class TrainPump:
         self.anchor = self.anchors.newest()
         if self.anchor.step != self.rl.step:
             raise ValueError(
-                f"the checkpoint is of step {self.anchor.step}, the ledger of step {self.rl.step}. "
-                "Restore the snapshot that belongs to this checkpoint"
+                f"the checkpoint is from step {self.anchor.step}, but the restored rollouts are "
+                f"at step {self.rl.step}. Restore the snapshot that belongs to this checkpoint"
             )
 
     async def run(self, steps: int | None = None) -> None:

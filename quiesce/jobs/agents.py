@@ -89,9 +89,14 @@ class CommandAgent:
             check_choice("sandbox", self.sandbox, SandboxKind)
         has_verifier = _plays_harbor_tasks(self) and "reward" not in self.options
         if clean_copy_folders(self.clean_copy) and self.check is None and not has_verifier:
-            raise ValueError("clean_copy needs a check, or the verifiers of Harbor tasks.")
+            raise ValueError(
+                "clean_copy needs a `check` command, or Harbor tasks that have their own verifiers."
+            )
         if (self.image is None and self.sandbox is None) == ("sandbox" not in self.options):
-            raise ValueError("A command needs either an image folder or options['sandbox'].")
+            raise ValueError(
+                "A CommandAgent needs either an image (`image` or `sandbox`) or "
+                "options['sandbox'], but not both."
+            )
         if self.check is not None and "reward" in self.options:
             raise ValueError("Give a command either a check or options['reward'], not both.")
 
@@ -222,7 +227,8 @@ def _terminal_function(named: Callable[..., Any] | str) -> Callable[..., Any]:
         inspect.signature(function).bind("task", "terminal")
     except TypeError:
         raise ValueError(
-            f"An agent with a sandbox is a function of (task, terminal), but {named!r:.80} is not."
+            f"An agent with a sandbox must take the arguments (task, terminal), but {named!r:.80} "
+            "does not."
         ) from None
     return function
 
@@ -234,7 +240,10 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
     async def play(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
         harbor = dict(task) if FOLDER_FIELD in task else {}
         if clean_copy and not harbor:
-            raise ValueError("This task has no verifier. Pass clean_copy to terminal.exec instead.")
+            raise ValueError(
+                "The agent's clean_copy applies only to a Harbor task's verifier, and this task "
+                "has no verifier. Pass clean_copy to terminal.exec instead."
+            )
         connection, result = TerminalConnection(http, dict(task)), None
         terminal = Terminal(connection, harbor.get("user"))
         tool = terminal if inspect.iscoroutinefunction(function) else BlockingTerminal(terminal)

@@ -103,6 +103,9 @@ class Steps(StepRollouts):
             if not self._loader.has(prompt):
                 await self.rl.drop(group, OTHER_PROMPTS)
         if resized := self.rl.groups_of_other_size():
-            log.warning("%d saved groups are played again: group_size has changed.", len(resized))
+            log.warning(
+                "%d saved groups will be played again, because group_size has changed.",
+                len(resized),
+            )
         for group in resized:
             await self.rl.drop(group, REDRAWN)

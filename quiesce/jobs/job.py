@@ -139,7 +139,7 @@ class Job:
         cluster = cluster_of(cluster)
         if cluster and not cluster.shared_folder and agent_options.get("write_ahead"):
             raise ValueError(
-                "write_ahead needs a folder that all nodes have. Turn it off, or pass "
+                "write_ahead needs a folder that all nodes share. Turn it off, or pass "
                 "cluster=RayCluster(shared_folder=True)."
             )
         self._runtime = Runtime(self._store, specs, config_of(config), cluster)
@@ -505,8 +505,8 @@ class Job:
             or (in_background and self._step > self._version + 1)
         ):
             raise ValueError(
-                "job.play() runs in another task, so the job cannot tell which step has been "
-                "trained. Pass step=... to new_weights() and checkpoint()."
+                "job.play() runs in another asyncio task, so the job cannot tell which step has "
+                "been trained. Pass step=... to new_weights() and checkpoint()."
             )
         return self._step
 
@@ -543,4 +543,7 @@ def _task_list(tasks: Iterable[Task]) -> list[Task]:
 def _check_not_paused(method: str) -> None:
     """Raise ValueError if `method` was called inside a block that pauses rollouts."""
     if enclosing_pause() is not None:
-        raise ValueError(f"Rollouts are paused inside this block. Call job.{method}() after it.")
+        raise ValueError(
+            "Rollouts are paused inside the enclosing `with` block, such as new_weights(). Call "
+            f"job.{method}() after that block."
+        )

@@ -128,7 +128,7 @@ class SupervisorProcess:
         try:
             await asyncio.wait([report, all_up], return_when=asyncio.FIRST_COMPLETED)
             if report.done():
-                raise JobError(report.result() or "The job's servers exited while they started.")
+                raise JobError(report.result() or "The job's servers exited during startup.")
             all_up.result()
         finally:
             report.cancel()

@@ -63,7 +63,10 @@ class Runtime:
         cluster: RayCluster | None = None,
     ) -> None:
         if not isinstance(root := getattr(store, "root", None), Path):
-            raise ValueError(f"A job needs a folder, or a store that has one, not {store!r:.80}.")
+            raise ValueError(
+                "A job needs a folder path, or a store with a local folder (such as FolderStore), "
+                f"not {store!r:.80}."
+            )
         self.root, self.plane, self.barrier = root, MemoryDataPlane(), AsyncBarrier()
         self._store, self._specs, self._config = store, specs, config
         self._stack = contextlib.AsyncExitStack()

@@ -256,7 +256,8 @@ def server_specs(
     if isinstance(agent, CommandAgent):
         if named:
             raise ValueError(
-                "An agent that is a command cannot call `tools`. Put its tools into its image."
+                "A CommandAgent cannot call `tools`. Leave out that argument, and install the "
+                "tools in the agent's image."
             )
     elif not isinstance(agent, str | TerminalAgent):
         loop_of(agent)
@@ -293,7 +294,9 @@ def _model_urls(model: str | Sequence[str]) -> list[str]:
     models: Sequence[Any] = model if isinstance(model, list | tuple) and model else [model]
     urls = [base_url(url, "model") for url in models]
     if any(url.path.rstrip("/").endswith("/completions") for url in urls):
-        raise ValueError("model is the server's base URL. Remove what follows /v1 from it.")
+        raise ValueError(
+            "`model` must be the model server's base URL. Remove everything after /v1."
+        )
     return [str(url).rstrip("/").removesuffix("/v1") for url in urls]
 
 
@@ -310,8 +313,9 @@ def _check_codec(name: str, tool: Tool, serializer: Serializer) -> None:
     in_script = type(tool.codec).__module__ == "__main__" and serializer.is_of_script(tool.app)
     if in_script or any(map(serializer.is_copied, members)):
         raise ValueError(
-            f"The codec of the tool {name} would get a copy of its app's state. Create the codec "
-            "at the top level of the app's module, which must not be your script, and pass that."
+            f"The codec of the tool {name} would get a copy of its app's state in the worker "
+            "process, and so would not save the real state. Create the codec at the top level of "
+            "the app's module, which must not be your script, and pass that."
         )
 
 
@@ -401,8 +405,8 @@ class _Agent:
         """Build the ASGI app of the named agent server, or program server for a command."""
         if context.has_private_root and getattr(self.agent, "forkable", False):
             raise ValueError(
-                "A forkable sandbox needs a folder that all nodes have. Turn forkable off, or pass "
-                "cluster=RayCluster(shared_folder=True)."
+                "A forkable sandbox needs a folder that all nodes share. Turn forkable off, or "
+                "pass cluster=RayCluster(shared_folder=True)."
             )
         transports = {server: context.network.transport_to(server) for server in self.urls}
         for server, url in self.urls.items():

@@ -124,7 +124,10 @@ class SideRollouts:
             raise JobError(f"The agent failed in {name}: {history.error}")
         keys = [entry.row for entry in turns_of(history.journal) if entry.row]
         if not history.rows.keys() >= set(keys):
-            raise JobError(f"Some tokens of {name} are missing. Play it again.")
+            raise JobError(
+                f"The captured tokens of some model calls of {name} are missing. Play the rollout "
+                "again."
+            )
         reply = wire.RunReply(
             rollout_id=name, attempt_index=history.run, result=history.result, result_digest="",
             rows=tuple(keys), turns=len(keys), replayed=0,

@@ -125,7 +125,7 @@ class Stream:
         self.set_version(step)
         if self.rl.lacks_claims:
             log.warning(
-                "No snapshot knows which groups the checkpoint of step %d was trained on. Some "
+                "No snapshot records which groups the checkpoint of step %d was trained on. Some "
                 "tasks may be trained on a second time, with new rollouts.", step,
             )  # fmt: skip
             await self._redraw(self.rl.waiting_groups(), "they may have been trained on")

@@ -114,11 +114,18 @@ class VerifiersAgent:
         real_s, own_s = (now - then for now, then in zip(episode.clocks_s(), began_s, strict=True))
         was_paused = real_s - own_s > MAX_PAUSED_SHARE * real_s
         if was_paused and any(part.is_timeout for part in (played, *played.traces)):
-            raise ends.Outage(ends.SANDBOX, "a timeout of verifiers counted the job's pauses")
+            raise ends.Outage(
+                ends.SANDBOX,
+                "the episode hit a timeout of the verifiers library, which counted the time that "
+                "the job was paused",
+            )
         if not self._env.complete(played):
             raise _error_of(played)
         if player.trained - {trace.id for trace in played.traces}:
-            raise ends.Outage(ends.SANDBOX, "verifiers discarded an attempt that had taken turns")
+            raise ends.Outage(
+                ends.SANDBOX,
+                "the verifiers library discarded an attempt that had already called the model",
+            )
         if any(t.is_timeout and player.turns[t.id] > t.num_turns for t in played.traces):
             raise ends.Outage(ends.SANDBOX, UNSEEN_TURN)  # the reply was on its way to verifiers
         return _result_of(played, player.trained)

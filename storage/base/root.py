@@ -200,7 +200,8 @@ class BaseRoot(RootBackend):
         left = self.left()
         if left:
             log.warning(
-                "%s: a plain restore() ignores %d abandoned snapshots. `quiesce list` says why",
+                "%s: restore() ignores %d abandoned snapshots unless you name one. `quiesce list` "
+                "says why",
                 self.path,
                 len(left),
             )

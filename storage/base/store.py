@@ -148,7 +148,9 @@ class BaseDraft(ABC):
     def raise_if_failed(self) -> None:
         """Raise OSError if the draft was marked as failed."""
         if self.failed is not None:
-            raise OSError(errno.EIO, f"this snapshot cannot be sealed: {self.failed}", self.id)
+            raise OSError(
+                errno.EIO, f"this snapshot cannot be sealed for publishing: {self.failed}", self.id
+            )
 
     def check_files_match(self) -> None:
         """Raise OSError unless the existing files match the registered ones in path and size."""
@@ -340,8 +342,8 @@ class BaseStore(Store, Generic[D]):
         self._check_open()
         if (fence.root, fence.incarnation) != (self._root.uuid, self.incarnation):
             raise ValueError(
-                f"{fence} does not belong to this root's current incarnation ({self.incarnation}). "
-                "It is from another root or trainer start. Get a new one from fence()"
+                f"{fence} is from another root or another trainer start. This root's current "
+                f"incarnation (trainer start) is {self.incarnation}. Get a new fence from fence()"
             )
         return await self._run(self._begin, fence)
 
@@ -353,8 +355,9 @@ class BaseStore(Store, Generic[D]):
         if not self._lineage_recorded:
             if self._at_open:
                 raise ValueError(
-                    f"{self._root.path} holds {self._at_open[0]}: call Engine.restore() before the "
-                    f"first save (or, on the store, restored(None) to start from nothing)"
+                    f"{self._root.path} already holds {self._at_open[0]}, which has not been "
+                    "restored: call Engine.restore() before the first save (or, on the store, "
+                    "restored(None) to start from nothing)"
                 )
             self._restored(None, sequence=0)
         return self._new_draft(fence)
@@ -650,7 +653,10 @@ class BaseStore(Store, Generic[D]):
         """Return the draft as this store's draft type, or raise TypeError."""
         if isinstance(draft, self._drafts):
             return draft
-        raise TypeError(f"{draft!r} is not a draft of a {type(self).__name__}")
+        raise TypeError(
+            f"{draft!r} is not a draft of a {type(self).__name__}. Pass the result of this "
+            "store's begin()"
+        )
 
 
 def _check_keep_latest(keep_latest: int) -> None:

@@ -38,7 +38,12 @@ class BucketAddress:
         bucket = Bucket(self.place)
         # With another endpoint in this node's environment, the same URL names another bucket.
         if bucket.read("root.json") != self.identity:
-            raise OSError(errno.ENOENT, "this node does not see the trainer's root", bucket.name)
+            raise OSError(
+                errno.ENOENT,
+                "this node does not see the trainer's root at this URL. Check that both use the "
+                "same endpoint",
+                bucket.name,
+            )
         return NodeUploader(bucket, root)
 
 

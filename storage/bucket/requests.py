@@ -86,7 +86,10 @@ _WINDOW = 4  # pieces of one object in flight at a time
 def create_client(url: str) -> ObjectStore:
     """Create a client without sending a request. Raises ValueError or obstore's errors."""
     if "://" not in url:
-        raise ValueError("give a URL such as s3://bucket/run7; a folder needs a FolderStore")
+        raise ValueError(
+            "this is not a URL. Give a URL such as s3://bucket/run7, or use a FolderStore for a "
+            "folder"
+        )
     if why := unexpanded(urlsplit(redacted_url(url)).netloc):
         raise ValueError(why)
     if url.startswith("file://~"):
@@ -185,7 +188,7 @@ def _credentials(session: Session) -> S3Credential:
     """Return botocore's current credentials in obstore's format, or raise LookupError."""
     found = session.get_credentials()
     if found is None:
-        raise LookupError("no credentials were found")
+        raise LookupError("no AWS credentials were found")
     keys = found.get_frozen_credentials()
     return {
         "access_key_id": keys.access_key,

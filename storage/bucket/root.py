@@ -321,7 +321,11 @@ class BucketRoot(Root):
         """Download one file into `folder`. Raises `SnapshotRejected` if it is missing or wrong."""
         *above, name = entry.path.split("/")
         if {"", ".", ".."} & {*above, name} or "\0" in entry.path:
-            raise SnapshotRejected(manifest.id, repr(entry.path), "not a path in a snapshot")
+            raise SnapshotRejected(
+                manifest.id,
+                repr(entry.path),
+                "the manifest lists it, but it is not a valid path in a snapshot",
+            )
         fd = durable.open_below(self.path, (folder, *above), make_from=1)
         try:
             file = HashingWriter(

@@ -352,7 +352,7 @@ def read_chunks(name: str, directory_fd: int | None = None) -> Iterator[bytes]:
         fd = os.open(name, _READ, dir_fd=directory_fd)
         with closing(fd):
             if not stat.S_ISREG(os.fstat(fd).st_mode):
-                raise OSError(errno.EINVAL, "not a file")
+                raise OSError(errno.EINVAL, "not a regular file")
             while chunk := os.read(fd, 1 << 20):
                 yield chunk
 
@@ -376,7 +376,7 @@ def read_file(path: Path | str, limit_bytes: int, directory_fd: int | None = Non
     for chunk in read_chunks(str(path), directory_fd):
         data += chunk
         if len(data) > limit_bytes:
-            raise OSError(errno.EFBIG, f"longer than {limit_bytes} bytes", str(path))
+            raise OSError(errno.EFBIG, f"the file is longer than {limit_bytes} bytes", str(path))
     return bytes(data)
 
 

@@ -25,7 +25,7 @@ def resolve_user_path(user_path: os.PathLike[str] | str) -> Path:
         raise ValueError("the path is empty: is a variable unset? For the current folder, pass '.'")
     if text.startswith("~") and (os.path.isfile(text) or is_root(text)):
         log.warning(
-            "Using the existing %s, instead of expanding ~ to the home folder",
+            "Using %s because it exists, instead of expanding ~ to the home folder",
             os.path.abspath(text),
         )
         return Path(text).absolute()

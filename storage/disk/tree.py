@@ -167,7 +167,9 @@ def _walk_below(
     `strict`.
     """
     if not levels:
-        raise OSError(errno.ELOOP, f"folders are nested more than {MAX_LEVELS} deep", str(path))
+        raise OSError(
+            errno.ELOOP, f"folders are nested more than {MAX_LEVELS} levels deep", str(path)
+        )
     files: list[tuple[Path, int]] = []
     with durable.error_context("list directory", path):
         names = sorted(name for name in os.listdir(fd) if name not in skip)

@@ -304,7 +304,9 @@ class Publisher:
             return there
         except OSError as error:
             log.warning(
-                "%s: not known yet whether it is published: %s. Checking again", draft.id, error
+                "%s: could not check whether the snapshot is published (%s). Checking again",
+                draft.id,
+                error,
             )
             return None
 

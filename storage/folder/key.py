@@ -47,7 +47,11 @@ def load_key(key_or_path: bytes | Path | str | None, root: Path | None = None) -
         return _read_key_file(variables[KEY_FILE], KEY_FILE, root)
     for name in (KEY, KEY_FILE):
         if name in variables:  # A secret that failed to arrive must not turn signing off.
-            raise OSError(errno.EINVAL, "set but empty: fill it in, or unset it", name)
+            raise OSError(
+                errno.EINVAL,
+                "this environment variable is set but empty. Fill it in, or unset it",
+                name,
+            )
     return None
 
 
@@ -87,7 +91,11 @@ def _validated_key(key: bytes, source: str) -> bytes:
     """
     key = key.rstrip(b"\r\n")
     if not key:
-        raise OSError(errno.EINVAL, f"an empty key; {MAKE_ONE}", source)
+        raise OSError(errno.EINVAL, f"the signing key is empty; {MAKE_ONE}", source)
     if is_blank(key):
-        log.warning("%s has only blanks or quotes, so anyone can guess it; %s", source, MAKE_ONE)
+        log.warning(
+            "%s has only whitespace or quotes, so anyone can guess the signing key; %s",
+            source,
+            MAKE_ONE,
+        )
     return key

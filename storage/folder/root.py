@@ -471,8 +471,9 @@ class Root(BaseRoot):
             raise OSError(errno.EOVERFLOW, why, str(self.path / whose))
         if found > begun:
             log.warning(
-                "%s: %s was written by a trainer whose start is not recorded here. It was copied "
-                "here, or %s was lost. This trainer start gets the next free number, %d",
+                "%s: %s was written by a trainer whose start is not recorded in this root. Either "
+                "it was copied here, or the folder %s was lost. This trainer continues with the "
+                "next free incarnation number, %d",
                 *(self.path, known, self._lineage.name, found + 1),
             )
         self.incarnation = 1 + max(begun, found)

@@ -173,7 +173,9 @@ class FolderStore(BaseStore[FolderDraft]):
             task.cancel()
         if left := await self._executor.end(self._publishing, CLOSE_WAIT_S):
             log.warning(
-                "Released %s while this work was still running: %s", self.root, ", ".join(left)
+                "Closed the store and unlocked %s while this work was still running: %s",
+                self.root,
+                ", ".join(left),
             )
         self._logs.clear()  # Open files would prevent unmounting the volume.
         self._root.release()

@@ -84,7 +84,7 @@ def strict_loads(data: bytes) -> Any:
             object_pairs_hook=_reject_duplicate_keys,
         )
     except RecursionError:
-        raise ValueError("nested too deeply") from None
+        raise ValueError("the JSON is nested too deeply") from None
 
 
 def _reject_nan_or_infinity(text: str) -> Any:
@@ -103,5 +103,7 @@ def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(result) != len(pairs):
         counts = Counter(name for name, _ in pairs)
         repeated = sorted(name for name, count in counts.items() if count > 1)
-        raise ValueError(plain(f"the same key twice: {', '.join(repeated[:MAX_NAMED])}"))
+        raise ValueError(
+            plain(f"a JSON object has the same key twice: {', '.join(repeated[:MAX_NAMED])}")
+        )
     return result

@@ -85,8 +85,8 @@ def eligible(snapshots: Iterable[str], records: Iterable[LineageRecord]) -> list
         limit = order_of(record.restored)
         if limit >= record.at:
             raise ValueError(
-                f"record {record.at} claims to have restored {record.restored}, which is newer "
-                "than the record"
+                f"lineage record {record.at} claims to have restored {record.restored}, which is "
+                "newer than the record"
             )
         record = _governing_record(limit, in_order)
         # A restored snapshot is on the line even if it has no record of its own.

@@ -180,7 +180,9 @@ class MemoryDraft(BaseDraft):
     def file_sizes(self) -> dict[str, int]:
         """Return each file's size by path. Raises FileNotFoundError if the draft was deleted."""
         if self.name not in self._drafts:
-            raise FileNotFoundError(ENOENT, "the unpublished folder is gone", self.name)
+            raise FileNotFoundError(
+                ENOENT, "the folder of this unpublished snapshot was deleted", self.name
+            )
         return {path: len(content) for path, content in self.content.items()}
 
     def write_manifest(self, data: bytes) -> None:

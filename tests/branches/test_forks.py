@@ -156,7 +156,7 @@ async def test_a_server_refuses_a_fork_that_nobody_has_announced(root):
         ({"turn": 3}, ValueError, "has 2 finished turns"),
         ({"turn": -1}, ValueError, "has 2 finished turns"),
         ({"n": 0}, ValueError, "n >= 1"),
-        ({"n": 2, "actions": ["1"]}, ValueError, "2, with 1 actions"),
+        ({"n": 2, "actions": ["1"]}, ValueError, "n=2 and 1 actions"),
         ({"actions": "left"}, ValueError, r"\[action\]"),
         ({"actions": [7]}, ValueError, "ToolCalls .* not 7"),
     ],

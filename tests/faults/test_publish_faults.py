@@ -82,7 +82,7 @@ def test_a_failed_seal_is_not_tried_again(tmp_path: Path) -> None:
             with pytest.raises(OSError, match="injected"):
                 await store.seal(draft, body())
         (tmp_path / draft.name / "manifest.json").unlink()
-        with pytest.raises(OSError, match=r"cannot be sealed: sealing ended with .*injected"):
+        with pytest.raises(OSError, match=r"for publishing: sealing ended with .*injected"):
             await store.seal(draft, body())
         with pytest.raises(OSError, match="cannot be sealed"):
             await store.publish(draft)

@@ -365,7 +365,7 @@ def test_a_save_that_begins_too_late_does_not_bring_its_folder_back(
             return await real(function)
 
         monkeypatch.setattr(operation, "in_thread", late)
-        with pytest.raises(FileNotFoundError, match="save has ended"):
+        with pytest.raises(FileNotFoundError, match="its save ended"):
             await part.cut(seen)
         assert not (store.root / draft.name).exists()
         await store.close()

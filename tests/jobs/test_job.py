@@ -404,7 +404,7 @@ async def test_a_server_that_cannot_start_is_named_with_the_cause(model, tmp_pat
         ({"model": "localhost:8000"}, "must start with http"),
         ({"model": "http://host/v1/chat/completions"}, "base URL"),
         ({"model": []}, "URL is missing"),
-        ({"tools": [agents.counter]}, "tools is a dict"),
+        ({"tools": [agents.counter]}, "`tools` must be a dict"),
         ({"tools": {"policy": agents.counter}}, "cannot name a tool"),
         ({"tools": {"sql": 3}}, "must be an ASGI app"),
         ({"tools": {"http://host:1": agents.counter}}, "both at"),

@@ -298,7 +298,7 @@ def test_a_mistake_gets_one_line(folder, tasks, line, status, problem):
     [
         (("typo", "p0_g0"), "no folder typo"),
         (("out", "p0_g0", "-n", "1", "--say", "a", "--say", "b"), "at least 2"),
-        (("out", "p0_g0"), "--command cannot be forked"),
+        (("out", "p0_g0"), "--command run cannot be forked"),
     ],
 )
 def test_a_fork_that_cannot_be_made_is_refused(tmp_path, monkeypatch, capsys, line, problem):

@@ -145,7 +145,7 @@ def test_9_after_a_replay_that_strays_it_is_handed_off(jobs, whole, show):
         job.begin(arguments=["--extension", "/home/agent/stray.js"], files={"~/stray.js": STRAYS})
         end = job.end()
         show(f"one more message in call 7: replay_mismatch, handoff, {end}")
-        assert "replay_mismatch in its replay" in job.log("agent")
+        assert "replay_mismatch while resuming by replay" in job.log("agent")
         assert_same(end, whole(PI))
         assert_went_on(job, end, "handoff", KILLED_IN)
         assert (end.calls, end.effects, end.counts["replay_mismatch"]) == (CALLS, 1, 1)
@@ -159,7 +159,7 @@ def test_9_with_other_tools_it_starts_over_on_the_image(jobs, whole, show):
         end = job.end()
         show(f"other tools: replay_mismatch twice, start over, {end}")
         for way in ("replay", "handoff"):
-            assert f"replay_mismatch in its {way}" in job.log("agent")
+            assert f"replay_mismatch while resuming by {way}" in job.log("agent")
         assert (end.counts["replay_mismatch"], end.counts["started_over"]) == (2, 1)
         assert (end.files, end.listing) == (whole(PI).files, whole(PI).listing)
         assert end.messages[1:] == whole(PI).messages[1:]  # the system prompt names the tools

@@ -98,7 +98,7 @@ async def test_a_save_gives_way_to_recovered_runs_that_are_still_on_their_way(ro
     await job.begin()
     delays_recovered_runs(job, 5.0)
     job.replace("agent")
-    assert "no agent server has them yet" in str(await job.trainer.does(job.trainer.engine.save()))
+    assert "not reached an agent server" in str(await job.trainer.does(job.trainer.engine.save()))
     await asyncio.sleep(5.0)
     await goes_on_after_a_crash(job, await job.save())
 

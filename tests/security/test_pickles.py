@@ -162,7 +162,7 @@ def test_a_key_is_a_file_of_its_owner_or_in_the_environment(
     assert key.load_key(None) == b"another"
     with pytest.raises(ValueError, match="inside the snapshot root"):
         FolderStore(tmp_path, key=file)
-    for wrong, said in ((tmp_path / "none", "make one"), (b"\n", "an empty key")):
+    for wrong, said in ((tmp_path / "none", "make one"), (b"\n", "key is empty")):
         with pytest.raises(OSError, match=said):
             key.load_key(wrong)
 

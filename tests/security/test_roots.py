@@ -117,7 +117,7 @@ async def test_folders_nested_without_end_cost_one_snapshot_and_no_start(
         tried()
     store = FolderStore(root, key=KEY.encode())
     await store.open()
-    with pytest.raises(SnapshotRejected, match="nested more than 100 deep"):
+    with pytest.raises(SnapshotRejected, match="nested more than 100 levels deep"):
         await newest(store)
     saved = await newest(store, if_bad="older")
     assert saved is not None

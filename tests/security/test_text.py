@@ -278,7 +278,7 @@ def test_odd_values_are_one_sentence_at_most(
         (b"[" * 100_000, "cannot be read"),
         (b"[" * 900 + b"]" * 900, "cannot be read"),
         (b'{"pid": ' + b"9" * 5000 + b"}", "cannot be read"),
-        (None, "not a file"),
+        (None, "not a regular file"),
     ],
 )
 def test_a_status_that_is_none(

@@ -357,4 +357,4 @@ async def test_a_single_model_server_keeps_its_version_with_a_warning(root, capl
     job.models.down = {"a"}
     asyncio.get_running_loop().call_later(10, job.models.down.clear)
     assert await job.origins() == {("a", 1)}
-    assert caplog.text.count("may come back with other weights") == 1
+    assert caplog.text.count("may have other weights") == 1

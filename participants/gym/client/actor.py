@@ -865,7 +865,10 @@ class GymCoordinator:
             ValueError: A server is not an agent server, or listens on a Unix socket.
         """
         if any(server.kind != "agent" or server.socket for server in servers):
-            raise ValueError("Only agent servers with a URL can be added while a job runs.")
+            raise ValueError(
+                "Only agent servers with a URL can be added while a job runs. One of these "
+                "servers is of another kind, or listens on a Unix socket."
+            )
         self._client.add(servers)
         self._liveness.update_services()
         names, left_s = {server.name for server in servers}, _countdown(timeout_s)

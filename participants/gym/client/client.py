@@ -436,10 +436,13 @@ def _check_servers(servers: Iterable[GymServer]) -> tuple[GymServer, ...]:
     for server in listed:
         placement.check_server(server.name)
         if names[server.name] > 1:
-            raise ValueError(f"two Gym servers are called {server.name!r}; give one another name")
+            raise ValueError(f"two Gym servers are called {server.name!r}; rename one of them")
     for service, replicas in placement.services(names).items():
         if len({server.kind for server in listed if server.name in replicas}) > 1:
-            raise ValueError(f"{service!r} has servers of several kinds; give one another name")
+            raise ValueError(
+                f"the replicas of {service!r} are servers of several kinds. Rename some, so that "
+                "each service has one kind"
+            )
     return listed
 
 

@@ -127,8 +127,8 @@ class DeltaReceiver:
             self.forget()
             raise Refused(
                 wire.UNKNOWN_DELTA,
-                "The message has only the changes since a version that this process lacks. Send "
-                "the complete lists.",
+                "The message has only the changes to an earlier version of its lists, and this "
+                "process does not have that version. Send the complete lists.",
             )
         for name, new in received.items():
             if not delta.since:

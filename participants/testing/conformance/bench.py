@@ -367,12 +367,12 @@ on_bench, on_disk = run_by(run), run_by(partial(run, on_disk=True))
 
 async def refuse() -> None:
     """Raise `Refused`, to simulate a participant that rejects a step."""
-    raise Refused("told_to", "the suite makes this step fail")
+    raise Refused("told_to", "the conformance suite makes this step fail on purpose")
 
 
 async def lose() -> None:
     """Raise `Unavailable`, to simulate a lost message or response."""
-    raise Unavailable("the suite loses this message or its answer")
+    raise Unavailable("the conformance suite simulates the loss of this message or its response")
 
 
 def _check_json_values(outcome: SaveOutcome) -> SaveOutcome:

@@ -86,7 +86,8 @@ class _Check:
         new.restore(records)
         if found := difference(_state(new.export()), _state(records)):
             raise SessionCheckFailed(
-                f"after import_session, export_session gives another state: {found}"
+                "after import_session, export_session gives another state than the one that was "
+                f"imported: {found}"
             )
         return new
 

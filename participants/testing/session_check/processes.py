@@ -113,7 +113,7 @@ class ServerProcess:
         try:
             response = self._pipe.recv()
         except EOFError:
-            raise SessionCheckFailed("the server's process ended") from None
+            raise SessionCheckFailed("the server's process ended unexpectedly") from None
         if isinstance(response, SessionCheckFailed):
             raise response
         return response

@@ -71,7 +71,9 @@ class ComparingTransport(httpx.AsyncBaseTransport):
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         if self._failure.done():
-            raise httpx.ConnectError("the check has ended", request=request)
+            raise httpx.ConnectError(
+                "the request was not sent, because the session check has ended", request=request
+            )
         await request.aread()
         if subscribes(request):
             return response_of(NO_SUBSCRIPTION)

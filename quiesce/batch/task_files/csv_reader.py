@@ -116,7 +116,9 @@ def _read_header(lines: Iterator[str], options: TableOptions) -> tuple[Header, I
     if title:
         raise _make_unclear_header_error(*title)
     if options.header_line:
-        raise ReadError(f"The file ends at line {number}. Correct --header-line.")
+        raise ReadError(
+            f"The file ends at line {number}, before the header. Correct --header-line."
+        )
     raise ReadError("The file has no tasks. Check that it was saved completely.")
 
 

@@ -49,7 +49,10 @@ async def try_out(places: DemoPaths) -> None:
         finally:
             await boxes.stop(name)
         if "FAILED (failures=" not in ended.output:
-            raise SandboxError(f"the tests of {name} do not fail as they should: {ended.output}")
+            raise SandboxError(
+                f"the tests of {name} should fail before the agent has fixed its code, but they "
+                f"reported no failure: {ended.output}"
+            )
 
 
 def folders(places: DemoPaths) -> list[str]:

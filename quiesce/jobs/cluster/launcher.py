@@ -190,7 +190,10 @@ class RayServers:
     async def _vacate(self, engine: Engine, shards: Sequence[_Shard], limit_s: float) -> None:
         """Save, move the shards' rollouts to other replicas, and restart the shards elsewhere."""
         names = [name for shard in shards for name in shard.names]
-        log.warning("Ray is draining the node of %s. Moving them.", join_names(names))
+        log.warning(
+            "Ray is draining the node of %s. Moving those servers to other nodes.",
+            join_names(names),
+        )
         with contextlib.suppress(Unavailable):  # The servers of another node may still be moving.
             await self.gym.until_up(limit_s / 2)
         replacements = await self.gym.stand_ins(names, min(RESPONSE_TIMEOUT_S, limit_s / 4))
@@ -258,7 +261,11 @@ class RayServers:
                     shard.started.set_exception(_start_error(error))
                     return
                 why = "Its Ray actor is gone." if isinstance(error, Unavailable) else error
-                log.warning("Restarting the relay of %s. %s", join_names(shard.names), why)
+                log.warning(
+                    "Restarting the relay (the Ray actor) that runs %s. %s",
+                    join_names(shard.names),
+                    why,
+                )
                 await self._publish()
                 await asyncio.sleep(min(failures - 1, MAX_BACKOFF_S))
 

@@ -80,7 +80,10 @@ class JobNetwork:
         response = await self._pools[address].handle_async_request(outgoing)
         if HEADER in response.headers:  # An agent must not take this for the reply of its tool.
             await response.aclose()
-            raise httpx.ConnectError(f"{server} or its caller has moved to another node")
+            raise httpx.ConnectError(
+                f"the request to {server} failed, because that server or its caller has moved "
+                "to another node"
+            )
         return response
 
     def transport(self, server_of: Callable[[httpx.URL], str]) -> httpx.AsyncBaseTransport:

@@ -33,7 +33,7 @@ async def drawn(tmp_path):
     ("checkpoints", "chosen", "resumed", "warning"),
     [
         ([2, 4], None, 4, ""),
-        ([2, 4, 6], None, 4, "checkpoint 6 has no snapshot: resuming from 4"),
+        ([2, 4, 6], None, 4, "step 6 has no snapshot, so the job resumes from step 4"),
         ([2], None, 2, ""),
         ([2, 4], 2, 2, ""),
     ],

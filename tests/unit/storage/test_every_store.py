@@ -268,7 +268,7 @@ async def test_a_part_that_is_still_written_stops_the_seal(start: Start) -> None
         part.document("state", 1)
         with pytest.raises(OSError, match=r"still being written: leave .*/late"):
             await store.seal(draft, body())
-    with pytest.raises(OSError, match=r"cannot be sealed: .*still being written"):
+    with pytest.raises(OSError, match=r"cannot be sealed.*still being written"):
         await store.publish(draft)
 
 

@@ -86,7 +86,10 @@ class ExternalEpisode:
     def __init__(self, work: Callable[[ExternalEpisode], Awaitable[Any]]) -> None:
         self._run: Scheduler = current_run()
         if self._run is None:
-            raise RuntimeError("This agent runs only in a Job, `quiesce run` or an AgentServer.")
+            raise RuntimeError(
+                "This agent was called outside a rollout. Run it in a Job, with `quiesce run` or "
+                "in an AgentServer."
+            )
         self._work, self._transport = work, self._run.transport
         self._task: asyncio.Task[None] | None = None
         self._events = deque[tuple[dict[str, Any], _EpisodeCall | None]]()

@@ -232,7 +232,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if found is None:
             known = ", ".join(self._router.services)
             raise httpx.ConnectError(
-                f"no server {request.url.host!r} here (known: {known})", request=request
+                f"this agent server knows no server {request.url.host!r} (known: {known})",
+                request=request,
             )
         return found
 

@@ -458,9 +458,9 @@ class ServerGate:
             if self.part.live_runs() and not take_over:
                 raise Refused(
                     wire.FOREIGN_ROOT,
-                    f"This server has rollouts of another job, whose root is {current.root}. Give "
-                    "this job servers of its own, or end those rollouts with "
-                    "restore(if_foreign='take_over').",
+                    "This server has rollouts of another job, whose snapshot root has the id "
+                    f"{current.root}. Give this job servers of its own, or end those rollouts "
+                    "with restore(if_foreign='take_over').",
                 )
             self._adopt(fence)
         elif current is None or fence > current:
@@ -694,6 +694,6 @@ def _check_folder(message: wire.Commit) -> None:
     if not names.is_draft_of(message.fence, message.folder):
         raise Refused(
             wire.BAD_REQUEST,
-            f"folder: {message.folder[:MAX_SHOWN]!r} is not the unpublished folder of "
-            f"{message.fence}: send the name that the store gave it",
+            f"folder: {message.folder[:MAX_SHOWN]!r} is not the unpublished folder of the save "
+            f"{message.fence}. Send the folder name that the store chose for that save",
         )

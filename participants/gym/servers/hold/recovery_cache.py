@@ -85,8 +85,8 @@ class RecoveryCache(Generic[T]):
         if fence is not None and message.incarnation < fence.incarnation:
             raise Refused(
                 wire.STALE_FENCE,
-                "This notice of lost servers is refused, because it comes from a trainer that a "
-                f"newer one ({fence}) has replaced.",
+                "This request to recover the rollouts of lost servers is refused, because a newer "
+                f"trainer ({fence}) has replaced the one that sent it.",
             )
 
     async def _read(self, message: Recall) -> None:
@@ -99,7 +99,9 @@ class RecoveryCache(Generic[T]):
         try:
             parts = placement.parts_of(part.kind, placement.service_of(part.name), message.files)
         except ValueError:
-            raise Refused(wire.BAD_REQUEST, "files: expected gym/<kind>/<server>/<file>") from None
+            raise Refused(
+                wire.BAD_REQUEST, "files: each path must have the form gym/<kind>/<server>/<file>"
+            ) from None
         for owner, files in parts.items():
             stage = wire.Stage(
                 fence=Fence("", 0, 0), label="recall", timeout_s=0.0, snapshot=message.snapshot,

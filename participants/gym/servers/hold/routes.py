@@ -199,7 +199,8 @@ def _check_control(message: wire.Control) -> None:
     if not 0 < len(fence.root) <= 128 or fence.incarnation < 0 or fence.sequence < 0:
         raise Refused(
             wire.BAD_REQUEST,
-            "fence must have a root of 1 to 128 characters, and an incarnation and a sequence >= 0",
+            "fence.root must have 1 to 128 characters, and fence.incarnation and fence.sequence "
+            "must be >= 0",
         )
     for name in ("timeout_s", "lease_s"):
         seconds = getattr(message, name, 1.0)

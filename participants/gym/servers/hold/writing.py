@@ -295,8 +295,8 @@ class Writer:
             elif not compact:
                 raise Refused(
                     wire.BUSY,
-                    f"Cannot write {log.name}.jsonl, because {key} is still changing. "
-                    "This save fails.",
+                    f"Cannot write {log.name}.jsonl, because the record of {key} is still "
+                    "changing. This save fails.",
                 )
             if lines.size_bytes >= BATCH_BYTES:
                 lines, is_complete = await new.add(log, lines), False

@@ -56,7 +56,10 @@ class Admission:
             remote_error: The error message for callers on other hosts, if the server has no token.
         """
         if any(name in request.headers for name in _BROWSER_HEADERS):
-            raise Refused(wire.FOREIGN, "a web page may not call this server")
+            raise Refused(
+                wire.FOREIGN,
+                "the request has a browser's headers, and a web page may not call this server",
+            )
         if self._secret is not None:
             if not _has_token(request, self._secret):
                 raise Refused(wire.UNAUTHORIZED, OTHER_TOKEN)

@@ -146,7 +146,7 @@ def parse_message(kind: type[T], body: bytes, what: str) -> T:
     try:
         data = strict_loads(body)
         if strict.is_too_deep(data, body):
-            raise ValueError(f"{what} is nested more than {limits.NESTING} deep")
+            raise ValueError(f"{what} is nested more than {limits.NESTING} levels deep")
         return strict.read(kind, data, what)
     except ValueError as problem:  # not JSON, or BadInput
         raise Refused(wire.BAD_REQUEST, str(problem)[: limits.DETAIL]) from None
@@ -352,7 +352,7 @@ def join_url(base: httpx.URL, route: bytes) -> httpx.URL:
     Raises Refused(bad_request) if the route could escape the path of `base` (W28).
     """
     if not route.startswith(b"/"):
-        raise Refused(wire.BAD_REQUEST, "the request target must be a path")
+        raise Refused(wire.BAD_REQUEST, "the request's URL must be a path that begins with '/'")
     path = base.raw_path.rstrip(b"/")
     if path and ".." in segments(route):
         raise Refused(wire.BAD_REQUEST, "write the path without '..', encoded or not")

@@ -75,9 +75,9 @@ def pickled(values: dict[str, Any], server: Any) -> str:
         named = {f"{name}[session_id]": value for name, value in values.items()}
         raise ValueError(
             f"`{_path_to_fault(named, [server])}` cannot be pickled ({error}). Leave it out in "
-            "`__getstate__` and recreate it in `__setstate__`. Or give "
-            "`checkpointed_nemo_server` the names of the other dictionaries as `sessions`, "
-            'or pass `sessions="replay"` or a `codec`.'
+            "`__getstate__` and recreate it in `__setstate__`. Or give `checkpointed_nemo_server` "
+            "the names of only the dictionaries that it should save as `sessions`, or pass "
+            '`sessions="replay"` or a `codec`.'
         ) from error
 
 

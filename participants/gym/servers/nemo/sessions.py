@@ -182,9 +182,10 @@ class Dictionaries:
         if unowned := self.inventory.unowned_changes():
             names = "`, `".join(unowned)
             raise ValueError(
-                f"Cannot tell which session owns what changed in `{names}`. Keep it in a "
-                "dictionary by session id. Or give `checkpointed_nemo_server` the names of all "
-                'attributes to save as `sessions`, or pass `sessions="replay"` or a `codec`.'
+                f"Cannot tell which session the changes to `{names}` belong to. Keep that state "
+                "in a dictionary keyed by session id. Or give `checkpointed_nemo_server` the "
+                'names of all attributes to save as `sessions`, or pass `sessions="replay"` or a '
+                "`codec`."
             )
         self.inventory.warn_once(
             self.inventory.counters(),

@@ -68,7 +68,9 @@ class ModelReplicas:
             log.warning("Cannot reach %s. Its rollouts move to the other model servers.", name)
         if replica not in self._lost and self._has_updates():
             advice = _ONE_OF_SEVERAL if len(self.upstreams) > 1 else _ONLY_SERVER
-            log.warning("Lost %s, which may come back with other weights. %s", name, advice)
+            log.warning(
+                "Lost %s, which may have other weights when it is reachable again. %s", name, advice
+            )
         if replica not in self._lost:  # Its rollouts may move to a server that has been idle here.
             self._watched &= {0}
         self._lost.add(replica)

@@ -764,7 +764,7 @@ async def _await_reply(task: asyncio.Task[Reply]) -> Reply:
         await asyncio.wait([task])
     if task.cancelled():
         raise Refused(
-            wire.STALE_ATTEMPT, "the rollout's run is over, so the model call was cancelled"
+            wire.STALE_ATTEMPT, "the model call was cancelled, because the rollout's run has ended"
         )
     return task.result()
 

@@ -131,11 +131,16 @@ def _decode(body: bytes) -> tuple[str, dict[str, Any], _OmittedPrefix | None]:
     head, start = parse_message(_Head, line, "not a capture row"), 0
     sizes = [part.size_bytes for part in head.arrays]
     if sum(sizes) != len(data) or min(sizes, default=0) < 0:
-        raise ValueError(f"the sizes of its arrays do not add up to {len(data)} bytes")
+        raise ValueError(
+            f"the array sizes in a token row's header do not add up to the {len(data)} bytes that "
+            "follow it"
+        )
     for part in head.arrays:
         numbers = array(part.typecode, data[start : start + part.size_bytes])
         if part.typecode == "d" and not all(map(math.isfinite, numbers)):
-            raise ValueError(f"column {part.column!r} has a number that is not finite")
+            raise ValueError(
+                f"column {part.column!r} of a token row has a number that is not finite"
+            )
         head.row[part.column], start = numbers, start + part.size_bytes
     return head.key, head.row, head.prefix
 

@@ -347,8 +347,9 @@ class Freezer:
         """Report a pause, since a trainer that restarts on another node has forgotten a freeze."""
         if await self.is_paused():
             log.warning(
-                "Found %s paused, and left it so. If you did not pause it, an earlier job died "
-                "during a weight update. In that case, resume it yourself.", self._names,
+                "Found %s already paused, and quiesce will not end that pause. If you did not "
+                "pause it, an earlier job died during a weight update. In that case, resume it "
+                "yourself.", self._names,
             )  # fmt: skip
 
     async def _resume_all(self) -> None:

@@ -148,7 +148,8 @@ class ProgramAttempt:
             )
         if self._method == "memory" and own.timeout_s < math.inf and exit_code in TIMEOUT_CODES:
             raise ReplayMismatch(
-                "`timeout` has counted the downtime. Set the server's max_active_s"
+                "the program's `timeout` command has counted the downtime before the restore. Set "
+                "the server's max_active_s instead"
             )
         if self._method is not None and self.run.stopwatch.active_s > own.timeout_s:
             raise ReplayMismatch(
@@ -166,7 +167,10 @@ class ProgramAttempt:
     def warn_of_bypass(self, evidence: str) -> None:
         """Warn once that the program seems to call a model without using the gateway (P13)."""
         what = "Only calls to the URL in OPENAI_BASE_URL or ANTHROPIC_BASE_URL are saved"
-        if self.run.warn("bypass", f"the program seems to ask another model: {evidence}. {what}"):
+        if self.run.warn(
+            "bypass",
+            f"the program seems to call a model without going through quiesce: {evidence}. {what}",
+        ):
             self._context.counts["bypassed"] += 1
 
     # -- recorded calls ------------------------------------------------------------------------

@@ -150,8 +150,8 @@ class Budget:
                 tokens = math.ceil(len(replies.text_in(outcome)) / CHARS_PER_TOKEN)
                 self._run.warn(
                     "usage",
-                    "the model's replies report no usage, so max_tokens counts an estimate. Have "
-                    "the program set stream_options.include_usage",
+                    "the model's replies report no usage, so the tokens that count toward "
+                    "max_tokens are estimated. Have the program set stream_options.include_usage",
                 )
             self._tokens += tokens
 

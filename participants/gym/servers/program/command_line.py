@@ -44,8 +44,8 @@ def filled(text: str, values: Mapping[str, Any], quote: Callable[[str], str] = s
             return found[1]
         if found[2] not in values:
             raise ValueError(
-                f"the task has no {found[2]!r}{suggestion(found[2], values)}; there are "
-                f"{', '.join(values)}. Write {{{found[0]}}} for literal braces"
+                f"the task has no {found[2]!r} field{suggestion(found[2], values)}. The available "
+                f"placeholders are {', '.join(values)}. Write {{{found[0]}}} for literal braces"
             )
         value = values[found[2]]
         return quote(value if isinstance(value, str) else json.dumps(value))

@@ -83,7 +83,11 @@ class ShellCommands:
     def _unrecorded(self, why: str) -> CommandMode:
         """Mark the run as not replayable, warn once with `why`, and return "unrecorded"."""
         self._saver.replayable = False
-        self._run.warn("shell", f"{why}, so it cannot be replayed and needs a handoff")
+        self._run.warn(
+            "shell",
+            f"{why}, so it cannot be replayed. Resuming it needs a handoff, which gives the saved "
+            "files and conversation to a new process",
+        )
         return "unrecorded"
 
     async def record(self, digest: str, name: str, frames: AsyncIterator[bytes]) -> None:

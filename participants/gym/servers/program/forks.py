@@ -35,8 +35,9 @@ class SavePointArchive:
         details = fork_details(journal.entries[-1]) if journal.entries else None
         if details is None or (point := self._load(details.save_point)) is None:
             raise ValueError(
-                f"{self._states.folder} has no intact save point for that turn. A process may have "
-                f"been running then. Earlier turns with one: {self._retained_turns(journal)}."
+                f"{self._states.folder} has no intact save point for that turn. None is taken "
+                "while a process is running. Earlier turns with a save point: "
+                f"{self._retained_turns(journal)}."
             )
         return point
 

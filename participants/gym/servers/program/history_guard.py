@@ -124,8 +124,8 @@ class HistoryGuard:
             return spliced
         raise ReplayMismatch(
             f"the program sent {len(request.items)} messages that are not simply its next turn (a "
-            "summary or a sub-agent, for example), and it remembers the turns before the restore "
-            "differently"
+            "summary or a sub-agent, for example). They cannot be used, because the restarted "
+            "program's record of the turns before the restore differs from the saved one"
         )
 
     def _longest_seen_prefix(self, request: Request) -> int:
@@ -174,8 +174,9 @@ class HistoryGuard:
         if length > len(request.items) and length > limit:
             raise ReplayMismatch(
                 f"the conversation has grown to {length} messages, but the restarted program "
-                f"knows of only {len(request.items)}. The saved run changed course at {limit} "
-                "messages (to summarize, for example), and the restarted program would not"
+                f"knows of only {len(request.items)}. The saved run summarized or left its "
+                f"conversation at {limit} messages, and the restarted program would miss that "
+                "point"
             )
 
     def _quotes_noise(self, spliced: Request, count: int) -> bool:

@@ -249,12 +249,12 @@ class Saver:
             except IncompleteState as error:
                 self._failure = str(error)
                 counts["incomplete_states"] += 1
-                run.warn("incomplete", f"{error}. It keeps its last complete save point")
+                run.warn("incomplete", f"{error}. The rollout keeps its last complete save point")
                 return
             except Exception as error:  # noqa: BLE001  the sandbox is user code
                 self._failure = f"its files cannot be saved: {str(error) or type(error).__name__}"
                 counts["failed_saves"] += 1
-                run.warn("files", f"{self._failure}. It keeps its last save point")
+                run.warn("files", f"{self._failure}. The rollout keeps its last save point")
                 return
 
     async def _take_save_point(self) -> SavePoint:
@@ -304,8 +304,9 @@ class Saver:
             return now
         self._run.warn(
             "steps",
-            f"earlier versions of its files exceed {saved.MAX_BYTES} bytes and are dropped. "
-            "After a restore it may start over when it summarizes its history",
+            f"earlier versions of the program's files exceed {saved.MAX_BYTES} bytes and are "
+            "dropped. After a restore, the rollout may start over when the program summarizes its "
+            "history",
         )
         return None
 
@@ -332,7 +333,9 @@ class Saver:
         if turns >= UNSAVED_TURNS and self.is_due:
             running = [f"`{command}` still runs" for command in self.commands.values()]
             why = self._failure or next(iter(running), "its conversations never all wait at once")
-            self._run.warn("behind", f"a restore would repeat its last {turns} turns: {why}")
+            self._run.warn(
+                "behind", f"a restore would repeat this rollout's last {turns} turns: {why}"
+            )
 
 
 def _newest_with(ways: Collection[ResumeMethod], point: SavePoint | None) -> SavePoint | None:

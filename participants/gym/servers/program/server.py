@@ -355,7 +355,9 @@ class ProgramServer(RunServer[ProgramRun]):
                     except ReplayMismatch as mismatch:
                         why = f"{method}: {mismatch}"
                         self.counts[wire.REPLAY_MISMATCH] += 1
-                        log.warning("%s: %s in its %s", run.rollout_id, wire.REPLAY_MISMATCH, why)
+                        log.warning(
+                            "%s: %s while resuming by %s", run.rollout_id, wire.REPLAY_MISMATCH, why
+                        )
         except _DivergedAfterResume as problem:
             why = str(problem)
         if run.plan.is_fork:
@@ -418,7 +420,9 @@ class ProgramServer(RunServer[ProgramRun]):
             )
         except ReplayMismatch as mismatch:
             if attempt.live.is_set():  # its journal has advanced, so no other way can be tried
-                raise _DivergedAfterResume(f"after its {method}, {mismatch}") from None
+                raise _DivergedAfterResume(
+                    f"after it was resumed by {method}, {mismatch}"
+                ) from None
             raise
         finally:
             await self._stop(attempt.name)
@@ -679,9 +683,14 @@ def _check_arguments(sandbox: Sandbox, reward: object, door_host: str) -> None:
     """Raise ValueError if one of these `ProgramServer` arguments is invalid."""
     methods = ("start", "save", "put", "stop", "forget")
     if missing := [name for name in methods if not hasattr(sandbox, name)]:
-        raise ValueError(f"sandbox has no {', '.join(missing)}: see quiesce.sandbox.Sandbox")
+        raise ValueError(
+            f"sandbox has no {', '.join(missing)} method. It must implement quiesce.sandbox.Sandbox"
+        )
     if reward is not None and not callable(reward):
         raise ValueError(f"reward must be a function of the finished program, not {reward!r:.80}")
     address = address_of(door_host)
     if not door_host or ":" in door_host or (address is not None and address.is_unspecified):
-        raise ValueError(f"door_host must be a name or IPv4 address of this host: {door_host!r}")
+        raise ValueError(
+            "door_host must be a name or IPv4 address at which sandboxes can reach this host, not "
+            f"{door_host!r}"
+        )

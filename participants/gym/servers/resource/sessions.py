@@ -403,7 +403,7 @@ class CodecAdapter:
             if self.isolation != "per_session":
                 raise
             log.warning(
-                "drop_session(%r): %s: %s. The codec failed, so the session may be left behind.",
+                "The codec's drop_session(%r) raised %s: %s. The session may be left behind.",
                 rollout_id,
                 type(error).__name__,
                 error,

@@ -33,7 +33,9 @@ def plan_for(request: wire.RunRequest, saved: SavedRun | None) -> ResumePlan:
                 decode_journal(mapping(request.past.get("journal"))), go_backs
             )
         except ValueError as problem:
-            raise Refused(wire.BAD_REQUEST, f"The fork's `past` is invalid: {problem}") from None
+            raise Refused(
+                wire.BAD_REQUEST, f"The fork's recorded history (`past`) is invalid: {problem}"
+            ) from None
     recovers = request.expect == "recovery"
     return ResumePlan(
         cause="recovered" if recovers else "restored" if request.expect == "continuation" else "",

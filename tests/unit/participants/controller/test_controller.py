@@ -131,7 +131,7 @@ async def test_an_anchor_that_failed_leaves_the_step_claimed() -> None:
     assert await job.rl.claim(1, 5) == ("p0",), "the same groups again"
     await job.rl.commit(1, nothing)
     assert job.rl.conservation()["trained"] == 1
-    with pytest.raises(InvariantError, match=r"step 1.*claimed nothing"):
+    with pytest.raises(InvariantError, match=r"step 1.*claimed no groups"):
         await job.rl.commit(1, nothing)
 
 
@@ -424,10 +424,10 @@ async def test_a_checkpoint_of_steps_that_claimed_nothing_is_a_bug() -> None:
     await buffered(job)
     await job.rl.claim(1, 1)
     for step in (0, 2):
-        with pytest.raises(InvariantError, match="claimed nothing"):
+        with pytest.raises(InvariantError, match="claimed no groups"):
             await job.rl.commit(step, nothing)
     await job.rl.commit(1, nothing)
-    with pytest.raises(InvariantError, match="claimed nothing"):
+    with pytest.raises(InvariantError, match="claimed no groups"):
         await job.rl.commit(1, nothing)
 
 

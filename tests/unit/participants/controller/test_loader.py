@@ -67,7 +67,7 @@ def test_bad_arguments_of_the_loader() -> None:
         ListLoader([])
     with pytest.raises(ValueError, match="one epoch"):
         ListLoader(TASKS, 0)
-    with pytest.raises(ValueError, match="prompt 3 is not in a list of 3"):
+    with pytest.raises(ValueError, match=r"prompt index 3 is out of range.* 3 tasks"):
         ListLoader(TASKS).put_back(3)
 
 
@@ -90,10 +90,10 @@ def test_a_group_is_buffered_once_and_claimed_once() -> None:
     index = replay("p0", "p1")
     with pytest.raises(InvariantError, match="p0"):
         index.add("p0")
-    with pytest.raises(InvariantError, match="1 cannot claim 3"):
+    with pytest.raises(InvariantError, match=r"1 cannot claim .*3"):
         index.claim(1, 3)
     index.claim(1, 1)
-    with pytest.raises(InvariantError, match="1 cannot claim 1"):
+    with pytest.raises(InvariantError, match=r"1 cannot claim .*\(1\)"):
         index.claim(1, 1)
 
 

@@ -516,7 +516,7 @@ def test_a_trainer_refuses_a_checkpoint_of_another_step(tmp_path: Path) -> None:
     anchors = Anchors(tmp_path)
     anchors.write(1, {})
     trainer = TrainPump(world().rl, anchors, groups_per_step=1)
-    with pytest.raises(ValueError, match="checkpoint is of step 1, the ledger of step 0"):
+    with pytest.raises(ValueError, match=r"checkpoint is from step 1, .* at step 0"):
         trainer.load(None)
 
 

@@ -237,4 +237,4 @@ async def test_a_step_inside_a_pause_says_why_it_waits(caplog):
     _, steps = opened()
     with inside_pause(Fence("trainer", 1, 1)):
         await steps.play(1, tasks(1))
-    assert "Step 1 waits until the block of paused() has ended" in caplog.text
+    assert "Step 1 waits until the paused() block has ended" in caplog.text

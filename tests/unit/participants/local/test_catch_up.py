@@ -115,7 +115,7 @@ async def test_a_rollout_that_the_snapshot_lacks_ends_the_catch_up(store, caplog
         ended = begun(second, "aez")
         await asyncio.sleep(60)
     assert sorted(ended) == list("aez")
-    assert "saved steps: the trainer plays z/0, which the snapshot lacks" in caplog.text
+    assert "the snapshot: the trainer plays z/0, which the snapshot lacks" in caplog.text
 
 
 @pytest.mark.parametrize(

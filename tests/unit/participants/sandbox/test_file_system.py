@@ -116,8 +116,8 @@ def test_it_is_ordinary_for_a_user_without_privileges(tmp_path):
 @pytest.mark.parametrize(
     ("host_is", "cause"),
     [
-        ("mount -t ramfs none scratch", "has no user attributes"),
-        ("mount -t tmpfs -o noexec none scratch", "noexec|has no user attributes"),
+        ("mount -t ramfs none scratch", "does not support extended"),
+        ("mount -t tmpfs -o noexec none scratch", "noexec|does not support extended"),
         (ON_AN_OVERLAY, "neither on NFS nor on an overlay"),
         ("mount --bind /dev/null /proc/keys", "Parts of /proc are masked here (/proc/keys)"),
         (

@@ -112,7 +112,7 @@ async def test_holes_cost_nothing_and_stay_holes(lab):
 async def test_what_cannot_be_saved_is_refused_by_name_until_it_is_gone(kind, tmp_path):
     refused = {
         "mknod /tmp/device c 0 0": "'/tmp/device': a device cannot be saved",
-        "head -c 5000 /dev/zero > /tmp/huge": "is 4000; the largest new one is '/tmp/huge'",
+        "head -c 5000 /dev/zero > /tmp/huge": "of 4000; the largest new one is '/tmp/huge'",
         "cd /tmp; for _ in {1..30}; do mkdir $N; cd $N; done": "/tmp/n{200}.*name too long",
     }
     async with opened(kind, tmp_path, max_bytes=4000) as lab:

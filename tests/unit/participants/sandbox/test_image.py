@@ -26,7 +26,7 @@ async def test_other_contents_are_noticed_whatever_the_size_and_time(lab):
     await lab.start(state)
     await lab.stop()
     change(lab.image, SAME_SIZE_AND_TIME)
-    with pytest.raises(SandboxError, match=r"the image has other files .* in '/workspace'"):
+    with pytest.raises(SandboxError, match=r"the image's files in '/workspace' have changed"):
         await lab.start(state)
 
 
@@ -37,7 +37,7 @@ async def test_modes_links_folders_and_commits_belong_to_the_image(lab, script):
     change(lab.image, "ln -s a link; mkdir -p .git/refs; echo 1 > .git/refs/main")
     state = await (await lab.start()).save()
     change(lab.image, script)
-    with pytest.raises(SandboxError, match="the image has other files"):
+    with pytest.raises(SandboxError, match=r"the image's files in .* have changed"):
         await lab.start(state)
 
 

@@ -64,7 +64,7 @@ def test_any_tree_is_restored_and_put_back(kind, before, replay, after):
                 refused = ""
                 assert await box.tree() == saved
             event("refused" if refused else "put back")
-            assert not refused or "the saved run had not changed it" in refused
+            assert not refused or "but not in the saved run" in refused
             await box.sh(script(after))
             assert await (await lab.start(await box.save())).tree() == await box.tree()
 
@@ -120,7 +120,7 @@ async def test_a_state_of_another_image_or_release_is_refused(lab):
     await lab.start(state)
     await lab.stop()
     (lab.image / "old/a").write_text("of another size")
-    with pytest.raises(SandboxError, match="the image has other files"):
+    with pytest.raises(SandboxError, match=r"the image's files in .* have changed"):
         await lab.start(state)
 
 

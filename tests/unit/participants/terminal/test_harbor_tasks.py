@@ -104,7 +104,7 @@ def test_an_image_is_a_folder_unless_it_has_a_tag(tmp_path, monkeypatch):
         (lambda: TerminalAgent("a:b", sandbox="docker"), "gvisor"),
         (lambda: TerminalAgent("a:b", clean_copy=True), "list of folders"),
         (lambda: TerminalAgent("a:b", clean_copy="app"), "absolute"),
-        (lambda: CommandAgent("a", image="b", clean_copy="/app"), "needs a check"),
+        (lambda: CommandAgent("a", image="b", clean_copy="/app"), "needs a `check`"),
     ],
 )
 def test_bad_arguments_of_an_agent_are_refused_at_once(make, problem):

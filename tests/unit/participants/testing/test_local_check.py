@@ -88,5 +88,5 @@ def test_a_start_over_may_be_accepted():
 
 
 def test_a_loop_that_no_process_can_import_is_refused():
-    with pytest.raises(ValueError, match="a function of a module"):
+    with pytest.raises(ValueError, match="a module-level function"):
         check_local_loop(lambda: named("ordinary"))

@@ -59,7 +59,7 @@ WRONG = [
         "request 3, POST /pay, gets a different response from a new process",
     ),
     (shop.forgets_the_price, swallows, "request 3, POST /pay, gets a different response"),
-    (shop.reads_half, buy, "export_session gives another state: ['price'] is 0, not "),
+    (shop.reads_half, buy, "than the one that was imported: ['price'] is 0, not "),
     (
         shop.keeps_the_price,
         buy,

@@ -90,9 +90,7 @@ def test_whole_numbers_join_a_column_of_floats_but_not_the_other_way() -> None:
     columns.pack({"a": {"x": [0.5]}}, kinds)
     (group,) = columns.pack({"b": {"x": [1, 2]}}, kinds)
     assert group.shape == (("x", "float64"),)
-    with pytest.raises(
-        ValueError, match=r"'c', column 'x': object where earlier rows have float64"
-    ):
+    with pytest.raises(ValueError, match=r"'c', column 'x': the type is object, but .* float64"):
         columns.pack({"c": {"x": "text"}}, kinds)
 
 

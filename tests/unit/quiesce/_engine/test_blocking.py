@@ -174,7 +174,7 @@ def test_what_would_wait_for_itself_is_refused(what: str) -> None:
 def test_wrong_parts_are_refused_in_the_trainers_thread_and_leave_no_thread() -> None:
     before = quiesce_threads()
     two = [MemoryParticipant("one"), MemoryParticipant("one")]
-    with pytest.raises(ValueError, match="give one another name"):
+    with pytest.raises(ValueError, match="rename one of them"):
         BlockingEngine(Config(), MemoryStore(), two)
     assert quiesce_threads() == before
 

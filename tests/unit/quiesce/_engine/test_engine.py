@@ -516,7 +516,7 @@ def named(name: str, **more: Any) -> MemoryParticipant:
 
 
 def wrong_parts() -> Iterator[tuple[str, dict[str, Any], str]]:
-    yield "no config", {"config": {"lease_s": 3}}, r"use Config\.from_mapping"
+    yield "no config", {"config": {"lease_s": 3}}, r"Use Config\.from_mapping"
     yield "a path", {"store": "/tmp/root"}, r"use FolderStore\('/tmp/root'\)"
     yield "no store", {"store": object()}, "object is not a store"
     yield "no barrier", {"barrier": object()}, r"without cut\(\)"
@@ -527,7 +527,7 @@ def wrong_parts() -> Iterator[tuple[str, dict[str, Any], str]]:
     yield "a bad name", {"participants": [named("a/b")]}, "name is 'a/b'"
     yield "a bad step", {"participants": [named("a", restore_step="x")]}, "restore_step is 'x'"
     yield "not async", {"participants": [Sync()]}, "write `async def commit`"
-    yield "two of a name", {"participants": [named("one"), named("one")]}, "give one another name"
+    yield "two of a name", {"participants": [named("one"), named("one")]}, "rename one of them"
     yield "unknown", {"participants": [named("a", calls={"gmy"})]}, "'gmy'.* are: a"
     circle = [named("a", calls={"b"}), named("b", calls={"a"})]
     yield "a circle", {"participants": circle}, "in a circle: a, b"

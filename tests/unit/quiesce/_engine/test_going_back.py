@@ -212,7 +212,7 @@ def test_a_withdrawn_choice_of_a_new_process_leaves_saves_to_the_next_restore(
         trainer.box.fault("restore", Fault.refuse())
         with pytest.raises(RestoreFailed):
             await trainer.engine.restore(snapshot=ids[0])
-        with pytest.raises(ValueError, match=rf"holds {ids[2]}: call Engine.restore\(\)"):
+        with pytest.raises(ValueError, match=rf"holds {ids[2]}, .* call Engine.restore\(\)"):
             await trainer.engine.save()
         assert (await trainer.engine.restore()).snapshot == ids[2]
 

@@ -277,7 +277,7 @@ def test_a_block_of_the_trainer_is_waited_for_and_never_interrupted(
                 await engine.save_before(NOTICE_S)
 
     run(main())
-    assert f"no snapshot within 30 s: {reason.value}" in caplog.text
+    assert f"within the deadline of 30 s: {reason.value}" in caplog.text
 
 
 def test_a_restore_is_not_interrupted() -> None:

@@ -14,7 +14,7 @@ from quiesce.cli import main
 from quiesce.participants.testing.memory import MemoryParticipant
 from quiesce.storage.disk import durable
 
-LOGGED = "was deleted from outside, so this restore went back to"
+LOGGED = "was deleted by something other than quiesce, so this restore went back to"
 
 
 def lived(root: Path, *, saves: int = 0, to: str | None = None) -> list[str]:

@@ -131,7 +131,7 @@ def test_times_that_are_none(wrong: str, capsys: pytest.CaptureFixture[str]) -> 
         ("--mtbf 8", "did you mean --mtbf 8h?"),
         ("--mtbf 0.5", "did you mean --mtbf 0.5h?"),
         ("--mtbf 168", "did you mean --mtbf 168h?"),
-        ("--mtbf 8s", "no interval helps a job that crashes every 8 s"),
+        ("--mtbf 8s", "no snapshot interval helps a job that crashes every 8 s"),
         ("--mtbf 8h --calls 30h", "check the units"),
         ("--mtbf 1M", "argument --mtbf: '1M' is not a positive duration"),
         ("--mtbf 8h --turns 1000000", "--turns counts the turns of one rollout"),

@@ -160,7 +160,7 @@ def test_rollouts_can_be_selected(
         (["--loop", "changed:lop"], "did you mean loop?"),
         (["--loop", "changed:os"], "not a module"),
         (["--loop", SAME, "--agent", "nobody"], "its agents are: coder, writer"),
-        (["--loop", SAME, "p9_*"], "no rollout there matches"),
+        (["--loop", SAME, "p9_*"], "no rollout matches"),
     ],
 )
 def test_wrong_usage(

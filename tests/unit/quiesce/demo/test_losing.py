@@ -21,7 +21,7 @@ def test_a_loss_takes_the_place_of_the_kills() -> None:
     ("given", "said"),
     [
         ({"lose": "trainer"}, "--lose must be agent, resource, policy or all"),
-        ({"env": "programs"}, "--lose is for --env frozenlake"),
+        ({"env": "programs"}, "--lose works only with --env frozenlake"),
         ({"crashes": 1}, "leave out --crashes"),
         ({"rewind": True}, "leave out .*--rewind"),
         ({"restore_onto": "2x2"}, "leave out .*--restore-onto"),

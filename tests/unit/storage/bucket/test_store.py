@@ -439,7 +439,7 @@ def test_a_manifest_cannot_name_a_file_elsewhere(
         draft._files = {path: evolve(entry, path=path)}
         obstore.put(objects, f"snapshots/{draft.id}.json", encode(draft.manifest(body(), None)))
         await store.close()
-        with pytest.raises(SnapshotRejected, match="not a path in a snapshot"):
+        with pytest.raises(SnapshotRejected, match="not a valid path in a snapshot"):
             await started(objects, tmp_path / "two")
 
     asyncio.run(main())

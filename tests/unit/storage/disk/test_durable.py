@@ -96,7 +96,7 @@ def test_what_is_neither_file_nor_directory_is_refused(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(OSError, match="neither a file nor a directory"):
         tree.files_below(tmp_path)
-    with pytest.raises(OSError, match="not a file"):
+    with pytest.raises(OSError, match="not a regular file"):
         durable.read_file(tmp_path / "pipe", 10)
 
 

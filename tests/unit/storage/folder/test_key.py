@@ -95,5 +95,7 @@ def test_an_empty_variable_never_turns_signing_off(
         FolderStore("~/root")
     with pytest.raises(SystemExit, match="2"):
         main(["list", "~/root"])
-    assert capsys.readouterr().err.startswith("quiesce list: QUIESCE_KEY: set but empty")
+    assert capsys.readouterr().err.startswith(
+        "quiesce list: QUIESCE_KEY: this environment variable"
+    )
     assert main(["diagram", "save"]) == 0

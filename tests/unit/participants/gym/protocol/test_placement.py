@@ -58,7 +58,7 @@ def test_what_a_server_reads() -> None:
     ("servers", "why"),
     [
         ([("resource", "tools"), ("resource", "tools/1")], "'tools/...'"),
-        ([("resource", "x/0"), ("policy", "x/1")], "'x' has servers of several kinds"),
+        ([("resource", "x/0"), ("policy", "x/1")], "'x' are servers of several kinds"),
         ([("resource", "tools/0/1")], "a replica is called <service>/<replica>"),
         ([("resource", "tools/")], "cannot be a folder"),
     ],

@@ -705,7 +705,10 @@ async def test_unknown_server_names_are_told_to_the_loop(tmp_path):
         await http.get("http://judge/score")
 
     reply = await GymHarness(tmp_path, loop).run()
-    assert reply.error == "ConnectError: no server 'judge' here (known: policy, tools)"
+    assert (
+        reply.error
+        == "ConnectError: this agent server knows no server 'judge' (known: policy, tools)"
+    )
 
 
 async def test_texts_that_utf8_cannot_hold_come_through(tmp_path):

@@ -165,7 +165,7 @@ async def test_state_of_no_session_is_refused_by_name(start: Start, edit: str, n
     with contextlib.closing(sqlite3.connect(":memory:")) as process.server.database:
         process.server.database.execute("CREATE TABLE notes (session)")
         await process.call()
-        with pytest.raises(ValueError, match=rf"what changed in `{name}`\. Keep it"):
+        with pytest.raises(ValueError, match=rf"changes to `{name}` belong to\. Keep"):
             process.codec.export_session("a")
 
 

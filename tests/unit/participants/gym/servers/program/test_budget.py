@@ -147,7 +147,7 @@ async def test_tokens_are_estimated_where_replies_have_no_usage(root, caplog):
     async with ProgramServerHarness(root, DictSandbox(program), max_tokens=25) as world:
         world.model.instead = {1: {"choices": [{"message": {"content": "four" * 10}}]}}
         assert (await world.run()).turns == 3
-    assert "max_tokens counts an estimate" in caplog.text
+    assert "toward max_tokens are estimated" in caplog.text
 
 
 # -- limits of the program's own -------------------------------------------------------------------

@@ -12,7 +12,7 @@ from tests.program_world import (
     starts_over,
 )
 
-DIFFERENT = "remembers the turns before the restore differently"
+DIFFERENT = "record of the turns before the restore differs"
 
 
 def user(text):
@@ -96,7 +96,7 @@ async def test_a_replay_on_each_turns_files_keeps_the_turns_and_sends_the_same(r
 async def test_a_program_that_remembers_otherwise_starts_over_at_a_rewrite(root, rewrite, way):
     expected = await undisturbed(root, agent(rewrite, at=4))
     await saved_at(root, sandbox := DictSandbox(agent(rewrite, at=4)), 3)
-    world = await starts_over(root, sandbox, f"after its {way}, .* {DIFFERENT}", resume=way)
+    world = await starts_over(root, sandbox, f"resumed by {way}, .* {DIFFERENT}", resume=way)
     assert world.model.asked == expected[2:4]
 
 
@@ -193,7 +193,7 @@ async def test_earlier_files_are_dropped_when_they_grow_too_large(root, monkeypa
         await world.stop_at(4)
         point = world.live().saved.point
     assert (point.steps, point.needed()) == (None, point.state.contents)
-    assert caplog.text.count("earlier versions of its files exceed 50 bytes") == 1
+    assert caplog.text.count("earlier versions of the program's files exceed 50 bytes") == 1
 
 
 async def saved_after_a_summary(root, sandbox):

@@ -111,7 +111,7 @@ async def test_a_replay_that_goes_another_way_is_handed_off(root, program, said,
     await saved_at(root, sandbox, 3)
     async with ProgramServerHarness(root, sandbox) as world:
         assert (await world.run()).turns == 5
-    assert "p0_g0: replay_mismatch in its replay" in caplog.text
+    assert "p0_g0: replay_mismatch while resuming by replay" in caplog.text
     assert said in caplog.text
     assert (world.server.counts["replay_mismatch"], world.server.counts["by_handoff"]) == (1, 1)
     assert (len(sandbox.boxes), len(sandbox.ran)) == (3, 4)

@@ -101,7 +101,7 @@ DAMAGE = {
     "does not match the model calls": lambda records: records["save_points"][0].update(
         open_calls=[2]
     ),
-    "item 1 of entry 3": request_from_nowhere,
+    "item 1 of journal entry 3": request_from_nowhere,
     "no journal": lambda r: (r["journals"].clear(), r["continuations"].clear()),
 }
 

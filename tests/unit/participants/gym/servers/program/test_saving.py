@@ -131,7 +131,7 @@ async def test_files_that_cannot_be_saved_cost_only_their_save_points(
         await world.stop_at(5)
         await world.save()
     assert caplog.text.count("a device cannot be saved") == 2
-    assert "a restore would repeat its last 2 turns" in caplog.text
+    assert "a restore would repeat this rollout's last 2 turns" in caplog.text
     assert (world.server.counts[count], world.server.counts["most_unsaved_turns"]) == (3, 2)
     async with ProgramServerHarness(root, sandbox) as again:
         assert (await again.run()).replayed == 2
@@ -237,7 +237,7 @@ async def test_replies_from_elsewhere_are_named(root, caplog):
 
     async with ProgramServerHarness(root, DictSandbox(program)) as world:
         await world.run()
-    assert "p0_g0: the program seems to ask another model" in caplog.text
+    assert "p0_g0: the program seems to call a model without" in caplog.text
     assert world.server.counts["bypassed"] == 1
 
 

@@ -100,7 +100,7 @@ async def test_a_sandbox_that_cannot_be_replayed_gives_a_warning_at_once(root, c
 async def test_a_field_that_the_task_lacks_is_named(root):
     async with ProgramServerHarness(root, DictSandbox(), command=["a", "{promt}"]) as world:
         reply = await world.run(task={"prompt": "fix it"})
-    assert "the task has no 'promt' (did you mean 'prompt'?)" in reply.error
+    assert "the task has no 'promt' field (did you mean 'prompt'?)" in reply.error
 
 
 async def runs_the_tests(finished):
