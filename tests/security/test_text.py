@@ -283,7 +283,7 @@ def test_malformed_values_cause_at_most_one_line_of_error_output(
         (b"[" * 100_000, "cannot be read"),
         (b"[" * 900 + b"]" * 900, "cannot be read"),
         (b'{"pid": ' + b"9" * 5000 + b"}", "cannot be read"),
-        (None, "not a file"),
+        (None, "not a regular file"),
     ],
 )
 def test_an_unreadable_status_file_causes_a_one_line_error(

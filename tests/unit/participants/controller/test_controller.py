@@ -131,7 +131,7 @@ async def test_a_failed_checkpoint_write_leaves_the_step_claimed() -> None:
     assert await job.rl.claim(1, 5) == ("p0",), "the same groups again"
     await job.rl.commit(1, nothing)
     assert job.rl.conservation()["trained"] == 1
-    with pytest.raises(InvariantError, match=r"step 1.*claimed nothing"):
+    with pytest.raises(InvariantError, match=r"step 1.*claimed no groups"):
         await job.rl.commit(1, nothing)
 
 
@@ -428,10 +428,10 @@ async def test_committing_a_step_that_claimed_nothing_raises_an_invariant_error(
     await buffered(job)
     await job.rl.claim(1, 1)
     for step in (0, 2):
-        with pytest.raises(InvariantError, match="claimed nothing"):
+        with pytest.raises(InvariantError, match="claimed no groups"):
             await job.rl.commit(step, nothing)
     await job.rl.commit(1, nothing)
-    with pytest.raises(InvariantError, match="claimed nothing"):
+    with pytest.raises(InvariantError, match="claimed no groups"):
         await job.rl.commit(1, nothing)
 
 

@@ -112,7 +112,7 @@ async def test_a_sparse_file_saves_compactly_and_stays_sparse(lab):
 async def test_saves_fail_and_name_an_unsavable_file_until_it_is_removed(kind, tmp_path):
     refused = {
         "mknod /tmp/device c 0 0": "'/tmp/device': a device cannot be saved",
-        "head -c 5000 /dev/zero > /tmp/huge": "is 4000; the largest new one is '/tmp/huge'",
+        "head -c 5000 /dev/zero > /tmp/huge": "of 4000; the largest new one is '/tmp/huge'",
         "cd /tmp; for _ in {1..30}; do mkdir $N; cd $N; done": "/tmp/n{200}.*name too long",
     }
     async with opened(kind, tmp_path, max_bytes=4000) as lab:

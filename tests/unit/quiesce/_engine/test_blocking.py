@@ -174,7 +174,7 @@ def test_a_call_that_would_deadlock_inside_exclusive_is_refused(what: str) -> No
 def test_invalid_arguments_raise_in_the_trainers_thread_and_leak_no_thread() -> None:
     before = quiesce_threads()
     two = [MemoryParticipant("one"), MemoryParticipant("one")]
-    with pytest.raises(ValueError, match="give one another name"):
+    with pytest.raises(ValueError, match="rename one of them"):
         BlockingEngine(Config(), MemoryStore(), two)
     assert quiesce_threads() == before
 

@@ -216,7 +216,7 @@ def test_a_new_process_cannot_save_after_its_restore_was_rolled_back(
         trainer.box.fault("restore", Fault.refuse())
         with pytest.raises(RestoreFailed):
             await trainer.engine.restore(snapshot=ids[0])
-        with pytest.raises(ValueError, match=rf"holds {ids[2]}: call Engine.restore\(\)"):
+        with pytest.raises(ValueError, match=rf"holds {ids[2]}, .* call Engine.restore\(\)"):
             await trainer.engine.save()
         assert (await trainer.engine.restore()).snapshot == ids[2]
 

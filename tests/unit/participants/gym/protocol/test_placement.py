@@ -58,7 +58,7 @@ def test_a_server_reads_its_own_files_or_all_of_its_service_if_replicas_changed(
     ("servers", "why"),
     [
         ([("resource", "tools"), ("resource", "tools/1")], "'tools/...'"),
-        ([("resource", "x/0"), ("policy", "x/1")], "'x' has servers of several kinds"),
+        ([("resource", "x/0"), ("policy", "x/1")], "'x' are servers of several kinds"),
         ([("resource", "tools/0/1")], "a replica is called <service>/<replica>"),
         ([("resource", "tools/")], "cannot be a folder"),
     ],

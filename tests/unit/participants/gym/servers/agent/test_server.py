@@ -713,7 +713,10 @@ async def test_an_unknown_server_name_raises_a_connect_error_in_the_loop(tmp_pat
         await http.get("http://judge/score")
 
     reply = await GymHarness(tmp_path, loop).run()
-    assert reply.error == "ConnectError: no server 'judge' here (known: policy, tools)"
+    assert (
+        reply.error
+        == "ConnectError: this agent server knows no server 'judge' (known: policy, tools)"
+    )
 
 
 async def test_a_result_may_contain_lone_surrogates(tmp_path):

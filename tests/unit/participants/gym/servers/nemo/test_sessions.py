@@ -167,7 +167,7 @@ async def test_state_that_is_not_keyed_by_session_is_refused_by_name(
     with contextlib.closing(sqlite3.connect(":memory:")) as process.server.database:
         process.server.database.execute("CREATE TABLE notes (session)")
         await process.call()
-        with pytest.raises(ValueError, match=rf"what changed in `{name}`\. Keep it"):
+        with pytest.raises(ValueError, match=rf"changes to `{name}` belong to\. Keep"):
             process.codec.export_session("a")
 
 
