@@ -39,7 +39,7 @@ ROWS = (
               f"{OF_FAN_OUT}::test_a_policy_server_is_sent_every_rollout_that_may_have_called_it"),
     Safeguard("storage/bucket/direct.py", 'bucket.read("root.json") != self.identity', "False",
               "C7: a node uploads only to the trainer's own bucket",
-              "tests/unit/storage/bucket/test_direct.py::test_a_node_that_sees_another_bucket_uploads_nothing"),
+              "tests/unit/storage/bucket/test_direct.py::test_a_node_that_sees_another_bucket_cannot_open_an_uploader"),
     Safeguard("storage/folder/draft.py", " if f.path.startswith(folders)", "",
               "C8: the seal still checks the other parts",
               f"{OF_PARTS}::test_only_a_reported_part_is_sealed_without_checking_its_files"),

@@ -229,7 +229,7 @@ ROWS = (
               f"{OF_POLICY}::test_the_row_is_in_the_sink_before_the_reply_is_sent"),
     Safeguard(POLICY, "await self.gate.until_open()\n        for", "for",
               "H9: state that a snapshot refers to is not dropped during its hold",
-              f"{OF_POLICY}::test_nothing_is_forgotten_under_a_hold"),
+              f"{OF_POLICY}::test_a_retire_waits_until_the_hold_is_released"),
     Safeguard(CAPTURE, "if self.required:", "if False:",
               "W11: where tokens are required a reply without them is refused",
               f"{OF_CAPTURE}::test_a_reply_without_tokens_is_refused_if_tokens_are_required"),
