@@ -6,7 +6,7 @@ import copyreg
 import inspect
 import io
 import pickle
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from types import FunctionType
 from typing import Any
 
@@ -55,14 +55,20 @@ class _Unpickler(pickle.Unpickler):
         return super().find_class(module, name)
 
 
-def dumps(value: Any, outside: Named, seen: list[Any] | None = None) -> bytes:
+def dumps(
+    value: Any, outside: Named, seen: list[Any] | None = None, ids: set[int] | None = None
+) -> bytes:
     """Pickle a value.
 
     Args:
         outside: Objects that are not copied. References to them are saved by name.
         seen: Receives every instance in the pickle, except for Python's own containers and scalars.
+        ids: Receives the id of every mutable object in the pickle, and of some others.
     """
-    _Pickler(out := io.BytesIO(), outside, [] if seen is None else seen).dump(value)
+    pickler = _Pickler(out := io.BytesIO(), outside, [] if seen is None else seen)
+    pickler.dump(value)
+    if ids is not None:
+        ids.update(pickler.memo.copy())
     return out.getvalue()
 
 
@@ -113,30 +119,33 @@ class Holder:
         """
         return {"": self.target, **self.left_out()}
 
-    def export(self, seen: list[Any] | None = None) -> bytes:
+    def export(self, seen: list[Any] | None = None, ids: set[int] | None = None) -> bytes:
         """Pickle the state, or raise a `ValueError` naming the attribute that cannot be pickled.
 
-        The instances in the pickle are appended to `seen`.
+        `seen` and `ids` are filled as in `dumps`.
         """
         state, outside = None, self.outside()
         try:
             state = self._state()
-            return dumps(state, outside, seen)
+            return dumps(state, outside, seen, ids)
         except Exception as error:
             parts = state if isinstance(state, dict) else {}
             name = next((name for name in parts if not _pickles(parts[name], outside)), "its state")
             raise ValueError(f"{name!r} cannot be pickled ({error})") from error
 
-    def export_with(self, reply: Any) -> bytes:
-        """Pickle the state together with a reply, preserving the objects that they share."""
-        return dumps((self._state(), reply), self.outside())
+    def export_with(self, reply: Any, places: Iterable[Any]) -> bytes:
+        """Pickle the state together with a reply, preserving the objects that they share.
 
-    def put_back(self, data: bytes, *, has_reply: bool = False) -> Any:
-        """Load a state, and return the reply that was exported with it, if any."""
+        `places` says which of those objects the session already had before the call.
+        """
+        return dumps((self._state(), reply, *places), self.outside())
+
+    def put_back(self, data: bytes, *, has_reply: bool = False) -> tuple[Any, list[Any]]:
+        """Load a state, and return the reply and the places that were exported with it, if any."""
         loaded = loads(data, self.outside())
-        state, reply = loaded if has_reply else (loaded, None)
+        state, reply, *places = loaded if has_reply else (loaded, None)
         self._set_state(state)
-        return reply
+        return reply, places
 
     def parts(self) -> dict[str, Any]:
         """Return the items of a dict, or the attributes of an object."""

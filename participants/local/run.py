@@ -406,8 +406,9 @@ class LiveSession:
         if self._export is None:
             self._last_state = binary_deltas.decode(saved.delta, self._last_state)
             self._export = Export(
-                self._last_state, saved.fingerprint, saved.has_reply, saved.untouched
-            )
+                self._last_state, saved.fingerprint, saved.has_reply, saved.untouched,
+                saved.replaced,
+            )  # fmt: skip
         try:
             if is_last or (is_first and not self._state.is_declared_complete):
                 reply = self._state.restore(self._export, only_verify=not is_last)
@@ -524,9 +525,10 @@ class LiveSession:
         delta, self._last_state = binary_deltas.encode(export.data, self._last_state), export.data
         return (
             SessionState(
-                self._calls, delta, export.fingerprint, export.has_reply, export.untouched
+                self._calls, delta, export.fingerprint, export.has_reply, export.untouched,
+                export.replaced,
             ),
-        )
+        )  # fmt: skip
 
     def _check_that_nothing_is_shared(self) -> None:
         """Raise `Untrusted` if another session shares a mutable attribute with this one.

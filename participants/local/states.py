@@ -2,155 +2,18 @@
 
 from __future__ import annotations
 
-import gc
-import inspect
 import os
 import sys
-from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
 from attrs import evolve, frozen
 
-from quiesce.participants.local import libraries, pickles
-from quiesce.participants.local.fingerprints import SCALARS, Fingerprint, attributes
+from quiesce.participants.local import libraries, pickles, sharing
+from quiesce.participants.local.fingerprints import SCALARS, Fingerprint
 from quiesce.participants.local.outside_state import OutsideState
 from quiesce.participants.local.pickles import Holder
-
-_REPLY_DEPTH = 3  # as in `(observation, reward, {"board": board})`
-
-
-# -- objects shared with other code, which a pickle would separate (E12) -------------------------
-
-
-def _shares_a_part(holder: Holder, reply: Any) -> bool:
-    """Return whether the reply contains a mutable attribute of the session itself."""
-    within = _ids_within(reply)
-    return any(
-        id(part) in within and not libraries.is_constant(part) for part in holder.parts().values()
-    )
-
-
-def _pickle_shared_parts(holder: Holder) -> dict[str, bytes]:
-    """Return the pickles of the mutable attributes that have another reference, by name."""
-    parts, pickled = holder.parts(), {}
-    for name in parts.keys() - set(holder.leave_out):
-        is_shared = sys.getrefcount(parts[name]) > _UNSHARED_REFERENCES + 1
-        if is_shared and not libraries.is_constant(parts[name]):
-            with suppress(Exception):  # the export reports what cannot be pickled
-                pickled[name] = pickles.dumps(parts[name], holder.outside())
-    return pickled
-
-
-def _reconnect(
-    holder: Holder, before: dict[str, Any], reply: Any, untouched: Collection[str]
-) -> str:
-    """After unpickling a state, make the environment share objects with other code again.
-
-    Unpickling replaces each attribute with a copy. Where other code still refers to the original
-    and the two are equal, the original is put back.
-
-    Args:
-        before: The attributes that the restore has replaced with copies.
-        reply: The call's result. Copies in it stay in place, as the agent loop receives them.
-        untouched: Attributes that only the loop changes, such as its timings. They may differ.
-
-    Returns:
-        The name of an attribute of which other code now holds an outdated version, or "".
-    """
-    after, in_reply = holder.parts(), _ids_within(reply)
-    for name in _shared_names(before, after, holder.target):
-        if name not in after or id(after[name]) in in_reply:
-            continue
-        if not pickles.are_equal(before[name], after[name], holder.outside()):
-            if name not in untouched:
-                return name
-        elif sys.getrefcount(after[name]) <= _UNSHARED_REFERENCES + 1:  # 1 for the holder
-            holder.set_parts(after := after | {name: before[name]})
-    return ""
-
-
-def _has_views(instances: list[Any]) -> bool:
-    """Return whether two numpy arrays among these instances share memory."""
-    if (numpy := sys.modules.get("numpy")) is None:
-        return False
-    by_base: dict[int, list[Any]] = {}
-    for array in instances:
-        if isinstance(array, numpy.ndarray) and array.flags.writeable:
-            by_base.setdefault(id(array if array.base is None else array.base), []).append(array)
-    return any(
-        numpy.may_share_memory(first, other) for first, *rest in by_base.values() for other in rest
-    )
-
-
-def _ids_within(reply: Any) -> set[int]:
-    """Return the `id` of the reply and of the objects nested in it, to a limited depth."""
-    found, level = set(), [reply]
-    for _ in range(_REPLY_DEPTH + 1):
-        found |= set(map(id, level))
-        level = [
-            part for instance in level for part in _fields(instance) if type(part) not in SCALARS
-        ]
-    return found
-
-
-def _fields(obj: Any) -> Iterable[Any]:
-    """Return a container's values or an instance's attribute values, for searching a reply."""
-    if isinstance(obj, dict):
-        return obj.values()
-    if isinstance(obj, tuple | list):
-        return () if SCALARS.issuperset(map(type, obj)) else obj
-    return () if libraries.is_library(type(obj)) else attributes(obj).values()
-
-
-def _shared_names(before: dict[str, Any], after: dict[str, Any], holder: object) -> list[str]:
-    """Return the names of replaced attributes whose old values other code still refers to.
-
-    `before` and `after` are the attributes of `holder` before and after a state was loaded.
-    """
-    replaced = [
-        name
-        for name in before
-        if before[name] is not after.get(name) and not libraries.is_constant(before[name])
-    ]
-    others = {name: sys.getrefcount(before[name]) - _UNSHARED_REFERENCES for name in replaced}
-    if not any(others.values()):
-        return []
-    inside = _count_references([before[name] for name in replaced], holder)
-    aliases = Counter(id(before[name]) for name in replaced)
-    return [
-        name
-        for name in replaced
-        if others[name] > inside[id(before[name])] + aliases[id(before[name])] - 1
-    ]
-
-
-def _count_references(roots: list[Any], holder: object) -> Counter[int]:
-    """Count the references to each object, by id, among the objects reachable from `roots`."""
-    counts, pending = Counter[int](), list({id(root): root for root in roots}.values())
-    visited = {id(holder), *map(id, roots)}
-    while pending:
-        for part in gc.get_referents(pending.pop()):
-            is_code = isinstance(part, type) or inspect.ismodule(part) or inspect.isfunction(part)
-            if type(part) not in SCALARS and not is_code:
-                counts[id(part)] += 1
-                if id(part) not in visited and not libraries.is_stateless(type(part)):
-                    visited.add(id(part))
-                    pending.append(part)
-    return counts
-
-
-def _references_of_an_unshared_value() -> int:
-    """Return what `sys.getrefcount` reports for a value that only one dict refers to."""
-    parts: dict[str, object] = {"name": []}
-    return sys.getrefcount(parts["name"])
-
-
-_UNSHARED_REFERENCES = _references_of_an_unshared_value()
-
-
-# -- exporting and verifying ---------------------------------------------------------------------
 
 
 class Untrusted(Exception):
@@ -165,14 +28,16 @@ class Export:
         fingerprint: The digest of everything that the pickle may omit. It is "" if there is nothing
             of that kind, and None if no digest was computed.
         has_reply: The pickle also contains the last reply, because the two share an object.
-        untouched: For a holder named with `session=`, the attributes that other code also refers to
-            and that the calls did not change.
+        untouched: For a holder named with `session=`, the mutable attributes that the calls did not
+            change.
+        replaced: The places at which the calls put another object, as `sharing.name_of` names them.
     """
 
     data: bytes
     fingerprint: str | None
     has_reply: bool = False
     untouched: tuple[str, ...] = ()
+    replaced: tuple[str, ...] = ()
 
 
 class StateExporter:
@@ -198,16 +63,16 @@ class StateExporter:
         self._outside, self._parameters = outside, parameters
         self._first_left_out = holder.left_out()
         self._first: Export | None = None
-        self._tracks_shared_parts = is_loops_own and outside is not None
-        self._shared_parts: dict[str, bytes] = {}
+        self._tracks_changes = is_loops_own and outside is not None
+        self._pickles_before: dict[str, bytes] = {}
+        self._objects_before: dict[sharing.Place, Any] = {}
 
     def begin_calls(self) -> None:
-        """Before an environment's calls, pickle the attributes that other code also refers to.
-
-        `export` pickles those attributes again, to find out which ones the calls changed.
-        """
-        if self._tracks_shared_parts:
-            self._shared_parts = _pickle_shared_parts(self.holder)
+        """Note the state before an environment's calls, so that `export` can tell what they did."""
+        if not self.is_declared_complete:
+            self._objects_before = sharing.objects_by_place(self.holder)
+        if self._tracks_changes:
+            self._pickles_before = _pickle_mutable_parts(self.holder)
 
     def remember_first(self) -> None:
         """Store the initial state for `reset`. Call this before the session's first call."""
@@ -233,22 +98,36 @@ class StateExporter:
     def export(self, reply: Any) -> Export:
         """Pickle the state, or raise `Untrusted` if it may be incomplete or cannot be pickled.
 
-        `reply`, the last call's result, is included if it contains one of the mutable attributes.
+        `reply`, the last call's result, is included if it shares a mutable object with the state.
         """
         seen: list[Any] = []
+        in_state, in_reply = set[int](), sharing.mutable_ids(reply)
+        objects_before, self._objects_before = self._objects_before, {}
         try:
-            data, fingerprint = self.holder.export(seen), None
+            data, fingerprint = self.holder.export(seen, in_state if in_reply else None), None
         except Exception as error:
             raise Untrusted(str(error)) from error
         if self._outside is not None:
             fingerprint = self._fingerprint(seen)
             if reason := self._outside.find_change(self._paths(seen)):
                 raise Untrusted(reason)
-        now = _pickle_shared_parts(self.holder) if self._shared_parts else {}
-        untouched = tuple(name for name, _ in now.items() & self._shared_parts.items())
-        if has_reply := _shares_a_part(self.holder, reply):
-            data = self.holder.export_with(reply)
-        return Export(data, fingerprint, has_reply, untouched)
+        now = _pickle_mutable_parts(self.holder) if self._pickles_before else {}
+        untouched = tuple(name for name, _ in now.items() & self._pickles_before.items())
+        in_both = (in_reply & in_state) - set(map(id, self.holder.outside().values()))
+        objects = sharing.objects_by_place(self.holder) if objects_before else {}
+        replaced = {
+            sharing.name_of(place)
+            for place, obj in objects.items()
+            if objects_before.get(place, obj) is not obj
+        }
+        if has_reply := bool(in_both):
+            returned_places = [
+                place
+                for place, obj in objects.items()
+                if id(obj) in in_both and objects_before.get(place) is obj
+            ]
+            data = self.holder.export_with(reply, returned_places)
+        return Export(data, fingerprint, has_reply, untouched, tuple(sorted(replaced)))
 
     def restore(self, export: Export, *, only_verify: bool = False) -> Any:
         """Load a saved state into the environment, and return any call result pickled with it.
@@ -264,17 +143,21 @@ class StateExporter:
         if hasattr(holder.target, "__setstate__") and (only_verify or self._outside is not None):
             with suppress(ValueError):  # it may have nothing to export yet
                 undo = holder.export()
-        reply = holder.put_back(export.data, has_reply=export.has_reply)
+        reply, returned_places = holder.put_back(export.data, has_reply=export.has_reply)
         try:
             if self._outside is not None:
                 self._verify(export, self._outside)
-                if not only_verify and (
-                    name := _reconnect(holder, before, reply, export.untouched)
-                ):
-                    raise Untrusted(
-                        f"{name!r} changes, and other code refers to it too, so a restored copy "
-                        "cannot replace it"
-                    )
+                if not only_verify:
+                    reply = sharing.reconnect(
+                        holder, before, reply, returned_places=set(returned_places),
+                        replaced=export.replaced, untouched=export.untouched,
+                    )  # fmt: skip
+        except sharing.Separated as name:
+            only_verify = True
+            raise Untrusted(
+                f"other code refers to '{name}' or to an object in it, and a restored copy cannot "
+                "replace that object"
+            ) from None
         except Untrusted:
             only_verify = True
             raise
@@ -374,3 +257,26 @@ class StateExporter:
             for part in parts
             if isinstance(part, os.PathLike) or (type(part) is str and part.startswith(("/", "./")))
         ]
+
+
+def _pickle_mutable_parts(holder: Holder) -> dict[str, bytes]:
+    """Return the pickles of a session's mutable attributes, by name."""
+    pickled = {}
+    for name, part in holder.parts().items():
+        if name not in holder.leave_out and not libraries.is_constant(part):
+            with suppress(Exception):  # the export reports what cannot be pickled
+                pickled[name] = pickles.dumps(part, holder.outside())
+    return pickled
+
+
+def _has_views(instances: list[Any]) -> bool:
+    """Return whether two numpy arrays among these instances share memory."""
+    if (numpy := sys.modules.get("numpy")) is None:
+        return False
+    by_base: dict[int, list[Any]] = {}
+    for array in instances:
+        if isinstance(array, numpy.ndarray) and array.flags.writeable:
+            by_base.setdefault(id(array if array.base is None else array.base), []).append(array)
+    return any(
+        numpy.may_share_memory(first, other) for first, *rest in by_base.values() for other in rest
+    )

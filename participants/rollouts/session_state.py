@@ -21,6 +21,7 @@ class SessionState:
     fingerprint: str | None = None
     has_reply: bool = False
     untouched: tuple[str, ...] = ()
+    replaced: tuple[str, ...] = ()
 
 
 @frozen

@@ -76,7 +76,7 @@ ROWS = (
     Safeguard(PLAYING, "ActiveRun(rollouts, LocalRun(empty, first.run.options), not_reset)", "ActiveRun(rollouts, empty)",
               "E11: a second run gets no state of the first",
               f"{OF_STATES}::test_an_environment_that_cannot_be_reset_is_refused_a_second_run"),
-    Safeguard("participants/local/states.py", "if name not in untouched:", "if False:",
+    Safeguard("participants/local/sharing.py", "elif place[0] not in untouched:", "elif False:",
               "E12: the loop is not left with an outdated object", SHARED),
     Safeguard(KEEPER, "if version != self._policy.current:", "if False:",
               "E13: a call that overlaps an update has no version",

@@ -1,11 +1,13 @@
 """A restored session has all of its state, or its calls are made again and compared."""
 
 import asyncio
+import copy
 import dataclasses
 import random
 import subprocess
 import sys
 import threading
+from collections import deque
 
 import gymnasium
 import numpy as np
@@ -253,6 +255,46 @@ async def changed_as_an_argument():
     return messages
 
 
+@checkpointed("reset", "step")
+class NestedChat:
+    def __init__(self, messages=None):
+        self.state = {"messages": [] if messages is None else messages, "turn": 0}
+
+    def reset(self):
+        return self.state["messages"]
+
+    def step(self, points):
+        self.state["turn"] += 1
+        self.state["messages"].append(points)
+
+
+async def nested_and_given_to_the_constructor():
+    await five_steps(NestedChat(messages := []))
+    return messages
+
+
+async def nested_and_returned_by_a_call():
+    messages = (chat := NestedChat()).reset()
+    await five_steps(chat)
+    return messages
+
+
+async def nested_in_two_sessions():
+    chats = [NestedChat(messages := []), NestedChat(messages)]
+    del messages
+    for number in range(5):
+        chats[number % 2].step(await turn(number))
+    return chats[0].reset()
+
+
+async def nested_and_changed_only_by_the_loop():
+    chat = NestedChat()
+    chat.state["notes"] = notes = []
+    await five_steps(chat)
+    notes += [1] * 5
+    return chat.state["notes"]
+
+
 async def stepped_inside_a_recorded_call():
     chat = Chat()
 
@@ -271,12 +313,93 @@ async def stepped_inside_a_recorded_call():
         returned_by_a_call,
         changed_by_the_loop,
         changed_as_an_argument,
+        nested_and_given_to_the_constructor,
+        nested_and_returned_by_a_call,
+        nested_in_two_sessions,
+        nested_and_changed_only_by_the_loop,
         stepped_inside_a_recorded_call,
     ],
 )
 async def test_an_object_that_the_loop_shares_with_its_session_stays_shared(store, loop):
     before, after, _ = await restored(store, loop)
     assert before == after == [1] * 5
+
+
+@dataclasses.dataclass
+class Score:
+    points: float = 0.0
+
+
+# For each kind of object: how to create one, how to add to it, and how to read its total.
+KINDS = {
+    "list": (list, list.append, sum),
+    "dict": (dict, lambda it, n: it.update({len(it): n}), lambda it: sum(it.values())),
+    "deque": (deque, deque.append, sum),
+    "array": (lambda: np.zeros(1), np.ndarray.__iadd__, lambda it: it[0]),
+    "instance": (Score, lambda it, n: setattr(it, "points", it.points + n), lambda it: it.points),
+}
+
+
+@checkpointed("step")
+class Scorer:
+    """A random environment, so running a step again would start the rollout over."""
+
+    def __init__(self, kind, score, *, replaces):
+        self.kind, self.state, self.replaces = kind, {"score": score}, replaces
+
+    def step(self, _):
+        if self.replaces:
+            self.state["score"] = copy.deepcopy(self.state["score"])
+        KINDS[self.kind][1](self.state["score"], random.random())
+        return {"score": self.state["score"]}, 0.0
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("replaces", [False, True])
+async def test_a_returned_object_is_shared_exactly_as_without_a_restore(store, kind, replaces):
+    create, _, total = KINDS[kind]
+
+    async def loop():
+        env, seen = Scorer(kind, score := create(), replaces=replaces), []
+        for number in range(5):
+            returned = env.step(await turn(number))[0]["score"]
+            assert (returned is score) != replaces
+            assert returned is env.state["score"]
+            seen.append((total(score), total(returned)))
+        return seen
+
+    before, after, rollouts = await restored(store, loop)
+    assert (after[:3], rollouts.counts()) == (before[:3], NOTHING_REDONE)
+
+
+@pytest.mark.parametrize("kind", [Chat, NestedChat])
+async def test_a_session_that_copies_a_shared_object_never_changes_the_original(store, kind):
+    class Copying(kind):
+        def reset(self):
+            vars(self).update(copy.deepcopy(vars(self)))
+
+    async def loop():
+        chat = Copying(messages := [])
+        chat.reset()
+        await five_steps(chat)
+        return messages
+
+    assert (await restored(store, loop))[1] == []
+
+
+async def test_an_object_that_is_also_a_key_is_not_replaced_in_only_one_place(store):
+    async def loop():
+        chat = NestedChat()
+        chat.state["player"] = player = Player()
+        chat.state["moves"] = {player: 0}
+        await five_steps(chat)
+        return chat.state["player"] is player and player in chat.state["moves"]
+
+    assert (await restored(store, loop))[1]
+
+
+class Player:
+    """It is hashed by identity."""
 
 
 @checkpointed("step")
