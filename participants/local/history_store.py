@@ -49,7 +49,8 @@ class HistoryStore:
         self._rollout_archive, self._incarnation = archive, 0
         self._catch_up_timeout_s = catch_up_timeout_s
         self.lost_calls = LostCallTracker()
-        self._playing: dict[str, Counter[str]] = {}  # running rollouts and their calls in flight
+        # For each running rollout, the keys of its calls in flight, by ticket.
+        self._playing: dict[str, dict[str, str]] = {}
         self._overlapping: set[tuple[str, str]] = set()  # calls in flight in the current pause
         self._events = Counter[str]()
         self._open, self._answered = asyncio.Event(), asyncio.Event()
@@ -400,7 +401,7 @@ class HistoryStore:
         elif name in self._unclaimed and (saved.call_count or saved.states):
             self._put(saved.restored())
         self.lost_calls.begun(name)
-        self._playing[name], self._played = Counter(), True
+        self._playing[name], self._played = {}, True
         self._unclaimed.discard(name)
         self._catch_up.begins(name, known=saved is not None)
         self._note_rollouts([name])
@@ -417,7 +418,9 @@ class HistoryStore:
         if changes and name in self._histories:  # it may have been forgotten meanwhile
             self._put(self._histories[name].after(changes))
 
-    async def ask(self, name: str, changes: Sequence[Change], call: str = "") -> bool:
+    async def ask(
+        self, name: str, changes: Sequence[Change], call: str = "", ticket: str = ""
+    ) -> bool:
         """Apply a rollout's changes, and admit a recorded call unless the job is paused.
 
         This is for `play`, not for the trainer.
@@ -426,6 +429,8 @@ class HistoryStore:
             name: The rollout, as "group/member".
             changes: What to add to its history.
             call: The key of the recorded call.
+            ticket: A unique id to pass to `answered`. The default is the key, which a call left
+                running by an earlier attempt of the rollout may have too.
 
         Returns:
             Whether the call may be made now. If not, wait with `until_open` and try again.
@@ -434,7 +439,8 @@ class HistoryStore:
         self.lost_calls.recorded()
         if not self._open.is_set():
             return False
-        self._count(name, call, 1)
+        ticket = ticket or call
+        self._playing.get(name, {})[ticket] = call
         if self._policy.is_set and self._policy.current == UNKNOWN_VERSION:
             warn_once(
                 "the policy version is unknown after the restore, so new calls are labelled -1",
@@ -446,7 +452,7 @@ class HistoryStore:
         try:
             await self._until_logged()
         except asyncio.CancelledError:
-            self._count(name, call, -1)
+            self._end_call(name, ticket)
             raise
         return True
 
@@ -461,13 +467,13 @@ class HistoryStore:
         await self._open.wait()
 
     async def answered(self, name: str, changes: Sequence[Change], call: str = "") -> None:
-        """Note that the recorded call with the key `call` has ended in the rollout `name`.
+        """Note that the recorded call with the ticket `call` has ended in the rollout `name`.
 
         Add `changes` to the rollout's history, and wait for the write-ahead log. This method is for
         `play`, not for the trainer.
         """
         await self.add(name, changes)
-        self._count(name, call, -1)
+        self._end_call(name, call)
         await self._until_logged()
 
     async def start_over(self, name: str, changes: Sequence[Change], reason: str = "") -> None:
@@ -520,10 +526,9 @@ class HistoryStore:
         self._answered.set()
         self._catch_up.release([name])
 
-    def _count(self, name: str, call: str, change: int) -> None:
-        """Add `change` to this call's in-flight count, and wake a pause that waits for it."""
-        if name in self._playing:
-            self._playing[name] += Counter({call: change})
+    def _end_call(self, name: str, ticket: str) -> None:
+        """Mark a call as no longer in flight, and wake a pause that waits for it."""
+        self._playing.get(name, {}).pop(ticket, None)
         self._answered.set()
 
 

@@ -146,7 +146,7 @@ class LocalRollouts(HistoryStore, Participant):
                 'generations="finish" to wait for them',
             )
             playing = self._playing.items()
-            self._overlapping = {(name, call) for name, calls in playing for call in calls}
+            self._overlapping = {(name, call) for name, calls in playing for call in calls.values()}
             return
         while in_flight := [name for name, calls in self._playing.items() if calls]:
             attempt.waiting_for(in_flight)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import uuid
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -39,6 +40,7 @@ class ActiveRun:
 
     Attributes:
         over: The run has ended, so tasks that the loop left running are no longer part of it.
+        enclosing_calls: The recorded calls in flight.
     """
 
     def __init__(self, store: Any, run: LocalRun, not_reset: Collection[object] = ()) -> None:
@@ -48,7 +50,7 @@ class ActiveRun:
         self._in_order = asyncio.Lock() if hasattr(store.add, "remote") else nullcontext()
         self._loop = asyncio.get_running_loop()
         self._owned: list[int] = []
-        self.over = False
+        self.over, self.enclosing_calls = False, set[EnclosingCall]()
 
     async def send(self, method: str, *arguments: Any) -> Any:
         """Call a method of the `HistoryStore`, passing it the run's unsent history changes."""
@@ -371,14 +373,15 @@ async def _call_and_record(
     repeat_if: Callable[[T], bool] | None,
 ) -> T:
     """Make a recorded call once no pause blocks it, and record its result or exception."""
-    run, enclosing = active.run, EnclosingCall()
+    run, enclosing, ticket = active.run, EnclosingCall(), uuid.uuid4().hex
     while not active.over:
-        if await active.send("ask", key):
+        if await active.send("ask", key, ticket):
             break
         await active.call("until_open")
     else:  # the rollout has ended or started over, and its next run may use this key
         return await call()
     token, failure, began_ms = ENCLOSING_CALL.set(enclosing), None, run.elapsed_ms()
+    active.enclosing_calls.add(enclosing)
     try:
         with recording_to(None):
             reply = await call()
@@ -391,7 +394,8 @@ async def _call_and_record(
         raise
     finally:
         ENCLOSING_CALL.reset(token)
-        await active.send("answered", key)
+        active.enclosing_calls.remove(enclosing)
+        await active.send("answered", ticket)
     if enclosing.used:
         run.is_live = True
         run.record_unanswered(key, body, began_ms)

@@ -110,7 +110,7 @@ class LocalRun:
         used: The numbers of the saved entries that the loop has made again.
         returned: For each recorded call in order, whether the loop received a reply.
         diverged: Why this run cannot continue, or "".
-        saw_failure: A saved exception was raised again.
+        saw_failure: A saved exception was raised again, and no recorded call has ended since.
         is_live: A recorded call has received a new reply, or a session has left its saved calls.
     """
 
@@ -172,6 +172,7 @@ class LocalRun:
             reply = self._codec.encode(pickled, outcome.value).as_reply(raised=outcome.raised)
             call = NewCall(recorded_entry(0, key, reply), request, began_ms, self.elapsed_ms())
             self.append([call])
+            self.saw_failure = False
 
     def record_unanswered(self, key: str, request: bytes, began_ms: int) -> None:
         """Queue a recorded call whose reply is not saved, and which a restore makes again."""

@@ -235,6 +235,10 @@ class _Method:
             if enclosing := ENCLOSING_CALL.get():
                 enclosing.note_use(instance)
             return None
+        if CURRENT.get(None) is None:
+            # This thread has no context, so any recorded call in flight may have started it (E12).
+            for enclosing in active.enclosing_calls.copy():
+                enclosing.note_use(instance)
         holder = instance if options.session is None else options.session(*args, **kwargs)
         if id(holder) not in active.run.sessions:
             options.open(active, instance, holder, {}, options.watch(instance))
@@ -246,9 +250,9 @@ class _Method:
         if CURRENT.get(None):  # a pool thread's context would leak it into other rollouts
             BRANCH.set(digest([BRANCH.get(), session.name, key], "call"))
         data = digest(arguments.digests, "arguments") if arguments.digests else ""
-        call = SessionCall(
-            key, data, None not in arguments.as_json.values(), arguments.as_request()
-        )
+        # The loop may write its action into a holder that it passes, and that is not compared.
+        is_compared = holder is instance and None not in arguments.as_json.values()
+        call = SessionCall(key, data, is_compared, arguments.as_request())
         return _Call(active, session, call, arguments, session.replayed(call))
 
     def arguments(self, args: Any, kwargs: Any, holder: object) -> _Arguments:

@@ -85,10 +85,12 @@ class StateRecorder(HistoryStore):
             if isinstance(change, Appended) and change.session:
                 self.histories.append(self.current)
 
-    async def ask(self, name: str, changes: Sequence[Change], call: str = "") -> bool:
+    async def ask(
+        self, name: str, changes: Sequence[Change], call: str = "", ticket: str = ""
+    ) -> bool:
         """Count a real, not replayed, call of the rollout `name`. Return whether it may proceed."""
         self.new_calls += 1
-        return await super().ask(name, changes, call)
+        return await super().ask(name, changes, call, ticket)
 
 
 class SharedGenerators:

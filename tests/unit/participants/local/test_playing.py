@@ -223,6 +223,23 @@ async def test_a_saved_failure_does_not_end_every_later_attempt(store):
         assert await second.play(lambda: recorded("x", Flaky(0).generate)) == "card"
 
 
+async def test_a_new_error_after_a_saved_one_loses_no_turn(store):
+    async def fail(error):
+        raise error
+
+    async def loop(error):
+        with pytest.raises(KeyError):
+            await recorded("tool", lambda: fail(KeyError()))
+        await recorded("first", lambda: asyncio.sleep(1))
+        await recorded("second", lambda: fail(error))
+
+    async with job_attempt(store) as job:
+        for error in (ConnectionError, TimeoutError):
+            with pytest.raises(error):
+                await job.play(lambda error=error: loop(error()))
+        assert job.rollouts.counts()["started_over"] == 0
+
+
 async def test_a_reply_that_cannot_be_pickled_is_requested_again(store, caplog):
     async def locks(_):
         return [await recorded("x", lambda: asyncio.sleep(0, threading.Lock())) for _ in range(2)]

@@ -4,6 +4,7 @@ import random
 import threading
 import uuid
 from fractions import Fraction
+from functools import partial
 
 import attrs
 import pytest
@@ -234,6 +235,42 @@ async def test_arguments_that_cannot_be_compared_are_trusted_only_until_a_new_re
     assert after == before
     _, after = await twice(store, lambda: loop("old", 10), lambda: loop("new", 100))
     assert after > 100
+
+
+@checkpointed("step", session=lambda _, state: state)
+class Adder:
+    def step(self, state):
+        state["score"] += state["action"]
+        return state["score"]
+
+
+async def test_a_new_action_in_the_sessions_own_state_does_not_get_the_saved_reply(store):
+    async def loop(prompt, action):
+        state = {"score": 0, "action": 1}
+        Adder().step(state)
+        state["action"] = await recorded(prompt, lambda: asyncio.sleep(0, action))
+        return Adder().step(state)
+
+    assert await twice(store, lambda: loop("old", 10), lambda: loop("old", 100)) == (11, 11)
+    assert await twice(store, lambda: loop("old", 10), lambda: loop("new", 100)) == (11, 101)
+
+
+async def test_a_recorded_call_does_not_hide_a_session_that_it_uses_in_a_thread(store):
+    async def loop(*amounts):
+        counter, totals = Plain(), []
+
+        async def add_in_a_thread(amount):
+            thread = threading.Thread(target=lambda: totals.append(counter.add(amount)))
+            thread.start()
+            thread.join()
+
+        for amount in amounts:
+            await recorded(amount, partial(add_in_a_thread, amount))
+        return totals
+
+    before, after = await twice(store, lambda: loop(10), lambda: loop(10, 100))
+    assert after[:1] == before
+    assert after[1] > 110
 
 
 async def test_a_start_over_resets_an_environment_created_outside_the_loop(store):

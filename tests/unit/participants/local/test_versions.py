@@ -161,3 +161,23 @@ async def test_only_calls_that_returned_a_reply_are_listed(store):
             labels(living)
         await playing
     assert labels(living) == ((0,), (0,))
+
+
+async def test_a_call_left_by_a_failed_attempt_does_not_hide_the_next_attempts_call(store):
+    weights = [1]
+
+    async def generate():
+        await asyncio.sleep(10)
+        return weights[0]
+
+    async def failing_loop():
+        await asyncio.gather(recorded("prompt", generate), asyncio.wait_for(generate(), 5))
+
+    async with job_attempt(store) as job:
+        with pytest.raises(TimeoutError):
+            await job.play(failing_loop)
+        retry = job.play(lambda: recorded("prompt", generate))
+        await asyncio.sleep(6)  # The first attempt's call has now ended.
+        async with job.engine.paused("update", generations="finish"):
+            weights[0] = 2
+        assert await retry == 1
