@@ -67,5 +67,8 @@ ROWS = (
     Safeguard(f"{POLICY}/tokens/vllm.py", "await api._check_parsers(send)", "pass",
               "G14: a model in another format gets vLLM's own replies",
               f"{OF_REPLIES}::test_other_parsers_turn_token_mode_off"),
+    Safeguard(GENERATION, "call.on_report(latest)", "pass",
+              "G15: a prefix does not get a version that its model server contradicts",
+              f"{OF_CALLS}::test_unreported_tokens_have_no_version_while_the_reports_disagree"),
 )
 # fmt: on

@@ -14,6 +14,7 @@ from quiesce.participants.gym.servers.policy.tokens.interface import (
     WrittenReply,
 )
 from quiesce.participants.rollouts.model_apis import sse
+from quiesce.participants.rollouts.model_apis.api import VersionSpan
 from quiesce.participants.rollouts.reply import Reply
 
 LENGTH = 20  # A reply has this many tokens, generated at one per second.
@@ -32,12 +33,14 @@ class Models(httpx.AsyncBaseTransport):
         faults: Maps a token id to the way in which the stream ends after that token.
         statuses: The HTTP statuses of the next responses.
         stale: Maps a host to the policy version that it serves instead of `version`.
+        reports_versions: Whether a request's last event has its version, as with vLLM.
     """
 
     def __init__(self):
         self.sampled, self.faults, self.statuses, self.down = [], {}, [], set()
         self.version, self.template, self.has_token_routes = 0, [7], True
         self.stale, self.resets, self.running = {}, [], asyncio.Event()
+        self.reports_versions = False
         self.running.set()
 
     async def handle_async_request(self, request):
@@ -80,7 +83,10 @@ class Models(httpx.AsyncBaseTransport):
             if fault is not None:
                 yield sse.event_of({"finish_reason": fault})
                 return
-        yield sse.event_of({"finish_reason": "length"}) + sse.event_of("[DONE]")
+        versions = [(str(self.sampled[token].version), count)] * self.reports_versions
+        yield sse.event_of({"finish_reason": "length", "versions": versions}) + sse.event_of(
+            "[DONE]"
+        )
 
     async def _chat(self, host):
         context = list(self.template)
@@ -120,7 +126,9 @@ class ModelsCall:
         return "/generate", json.dumps(body).encode()
 
     def parse_event(self, data):
-        return TokenChunk(**json.loads(data))
+        event = json.loads(data)
+        versions = tuple(VersionSpan(*span) for span in event.pop("versions", ()))
+        return TokenChunk(**event, versions=versions)
 
     async def write_reply(self, send, generated):
         body = json.dumps({"choices": [{"message": {"content": json.dumps(generated.ids)}}]})

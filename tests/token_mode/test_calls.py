@@ -77,6 +77,22 @@ async def test_only_the_same_call_continues(tmp_path, headers, body, continues):
     assert list(policy.row["token_ids"]) == list(range(first, first + LENGTH))
 
 
+@pytest.mark.parametrize(("reports", "label"), [([5], 5), ([0], -1), ([0, 5], 5)], ids=str)
+async def test_unreported_tokens_have_no_version_while_the_reports_disagree(
+    tmp_path, reports, label
+):
+    policy = TokenPolicy(tmp_path, policy_version=5)
+    policy.models.reports_versions = True
+    for number, policy.models.version in enumerate(reports):
+        await policy.call({wire.ROLLOUT: f"p0_g{number}"})
+    policy.models.faults = {len(policy.models.sampled) + 9: "reset"}
+    await policy.call()
+    await policy.call()
+    await policy.call({wire.ROLLOUT: "p2_g0"}, n=1)
+    *_, continued, forwarded = (row["span_versions"] for row in policy.sink.rows.values())
+    assert (continued[0], continued[-1], forwarded) == (label, reports[-1], [label])
+
+
 async def test_a_finished_reply_that_a_save_holds_back_is_saved_too(tmp_path):
     """Otherwise a restore would sample only the short replies again."""
     policy = TokenPolicy(tmp_path)

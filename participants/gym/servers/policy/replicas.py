@@ -42,6 +42,7 @@ class ModelReplicas:
         self._watched = {0}  # in use before the last update, so that a loss would be noticed
         self._lost = set[int]()  # since they last received weights
         self._updating = set[int]()  # up since the current update began
+        self._disagreeing = set[int]()  # last reported a version other than the trainer's
         self._avoid_until_s = [-math.inf] * len(upstreams)
 
     def choose(self, rollout_id: str, current: int) -> int:
@@ -56,9 +57,18 @@ class ModelReplicas:
 
     def has_current_weights(self, replica: int) -> bool:
         """Return whether this server's tokens get the trainer's version."""
+        if replica in self._disagreeing:
+            return False
         if len(self.upstreams) == 1 or not self._has_updates():
             return True
         return replica in self._watched and replica not in self._lost
+
+    def record_report(self, replica: int, *, agrees: bool) -> None:
+        """Record whether the version that a server has just reported is the trainer's (G15)."""
+        if agrees:
+            self._disagreeing.discard(replica)
+        else:
+            self._disagreeing.add(replica)
 
     def mark_lost(self, replica: int) -> bool:
         """Avoid a server, and return whether another one can take its rollouts."""

@@ -503,12 +503,16 @@ class PolicyServer(Part[CallLedger]):
         def is_unfrozen() -> bool:
             return not (gate.closed and self._freezer.is_freezing())
 
+        def on_report(reported: int) -> None:
+            if (current := self._updates.current()) != weights.UNKNOWN_VERSION:
+                self._replicas.record_report(replica, agrees=reported == current)
+
         attempt = CallAttempt(
             request=request, loop_request=loop_request, upstream=self._replicas.upstreams[replica],
             stream=call.stream, tokens=ledger.tokens, number=number,
             incarnation=caller.run.incarnation, row=call.row, before_send=before_send,
             version=lambda: self._label(loop_request, replica, self._updates.current()),
-            until_unfrozen=partial(gate.until, is_unfrozen),
+            on_report=on_report, until_unfrozen=partial(gate.until, is_unfrozen),
             on_change=partial(self._ledgers.mark_dirty, caller.rollout_id),
         )  # fmt: skip
         try:

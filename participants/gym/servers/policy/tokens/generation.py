@@ -48,7 +48,7 @@ from quiesce.participants.gym.servers.policy.tokens.progress import CallProgress
 from quiesce.participants.gym.servers.policy.upstream import Upstream, content_of
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.api import ABORT, DONE, ERROR, Output, VersionSpan
-from quiesce.participants.rollouts.reply import IDENTITY_FIELDS, Reply
+from quiesce.participants.rollouts.reply import IDENTITY_FIELDS, Reply, parse_unsigned
 
 log = logger("quiesce.gym.policy.tokens")
 
@@ -74,6 +74,7 @@ class CallAttempt:
         number: The call's position in its rollout.
         row: The key of its capture row.
         version: Returns the version of the weights that generate for this call right now.
+        on_report: Called with the version number that the model server reports for its last token.
         before_send: Raises Refused if a generation may no longer begin.
         until_unfrozen: Waits out a pause that has frozen this call, and may change the weights.
         on_change: Called when `tokens` has changed.
@@ -88,6 +89,7 @@ class CallAttempt:
     incarnation: int
     row: str
     version: Callable[[], int]
+    on_report: Callable[[int], None]
     before_send: Callable[[], None]
     until_unfrozen: Callable[[], Awaitable[None]]
     on_change: Callable[[], None]
@@ -279,6 +281,8 @@ async def _generate_rest(call: CallAttempt, rendered: RenderedCall, progress: Ca
             await call.until_unfrozen()
             progress.extend(chunk)
             length, reported = len(progress.ids) - start, chunk.versions or reported
+            if chunk.versions and (latest := parse_unsigned(chunk.versions[-1][0])) is not None:
+                call.on_report(latest)
             if chunk.ids or chunk.versions:
                 versions = CallVersions(first, call.version()).reported_as(header)
                 is_complete = sum(span.length for span in reported) == length
