@@ -51,6 +51,8 @@ class Models(httpx.AsyncBaseTransport):
             return httpx.Response(self.statuses.pop(0))
         if path == "/render" and self.has_token_routes:
             return httpx.Response(200, json=self.template)
+        if path == "/tokenize":
+            return httpx.Response(200, json={"host": host})
         if path == "/generate":
             headers = {"content-type": "text/event-stream"}
             return httpx.Response(200, headers=headers, content=self._events(host, **body))

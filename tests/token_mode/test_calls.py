@@ -93,6 +93,30 @@ async def test_unreported_tokens_have_no_version_while_the_reports_disagree(
     assert (continued[0], continued[-1], forwarded) == (label, reports[-1], [label])
 
 
+@pytest.mark.parametrize("headers", [CALLER, {}], ids=["rollout", "other caller"])
+async def test_a_call_that_generates_nothing_leaves_a_lost_replica(tmp_path, headers):
+    policy = TokenPolicy(tmp_path, ["http://a", "http://b"], policy_version=1)
+    policy.models.down = {"a"}
+    response = await policy.http.post("/tokenize", headers=headers, json={})
+    if headers:  # The agent server sends such a call again.
+        assert code(response) == (503, wire.GENERATION_ABORTED)
+        response = await policy.http.post("/tokenize", headers=headers, json={})
+    assert response.json() == {"host": "b"}
+    policy.models.down = {"b"}
+    assert code(await policy.http.post("/tokenize", json={})) == (502, wire.UNREACHABLE)
+    assert (await policy.http.post("/tokenize", json={})).json() == {"host": "a"}
+
+
+async def test_a_call_that_changes_its_server_does_not_move_but_reveals_a_loss(tmp_path):
+    policy = TokenPolicy(tmp_path, ["http://a", "http://b"], policy_version=1)
+    policy.models.down = {"a"}
+    assert code(await policy.http.post("/reset_prefix_cache")) == (502, wire.UNREACHABLE)
+    policy.models.down = set()
+    await policy.http.post("/reset_prefix_cache")
+    await policy.call()
+    assert (policy.models.resets, policy.models.sampled[-1].host) == (["a"], "b")
+
+
 async def test_a_finished_reply_that_a_save_holds_back_is_saved_too(tmp_path):
     """Otherwise a restore would sample only the short replies again."""
     policy = TokenPolicy(tmp_path)

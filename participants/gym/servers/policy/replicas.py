@@ -55,6 +55,10 @@ class ModelReplicas:
             self._on_first_use(self.upstreams[chosen])
         return chosen
 
+    def choose_without_rollout(self) -> int:
+        """Return the server for a call that belongs to no rollout."""
+        return self.choose("", 0) if self._healthy() else 0
+
     def has_current_weights(self, replica: int) -> bool:
         """Return whether this server's tokens get the trainer's version."""
         if replica in self._disagreeing:

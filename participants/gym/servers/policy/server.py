@@ -52,7 +52,7 @@ from quiesce.participants.gym.servers.policy.model_servers import (
 )
 from quiesce.participants.gym.servers.policy.replicas import ModelReplicas
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
-from quiesce.participants.gym.servers.policy.request_rewrite import generates
+from quiesce.participants.gym.servers.policy.request_rewrite import generates, suits_any_replica
 from quiesce.participants.gym.servers.policy.response_parser import ModelReply
 from quiesce.participants.gym.servers.policy.tokens.generation import (
     NOT_SERVED,
@@ -216,8 +216,19 @@ class PolicyServer(Part[CallLedger]):
         await response(scope, receive, send)
 
     async def _serve_other_call(self, request: Request) -> Response:
-        """Forward a request to the model server without recording it or capturing tokens."""
-        return await self._upstream.forward(request, await read_body(request, limits.CALL_BYTES))
+        """Forward a request to a model server without recording it or capturing tokens (G6)."""
+        body, upstreams = await read_body(request, limits.CALL_BYTES), self._replicas.upstreams
+        can_move = suits_any_replica(request.scope)
+        moves_left = len(upstreams) - 1 if can_move else 0
+        while True:
+            replica = self._replicas.choose_without_rollout() if can_move else 0
+            try:
+                return await upstreams[replica].forward(request, body)
+            except Refused as refusal:
+                has_others = refusal.code == wire.UNREACHABLE and self._replicas.mark_lost(replica)
+                if not (has_others and moves_left):
+                    raise
+                moves_left -= 1
 
     # -- calls from agent servers --------------------------------------------------------------
 
@@ -519,9 +530,12 @@ class PolicyServer(Part[CallLedger]):
             async with self._freezer.thawed() if evaluating else contextlib.nullcontext():
                 return await self._generator.generate(attempt) or await self._forward(attempt, call)
         except Refused as refusal:
-            if refusal.code != wire.UNREACHABLE or not generates(request.scope):
+            if refusal.code != wire.UNREACHABLE:
                 raise
-            if self._replicas.mark_lost(replica) or self._generator.is_on or attempt.has_prefix:
+            may_continue = generates(request.scope) and (
+                self._generator.is_on or attempt.has_prefix
+            )
+            if self._replicas.mark_lost(replica) or may_continue:
                 # The agent server repeats an aborted call, so it keeps its number and its tokens.
                 raise Refused(wire.GENERATION_ABORTED, refusal.detail) from refusal
             raise
@@ -574,7 +588,8 @@ class PolicyServer(Part[CallLedger]):
         if message.wait_for_tools:
             try:
                 async with asyncio.timeout(message.timeout_s / 2):
-                    await self._upstream.until_outside_calls_end()
+                    upstreams = self._replicas.upstreams
+                    await asyncio.gather(*(one.until_outside_calls_end() for one in upstreams))
             except TimeoutError:
                 log.warning(
                     "%s: the weight update begins although tools are still calling the model. "
