@@ -7,7 +7,10 @@ from array import array
 import httpx
 import msgspec
 import pytest
+from attrs import evolve
 
+from quiesce.participants.gym.servers.policy.loop_request import read_request
+from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from quiesce.participants.gym.servers.policy.tokens.append_only import find_end_of_turn, next_prompt
 from quiesce.participants.gym.servers.policy.tokens.detection import detect
 from quiesce.participants.gym.servers.policy.tokens.interface import (
@@ -15,6 +18,8 @@ from quiesce.participants.gym.servers.policy.tokens.interface import (
     TokenChunk,
     Unsupported,
 )
+from quiesce.participants.gym.servers.policy.tokens.routes import CHAT
+from quiesce.participants.gym.servers.policy.tokens.sglang import SglangApi
 from quiesce.participants.gym.servers.policy.tokens.stop_strings import first_stop
 from quiesce.participants.gym.servers.policy.tokens.vllm_parser import VllmParser
 from quiesce.participants.rollouts.model_apis.content import message
@@ -45,7 +50,9 @@ async def prompt_for(texts, previous=None):
         {"role": ("user", "assistant")[n % 2], "content": text} for n, text in enumerate(texts)
     ]
     ids = await template()(items)
-    return await next_prompt(items, ids, previous, template(), end_of_turn=ord(END), max_length=30)
+    return await next_prompt(
+        items, ids, previous, template(), end_of_turn=ord(END), context_tokens=40, limit=9
+    )
 
 
 @pytest.mark.parametrize("after", range(9))
@@ -164,3 +171,34 @@ async def test_the_tested_parsers_get_token_mode(tools, reasoning):
 async def test_other_parsers_turn_token_mode_off(tools, reasoning):
     with pytest.raises(Unsupported, match="parsers must be"):
         await detect(vllm_with(tools, reasoning), append_only=False)
+
+
+@pytest.mark.parametrize("server", ["vllm", "sglang"])
+@pytest.mark.parametrize(
+    ("limit", "reasoning", "max_tokens", "appends"),
+    [(20, 64, 20, True), (20, 70, 20, False), (None, 42, 43, True), (None, 43, 85, False)],
+)
+async def test_appending_leaves_room_for_the_reply(server, limit, reasoning, max_tokens, appends):
+    """The context has 99 tokens, and the agent's own second prompt has 14."""
+
+    async def send(path, body):
+        ids = list(await template()(json.loads(body)["messages"]))
+        sampling = {"max_tokens": limit or 99 - len(ids)}
+        reply = {"tokens": ids, "token_ids": ids, "sampling_params": sampling}
+        return httpx.Response(200, json=reply)
+
+    api = SglangApi({}, 99, 0, ord(END))
+    if server == "vllm":
+        api = evolve(await detect(vllm_with(None, None), append_only=False), end_of_turn=ord(END))
+    first, mark = await prompt_for(["q"])
+    previous = PreviousTurn(
+        first + ids_of(" " * reasoning + "y$"), mark.memo(message("assistant", "y"))
+    )
+    turns = [("user", "q"), ("assistant", "y"), ("user", "r")]
+    body = {
+        "messages": [{"role": role, "content": text} for role, text in turns],
+        "max_tokens": limit,
+    }
+    request = read_request(CHAT, json.dumps(body).encode(), PromptParser())
+    call = await api.render(send, CHAT, request, previous)
+    assert (len(call.prompt_ids), call.max_tokens) == (14 + reasoning * appends, max_tokens)

@@ -85,18 +85,23 @@ async def next_prompt(
     render: RenderMessages,
     *,
     end_of_turn: int | None,
-    max_length: int,
+    context_tokens: int,
+    limit: int | None,
 ) -> tuple[array[int], HistoryMark | None]:
     """Return the prompt for messages that render to `ids`, and their mark for the next call.
 
-    Without `end_of_turn`, nothing is appended. A sequence that exceeds `max_length` starts again.
+    Without `end_of_turn`, nothing is appended. A new sequence starts unless the context has room
+    for the request's token `limit`, or without one, for half of what `ids` would leave (G11).
     """
     if end_of_turn is None:
         return ids, None
     history = _RenderedHistory(items if isinstance(items, list) else [items], ids, end_of_turn)
     mark = history.mark()
     appended = await history.appended_to(previous, render) if mark and previous else ids
-    return appended if len(appended) <= max_length else ids, mark
+    room = context_tokens - len(appended)
+    # SGLang rejects a limit that fills the context exactly.
+    fits = room > limit if limit else 2 * room >= max(1, context_tokens - len(ids))
+    return appended if fits else ids, mark
 
 
 @frozen

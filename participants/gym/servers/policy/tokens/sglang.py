@@ -135,7 +135,7 @@ class SglangApi:
         ids, mark = await next_prompt(
             options.pop("messages"), ids, previous,
             lambda stub: _prompt_ids(send, options | {"messages": stub}),
-            end_of_turn=self.end_of_turn, max_length=self.context_tokens - (limit or 0) - 1,
+            end_of_turn=self.end_of_turn, context_tokens=self.context_tokens, limit=limit,
         )  # fmt: skip
         thinks = (
             bool(self.settings.get("reasoning_parser"))

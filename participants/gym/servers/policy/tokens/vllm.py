@@ -53,6 +53,7 @@ STATEFUL = (
     "repetition_detection", "extra_args", "watermarking",
 )  # fmt: skip
 STATEFUL_EVEN_IF_ZERO = ("seed", "thinking_token_budget")
+LIMITS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 DEFAULT_MAX_TOKENS = 16  # Render omits parameters that have their default value.
 STUB = {"messages": [{"role": "user", "content": "x"}]}
 # A reply in the formats of the parsers qwen3 and hermes, which are the tested ones (G14).
@@ -225,12 +226,13 @@ class VllmApi:
         _check_rendered(fields, rendered)
         chat_request = WRITERS[path].chat_options(fields) | STUB
         key = request.format.prompt
+        max_tokens = rendered["sampling_params"].get("max_tokens", DEFAULT_MAX_TOKENS)
         prompt_ids, mark = await next_prompt(
             fields.pop(key), array(TOKEN_TYPE, rendered.pop("token_ids")), previous,
             lambda stub: _prompt_ids(send, path, fields | {key: stub}),
-            end_of_turn=self.end_of_turn, max_length=self.context_tokens - 1,
+            end_of_turn=self.end_of_turn, context_tokens=self.context_tokens,
+            limit=max_tokens if any(map(fields.get, LIMITS)) else None,
         )  # fmt: skip
-        max_tokens = rendered["sampling_params"].get("max_tokens", DEFAULT_MAX_TOKENS)
         if mark:
             max_tokens = min(max_tokens, self.context_tokens - len(prompt_ids))
         return VllmCall(self, path, fields, chat_request, rendered, mark, prompt_ids, max_tokens)
