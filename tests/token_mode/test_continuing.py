@@ -253,6 +253,18 @@ async def test_a_call_with_tokens_from_weights_lost_in_a_crash_is_marked_rolled_
 
 
 @simulated
+async def test_a_salt_is_not_used_again_for_the_weights_after_a_restore(root):
+    job = await TokenJob(root, versioned_fields={"cache_salt": "{incarnation}-{version}"}).play(2)
+    await job.save()
+    await job.update("abort", 1)
+    before = job.servers["policy/0"]._updates.versioned_fields()
+    await job.crash()
+    await job.update("abort", 1)
+    after = job.servers["policy/0"]._updates.versioned_fields()
+    assert (before, after) == ({"cache_salt": "1-1"}, {"cache_salt": "2-1"})
+
+
+@simulated
 async def test_an_append_only_rollout_stays_one_sequence_across_a_restore(root):
     job = await TokenJob(root, token_mode="append_only").play(LENGTH + 5)
     await job.save()

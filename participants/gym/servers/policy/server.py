@@ -95,7 +95,8 @@ class PolicyServer(Part[CallLedger]):
             them is paused, and has its cache reset.
         reset_cache: Whether to reset the model servers' prefix caches after a weight update.
         versioned_fields: Fields to set in each request at the moment it is sent, such as `{"model":
-            "adapter-{version}"}` or `{"cache_salt": "{version}"}`.
+            "adapter-{version}"}` or `{"cache_salt": "{incarnation}-{version}"}`. The incarnation is
+            the trainer's start number, which tells apart the versions that a restore uses again.
         keep_fields: Further fields to capture, such as "request.temperature" or "reply.usage".
         inner: An httpx transport to use instead of the network.
     """

@@ -122,8 +122,12 @@ class Updates:
         if self.version == UNKNOWN_VERSION:
             why = "versioned_fields needs the version of the weights, which is unknown"
             raise Refused(wire.UNREACHABLE, f"{why}: call set_policy_version() after a restore")
-        version = str(self.version)
-        return {name: text.replace(PLACEHOLDER, version) for name, text in self._fields.items()}
+        state = self._gate.weights
+        version, incarnation = str(self.version), str(state.fence.incarnation if state else 0)
+        return {
+            name: text.replace(PLACEHOLDER, version).replace("{incarnation}", incarnation)
+            for name, text in self._fields.items()
+        }
 
     def is_superseded(self, model: str) -> bool:
         """Return whether a weight update has added a newer model, so this one may be outdated."""
