@@ -57,7 +57,7 @@ ROWS = (
     Safeguard(f"{AGENT}/calls.py", "if entry.server in self._gate.stateless:", "if False:",
               "H21: a group judge keeps no save waiting",
               f"{OF_UPDATES}::test_rollouts_that_wait_for_a_group_judge_are_saved_before_that_call"),
-    Safeguard(f"{POLICY}/model_servers.py", "if False in await", "if None in await",
+    Safeguard(f"{POLICY}/model_servers.py", "verify and False in await", "None in await",
               "U6: a pause that reached one worker of two fails",
               f"{OF_UPDATES}::test_a_router_alone_cannot_be_frozen"),
     Safeguard("participants/gym/servers/policy/updates.py", "if await to_daemon(durable.exists, self._marker):",

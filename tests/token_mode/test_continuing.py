@@ -311,6 +311,28 @@ class IdleJob(TokenJob):
 
 
 @MODES
+@simulated
+async def test_policy_servers_that_share_a_frozen_model_server_serve_an_evaluation(root, mode):
+    job = await IdleJob(root, TWO, token_mode=mode).at_version(1)
+    rl = job.trainer.rl
+
+    async def run_after(delay_s):
+        await asyncio.sleep(delay_s)
+        return await Runner(rl.gym, rl.plane, incarnation=rl.incarnation).run({})
+
+    async def evaluate():
+        async with job.trainer.engine.paused("evaluation", generations="freeze"):
+            async with asyncio.timeout(1000):
+                histories = await asyncio.gather(*(run_after(3 * n) for n in range(16)))
+            await asyncio.sleep(10)
+            assert not job.models.running.is_set()
+        return histories
+
+    assert [one.result["reward"] for one in await job.trainer.does(evaluate())] == [1.0] * 16
+    assert job.models.running.is_set()
+
+
+@MODES
 @pytest.mark.parametrize("updates_again", [False, True])
 @simulated
 async def test_a_replica_that_comes_back_waits_for_the_next_update(root, mode, updates_again):

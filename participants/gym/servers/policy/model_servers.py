@@ -121,8 +121,8 @@ class ModelServer:
         self._samples = ROUTER_SAMPLES if may_be_router else 1
         self.name = f"the model server {redacted_url(str(url))}"
 
-    async def pause(self) -> None:
-        """Pause the server, and check its pause status if it reports one.
+    async def pause(self, *, verify: bool = True) -> None:
+        """Pause the server. With `verify`, check its pause status if it reports one.
 
         Raises Refused(cannot_freeze).
         """
@@ -135,7 +135,7 @@ class ModelServer:
             why = f"{self.name} did not pause ({error})"
             advice = "check pause_routes; vLLM has these routes only with VLLM_SERVER_DEV_MODE=1"
             raise Refused(CANNOT_FREEZE, f"{why}: {advice}") from error
-        if False in await self._pause_states(self._samples):
+        if verify and False in await self._pause_states(self._samples):
             why = f"{self.name} accepted the pause, but says that it is not paused"
             raise Refused(CANNOT_FREEZE, f"{why}. If it is a router, {LIST_WORKERS}")
 

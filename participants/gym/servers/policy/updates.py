@@ -38,6 +38,7 @@ log = logger("quiesce.gym.policy")
 PLACEHOLDER = "{version}"
 
 RETRY_PAUSE_S = 1.0
+THAW_EVERY_S = 1.0
 
 
 class Updates:
@@ -184,10 +185,12 @@ class _Freeze:
 
     Attributes:
         evaluations: The number of calls in flight that need the model during the pause.
+        thawing: Keeps the model servers running while there are such calls.
     """
 
     fence: Fence
     evaluations: int = 0
+    thawing: asyncio.Task[None] | None = None
     pausing: asyncio.Task[None] = field(init=False)
     resuming: asyncio.Task[None] = field(init=False)
 
@@ -230,6 +233,8 @@ class Freezer:
             self._last.cancel()
         if self._freeze is not None:
             self._freeze.resuming.cancel()
+            if self._freeze.thawing is not None:
+                self._freeze.thawing.cancel()
 
     def is_freezing(self) -> bool:
         """Return whether a pause that freezes generations is in force, even if it is thawed."""
@@ -249,11 +254,28 @@ class Freezer:
         if (freeze := self._freeze) is None or not self._is_held(freeze.fence):
             yield
             return
+        if freeze.thawing is None:
+            freeze.thawing = asyncio.create_task(self._keep_thawed(freeze))
         try:
             await self._count_evaluation(freeze, +1)
             yield
         finally:
             await self._count_evaluation(freeze, -1)
+
+    async def _keep_thawed(self, freeze: _Freeze) -> None:
+        """Repeat the resume while an evaluation's calls are in flight, until the pause ends.
+
+        Another policy server may share a model server, and pauses it when its own calls end. Each
+        one's last request is a pause, so the model server is paused once all calls have ended.
+        """
+
+        async def resume() -> None:
+            if freeze.evaluations and self._is_held(freeze.fence):
+                await asyncio.gather(*map(self._resume_one, self._servers))
+
+        while self._is_held(freeze.fence):
+            await asyncio.sleep(THAW_EVERY_S)
+            await self._enqueue(resume)
 
     async def _count_evaluation(self, freeze: _Freeze, change: int) -> None:
         """Count an evaluation's model call as begun (`change` is 1) or ended (-1) in a pause.
@@ -336,7 +358,11 @@ class Freezer:
             if not self.frozen:
                 self.frozen = True  # set first, since a failed request may still pause them
                 await self._mark(partial(durable.write_file, self._marker, b""))
-                await gather_all({str(n): s.pause() for n, s in enumerate(self._servers)})
+                # Another policy server may resume a shared model server for its own evaluation.
+                verify = freeze.thawing is None
+                await gather_all(
+                    {str(n): s.pause(verify=verify) for n, s in enumerate(self._servers)}
+                )
         elif self.frozen:
             await self._resume_all()
 
