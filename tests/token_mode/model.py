@@ -34,13 +34,14 @@ class Models(httpx.AsyncBaseTransport):
         statuses: The HTTP statuses of the next responses.
         stale: Maps a host to the policy version that it serves instead of `version`.
         reports_versions: Whether a request's last event has its version, as with vLLM.
+        paused: The hosts that were told to pause. A pause of any host stops them all.
     """
 
     def __init__(self):
         self.sampled, self.faults, self.statuses, self.down = [], {}, [], set()
         self.version, self.template, self.has_token_routes = 0, [7], True
         self.stale, self.resets, self.running = {}, [], asyncio.Event()
-        self.reports_versions = False
+        self.reports_versions, self.paused = False, set()
         self.running.set()
 
     async def handle_async_request(self, request):
@@ -58,6 +59,8 @@ class Models(httpx.AsyncBaseTransport):
             return httpx.Response(200, headers=headers, content=self._events(host, **body))
         if path == "/v1/chat/completions":
             return await self._chat(host)
+        if path in ("/pause", "/resume"):
+            self.paused = self.paused | {host} if path == "/pause" else self.paused - {host}
         actions = {
             "/pause": self.running.clear,
             "/resume": self.running.set,

@@ -392,3 +392,26 @@ async def test_a_single_model_server_keeps_its_version_with_a_warning(root, capl
     asyncio.get_running_loop().call_later(10, job.models.down.clear)
     assert await job.origins() == {("a", 1)}
     assert caplog.text.count("may have other weights") == 1
+
+
+@pytest.mark.parametrize("event", ["none", "policy server restarts", "replica is lost"])
+@simulated
+async def test_a_freeze_includes_the_replica_that_rollouts_moved_to(root, event):
+    job = TokenJob(root, hosts="abc")
+    job.models.down = {"a", "c"}
+    await job.play(5)
+    job.models.down = {"b", "c"} if event == "replica is lost" else {"c"}
+
+    async def freeze(restarts):
+        async with job.trainer.engine.paused("weights", generations="freeze"):
+            paused = job.models.paused
+            if restarts:
+                job.replace("policy/0")
+            await asyncio.sleep(10)
+        return paused
+
+    paused = await job.trainer.does(freeze(event == "policy server restarts"))
+    assert paused == {"a", "b"} - job.models.down
+    await job.ended()
+    assert not job.models.paused
+    assert "a" in await job.trainer.does(freeze(False))

@@ -46,6 +46,7 @@ from quiesce.participants.gym.servers.policy.ledger import CallLedger, LedgerCal
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest, read_request
 from quiesce.participants.gym.servers.policy.model_servers import (
     Known,
+    ModelServer,
     PauseRoutes,
     model_servers_at,
     routes_of,
@@ -146,20 +147,26 @@ class PolicyServer(Part[CallLedger]):
         self.gate, self._reply_cache = ServerGate(self, root), ReplyCache()
         routes = routes_of(pause_routes)
         servers = model_servers_at(model_servers, self._upstream.client, routes)
-        self._freezer = Freezer(self.gate, servers, routes)
+        replicas = {one: model_servers_at((), one.client, routes)[0] for one in upstreams[1:]}
+        # With `model_servers`, the upstreams are routers, which cannot be paused.
+        self._freezer = Freezer(
+            self.gate, servers, routes, [] if model_servers else [*replicas.values()]
+        )
         self._updates = Updates(
             self.gate, servers, policy_version, versioned_fields or {}, reset_cache=reset_cache
         )
-        self._replicas = ModelReplicas(
-            upstreams,
-            lambda new: self._updates.add_servers(model_servers_at((), new.client, routes)),
-            self._updates.has_updates,
-        )
+        on_first_use = partial(self._on_first_use, replicas)
+        self._replicas = ModelReplicas(upstreams, on_first_use, self._updates.has_updates)
         self.gate.on_weights = self._follow_weights
         self._recovery_cache = RecoveryCache[CallLedger](
             self.gate, self._on_recall, lambda saved: saved.tokens
         )
         self.app = ControlPlane(self._serve, self.gate, self.capabilities, token, self._routes())
+
+    def _on_first_use(self, replicas: Mapping[Upstream, ModelServer], upstream: Upstream) -> None:
+        """Include a replica in later weight updates, because calls are about to move to it."""
+        self._updates.add_servers([replicas[upstream]])
+        self._freezer.mark_used(replicas[upstream])
 
     def _routes(self) -> dict[str, Route]:
         """Return the control routes that a policy server adds or replaces."""
@@ -461,7 +468,7 @@ class PolicyServer(Part[CallLedger]):
 
     def _choose_replica(self, caller: CallingRun, ledger: CallLedger) -> int:
         if self.gate.is_held_by(caller.during_pause) and self._freezer.is_freezing():
-            return 0  # Only this server's own model server is thawed for an evaluation.
+            return 0  # Only this server's own model server is kept thawed for an evaluation.
         ledger.replica = self._replicas.choose(caller.rollout_id, ledger.replica)
         return ledger.replica
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any
 
 from attrs import define, field
@@ -202,20 +203,35 @@ class Freezer:
     then tell this pause from one that the trainer made itself. Without a shared root, the
     successor relies on `WeightsState.frozen` instead.
 
+    Args:
+        replicas: The servers to which rollouts may move. One that does not respond is skipped,
+            because it may be gone for good.
+
     Attributes:
         frozen: Whether this process has paused the model servers, or is about to.
     """
 
     def __init__(
-        self, gate: ServerGate, servers: Sequence[ModelServer], routes: PauseRoutes | None
+        self,
+        gate: ServerGate,
+        servers: Sequence[ModelServer],
+        routes: PauseRoutes | None,
+        replicas: Sequence[ModelServer],
     ) -> None:
         self._gate, self._servers, self._can_freeze = gate, servers, routes is not None
+        self._replicas, self._used_replicas = replicas, list[ModelServer]()
+        self._paused = servers  # those to which the last pause was sent
         self._names = ", ".join(server.name for server in servers)
         self._marker = gate.root / f"frozen-by-{gate.part.name.replace('/', '-')}"
         self._last: asyncio.Task[None] | None = None
         self._freeze: _Freeze | None = None
         self._resume_errors = ThrottledLog(log)
         self.frozen = False
+
+    def mark_used(self, replica: ModelServer) -> None:
+        """Include a replica in later pauses, because rollouts have moved to it (G6)."""
+        if replica in self._replicas:
+            self._used_replicas.append(replica)
 
     def recover(self) -> None:
         """Resume model servers that an earlier process left paused, unless weights are updating."""
@@ -225,7 +241,7 @@ class Freezer:
         if not self._gate.has_private_root:
             self._enqueue(self._resume_if_marked)
         elif state is not None and self._gate.weights_confirmed:
-            self._enqueue(self._resume_all if state.frozen else self._warn_if_paused)
+            self._enqueue(self._resume_inherited if state.frozen else self._warn_if_paused)
 
     def close(self) -> None:
         """Cancel the background tasks, without resuming the model servers."""
@@ -358,10 +374,11 @@ class Freezer:
             if not self.frozen:
                 self.frozen = True  # set first, since a failed request may still pause them
                 await self._mark(partial(durable.write_file, self._marker, b""))
+                self._paused = await self._own_servers_and(self._used_replicas)
                 # Another policy server may resume a shared model server for its own evaluation.
                 verify = freeze.thawing is None
                 await gather_all(
-                    {str(n): s.pause(verify=verify) for n, s in enumerate(self._servers)}
+                    {str(n): s.pause(verify=verify) for n, s in enumerate(self._paused)}
                 )
         elif self.frozen:
             await self._resume_all()
@@ -371,7 +388,17 @@ class Freezer:
         with contextlib.suppress(OSError):
             if await to_daemon(durable.exists, self._marker):
                 log.warning("Resuming %s, which an earlier process left paused.", self._names)
-                await self._resume_all()
+                await self._resume_inherited()
+
+    async def _resume_inherited(self) -> None:
+        """End an earlier process's pause, which may have included any replica."""
+        self._paused = await self._own_servers_and(self._replicas)
+        await self._resume_all()
+
+    async def _own_servers_and(self, replicas: Sequence[ModelServer]) -> list[ModelServer]:
+        """Return this policy server's own model servers, and those of `replicas` that respond."""
+        responses = await asyncio.gather(*(replica.responds() for replica in replicas))
+        return [*self._servers, *compress(replicas, responses)]
 
     async def _warn_if_paused(self) -> None:
         """Report a pause, since a trainer that restarts on another node has forgotten a freeze."""
@@ -383,8 +410,8 @@ class Freezer:
             )  # fmt: skip
 
     async def _resume_all(self) -> None:
-        """Resume every model server, and remove the file that marks them as paused."""
-        await asyncio.gather(*map(self._resume_one, self._servers))
+        """Resume the paused model servers, and remove the file that marks them as paused."""
+        await asyncio.gather(*map(self._resume_one, self._paused))
         self.frozen = False
         await self._mark(partial(durable.remove_file, self._marker))
 
