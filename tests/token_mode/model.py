@@ -14,6 +14,7 @@ from quiesce.participants.gym.servers.policy.tokens.interface import (
     WrittenReply,
 )
 from quiesce.participants.rollouts.model_apis import sse
+from quiesce.participants.rollouts.model_apis.api import VersionSpan
 from quiesce.participants.rollouts.reply import Reply
 
 LENGTH = 20  # A reply has this many tokens, generated at one per second.
@@ -32,12 +33,15 @@ class Models(httpx.AsyncBaseTransport):
         faults: Maps a token id to the way in which the stream ends after that token.
         statuses: The HTTP statuses of the next responses.
         stale: Maps a host to the policy version that it serves instead of `version`.
+        reports_versions: Whether a request's last event has its version, as with vLLM.
+        paused: The hosts that were told to pause. A pause of any host stops them all.
     """
 
     def __init__(self):
         self.sampled, self.faults, self.statuses, self.down = [], {}, [], set()
         self.version, self.template, self.has_token_routes = 0, [7], True
         self.stale, self.resets, self.running = {}, [], asyncio.Event()
+        self.reports_versions, self.paused = False, set()
         self.running.set()
 
     async def handle_async_request(self, request):
@@ -48,11 +52,15 @@ class Models(httpx.AsyncBaseTransport):
             return httpx.Response(self.statuses.pop(0))
         if path == "/render" and self.has_token_routes:
             return httpx.Response(200, json=self.template)
+        if path == "/tokenize":
+            return httpx.Response(200, json={"host": host})
         if path == "/generate":
             headers = {"content-type": "text/event-stream"}
             return httpx.Response(200, headers=headers, content=self._events(host, **body))
         if path == "/v1/chat/completions":
             return await self._chat(host)
+        if path in ("/pause", "/resume"):
+            self.paused = self.paused | {host} if path == "/pause" else self.paused - {host}
         actions = {
             "/pause": self.running.clear,
             "/resume": self.running.set,
@@ -80,7 +88,10 @@ class Models(httpx.AsyncBaseTransport):
             if fault is not None:
                 yield sse.event_of({"finish_reason": fault})
                 return
-        yield sse.event_of({"finish_reason": "length"}) + sse.event_of("[DONE]")
+        versions = [(str(self.sampled[token].version), count)] * self.reports_versions
+        yield sse.event_of({"finish_reason": "length", "versions": versions}) + sse.event_of(
+            "[DONE]"
+        )
 
     async def _chat(self, host):
         context = list(self.template)
@@ -120,7 +131,9 @@ class ModelsCall:
         return "/generate", json.dumps(body).encode()
 
     def parse_event(self, data):
-        return TokenChunk(**json.loads(data))
+        event = json.loads(data)
+        versions = tuple(VersionSpan(*span) for span in event.pop("versions", ()))
+        return TokenChunk(**event, versions=versions)
 
     async def write_reply(self, send, generated):
         body = json.dumps({"choices": [{"message": {"content": json.dumps(generated.ids)}}]})

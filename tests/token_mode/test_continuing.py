@@ -253,6 +253,18 @@ async def test_a_call_with_tokens_from_weights_lost_in_a_crash_is_marked_rolled_
 
 
 @simulated
+async def test_a_salt_is_not_used_again_for_the_weights_after_a_restore(root):
+    job = await TokenJob(root, versioned_fields={"cache_salt": "{incarnation}-{version}"}).play(2)
+    await job.save()
+    await job.update("abort", 1)
+    before = job.servers["policy/0"]._updates.versioned_fields()
+    await job.crash()
+    await job.update("abort", 1)
+    after = job.servers["policy/0"]._updates.versioned_fields()
+    assert (before, after) == ({"cache_salt": "1-1"}, {"cache_salt": "2-1"})
+
+
+@simulated
 async def test_an_append_only_rollout_stays_one_sequence_across_a_restore(root):
     job = await TokenJob(root, token_mode="append_only").play(LENGTH + 5)
     await job.save()
@@ -296,6 +308,28 @@ class IdleJob(TokenJob):
             for row in history.rows.values()
             for token in row["token_ids"]
         }
+
+
+@MODES
+@simulated
+async def test_policy_servers_that_share_a_frozen_model_server_serve_an_evaluation(root, mode):
+    job = await IdleJob(root, TWO, token_mode=mode).at_version(1)
+    rl = job.trainer.rl
+
+    async def run_after(delay_s):
+        await asyncio.sleep(delay_s)
+        return await Runner(rl.gym, rl.plane, incarnation=rl.incarnation).run({})
+
+    async def evaluate():
+        async with job.trainer.engine.paused("evaluation", generations="freeze"):
+            async with asyncio.timeout(1000):
+                histories = await asyncio.gather(*(run_after(3 * n) for n in range(16)))
+            await asyncio.sleep(10)
+            assert not job.models.running.is_set()
+        return histories
+
+    assert [one.result["reward"] for one in await job.trainer.does(evaluate())] == [1.0] * 16
+    assert job.models.running.is_set()
 
 
 @MODES
@@ -358,3 +392,26 @@ async def test_a_single_model_server_keeps_its_version_with_a_warning(root, capl
     asyncio.get_running_loop().call_later(10, job.models.down.clear)
     assert await job.origins() == {("a", 1)}
     assert caplog.text.count("may have other weights") == 1
+
+
+@pytest.mark.parametrize("event", ["none", "policy server restarts", "replica is lost"])
+@simulated
+async def test_a_freeze_includes_the_replica_that_rollouts_moved_to(root, event):
+    job = TokenJob(root, hosts="abc")
+    job.models.down = {"a", "c"}
+    await job.play(5)
+    job.models.down = {"b", "c"} if event == "replica is lost" else {"c"}
+
+    async def freeze(restarts):
+        async with job.trainer.engine.paused("weights", generations="freeze"):
+            paused = job.models.paused
+            if restarts:
+                job.replace("policy/0")
+            await asyncio.sleep(10)
+        return paused
+
+    paused = await job.trainer.does(freeze(event == "policy server restarts"))
+    assert paused == {"a", "b"} - job.models.down
+    await job.ended()
+    assert not job.models.paused
+    assert "a" in await job.trainer.does(freeze(False))

@@ -46,13 +46,14 @@ from quiesce.participants.gym.servers.policy.ledger import CallLedger, LedgerCal
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest, read_request
 from quiesce.participants.gym.servers.policy.model_servers import (
     Known,
+    ModelServer,
     PauseRoutes,
     model_servers_at,
     routes_of,
 )
 from quiesce.participants.gym.servers.policy.replicas import ModelReplicas
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
-from quiesce.participants.gym.servers.policy.request_rewrite import generates
+from quiesce.participants.gym.servers.policy.request_rewrite import generates, suits_any_replica
 from quiesce.participants.gym.servers.policy.response_parser import ModelReply
 from quiesce.participants.gym.servers.policy.tokens.generation import (
     NOT_SERVED,
@@ -95,7 +96,8 @@ class PolicyServer(Part[CallLedger]):
             them is paused, and has its cache reset.
         reset_cache: Whether to reset the model servers' prefix caches after a weight update.
         versioned_fields: Fields to set in each request at the moment it is sent, such as `{"model":
-            "adapter-{version}"}` or `{"cache_salt": "{version}"}`.
+            "adapter-{version}"}` or `{"cache_salt": "{incarnation}-{version}"}`. The incarnation is
+            the trainer's start number, which tells apart the versions that a restore uses again.
         keep_fields: Further fields to capture, such as "request.temperature" or "reply.usage".
         inner: An httpx transport to use instead of the network.
     """
@@ -145,20 +147,26 @@ class PolicyServer(Part[CallLedger]):
         self.gate, self._reply_cache = ServerGate(self, root), ReplyCache()
         routes = routes_of(pause_routes)
         servers = model_servers_at(model_servers, self._upstream.client, routes)
-        self._freezer = Freezer(self.gate, servers, routes)
+        replicas = {one: model_servers_at((), one.client, routes)[0] for one in upstreams[1:]}
+        # With `model_servers`, the upstreams are routers, which cannot be paused.
+        self._freezer = Freezer(
+            self.gate, servers, routes, [] if model_servers else [*replicas.values()]
+        )
         self._updates = Updates(
             self.gate, servers, policy_version, versioned_fields or {}, reset_cache=reset_cache
         )
-        self._replicas = ModelReplicas(
-            upstreams,
-            lambda new: self._updates.add_servers(model_servers_at((), new.client, routes)),
-            self._updates.has_updates,
-        )
+        on_first_use = partial(self._on_first_use, replicas)
+        self._replicas = ModelReplicas(upstreams, on_first_use, self._updates.has_updates)
         self.gate.on_weights = self._follow_weights
         self._recovery_cache = RecoveryCache[CallLedger](
             self.gate, self._on_recall, lambda saved: saved.tokens
         )
         self.app = ControlPlane(self._serve, self.gate, self.capabilities, token, self._routes())
+
+    def _on_first_use(self, replicas: Mapping[Upstream, ModelServer], upstream: Upstream) -> None:
+        """Include a replica in later weight updates, because calls are about to move to it."""
+        self._updates.add_servers([replicas[upstream]])
+        self._freezer.mark_used(replicas[upstream])
 
     def _routes(self) -> dict[str, Route]:
         """Return the control routes that a policy server adds or replaces."""
@@ -216,8 +224,19 @@ class PolicyServer(Part[CallLedger]):
         await response(scope, receive, send)
 
     async def _serve_other_call(self, request: Request) -> Response:
-        """Forward a request to the model server without recording it or capturing tokens."""
-        return await self._upstream.forward(request, await read_body(request, limits.CALL_BYTES))
+        """Forward a request to a model server without recording it or capturing tokens (G6)."""
+        body, upstreams = await read_body(request, limits.CALL_BYTES), self._replicas.upstreams
+        can_move = suits_any_replica(request.scope)
+        moves_left = len(upstreams) - 1 if can_move else 0
+        while True:
+            replica = self._replicas.choose_without_rollout() if can_move else 0
+            try:
+                return await upstreams[replica].forward(request, body)
+            except Refused as refusal:
+                has_others = refusal.code == wire.UNREACHABLE and self._replicas.mark_lost(replica)
+                if not (has_others and moves_left):
+                    raise
+                moves_left -= 1
 
     # -- calls from agent servers --------------------------------------------------------------
 
@@ -449,7 +468,7 @@ class PolicyServer(Part[CallLedger]):
 
     def _choose_replica(self, caller: CallingRun, ledger: CallLedger) -> int:
         if self.gate.is_held_by(caller.during_pause) and self._freezer.is_freezing():
-            return 0  # Only this server's own model server is thawed for an evaluation.
+            return 0  # Only this server's own model server is kept thawed for an evaluation.
         ledger.replica = self._replicas.choose(caller.rollout_id, ledger.replica)
         return ledger.replica
 
@@ -503,21 +522,28 @@ class PolicyServer(Part[CallLedger]):
         def is_unfrozen() -> bool:
             return not (gate.closed and self._freezer.is_freezing())
 
+        def on_report(reported: int) -> None:
+            if (current := self._updates.current()) != weights.UNKNOWN_VERSION:
+                self._replicas.record_report(replica, agrees=reported == current)
+
         attempt = CallAttempt(
             request=request, loop_request=loop_request, upstream=self._replicas.upstreams[replica],
             stream=call.stream, tokens=ledger.tokens, number=number,
             incarnation=caller.run.incarnation, row=call.row, before_send=before_send,
             version=lambda: self._label(loop_request, replica, self._updates.current()),
-            until_unfrozen=partial(gate.until, is_unfrozen),
+            on_report=on_report, until_unfrozen=partial(gate.until, is_unfrozen),
             on_change=partial(self._ledgers.mark_dirty, caller.rollout_id),
         )  # fmt: skip
         try:
             async with self._freezer.thawed() if evaluating else contextlib.nullcontext():
                 return await self._generator.generate(attempt) or await self._forward(attempt, call)
         except Refused as refusal:
-            if refusal.code != wire.UNREACHABLE or not generates(request.scope):
+            if refusal.code != wire.UNREACHABLE:
                 raise
-            if self._replicas.mark_lost(replica) or self._generator.is_on or attempt.has_prefix:
+            may_continue = generates(request.scope) and (
+                self._generator.is_on or attempt.has_prefix
+            )
+            if self._replicas.mark_lost(replica) or may_continue:
                 # The agent server repeats an aborted call, so it keeps its number and its tokens.
                 raise Refused(wire.GENERATION_ABORTED, refusal.detail) from refusal
             raise
@@ -570,7 +596,8 @@ class PolicyServer(Part[CallLedger]):
         if message.wait_for_tools:
             try:
                 async with asyncio.timeout(message.timeout_s / 2):
-                    await self._upstream.until_outside_calls_end()
+                    upstreams = self._replicas.upstreams
+                    await asyncio.gather(*(one.until_outside_calls_end() for one in upstreams))
             except TimeoutError:
                 log.warning(
                     "%s: the weight update begins although tools are still calling the model. "
