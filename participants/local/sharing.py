@@ -8,10 +8,10 @@ cannot.
 from __future__ import annotations
 
 import gc
-import inspect
 import sys
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, MutableSequence
+from types import FunctionType, ModuleType
 from typing import Any
 
 from attrs import define, field
@@ -25,6 +25,8 @@ Place = tuple[Any, ...]
 
 _REPLY_DEPTH = 3  # as in `(observation, reward, {"board": board})`
 _PLACE_DEPTH = 2  # how deep `objects_by_place` looks
+_LONG_LIST = 64
+_CODE = (type, ModuleType, FunctionType)
 
 
 class Separated(Exception):
@@ -173,7 +175,12 @@ class _Plan:
 
 
 def _is_mutable(obj: Any) -> bool:
-    return not libraries.is_constant(obj)
+    return type(obj) in (dict, list) or not libraries.is_constant(obj)
+
+
+def _is_scalar_list(obj: Any) -> bool:
+    """Return whether this looks like a list of token ids. Reading every item would be slow."""
+    return type(obj) is list and len(obj) > _LONG_LIST and {type(obj[0]), type(obj[-1])} <= SCALARS
 
 
 def _without_scalars(items: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
@@ -185,7 +192,7 @@ def _parts(obj: Any) -> dict[Any, Any]:
     if isinstance(obj, dict):
         return _without_scalars(obj.items())
     if isinstance(obj, tuple | list):
-        return {} if SCALARS.issuperset(map(type, obj)) else _without_scalars(enumerate(obj))
+        return {} if _is_scalar_list(obj) else _without_scalars(enumerate(obj))
     if libraries.is_library(type(obj)) or isinstance(obj, type):
         return {}
     return _without_scalars(attributes(obj).items())
@@ -240,14 +247,8 @@ def _is_array(obj: Any) -> bool:
 
 def _referents(obj: Any) -> list[Any]:
     """Return the objects that this one refers to, except for scalars and code."""
-    found = gc.get_referents(obj)
-    if SCALARS.issuperset(map(type, found)):
-        return []
-    return [part for part in found if type(part) not in SCALARS and not _is_code(part)]
-
-
-def _is_code(obj: Any) -> bool:
-    return isinstance(obj, type) or inspect.ismodule(obj) or inspect.isfunction(obj)
+    found = () if _is_scalar_list(obj) else gc.get_referents(obj)
+    return [part for part in found if type(part) not in SCALARS and not isinstance(part, _CODE)]
 
 
 def _reachable(roots: Iterable[Any], excluded: Iterable[Any]) -> Iterator[Any]:
