@@ -28,26 +28,8 @@ SERVICE = "quiesce-terminal"
 IDLE_MS, LIMIT_MS = "x-quiesce-idle-ms", "x-quiesce-limit-ms"
 MAX_INPUT_BYTES = 32 << 20
 
-# The shell reads a line from a FIFO for each command. It has a process group of its own, so it
-# outlives this script. Each command gets a new output file, as background jobs keep the old one.
-_SHELL = r"""
-d=/tmp/.quiesce-shell
-alive() { read -r pid < $d/pid && read -r _ _ state _ < /proc/$pid/stat && [ $state != Z ]; }
-if ! { alive && [ -p $d/go ]; } 2>/dev/null; then
-  rm -rf $d; mkdir -p $d && mkfifo $d/go $d/done || exit 126
-  set -m
-  bash -c "trap 'echo \$? > $d/code' EXIT; shopt -s expand_aliases; exec 98<>$d/go 99<>$d/done
-    while :; do read -ru 98 _ || continue
-      for _ in 1; do . $d/command; done >$d/output 2>&1 98<&- 99<&-; echo \$? > $d/code; echo >&99
-    done" </dev/null >/dev/null 2>&1 &
-  echo $! > $d/pid; disown; set +m
-fi
-rm -f $d/code $d/output; printf '%s\n' "$1" > $d/command; : > $d/output
-exec 7<$d/output 8<>$d/go 9<>$d/done; echo >&8
-until read -rt 0.2 -u 9 _; do alive 2>/dev/null || break; done
-cat <&7; read -r code 2>/dev/null < $d/code; exit ${code:-137}
-"""
-_KILL_SHELL = "d=/tmp/.quiesce-shell; kill -9 -- -$(cat $d/pid); cat $d/output; rm -rf $d"
+# Returns the output of a shell that has timed out. Journals hold this text, so it must not change.
+_REMOVE_SHELL = "d=/tmp/.quiesce-shell; kill -9 -- -$(cat $d/pid); cat $d/output; rm -rf $d"
 
 
 class TerminalRequest(Struct, omit_defaults=True):
@@ -227,13 +209,14 @@ class Terminal:
             command: The command line.
             timeout_s: When to kill the shell, with the command and its background jobs.
         """
-        words = ["bash", "-c", _SHELL, "bash", _command_text(command)]
+        words = [*commands.IN_SHELL, _command_text(command)]
         async with self._shell_lock:
             request = ExecRequest(words, user=self._user, timeout_s=timeout_s)
             result = await self._send(TerminalCall(request))
             if not result.timed_out:
                 return result
-            return CommandResult(result.code, (await self.exec(_KILL_SHELL)).stdout, timed_out=True)
+            removed = await self.exec(_REMOVE_SHELL)
+            return CommandResult(result.code, removed.stdout, timed_out=True)
 
     async def read_file(self, path: str) -> bytes:
         """Return a file's bytes. A relative path is in the workspace.

@@ -1,4 +1,4 @@
-"""Shell commands that work in any sandbox: copying files, and a clean copy for the reward."""
+"""Shell commands that work in any sandbox: a persistent shell, copies, and a clean copy."""
 
 from __future__ import annotations
 
@@ -35,6 +35,30 @@ _ARCHIVE = "/tmp/.quiesce-copy.tar"
 _DISK_ERRORS = ("No space left on device", "quota exceeded", "Input/output error")
 _MISSING_TOOLS = "for t in cat chmod dd mkdir rm tar; do command -v $t >/dev/null || echo $t; done"
 
+# The shell reads a line from a FIFO for each command. It has a process group of its own, so it
+# outlives this script. Each command gets a new output file, as background jobs keep the old one.
+# Journals hold this text, so it must not change.
+_SHELL = r"""
+d=/tmp/.quiesce-shell
+alive() { read -r pid < $d/pid && read -r _ _ state _ < /proc/$pid/stat && [ $state != Z ]; }
+if ! { alive && [ -p $d/go ]; } 2>/dev/null; then
+  rm -rf $d; mkdir -p $d && mkfifo $d/go $d/done || exit 126
+  set -m
+  bash -c "trap 'echo \$? > $d/code' EXIT; shopt -s expand_aliases; exec 98<>$d/go 99<>$d/done
+    while :; do read -ru 98 _ || continue
+      for _ in 1; do . $d/command; done >$d/output 2>&1 98<&- 99<&-; echo \$? > $d/code; echo >&99
+    done" </dev/null >/dev/null 2>&1 &
+  echo $! > $d/pid; disown; set +m
+fi
+rm -f $d/code $d/output; printf '%s\n' "$1" > $d/command; : > $d/output
+exec 7<$d/output 8<>$d/go 9<>$d/done; echo >&8
+until read -rt 0.2 -u 9 _; do alive 2>/dev/null || break; done
+cat <&7; read -r code 2>/dev/null < $d/code; exit ${code:-137}
+"""
+IN_SHELL = ("bash", "-c", _SHELL, "bash")  # followed by a command line
+_KILL_SHELL = "d=/tmp/.quiesce-shell; kill -9 -- -$(cat $d/pid); rm -f $d/pid"
+KILL_TIMEOUT_S = 60.0
+
 
 class CopyFailed(OSError):
     """A file or folder could not be copied, although its sandbox works."""
@@ -48,6 +72,14 @@ def script(text: str, *arguments: str) -> list[str]:
 def bash(text: str) -> list[str]:
     """Return the command that runs a command line in bash, or in sh if the image has no bash."""
     return script('command -v bash >/dev/null && exec bash -c "$1"; exec sh -c "$1"', text)
+
+
+async def execute(run: Exec, request: ExecRequest) -> ExecResult:
+    """Run a command. If it times out in the persistent shell, also kill that shell."""
+    result = await run(request)
+    if result.timed_out and tuple(request.command[:-1]) == IN_SHELL:
+        await run(ExecRequest(bash(_KILL_SHELL), user=request.user, timeout_s=KILL_TIMEOUT_S))
+    return result
 
 
 async def copy(

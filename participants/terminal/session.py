@@ -27,7 +27,7 @@ from quiesce.participants.sandbox.port import (
     StateRejected,
     saves_processes,
 )
-from quiesce.participants.terminal.commands import NOT_STARTED, CopyFailed, grading
+from quiesce.participants.terminal.commands import NOT_STARTED, CopyFailed, execute, grading
 from quiesce.participants.terminal.harbor_tasks import verify
 from quiesce.participants.terminal.saved import (
     CommandLog,
@@ -249,7 +249,7 @@ class TerminalSession:
             return ExecResult(0, msgspec.json.encode(await verify(place, self.log.task)))
         try:
             async with place as run:
-                return await run(evolve(call.request, id=name))
+                return await execute(run, evolve(call.request, id=name))
         except CopyFailed as error:  # the agent may have caused it, so it is no outage
             return ExecResult(NOT_STARTED, stderr=str(error).encode())
 

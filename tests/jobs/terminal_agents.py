@@ -47,7 +47,16 @@ def use_everything(task, terminal):
 
 
 async def abandon_a_command(task, terminal):
-    command = asyncio.create_task(terminal.exec("sleep 0.2; echo once >> log"))
-    await asyncio.sleep(0.01)
-    command.cancel()
-    return {"log": (await terminal.exec("cat log")).output}
+    async def abandon(call):
+        command = asyncio.create_task(call)
+        await asyncio.sleep(0.01)
+        command.cancel()
+
+    await abandon(terminal.exec("sleep 0.2; echo once >> log"))
+    log = (await terminal.exec("cat log")).output
+    pid = (await terminal.shell("A=old; echo $$")).output.strip()
+    await abandon(terminal.shell("sleep 600", timeout_s=0.2))
+    wait = f"while grep -q '^State:.[^Z]' /proc/{pid}/status; do sleep 0.05; done"
+    if (await terminal.exec(wait, timeout_s=30)).timed_out:
+        return {"log": log, "shell": "still running"}
+    return {"log": log, "shell": (await terminal.shell("echo ${A-new}")).output}

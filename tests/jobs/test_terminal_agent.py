@@ -83,9 +83,10 @@ async def test_a_blocking_function_gets_commands_files_and_a_shell(job_of):
     assert descendants(os.getpid()) == {}
 
 
-async def test_a_command_whose_caller_is_cancelled_runs_once(job_of):
+async def test_a_command_whose_caller_is_cancelled_runs_once_and_ends_at_its_timeout(job_of):
     async with job_of(terminal_agents.abandon_a_command) as job:
-        assert (await play(job, {})).result == {"log": "once\n", "sandbox_restores": []}
+        rollout = await play(job, {})
+    assert rollout.result == {"log": "once\n", "shell": "new\n", "sandbox_restores": []}
 
 
 @pytest.mark.parametrize("save", [Job.save, lambda job: job.engine.save_before(600)])
