@@ -28,6 +28,7 @@ FOLDER_FIELD = "harbor_task"  # the field of a task that has the path of its fol
 OUTPUT_CHARS = 4000
 _CANARY = re.compile(r"\A([ \t]*(<!--.*canary.*-->|#.*canary.*)[ \t]*\n)*([ \t]*\n)*", re.I)
 _VARIABLE = re.compile(r"\$\{([^}:]+)(?::-(.*))?\}")
+_SYSTEM_PATH = re.compile(r"(/usr(/local)?)?/(s?bin|lib(32|64|exec)?|share|etc|dev|proc|sys)(/|$)")
 _INSTALL_TESTS = (
     f"{commands.UNPACK_FOLDER} && chmod +x /tests/test.sh && mkdir -p /logs/verifier && "
     "chmod 777 /logs/verifier && rm -f /logs/verifier/reward.json /logs/verifier/reward.txt"
@@ -151,7 +152,10 @@ def _task(folder: Path, root: Path) -> dict[str, Any]:
 
 
 def check_environment(folder: Path, image: str | None) -> None:
-    """Raise ValueError unless a task's `environment` folder describes one passive container."""
+    """Raise ValueError unless a task's `environment` folder describes one passive container.
+
+    The links in it, and in the tests beside it, must also work in that container.
+    """
     dockerfile = folder / "Dockerfile"
     if (folder / "docker-compose.yaml").exists():
         raise _unsupported(folder.parent, "Docker Compose")
@@ -160,6 +164,32 @@ def check_environment(folder: Path, image: str | None) -> None:
             raise _unsupported(folder.parent, "an ENTRYPOINT")
     elif not image:
         raise ValueError(f"{dockerfile} is missing. Add it, or set docker_image in task.toml.")
+    if not (image and dockerfile.exists()):  # otherwise the folder is not used
+        _check_links(folder)
+    for tests in (folder.parent / "tests", *folder.parent.glob("steps/*/tests")):
+        _check_links(tests)
+
+
+def _check_links(folder: Path) -> None:
+    """Raise ValueError if a link leads to a file of the host that the folder's copy would lack.
+
+    A link that dangles on the host, or leads to a system folder, is meant for the sandbox.
+    """
+    for link in folder.rglob("*"):
+        if not (link.is_symlink() and os.path.exists(link)) or link == folder / "Dockerfile":
+            continue
+        target = link.readlink()
+        if target.is_absolute():
+            works = bool(_SYSTEM_PATH.match(str(target)))
+        else:
+            works = Path(os.path.abspath(link.parent / target)).is_relative_to(
+                os.path.abspath(folder)
+            )
+        if not works:
+            raise ValueError(
+                f"{link} is a link to {target}, which the sandbox will not have. Replace the link "
+                "with its target, for example by copying the tasks with `cp -rL`."
+            )
 
 
 def _unsupported(folder: Path, feature: str) -> ValueError:

@@ -71,6 +71,26 @@ def test_a_task_that_would_get_a_wrong_reward_is_refused(tmp_path, name, data, p
 
 
 @pytest.mark.parametrize(
+    ("name", "target", "is_refused"),
+    [
+        ("tests/link", "../instruction.md", True),
+        ("tests/link", "../environment", True),
+        ("tests/link", "{task}/tests/test.sh", True),
+        ("environment/link", "../instruction.md", True),
+        ("environment/Dockerfile", "../instruction.md", False),
+        ("tests/link", "test.sh", False),
+        ("tests/link", "/only/in/the/sandbox", False),
+        ("environment/link", "/bin/sh", False),
+    ],
+)
+def test_a_link_that_works_only_on_the_host_is_refused(tmp_path, name, target, is_refused):
+    write(tmp_path, {name: None})
+    (tmp_path / name).symlink_to(target.format(task=tmp_path))
+    with pytest.raises(ValueError, match="link to") if is_refused else contextlib.nullcontext():
+        harbor.tasks(tmp_path)
+
+
+@pytest.mark.parametrize(
     ("text", "reward"),
     [
         (b".5\n", 0.5),
