@@ -52,6 +52,8 @@ class ContainerSandbox(ToolSandbox):
         ValueError: An argument is invalid.
     """
 
+    _public_folders: tuple[str, ...] = ()  # created before the program starts, for all users
+
     def __init__(
         self,
         image: PerTask[str],
@@ -101,7 +103,7 @@ class ContainerSandbox(ToolSandbox):
             raise SandboxError(f"the container of {settings.image} cannot listen on ports {ports}")
         shells = ("sh", "bash") if launch.command else ()
         wrappers = {shell: shell_wrapper(shell, " ".join(runtime.PYTHON)) for shell in shells}
-        paths = await engines.prepare(tool.send, image, settings, wrappers)
+        paths = await engines.prepare(tool.send, image, settings, wrappers, self._public_folders)
         upper = await self._engine.upper_layer(name)
         layout = Layout(
             _tracked(paths), paths.home, "", image_digest=image.digest,

@@ -11,7 +11,7 @@ import posixpath
 import shutil
 import subprocess
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
@@ -99,13 +99,20 @@ class ContainerPaths(Struct):
 
 
 async def prepare(
-    send: Send, image: ContainerImage, settings: ContainerSettings, shells: Mapping[str, str]
+    send: Send,
+    image: ContainerImage,
+    settings: ContainerSettings,
+    shells: Mapping[str, str],
+    public_folders: Sequence[str],
 ) -> ContainerPaths:
-    """Create a new container's workspace, and replace its shells with the scripts in `shells`."""
+    """Create a new container's workspace, and replace its shells with the scripts in `shells`.
+
+    Also create `public_folders`, in which every user may write.
+    """
     paths, _ = await call_tool(
         send, ContainerPaths, operation="prepare", user=image.user, home=image.env.get("HOME", ""),
         workspace=posixpath.normpath(settings.workspace or image.workspace),
-        folder=INSTALL_DIR, stand_ins=shells,
+        folder=INSTALL_DIR, stand_ins=shells, public_folders=public_folders,
     )  # fmt: skip
     return paths
 

@@ -171,6 +171,7 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
     """
 
     saves_processes = True
+    _public_folders: tuple[str, ...] = ()  # created before the program starts, for all users
 
     def __init__(
         self,
@@ -266,7 +267,9 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
             kind = StateRejected if value and isinstance(error, SandboxDied) else SandboxError
             raise kind(f"`runsc {action[0]}` failed: {why or 'no response'}") from None
         if value is None:
-            paths = await engines.prepare(channel.send, opened.image, opened.settings, {})
+            paths = await engines.prepare(
+                channel.send, opened.image, opened.settings, {}, self._public_folders
+            )
             files = {"/etc/hosts": GENERATED_FILES["/etc/hosts"]}
             files |= {"/etc/resolv.conf": RESOLV_CONF} if opened.settings.network else {}
             for path, text in files.items():

@@ -46,6 +46,8 @@ def task_sandbox(
     builds, images = defaultdict[str, asyncio.Lock](asyncio.Lock), dict[str, str]()
 
     class TaskSandbox(SANDBOXES[kind]):  # type: ignore[misc, valid-type]
+        _public_folders = ("/logs/agent", "/logs/verifier", "/logs/artifacts")  # as in Harbor
+
         async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
             folder, config = describe(launch.task)
             if launch.command and launch.task.get("user"):

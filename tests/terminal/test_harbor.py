@@ -25,6 +25,8 @@ rarely = pytest.mark.sampled(0)
 # The reward needs a value that is only in a process's memory and in the model's history.
 START = "mkfifo /pipe; (A={}; echo value=$A=; exec >/x 2>&1; while :; do echo $A >/pipe; done &)"
 TEST = '[ "$(timeout 60 head -1 /pipe) once given" = "$(echo $(cat answer log seed))" ]'
+# This succeeds if a user other than root can write in Harbor's log folders.
+WRITE_LOGS = "setpriv --reuid=65534 touch /logs/agent/a /logs/verifier/a /logs/artifacts/a"
 
 
 def write_task(folder, test=TEST, instruction="Do it.", timeout_s=3600, image=True):
@@ -205,7 +207,8 @@ def quiesce_run(folder, url, *arguments):
 
 def test_a_folder_of_tasks_is_verified_in_clean_copies(tmp_path):
     test = "grep -q given answer"
-    write_task(tmp_path / "tasks/a", test, "cp seed answer; truncate -s 70M large", image=False)
+    solution = f"{WRITE_LOGS} && cp seed answer; truncate -s 70M large"
+    write_task(tmp_path / "tasks/a", test, solution, image=False)
     write_task(tmp_path / "tasks/b", test, "cp /bin/true /usr/bin/grep")
     write_task(tmp_path / "tasks/c", "true", "sleep 600", timeout_s=1)
     write_task(tmp_path / "tasks/d", "exit", "true")
@@ -225,10 +228,11 @@ def test_a_folder_of_tasks_is_verified_in_clean_copies(tmp_path):
     ],
 )
 def test_a_program_runs_in_a_container_image(tmp_path, arguments):
-    write_task(tmp_path / "task", "grep -q choices answer", "Hello")
+    write_task(tmp_path / "task", "grep -q choices answer && ls /logs/agent/a", "Hello")
     (tmp_path / "tasks.jsonl").write_text('{"instruction": "Hello"}')
     body = json.dumps({"messages": [{"role": "user", "content": "{instruction}"}]})
-    script = 'touch /x; curl -o answer --json "$0" $OPENAI_BASE_URL/chat/completions'
+    script = f"{WRITE_LOGS}; touch /x; "
+    script += 'curl -o answer --json "$0" $OPENAI_BASE_URL/chat/completions'
     with Model().running() as model:
         command = f"--command=sh -c '{script}' '{body}'"
         [result] = quiesce_run(tmp_path, model.url, *arguments, command)

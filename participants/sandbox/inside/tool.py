@@ -63,6 +63,9 @@ def prepare(request: Message, _: bytes) -> tuple[Message, bytes]:
     if not os.path.isdir("/tmp"):
         os.mkdir("/tmp")
         os.chmod("/tmp", 0o1777)
+    for folder in request["public_folders"]:
+        os.makedirs(folder, exist_ok=True)
+        os.chmod(folder, 0o777)
     install.replace_shells(request["folder"], request["stand_ins"])
     mounts = install.mounts([])
     return {
