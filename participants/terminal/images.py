@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import tempfile
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
@@ -20,6 +21,7 @@ from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.engines import ContainerEngine, run_program
 from quiesce.participants.sandbox.gvisor import GvisorSandbox
 from quiesce.participants.sandbox.port import CommandSandbox, Launch, Program, SandboxError, State
+from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
 from quiesce.participants.terminal.harbor_tasks import (
     FOLDER_FIELD,
     EnvironmentConfig,
@@ -28,6 +30,7 @@ from quiesce.participants.terminal.harbor_tasks import (
     resolved,
 )
 
+LOCK_POLL_S = 0.2
 SandboxKind = Literal["container", "gvisor"]
 SANDBOXES: Mapping[SandboxKind, Any] = {"container": ContainerSandbox, "gvisor": GvisorSandbox}
 # Returns a task's `environment` folder and its settings.
@@ -80,18 +83,39 @@ async def _image(folder: Path, config: EnvironmentConfig) -> str:
     """Return a task's image, building it if necessary. Raises SandboxError."""
     if (recipe := await to_daemon(_dockerfile, folder, config)) is None:
         return config.docker_image or ""
-    version = hashlib.sha256(recipe + (await to_daemon(digest_of, folder, "**/*")).encode())
-    tag, engine = f"localhost/quiesce-task:{version.hexdigest()[:32]}", ContainerEngine(None)
-    if not await engine("images", "-q", tag):
-        with tempfile.NamedTemporaryFile(buffering=0) as file:
-            file.write(recipe)
-            command = (engine.path, "build", "-q", "-t", tag, "-f", file.name, folder)
-            build = partial(run_program, *command, timeout_s=config.build_timeout_sec)
-            try:
-                await build()
-            except SandboxError:  # Podman sometimes fails one of several simultaneous builds
-                await build()
+    files = await to_daemon(digest_of, folder, "**/*")
+    version = hashlib.sha256(recipe + files.encode()).hexdigest()[:32]
+    tag, engine = f"localhost/quiesce-task:{version}", ContainerEngine(None)
+    async with _build_lock(version):
+        if not await engine("images", "-q", tag):
+            with tempfile.NamedTemporaryFile(buffering=0) as file:
+                file.write(recipe)
+                command = (engine.path, "build", "-q", "-f", file.name, folder)
+                build = partial(run_program, *command, timeout_s=config.build_timeout_sec)
+                try:
+                    output = await build()
+                except SandboxError:  # Podman sometimes fails one of several simultaneous builds
+                    output = await build()
+            # A build outlives a caller that is cancelled or killed, so it must not set the tag.
+            await engine("tag", output.rpartition("\n")[2], tag)
     return tag
+
+
+@contextlib.asynccontextmanager
+async def _build_lock(version: str) -> AsyncIterator[None]:
+    """Exclude this host's other builds of an image, as each would give its tag another id (P24)."""
+    scratch, lock = Scratch(None, "builds"), None
+    with scratch.locked():
+        (scratch.path / version).mkdir(exist_ok=True)
+    while lock is None:
+        try:
+            lock = LockedFolder(scratch.path / version)
+        except BlockingIOError:
+            await asyncio.sleep(LOCK_POLL_S)
+    try:
+        yield
+    finally:
+        lock.release()
 
 
 def _dockerfile(folder: Path, config: EnvironmentConfig) -> bytes | None:

@@ -1,5 +1,6 @@
 """Reading Harbor's task folders and reward files."""
 
+import asyncio
 import contextlib
 from unittest import mock
 
@@ -181,3 +182,33 @@ async def test_a_failed_build_is_retried_once(tmp_path, monkeypatch):
     assert (await images._image(tmp_path, config)).startswith("localhost/quiesce-task:")
     with pytest.raises(SandboxError, match="unpacking failed"):
         await images._image(tmp_path, config)
+
+
+async def test_tasks_with_equal_environments_share_one_build(tmp_path, monkeypatch):
+    builds, tagged, is_contended = [], [], asyncio.Event()
+
+    async def run_program(_, action, *arguments, **options):
+        if action == "build":
+            builds.append(arguments)
+            if len(builds) > 1:
+                is_contended.set()
+            await is_contended.wait()
+            return "a warning\nid"
+        if action == "tag":
+            tagged.append(arguments)
+        return "id" if tagged else ""
+
+    async def wait_for_lock(_):
+        is_contended.set()
+        await asyncio.sleep(0)
+
+    monkeypatch.setattr(images, "ContainerEngine", lambda _: engines.ContainerEngine("true"))
+    monkeypatch.setattr(images, "asyncio", mock.Mock(sleep=wait_for_lock))
+    for module in (images, engines):
+        monkeypatch.setattr(module, "run_program", run_program)
+    for name in "ab":
+        write(tmp_path / name, {"environment/unique": bytes(tmp_path)})
+    folders, config = tmp_path.glob("*/environment"), images.EnvironmentConfig()
+    [tag] = set(await asyncio.gather(*(images._image(folder, config) for folder in folders)))
+    assert (len(builds), tagged) == (1, [("id", tag)])
+    assert tag not in builds[0]
