@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import io
+import os
 import secrets
 import tarfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -64,6 +66,10 @@ class CopyFailed(OSError):
     """A file or folder could not be copied, although its sandbox works."""
 
 
+class OutputTooLarge(CopyFailed):
+    """A file or folder does not fit in the output of one command."""
+
+
 def script(text: str, *arguments: str) -> list[str]:
     """Return the command that runs a POSIX shell script with these arguments."""
     return ["sh", "-c", text, "sh", *arguments]
@@ -90,10 +96,30 @@ async def copy(
     if user == ROOT and result.code == NOT_STARTED:  # an overlay sandbox has only one user
         return await copy(run, how, path, data)
     if result.truncated:
-        raise CopyFailed(f"Cannot copy {path} out of the sandbox, because it is over 64 MiB.")
+        raise OutputTooLarge(f"Cannot copy {path} out of the sandbox, because it is over 64 MiB.")
     if result.code:
         raise CopyFailed(f"Cannot copy {path}: {result.stderr.decode(errors='replace').strip()}")
     return result.stdout
+
+
+async def file_pieces(run: Exec, path: str) -> AsyncIterator[bytes]:
+    """Yield a file's bytes in pieces that each fit in a command's output. Raises CopyFailed."""
+    for start_mib in range(0, MAX_COPY_MIB, PIECE_MIB):
+        read = f'dd if="$1" bs=1048576 skip={start_mib} count={PIECE_MIB}'
+        if not (piece := await copy(run, read, path, user=ROOT)):
+            return
+        yield piece
+    raise CopyFailed(f"Cannot copy {path}, because it has more than {MAX_COPY_MIB} MiB.")
+
+
+async def folder_pieces(run: Exec, folder: str) -> AsyncIterator[bytes]:
+    """Yield a tar archive of a folder in pieces. Raises CopyFailed."""
+    # Several folders may be copied at once. The name is not random, because commands are replayed.
+    archive = f"{_ARCHIVE}.{hashlib.sha256(os.fsencode(folder)).hexdigest()[:16]}"
+    await copy(run, f'mkdir -p "$1"; ({PACK_FOLDER}) > {archive}', folder, user=ROOT)
+    async for piece in file_pieces(run, archive):
+        yield piece
+    await copy(run, 'rm -f "$1"', archive, user=ROOT)
 
 
 def packed(folder: Path) -> bytes:
@@ -168,14 +194,7 @@ async def _replace_folder(source: Exec, target: Exec, folder: str) -> None:
                 f"The new sandbox for clean_copy could not be prepared. {error}"
             ) from None
 
-    await copy(source, f'mkdir -p "$1"; ({PACK_FOLDER}) > {_ARCHIVE}', folder, user=ROOT)
     await prepare('rm -rf -- "$1"/* "$1"/.[!.]* "$1"/..?*', folder)
-    for start_mib in range(0, MAX_COPY_MIB, PIECE_MIB):
-        read = f'dd if="$1" bs=1048576 skip={start_mib} count={PIECE_MIB}'
-        if not (piece := await copy(source, read, _ARCHIVE, user=ROOT)):
-            break
+    async for piece in folder_pieces(source, folder):
         await prepare('cat >> "$1"', _ARCHIVE, piece)
-    else:
-        raise CopyFailed(f"Cannot copy {folder}, because it has more than {MAX_COPY_MIB} MiB.")
-    await copy(source, 'rm -f "$1"', _ARCHIVE, user=ROOT)
     await copy(target, f"{UNPACK_FOLDER} < {_ARCHIVE} && rm -f {_ARCHIVE}", folder, user=ROOT)

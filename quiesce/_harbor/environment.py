@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-import io
+import contextlib
+import shutil
 import tarfile
+import tempfile
 from abc import abstractmethod
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from typing import IO
 
 from harbor.environments import base
 
@@ -68,12 +72,29 @@ class CommandEnvironment(base.BaseEnvironment):  # type: ignore[misc]
         await self._copy(commands.UNPACK_FOLDER, target_dir, commands.packed(Path(source_dir)))
 
     async def download_file(self, source_path: str, target_path: Path | str) -> None:
-        _write(Path(target_path), await self._copy(commands.READ_FILE, source_path))
+        async with self._downloaded(commands.READ_FILE, commands.file_pieces, source_path) as file:
+            _write(Path(target_path), file)
 
     async def download_dir(self, source_dir: str, target_dir: Path | str) -> None:
-        data = await self._copy(commands.PACK_FOLDER, source_dir)
-        with tarfile.open(fileobj=io.BytesIO(data)) as archive:
-            archive.extractall(target_dir, filter=base.transfer_tar_filter)
+        async with self._downloaded(
+            commands.PACK_FOLDER, commands.folder_pieces, source_dir
+        ) as file:
+            with tarfile.open(fileobj=file) as archive:
+                archive.extractall(target_dir, filter=base.transfer_tar_filter)
+
+    @contextlib.asynccontextmanager
+    async def _downloaded(
+        self, how: str, pieces: Callable[[commands.Exec, str], AsyncIterator[bytes]], path: str
+    ) -> AsyncIterator[IO[bytes]]:
+        """Yield a temporary file with the output of `how`, or of `pieces` if that is too large."""
+        with tempfile.TemporaryFile() as file:
+            try:
+                file.write(await self._copy(how, path))
+            except commands.OutputTooLarge:
+                async for piece in pieces(self._run, str(path)):
+                    file.write(piece)
+            file.seek(0)
+            yield file
 
 
 def _read(path: Path) -> tuple[bytes, int]:
@@ -81,6 +102,7 @@ def _read(path: Path) -> tuple[bytes, int]:
     return path.read_bytes(), path.stat().st_mode & 0o777
 
 
-def _write(path: Path, data: bytes) -> None:
+def _write(path: Path, source: IO[bytes]) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(data)
+    with path.open("wb") as file:
+        shutil.copyfileobj(source, file)

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import random
 import re
 import subprocess
 import sys
@@ -12,7 +13,9 @@ from starlette.responses import Response
 
 from quiesce import Job, TerminalAgent, harbor
 from quiesce.participants.rollouts.model_apis.scripted import response_to
+from quiesce.participants.terminal import commands
 from quiesce.rollouts import ToolCall
+from quiesce.sandbox import ExecResult
 from tests.jobs.model import Model, served, until, wait_until
 from tests.jobs.support import finish, python
 from tests.terminal.containers import IMAGE, MINI_FOLDERS, needs_tun
@@ -195,6 +198,34 @@ async def test_terminus_continues_in_a_job(typist, tmp_path):
     assert (rollout.reward, rollout.result["sandbox_restores"]) == (1, ["memory"])
     assert typist.answered == [0, 1, 2]
     assert rollout.trajectories
+
+
+async def test_a_download_may_be_larger_than_a_commands_output(tmp_path, monkeypatch):
+    from quiesce._harbor.environment import CommandEnvironment
+
+    class HostEnvironment(CommandEnvironment):
+        def __init__(self):
+            """Skip Harbor's setup, which a download does not need."""
+
+        async def _run(self, request):
+            ended = await asyncio.to_thread(subprocess.run, request.command, capture_output=True)
+            tail = ended.stdout[-(1 << 20) :]
+            return ExecResult(ended.returncode, tail, ended.stderr, truncated=tail != ended.stdout)
+
+    monkeypatch.setattr(commands, "PIECE_MIB", 1)
+    monkeypatch.setattr(commands, "_ARCHIVE", str(tmp_path / "archive"))
+    environment = HostEnvironment()
+    files = {name: random.randbytes(2_500_000) for name in "ab"}
+    for name, data in files.items():
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "large").write_bytes(data)
+    await asyncio.gather(
+        environment.download_file(f"{tmp_path}/a/large", tmp_path / "out/large"),
+        *(environment.download_dir(f"{tmp_path}/{n}", tmp_path / "out" / n) for n in files),
+    )
+    copies = [(tmp_path / "out" / name / "large").read_bytes() for name in ("", "a", "b")]
+    assert copies == [files["a"], files["a"], files["b"]]
+    assert not list(tmp_path.glob("archive*"))
 
 
 def quiesce_run(folder, url, *arguments):
