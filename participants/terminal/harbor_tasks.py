@@ -28,6 +28,11 @@ FOLDER_FIELD = "harbor_task"  # the field of a task that has the path of its fol
 OUTPUT_CHARS = 4000
 _CANARY = re.compile(r"\A([ \t]*(<!--.*canary.*-->|#.*canary.*)[ \t]*\n)*([ \t]*\n)*", re.I)
 _VARIABLE = re.compile(r"\$\{([^}:]+)(?::-(.*))?\}")
+# An ENTRYPOINT that is not empty, with no other one and no stage after it. One that the last stage
+# inherits is found in the built image.
+_FINAL_ENTRYPOINT = re.compile(
+    r'^ENTRYPOINT\s(?![\s\\]*\[\s*(""\s*)?\])(?!.*^[ \t]*(?i:ENTRYPOINT|FROM)\s)', re.M | re.S
+)
 _SYSTEM_PATH = re.compile(r"(/usr(/local)?)?/(s?bin|lib(32|64|exec)?|share|etc|dev|proc|sys)(/|$)")
 _INSTALL_TESTS = (
     f"{commands.UNPACK_FOLDER} && chmod +x /tests/test.sh && mkdir -p /logs/verifier && "
@@ -160,7 +165,7 @@ def check_environment(folder: Path, image: str | None) -> None:
     if (folder / "docker-compose.yaml").exists():
         raise _unsupported(folder.parent, "Docker Compose")
     if dockerfile.exists():
-        if re.search(r"(?m)^ENTRYPOINT\s+(?!\s*\[\s*\])", _text(dockerfile, errors="replace")):
+        if _FINAL_ENTRYPOINT.search(_text(dockerfile, errors="replace")):
             raise _unsupported(folder.parent, "an ENTRYPOINT")
     elif not image:
         raise ValueError(f"{dockerfile} is missing. Add it, or set docker_image in task.toml.")

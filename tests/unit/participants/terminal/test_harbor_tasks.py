@@ -63,12 +63,19 @@ def test_changing_the_tests_changes_the_task(tmp_path):
         ("tests/test.sh", b"#!/bin/sh\r\n", "line endings"),
         ("environment/docker-compose.yaml", b"", "Compose"),
         ("environment/Dockerfile", b"FROM a\nENTRYPOINT /start", "ENTRYPOINT"),
+        ("environment/Dockerfile", b"FROM a\nENTRYPOINT []\nENTRYPOINT /start", "ENTRYPOINT"),
     ],
 )
 def test_a_task_that_would_get_a_wrong_reward_is_refused(tmp_path, name, data, problem):
     write(tmp_path, {name: data})
     with pytest.raises(ValueError, match=problem):
         harbor.tasks(tmp_path)
+
+
+@pytest.mark.parametrize("end", [b"ENTRYPOINT []", b'ENTRYPOINT [""]', b"entrypoint []", b"FROM b"])
+def test_only_the_last_entry_point_of_the_last_stage_counts(tmp_path, end):
+    write(tmp_path, {"environment/Dockerfile": b"FROM a\nENTRYPOINT /start\n" + end})
+    assert harbor.tasks(tmp_path)
 
 
 @pytest.mark.parametrize(
