@@ -1,9 +1,11 @@
-"""Shell commands that work in any sandbox: copying files, and a clean copy for the reward."""
+"""Shell commands that work in any sandbox: a persistent shell, copies, and a clean copy."""
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import io
+import os
 import secrets
 import tarfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -35,9 +37,37 @@ _ARCHIVE = "/tmp/.quiesce-copy.tar"
 _DISK_ERRORS = ("No space left on device", "quota exceeded", "Input/output error")
 _MISSING_TOOLS = "for t in cat chmod dd mkdir rm tar; do command -v $t >/dev/null || echo $t; done"
 
+# The shell reads a line from a FIFO for each command. It has a process group of its own, so it
+# outlives this script. Each command gets a new output file, as background jobs keep the old one.
+# Journals hold this text, so it must not change.
+_SHELL = r"""
+d=/tmp/.quiesce-shell
+alive() { read -r pid < $d/pid && read -r _ _ state _ < /proc/$pid/stat && [ $state != Z ]; }
+if ! { alive && [ -p $d/go ]; } 2>/dev/null; then
+  rm -rf $d; mkdir -p $d && mkfifo $d/go $d/done || exit 126
+  set -m
+  bash -c "trap 'echo \$? > $d/code' EXIT; shopt -s expand_aliases; exec 98<>$d/go 99<>$d/done
+    while :; do read -ru 98 _ || continue
+      for _ in 1; do . $d/command; done >$d/output 2>&1 98<&- 99<&-; echo \$? > $d/code; echo >&99
+    done" </dev/null >/dev/null 2>&1 &
+  echo $! > $d/pid; disown; set +m
+fi
+rm -f $d/code $d/output; printf '%s\n' "$1" > $d/command; : > $d/output
+exec 7<$d/output 8<>$d/go 9<>$d/done; echo >&8
+until read -rt 0.2 -u 9 _; do alive 2>/dev/null || break; done
+cat <&7; read -r code 2>/dev/null < $d/code; exit ${code:-137}
+"""
+IN_SHELL = ("bash", "-c", _SHELL, "bash")  # followed by a command line
+_KILL_SHELL = "d=/tmp/.quiesce-shell; kill -9 -- -$(cat $d/pid); rm -f $d/pid"
+KILL_TIMEOUT_S = 60.0
+
 
 class CopyFailed(OSError):
     """A file or folder could not be copied, although its sandbox works."""
+
+
+class OutputTooLarge(CopyFailed):
+    """A file or folder does not fit in the output of one command."""
 
 
 def script(text: str, *arguments: str) -> list[str]:
@@ -50,6 +80,14 @@ def bash(text: str) -> list[str]:
     return script('command -v bash >/dev/null && exec bash -c "$1"; exec sh -c "$1"', text)
 
 
+async def execute(run: Exec, request: ExecRequest) -> ExecResult:
+    """Run a command. If it times out in the persistent shell, also kill that shell."""
+    result = await run(request)
+    if result.timed_out and tuple(request.command[:-1]) == IN_SHELL:
+        await run(ExecRequest(bash(_KILL_SHELL), user=request.user, timeout_s=KILL_TIMEOUT_S))
+    return result
+
+
 async def copy(
     run: Exec, how: str, path: str, data: bytes = b"", *, user: str | None = None
 ) -> bytes:
@@ -58,10 +96,30 @@ async def copy(
     if user == ROOT and result.code == NOT_STARTED:  # an overlay sandbox has only one user
         return await copy(run, how, path, data)
     if result.truncated:
-        raise CopyFailed(f"Cannot copy {path} out of the sandbox, because it is over 64 MiB.")
+        raise OutputTooLarge(f"Cannot copy {path} out of the sandbox, because it is over 64 MiB.")
     if result.code:
         raise CopyFailed(f"Cannot copy {path}: {result.stderr.decode(errors='replace').strip()}")
     return result.stdout
+
+
+async def file_pieces(run: Exec, path: str) -> AsyncIterator[bytes]:
+    """Yield a file's bytes in pieces that each fit in a command's output. Raises CopyFailed."""
+    for start_mib in range(0, MAX_COPY_MIB, PIECE_MIB):
+        read = f'dd if="$1" bs=1048576 skip={start_mib} count={PIECE_MIB}'
+        if not (piece := await copy(run, read, path, user=ROOT)):
+            return
+        yield piece
+    raise CopyFailed(f"Cannot copy {path}, because it has more than {MAX_COPY_MIB} MiB.")
+
+
+async def folder_pieces(run: Exec, folder: str) -> AsyncIterator[bytes]:
+    """Yield a tar archive of a folder in pieces. Raises CopyFailed."""
+    # Several folders may be copied at once. The name is not random, because commands are replayed.
+    archive = f"{_ARCHIVE}.{hashlib.sha256(os.fsencode(folder)).hexdigest()[:16]}"
+    await copy(run, f'mkdir -p "$1"; ({PACK_FOLDER}) > {archive}', folder, user=ROOT)
+    async for piece in file_pieces(run, archive):
+        yield piece
+    await copy(run, 'rm -f "$1"', archive, user=ROOT)
 
 
 def packed(folder: Path) -> bytes:
@@ -136,14 +194,7 @@ async def _replace_folder(source: Exec, target: Exec, folder: str) -> None:
                 f"The new sandbox for clean_copy could not be prepared. {error}"
             ) from None
 
-    await copy(source, f'mkdir -p "$1"; ({PACK_FOLDER}) > {_ARCHIVE}', folder, user=ROOT)
     await prepare('rm -rf -- "$1"/* "$1"/.[!.]* "$1"/..?*', folder)
-    for start_mib in range(0, MAX_COPY_MIB, PIECE_MIB):
-        read = f'dd if="$1" bs=1048576 skip={start_mib} count={PIECE_MIB}'
-        if not (piece := await copy(source, read, _ARCHIVE, user=ROOT)):
-            break
+    async for piece in folder_pieces(source, folder):
         await prepare('cat >> "$1"', _ARCHIVE, piece)
-    else:
-        raise CopyFailed(f"Cannot copy {folder}, because it has more than {MAX_COPY_MIB} MiB.")
-    await copy(source, 'rm -f "$1"', _ARCHIVE, user=ROOT)
     await copy(target, f"{UNPACK_FOLDER} < {_ARCHIVE} && rm -f {_ARCHIVE}", folder, user=ROOT)

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import random
 import re
 import subprocess
 import sys
@@ -12,7 +13,9 @@ from starlette.responses import Response
 
 from quiesce import Job, TerminalAgent, harbor
 from quiesce.participants.rollouts.model_apis.scripted import response_to
+from quiesce.participants.terminal import commands
 from quiesce.rollouts import ToolCall
+from quiesce.sandbox import ExecResult
 from tests.jobs.model import Model, served, until, wait_until
 from tests.jobs.support import finish, python
 from tests.terminal.containers import IMAGE, MINI_FOLDERS, needs_tun
@@ -25,6 +28,8 @@ rarely = pytest.mark.sampled(0)
 # The reward needs a value that is only in a process's memory and in the model's history.
 START = "mkfifo /pipe; (A={}; echo value=$A=; exec >/x 2>&1; while :; do echo $A >/pipe; done &)"
 TEST = '[ "$(timeout 60 head -1 /pipe) once given" = "$(echo $(cat answer log seed))" ]'
+# This succeeds if a user other than root can write in Harbor's log folders.
+WRITE_LOGS = "setpriv --reuid=65534 touch /logs/agent/a /logs/verifier/a /logs/artifacts/a"
 
 
 def write_task(folder, test=TEST, instruction="Do it.", timeout_s=3600, image=True):
@@ -195,6 +200,34 @@ async def test_terminus_continues_in_a_job(typist, tmp_path):
     assert rollout.trajectories
 
 
+async def test_a_download_may_be_larger_than_a_commands_output(tmp_path, monkeypatch):
+    from quiesce._harbor.environment import CommandEnvironment
+
+    class HostEnvironment(CommandEnvironment):
+        def __init__(self):
+            """Skip Harbor's setup, which a download does not need."""
+
+        async def _run(self, request):
+            ended = await asyncio.to_thread(subprocess.run, request.command, capture_output=True)
+            tail = ended.stdout[-(1 << 20) :]
+            return ExecResult(ended.returncode, tail, ended.stderr, truncated=tail != ended.stdout)
+
+    monkeypatch.setattr(commands, "PIECE_MIB", 1)
+    monkeypatch.setattr(commands, "_ARCHIVE", str(tmp_path / "archive"))
+    environment = HostEnvironment()
+    files = {name: random.randbytes(2_500_000) for name in "ab"}
+    for name, data in files.items():
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "large").write_bytes(data)
+    await asyncio.gather(
+        environment.download_file(f"{tmp_path}/a/large", tmp_path / "out/large"),
+        *(environment.download_dir(f"{tmp_path}/{n}", tmp_path / "out" / n) for n in files),
+    )
+    copies = [(tmp_path / "out" / name / "large").read_bytes() for name in ("", "a", "b")]
+    assert copies == [files["a"], files["a"], files["b"]]
+    assert not list(tmp_path.glob("archive*"))
+
+
 def quiesce_run(folder, url, *arguments):
     with python("-m", "quiesce", "run", *arguments, "--model", url, "--out=out", cwd=folder) as run:
         code, _, err = finish(run)
@@ -205,7 +238,8 @@ def quiesce_run(folder, url, *arguments):
 
 def test_a_folder_of_tasks_is_verified_in_clean_copies(tmp_path):
     test = "grep -q given answer"
-    write_task(tmp_path / "tasks/a", test, "cp seed answer; truncate -s 70M large", image=False)
+    solution = f"{WRITE_LOGS} && cp seed answer; truncate -s 70M large"
+    write_task(tmp_path / "tasks/a", test, solution, image=False)
     write_task(tmp_path / "tasks/b", test, "cp /bin/true /usr/bin/grep")
     write_task(tmp_path / "tasks/c", "true", "sleep 600", timeout_s=1)
     write_task(tmp_path / "tasks/d", "exit", "true")
@@ -225,10 +259,11 @@ def test_a_folder_of_tasks_is_verified_in_clean_copies(tmp_path):
     ],
 )
 def test_a_program_runs_in_a_container_image(tmp_path, arguments):
-    write_task(tmp_path / "task", "grep -q choices answer", "Hello")
+    write_task(tmp_path / "task", "grep -q choices answer && ls /logs/agent/a", "Hello")
     (tmp_path / "tasks.jsonl").write_text('{"instruction": "Hello"}')
     body = json.dumps({"messages": [{"role": "user", "content": "{instruction}"}]})
-    script = 'touch /x; curl -o answer --json "$0" $OPENAI_BASE_URL/chat/completions'
+    script = f"{WRITE_LOGS}; touch /x; "
+    script += 'curl -o answer --json "$0" $OPENAI_BASE_URL/chat/completions'
     with Model().running() as model:
         command = f"--command=sh -c '{script}' '{body}'"
         [result] = quiesce_run(tmp_path, model.url, *arguments, command)

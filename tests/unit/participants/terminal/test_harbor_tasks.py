@@ -1,5 +1,6 @@
 """Reading Harbor's task folders and reward files."""
 
+import asyncio
 import contextlib
 from unittest import mock
 
@@ -62,11 +63,38 @@ def test_changing_the_tests_changes_the_task(tmp_path):
         ("tests/test.sh", b"#!/bin/sh\r\n", "line endings"),
         ("environment/docker-compose.yaml", b"", "Compose"),
         ("environment/Dockerfile", b"FROM a\nENTRYPOINT /start", "ENTRYPOINT"),
+        ("environment/Dockerfile", b"FROM a\nENTRYPOINT []\nENTRYPOINT /start", "ENTRYPOINT"),
     ],
 )
 def test_a_task_that_would_get_a_wrong_reward_is_refused(tmp_path, name, data, problem):
     write(tmp_path, {name: data})
     with pytest.raises(ValueError, match=problem):
+        harbor.tasks(tmp_path)
+
+
+@pytest.mark.parametrize("end", [b"ENTRYPOINT []", b'ENTRYPOINT [""]', b"entrypoint []", b"FROM b"])
+def test_only_the_last_entry_point_of_the_last_stage_counts(tmp_path, end):
+    write(tmp_path, {"environment/Dockerfile": b"FROM a\nENTRYPOINT /start\n" + end})
+    assert harbor.tasks(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("name", "target", "is_refused"),
+    [
+        ("tests/link", "../instruction.md", True),
+        ("tests/link", "../environment", True),
+        ("tests/link", "{task}/tests/test.sh", True),
+        ("environment/link", "../instruction.md", True),
+        ("environment/Dockerfile", "../instruction.md", False),
+        ("tests/link", "test.sh", False),
+        ("tests/link", "/only/in/the/sandbox", False),
+        ("environment/link", "/bin/sh", False),
+    ],
+)
+def test_a_link_that_works_only_on_the_host_is_refused(tmp_path, name, target, is_refused):
+    write(tmp_path, {name: None})
+    (tmp_path / name).symlink_to(target.format(task=tmp_path))
+    with pytest.raises(ValueError, match="link to") if is_refused else contextlib.nullcontext():
         harbor.tasks(tmp_path)
 
 
@@ -161,3 +189,33 @@ async def test_a_failed_build_is_retried_once(tmp_path, monkeypatch):
     assert (await images._image(tmp_path, config)).startswith("localhost/quiesce-task:")
     with pytest.raises(SandboxError, match="unpacking failed"):
         await images._image(tmp_path, config)
+
+
+async def test_tasks_with_equal_environments_share_one_build(tmp_path, monkeypatch):
+    builds, tagged, is_contended = [], [], asyncio.Event()
+
+    async def run_program(_, action, *arguments, **options):
+        if action == "build":
+            builds.append(arguments)
+            if len(builds) > 1:
+                is_contended.set()
+            await is_contended.wait()
+            return "a warning\nid"
+        if action == "tag":
+            tagged.append(arguments)
+        return "id" if tagged else ""
+
+    async def wait_for_lock(_):
+        is_contended.set()
+        await asyncio.sleep(0)
+
+    monkeypatch.setattr(images, "ContainerEngine", lambda _: engines.ContainerEngine("true"))
+    monkeypatch.setattr(images, "asyncio", mock.Mock(sleep=wait_for_lock))
+    for module in (images, engines):
+        monkeypatch.setattr(module, "run_program", run_program)
+    for name in "ab":
+        write(tmp_path / name, {"environment/unique": bytes(tmp_path)})
+    folders, config = tmp_path.glob("*/environment"), images.EnvironmentConfig()
+    [tag] = set(await asyncio.gather(*(images._image(folder, config) for folder in folders)))
+    assert (len(builds), tagged) == (1, [("id", tag)])
+    assert tag not in builds[0]
