@@ -82,7 +82,7 @@ class VerifiersAgent:
         Some tasksets are endless.
 
         Raises:
-            ValueError: A field of the tasks cannot be serialized.
+            ValueError: A task cannot be rebuilt from its serialized data.
         """
         for task in self._env.taskset:
             fields = type(task.data).model_fields
@@ -91,7 +91,14 @@ class VerifiersAgent:
                     f"The task field {excluded[0]!r} cannot be saved, because it has exclude=True. "
                     "Remove that option from the field."
                 )
-            yield task.data.model_dump(mode="json")
+            data = task.data.model_dump(mode="json")
+            if lost := self._lost_part(task, data):
+                raise ValueError(
+                    f"Task {task.data.idx} cannot be saved, because its {lost} differs when it is "
+                    "rebuilt from JSON. Yield only the taskset's declared Task and TaskData, with "
+                    "`self.config.task`, and keep what varies in typed fields of the data."
+                )
+            yield data
 
     async def __call__(self, task: Mapping[str, Any]) -> Any:
         """Play one episode of a task from `tasks`, and return its reward and its traces' scores."""
@@ -136,6 +143,17 @@ class VerifiersAgent:
         if "generation" not in kind.data_type().model_fields:
             data.pop("generation", None)  # the job adds it
         return kind(kind.data_type().model_validate(data), self._env.config.taskset.task)
+
+    def _lost_part(self, task: Any, data: Mapping[str, Any]) -> str | None:
+        """Name a part of the task that `_build_task` does not bring back, if there is one."""
+        rebuilt, again = self._build_task(data), self._build_task(data)
+        if type(rebuilt) is not type(task):
+            return "class"
+        for name, value in vars(task).items():
+            # What differs between any two instances, such as a client, cannot be compared.
+            if value != getattr(rebuilt, name, None) == getattr(again, name, None):
+                return str(name)
+        return None
 
 
 async def _first_model(episode: ExternalEpisode) -> str:

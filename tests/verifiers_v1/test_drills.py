@@ -81,6 +81,33 @@ def test_a_timeout_is_an_outage_only_after_pauses(own_s, error, monkeypatch):
         asyncio.run(agent._play(NOTES["tasks"][0], episode))
 
 
+@pytest.mark.parametrize("part", ["class", "data", "config", "answer"])
+def test_a_task_that_cannot_be_rebuilt_from_its_data_is_refused(part, monkeypatch):
+    monkeypatch.syspath_prepend(NOTES["path"])
+    agent = quiesce.VerifiersAgent("notebook-env")
+    [task] = agent._env.taskset
+    if part == "class":
+        task.__class__ = type("Special", (type(task),), {})
+    elif part == "data":
+        task.data = type("Special", (type(task.data),), {})(prompt="Take notes.")
+    elif part == "config":
+        task.config = task.config.model_copy(update={"judges": ["strict"]})
+    else:
+        task.answer = 4
+    monkeypatch.setattr(agent._env.taskset, "load", lambda: [task])
+    with pytest.raises(ValueError, match=f"its {part}"):
+        list(agent.tasks())
+
+
+def test_a_task_may_create_objects_of_its_own(monkeypatch):
+    def init(self, data, config):
+        self.data, self.config, self.parser = data, config, object()
+
+    monkeypatch.syspath_prepend(NOTES["path"])
+    monkeypatch.setattr("notebook_env.NotebookTask.__init__", init)
+    assert len(list(quiesce.VerifiersAgent("notebook-env").tasks())) == 1
+
+
 def test_a_pickled_agent_lists_the_same_tasks(monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLES / "verifiers")
     agent = pickle.loads(pickle.dumps(quiesce.VerifiersAgent("piggy-bank")))
