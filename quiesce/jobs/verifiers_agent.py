@@ -31,6 +31,8 @@ log = logger("quiesce.job")
 # The job adds the model's key, so no header with a credential reaches the journal.
 _FORWARDED_HEADERS = ("content-type", "anthropic-version", "anthropic-beta", "openai-beta")
 _INFRASTRUCTURE_ERRORS = ("SandboxError", "InterceptionError", "TunnelError")
+# verifiers accepts a trace that stopped so, although its reward is missing or incomplete.
+_INFRASTRUCTURE_TIMEOUTS = ("setup_timeout", "finalize_timeout", "scoring_timeout")
 MAX_PAUSED_SHARE = 0.05  # of an episode's time; beyond it, a timeout is not the agent's fault
 
 
@@ -126,6 +128,9 @@ class VerifiersAgent:
                 "the episode hit a timeout of the verifiers library, which counted the time that "
                 "the job was paused",
             )
+        for trace in played.traces:
+            if trace.stop_condition in _INFRASTRUCTURE_TIMEOUTS:
+                raise ends.Outage(ends.SANDBOX, f"a trace stopped at {trace.stop_condition}")
         if not self._env.complete(played):
             raise _error_of(played)
         if player.trained - {trace.id for trace in played.traces}:

@@ -81,6 +81,23 @@ def test_a_timeout_is_an_outage_only_after_pauses(own_s, error, monkeypatch):
         asyncio.run(agent._play(NOTES["tasks"][0], episode))
 
 
+@pytest.mark.parametrize("stage", ["setup", "finalize", "scoring", "agent"])
+def test_only_the_agents_own_timeout_gives_a_reward(stage, monkeypatch):
+    monkeypatch.syspath_prepend(NOTES["path"])
+    chat = {"runtime": {"type": "subprocess"}, "timeout": {"setup": 1e-9}}
+    agent = quiesce.VerifiersAgent({"taskset": {"id": "notebook-env"}, "agent": chat}, model="m")
+    # The quickest timeout stands in for each of them.
+    monkeypatch.setattr(
+        "verifiers.v1.rollout.Rollout.timeout", lambda self, _: self.trace.record_timeout(stage)
+    )
+    play = agent._play(NOTES["tasks"][0], SimpleNamespace(clocks_s=lambda: (0, 0)))
+    if stage == "agent":
+        assert "reward" in asyncio.run(play)
+    else:
+        with pytest.raises(Outage, match=f"{stage}_timeout"):
+            asyncio.run(play)
+
+
 @pytest.mark.parametrize("part", ["class", "data", "config", "answer"])
 def test_a_task_that_cannot_be_rebuilt_from_its_data_is_refused(part, monkeypatch):
     monkeypatch.syspath_prepend(NOTES["path"])
