@@ -4,6 +4,9 @@ import asyncio
 import contextlib
 
 import pytest
+from starlette.applications import Starlette
+from starlette.responses import JSONResponse
+from starlette.routing import Route, WebSocketRoute
 
 from quiesce import Tool
 from quiesce.demo.processes import free_ports
@@ -77,6 +80,25 @@ def test_a_reader_task_does_not_block_a_save(websockets):
             assert await reader == ["hello ", "a", "ab"]
 
     assert "3 exact" in check(loop, depends_on_time=True)
+
+
+def test_an_http_call_does_not_overtake_a_message(websockets):
+    moves = []
+
+    async def play(websocket):
+        moves.clear()
+        await websocket.accept()
+        moves.append(await websocket.receive_text())
+
+    routes = [WebSocketRoute("/ws", play), Route("/moves", lambda _: JSONResponse(moves))]
+
+    async def loop(task, http):
+        async with websockets.connect("ws://env/ws") as connection:
+            await connection.send("e4")
+            assert (await http.get("http://env/moves")).json() == ["e4"]
+        await turn(http)
+
+    assert "1 exact" in check(loop, Starlette(routes=routes))
 
 
 def test_a_wrong_path_and_a_failing_handler_raise_the_usual_errors(websockets):

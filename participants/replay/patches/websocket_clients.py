@@ -155,7 +155,9 @@ class RecordedWebSocket:
         is_text = isinstance(fragments[0], str) if text is None else text
         frame = Frame(text=data.decode()) if is_text else Frame(binary=data)
         sending = self._start(SocketOperation("send", frame=frame))
-        if not self._run.loop.is_this_thread():
+        if self._run.loop.is_this_thread():
+            await asyncio.sleep(0)  # the task's first step gives the call its place in the order
+        else:
             # A timeout around `recv` would run on real time here, and so expire during a pause.
             await asyncio.shield(sending)
 
