@@ -68,6 +68,21 @@ def test_the_blocking_client_continues_at_every_step():
     assert len(check_loop(loop, model=REPLIES, servers=[dice]).cuts) == 4
 
 
+@pytest.mark.timeout(120)
+def test_a_blocking_call_on_the_event_loop_fails_instead_of_deadlocking():
+    from openenv.core import GenericEnvClient
+
+    async def loop(task, http):
+        env = GenericEnvClient(base_url="http://dice").sync()
+        await asyncio.to_thread(env.reset)
+        await http.post("http://policy/v1/completions", json={"prompt": "Roll."})
+        with pytest.raises(RuntimeError, match="to_thread"):
+            env.step({"dice": 1})
+        env.close()
+
+    assert "1 exact" in str(check_loop(loop, model=REPLIES, servers=[dice]))
+
+
 def test_an_environment_of_mcp_tools_continues_at_every_step():
     from fastmcp import FastMCP
     from openenv.core.env_server import Observation, State, create_app

@@ -79,14 +79,18 @@ async def _open(uri: str, options: dict[str, Any]) -> RecordedWebSocket | None:
         if GUARD.get() is None and SESSION.get() is None:  # neither a step nor a tool
             _warn_of_unknown_owner(host_and_port(url.host, url.port))
         return None
-    is_tracked = run.loop.is_this_thread() or STARTING_JOB.get() is not None
     has_own_address = any(map(options.get, ("unix", "sock", "host", "port")))
-    if is_tracked and not has_own_address and run.transport.is_tool(url):
+    if _is_tracked(run) and not has_own_address and run.transport.is_tool(url):
         connection = RecordedWebSocket(run, url, Headers(options.get("additional_headers") or ()))
         if await connection.handshake(list(options.get("subprotocols") or ())):
             return connection
     report_websocket(run, url.host, url.port)
     return None
+
+
+def _is_tracked(run: Scheduler) -> bool:
+    """Return whether the caller is on the run's event loop, or works for one of its thread jobs."""
+    return run.loop.is_this_thread() or STARTING_JOB.get() is not None
 
 
 @functools.cache
@@ -232,6 +236,11 @@ class RecordedWebSocket:
         if calling_run() is not self._run:
             raise RuntimeError(
                 "This WebSocket belongs to another rollout. Open one for each rollout."
+            )
+        if not _is_tracked(self._run):  # the event loop may be blocked, waiting for this thread
+            raise RuntimeError(
+                "A blocking WebSocket client was called on the event loop's thread, or in a thread "
+                "that the rollout did not start. Call it in `asyncio.to_thread`."
             )
 
         async def exchange() -> None:
