@@ -101,6 +101,33 @@ def test_an_http_call_does_not_overtake_a_message(websockets):
     assert "1 exact" in check(loop, Starlette(routes=routes))
 
 
+@pytest.mark.timeout(60)
+def test_close_stops_waiting_for_an_unanswered_message(websockets):
+    may_reply = asyncio.Event()
+
+    async def stuck(websocket):
+        await websocket.accept()
+        async for text in websocket.iter_text():
+            while not may_reply.is_set():  # noqa: ASYNC110  each attempt has its own event loop
+                await asyncio.sleep(0.01)
+            await websocket.send_text(text)
+
+    async def loop(task, http):
+        may_reply.clear()
+        async with websockets.connect("ws://env/ws", close_timeout=0.01) as connection:
+            await connection.send("step")
+        may_reply.set()
+        for _ in range(2):
+            await http.get("http://env/missing")  # waits for the late reply
+            await turn(http)
+        assert (connection.close_code, connection.state.name) == (1006, "CLOSED")
+        with pytest.raises(websockets.ConnectionClosedError):
+            await connection.recv()
+
+    tool = Starlette(routes=[WebSocketRoute("/ws", stuck)])
+    assert "2 exact" in check(loop, tool, depends_on_time=True)
+
+
 def test_a_wrong_path_and_a_failing_handler_raise_the_usual_errors(websockets):
     async def loop(task, http):
         with pytest.raises(websockets.InvalidStatus):

@@ -45,6 +45,7 @@ log = logger("quiesce.gym.agent")
 
 # A reader that gets nothing polls for unprompted messages, at intervals that double.
 FIRST_POLL_S, FAST_POLL_S, LONGEST_POLL_S = 2.0, 0.02, 30.0
+CLOSE_TIMEOUT_S = 10.0  # the default of `connect`
 
 
 def install() -> None:
@@ -82,6 +83,7 @@ async def _open(uri: str, options: dict[str, Any]) -> RecordedWebSocket | None:
     has_own_address = any(map(options.get, ("unix", "sock", "host", "port")))
     if _is_tracked(run) and not has_own_address and run.transport.is_tool(url):
         connection = RecordedWebSocket(run, url, Headers(options.get("additional_headers") or ()))
+        connection.close_timeout = options.get("close_timeout", CLOSE_TIMEOUT_S)
         if await connection.handshake(list(options.get("subprotocols") or ())):
             return connection
     report_websocket(run, url.host, url.port)
@@ -105,6 +107,7 @@ class RecordedWebSocket:
     """Takes the place of a `ClientConnection`, and has its methods for messages."""
 
     latency = 0.0
+    close_timeout: float | None = CLOSE_TIMEOUT_S
 
     def __init__(self, run: Scheduler, url: httpx.URL, headers: Headers) -> None:
         path, mark, query = url.raw_path.partition(b"?")
@@ -112,7 +115,7 @@ class RecordedWebSocket:
         self._headers = [*headers.raw_items(), ("content-type", "application/json")]
         self._run, self._transport = run, run.transport
         self._last, self._frames = SocketExchange(), deque[Frame]()
-        self._in_flight: set[asyncio.Task[None]] = set()
+        self._in_flight: list[asyncio.Task[None]] = []  # in order, which a replay repeats
         self._changed = asyncio.Event()
 
     @property
@@ -189,10 +192,21 @@ class RecordedWebSocket:
         self._check_open()
 
     async def close(self, code: int = calls.NORMAL, reason: str = "") -> None:
-        if self.state is State.OPEN:
-            await asyncio.shield(
-                self._start(SocketOperation("close", closure=Closure(code, reason)))
-            )
+        if self.state is not State.OPEN:
+            return
+        unanswered = list(self._in_flight)
+        closing = self._start(SocketOperation("close", closure=Closure(code, reason)))
+        # Only the run's own event loop has timers that a replay repeats.
+        has_limit = unanswered and self._run.loop.is_this_thread()
+        try:
+            async with asyncio.timeout(self.close_timeout if has_limit else None):
+                await asyncio.shield(closing)
+        except TimeoutError:
+            self._last.closure = Closure(calls.ABNORMAL)
+            # Abandoning a call reports an outage if its server is unreachable (W50). The close
+            # stays queued, so that the app frees the session once it reads again.
+            for task in unanswered:
+                task.cancel()
 
     async def wait_closed(self) -> None:
         pause_s = self._first_pause_s
@@ -249,12 +263,12 @@ class RecordedWebSocket:
             except httpx.HTTPError:
                 self._last.closure = Closure(calls.ABNORMAL)
             finally:
-                self._in_flight.discard(task)
+                self._in_flight.remove(task)
                 self._changed.set()
 
         operation.connection = self._last.connection
         task = asyncio.create_task(exchange())
-        self._in_flight.add(task)
+        self._in_flight.append(task)
         return task
 
     async def _call(self, operation: SocketOperation) -> httpx.Response:
@@ -270,6 +284,8 @@ class RecordedWebSocket:
         return response
 
     def _accept(self, response: httpx.Response) -> None:
+        if self.state is State.CLOSED:
+            return
         self._last = msgspec.json.decode(response.content, type=SocketExchange)
         self._frames += self._last.frames
         if self._last.unprompted:
