@@ -17,7 +17,7 @@ from quiesce.participants.rollouts import websocket_calls as calls
 log = logger("quiesce.job")
 
 SLOW_REPLY_S = 60.0
-_SERVER_LOST = (None, calls.GOING_AWAY, calls.ABNORMAL, calls.RESTART)
+_SERVER_LOST = (None, calls.GOING_AWAY, calls.RESTART)
 # Before release 15, websockets uses no proxy and rejects the option.
 _DIRECT: Any = {"proxy": None} if "proxy" in inspect.signature(connect).parameters else {}
 
@@ -25,7 +25,11 @@ _DIRECT: Any = {"proxy": None} if "proxy" in inspect.signature(connect).paramete
 async def forward(
     url: httpx.URL, headers: list[tuple[str, str]], scope: Any, receive: Any, send: Any
 ) -> None:
-    """Relay an ASGI WebSocket to `url`. Close it with BAD_GATEWAY if that server is lost."""
+    """Relay an ASGI WebSocket to `url`.
+
+    It is closed with BAD_GATEWAY if that server is unreachable or shuts down, and with ABNORMAL if
+    the connection ends without a close frame.
+    """
     await receive()
     code, reason = calls.BAD_GATEWAY, f"The WebSocket to {url.netloc.decode()} failed."
     try:
@@ -38,7 +42,9 @@ async def forward(
     else:
         await send({"type": "websocket.accept", "subprotocol": server.subprotocol})
         await _relay(server, receive, send)
-        if server.close_code not in _SERVER_LOST:
+        if server.close_code == calls.ABNORMAL:
+            code = calls.ABNORMAL
+        elif server.close_code not in _SERVER_LOST:
             code, reason = server.close_code or code, server.close_reason or ""
     await send({"type": "websocket.close", "code": code, "reason": reason})
 

@@ -184,6 +184,45 @@ def test_a_running_server_that_is_down_gives_no_reward(websockets):
         check(loop, app_of(Tool(url=f"http://127.0.0.1:{port}")))
 
 
+async def reply_and_vanish(scope, receive, send):
+    """Ends without a close frame, like a server that is killed, unless told to restart."""
+    await receive()
+    await send({"type": "websocket.accept"})
+    if (text := (await receive()).get("text")) != "die":
+        await send({"type": "websocket.send", "text": "you won"})
+    if text == "restart":
+        await send({"type": "websocket.close", "code": 1012})
+
+
+def test_a_running_server_may_end_without_closing_after_its_reply(websockets):
+    async def loop(task, http):
+        async with websockets.connect("ws://env/ws") as connection:
+            await connection.send("move")
+            assert await connection.recv() == "you won"
+            await turn(http)
+
+    with served(reply_and_vanish) as url:
+        assert "1 exact" in check(loop, app_of(Tool(url=url)))
+
+
+@pytest.mark.parametrize(
+    "actions", ["die", "die recv", "move recv move", "move recv recv", "restart recv recv"]
+)
+def test_a_running_server_that_is_lost_while_needed_gives_no_reward(
+    websockets, monkeypatch, actions
+):
+    async def loop(task, http):
+        with contextlib.suppress(websockets.ConnectionClosed):
+            async with websockets.connect("ws://env/ws") as connection:
+                for action in actions.split():
+                    await (connection.recv() if action == "recv" else connection.send(action))
+        await turn(http)
+
+    monkeypatch.setattr("quiesce.participants.replay.patches.websocket_clients.FIRST_POLL_S", 0.01)
+    with served(reply_and_vanish) as url, pytest.raises(AssertionError, match="tool server failed"):
+        check(loop, app_of(Tool(url=url)))
+
+
 def test_a_session_on_a_running_server_is_rebuilt(websockets):
     async def add_up(scope, receive, send):
         await receive()

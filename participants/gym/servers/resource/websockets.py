@@ -36,6 +36,7 @@ class _AppConnection:
         self._state = SocketExchange(number, rejected=True)
         self._idle = asyncio.Event()  # clear while the app handles an operation
         self._timer: asyncio.TimerHandle | None = None
+        self.is_reply_due = True  # the app has sent nothing since the last open, send or poll
         self._incoming.put_nowait({"type": "websocket.connect"})
         self.task = asyncio.create_task(self._run(app, scope))
 
@@ -87,6 +88,7 @@ class _AppConnection:
             state.closure = Closure(event.get("code", calls.NORMAL), event.get("reason") or "")
         else:
             state.frames.append(Frame(event.get("text"), event.get("bytes")))
+            self.is_reply_due = False
             if self._idle.is_set():
                 state.unprompted = True
             elif self._timer is None:
@@ -126,9 +128,16 @@ class WebSocketBridge:
             connection.deliver({"type": "websocket.receive", **data})
         elif operation.closure is not None:
             connection.disconnect(operation.closure)
+        if operation.action != "close":
+            connection.is_reply_due = True
         exchange = await connection.exchange()
-        if exchange.closure is not None and exchange.closure.code == calls.BAD_GATEWAY:
-            return Response(exchange.closure.reason, 502, {ends.HEADER: ends.TOOL_SERVER})
+        closure = exchange.closure or Closure()
+        if closure.code == calls.ABNORMAL and not connection.is_reply_due:
+            # A handler that returned looks like a server that died. So the loop never sees this
+            # closure, and gets an outage if it needs anything more than the replies that it has.
+            exchange.closure = operation.closure
+        elif closure.code in (calls.ABNORMAL, calls.BAD_GATEWAY):
+            return Response(closure.reason, 502, {ends.HEADER: ends.TOOL_SERVER})
         return Response(msgspec.json.encode(exchange), media_type=calls.CONTENT_TYPE)
 
 
