@@ -54,8 +54,11 @@ class _Steps:
     def add_turn(self, turn: Turn) -> None:
         # Models reuse the ids of tool calls, so results are matched within their own conversation.
         callers = [self._replies.get(turn["continues"], {})]
-        for new in turn["messages"] or ():
+        messages = turn["messages"] or []
+        for at, new in enumerate(messages):
             caller = next((step for step in reversed(callers) if _awaits(step, new)), None)
+            if caller is callers[0] and turn["dropped"] and _is_older(new, messages[at:], caller):
+                caller = None
             if caller is not None:
                 results = caller.setdefault("observation", {"results": []})["results"]
                 results.append(_present(source_call_id=new["answers"], content=new["text"]))
@@ -103,6 +106,17 @@ def _awaits(step: dict[str, Any], result: Message) -> bool:
     ids = [call["tool_call_id"] for call in step.get("tool_calls", ())]
     answered = len(step.get("observation", {}).get("results", ()))
     return result["role"] == "tool" and answered < len(ids) and result["answers"] in (None, *ids)
+
+
+def _is_older(result: Message, rest: list[Message], step: dict[str, Any]) -> bool:
+    """Return whether this is an edited result of an earlier call, which had the same id.
+
+    `rest` has the new messages from `result` on. The step's own results are the last among them.
+    """
+    calls = sum(result["answers"] in (None, call["tool_call_id"]) for call in step["tool_calls"])
+    return (
+        sum(new["role"] == "tool" and new["answers"] == result["answers"] for new in rest) > calls
+    )
 
 
 def _tool_call(call: RecordedToolCall, default_id: str) -> dict[str, Any]:

@@ -1,5 +1,9 @@
 """Export of conversations as ATIF. In tests/environments, Harbor validates these documents too."""
 
+import json
+
+import pytest
+
 from quiesce.participants.histories.atif import trajectory
 from quiesce.participants.histories.conversation import conversation
 from tests.unit.participants.histories.sample_histories import history_of, model_call, says
@@ -51,3 +55,19 @@ def test_copied_context_and_orphaned_tool_results_are_marked():
     *_, copied, orphan, reply = steps()
     assert (copied["is_copied_context"], "is_copied_context" in reply) == (True, False)
     assert (orphan["source"], orphan["extra"]) == ("user", {"role": "tool"})
+
+
+@pytest.mark.parametrize("ids", [("c0",), ("c0", "c1"), (None, None)])
+def test_a_masked_old_result_is_not_the_observation_of_a_call_with_the_same_id(ids):
+    def results(text):
+        return [says("tool", text, tool_call_id=call_id) for call_id in ids]
+
+    start = says("user", "Go.")
+    first, second = (calling(*[json.dumps({"n": n})] * len(ids)) for n in (1, 2))
+    calls = [
+        model_call([start], {"choices": [{"message": first}]}),
+        model_call([start, first, *results("old")], {"choices": [{"message": second}]}),
+        model_call([start, first, *results("[masked]"), second, *results("new")], "Done."),
+    ]
+    step = trajectory(conversation(history_of(calls)), "agent", None)["steps"][2]
+    assert [result["content"] for result in step["observation"]["results"]] == ["new"] * len(ids)
