@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -23,7 +24,7 @@ def trajectory(conversation: Conversation, agent: str, reward: float | None) -> 
     steps = _Steps(conversation["began"])
     for turn in conversation["turns"]:
         steps.add_turn(turn)
-    return _present(
+    document = _present(
         schema_version=SCHEMA_VERSION,
         session_id=conversation["rollout_id"],
         trajectory_id=f"{conversation['rollout_id']}@{conversation['run']}",
@@ -41,6 +42,9 @@ def trajectory(conversation: Conversation, agent: str, reward: float | None) -> 
             forks=conversation["forks"] or None,
         ),
     )  # fmt: skip
+    # Harbor's JSON parser rejects lone surrogates, which this replaces.
+    text = json.dumps(document, ensure_ascii=False, default=str)
+    return dict(json.loads(text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")))
 
 
 class _Steps:

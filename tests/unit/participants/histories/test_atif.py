@@ -71,3 +71,10 @@ def test_a_masked_old_result_is_not_the_observation_of_a_call_with_the_same_id(i
     ]
     step = trajectory(conversation(history_of(calls)), "agent", None)["steps"][2]
     assert [result["content"] for result in step["observation"]["results"]] == ["new"] * len(ids)
+
+
+def test_lone_surrogates_are_replaced():
+    history = history_of([model_call([says("user", "\udcff \ud83d")], "Hm.")], result={"\udcff": 1})
+    document = trajectory(conversation(history), "agent", None)
+    assert document["steps"][0]["message"] == "\ufffd \ufffd"
+    assert document["extra"]["result"] == {"\ufffd": 1}
