@@ -5,13 +5,14 @@ Its sessions are live objects, so a codec tells quiesce how to save them.
     QUIESCE_TOKEN=... python database.py SNAPSHOTS PORT
 """
 
+import json
 import os
 import sqlite3
 import sys
 from base64 import b64decode, b64encode
 
 from starlette.applications import Starlette
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from quiesce.gym import ResourceServer, serve
@@ -22,6 +23,8 @@ databases = {}
 def database_of(rollout):
     if rollout not in databases:
         databases[rollout] = sqlite3.connect(":memory:", isolation_level=None)
+        # SQLite cannot serialize a database until something has been written to it.
+        databases[rollout].execute("PRAGMA user_version = 0")
     return databases[rollout]
 
 
@@ -29,9 +32,10 @@ async def run(request):
     database = database_of(request.headers["x-quiesce-rollout"])
     try:
         rows = database.execute((await request.json())["sql"]).fetchall()
-    except sqlite3.Error as error:
+    except (sqlite3.Error, UnicodeError) as error:
         return JSONResponse({"error": str(error)}, 400)
-    return JSONResponse({"rows": rows})
+    # JSONResponse would fail on a BLOB or an infinite number.
+    return Response(json.dumps({"rows": rows}, default=bytes.hex), media_type="application/json")
 
 
 app = Starlette(routes=[Route("/run", run, methods=["POST"])])

@@ -158,6 +158,9 @@ async def walks(http: httpx.AsyncClient) -> None:
 
 
 async def queries(http: httpx.AsyncClient) -> None:
+    # The first query leaves the database empty.
+    blob = await http.post("/run", json={"sql": "SELECT x'00ff', 1e999"})
+    assert blob.json() == {"rows": [["00ff", float("inf")]]}
     for sql in ("CREATE TABLE tea (name)", "INSERT INTO tea VALUES (1)", "SELECT * FROM tea"):
         await http.post("/run", json={"sql": sql})
 
