@@ -116,6 +116,20 @@ def test_rollouts_that_start_over_and_those_that_nobody_knows_leave_no_sandbox(
     run(main())
 
 
+def test_a_sandbox_survives_unusual_values(tmp_path: Path) -> None:
+    async def main() -> None:
+        pool = SandboxPool(tmp_path / "pool")
+        try:
+            assert await pool.run("p0_g0", "SELECT zeroblob(50000)") == [["00" * 50000]]
+            for argument in (2**64, "\udcff"):
+                with pytest.raises(ValueError, match="SELECT"):
+                    await pool.run("p0_g0", "SELECT ?", argument)
+        finally:
+            await pool.kill()
+
+    run(main())
+
+
 def test_another_format_version_is_refused_with_both_numbers(tmp_path: Path) -> None:
     class Newer(Sandboxes):
         format_version = 2

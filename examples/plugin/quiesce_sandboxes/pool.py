@@ -25,7 +25,9 @@ class Sandbox:
     @classmethod
     async def start(cls, database: Path) -> Sandbox:
         program = [sys.executable, "-m", "quiesce_sandboxes.sandbox", str(database)]
-        return cls(await asyncio.create_subprocess_exec(*program, stdin=PIPE, stdout=PIPE))
+        # A response is one line, and the default limit for a line is only 64 KiB.
+        start = asyncio.create_subprocess_exec(*program, stdin=PIPE, stdout=PIPE, limit=2**30)
+        return cls(await start)
 
     async def call(self, statement: str, *arguments: Any) -> list[Any]:
         """Run a statement and return its rows.

@@ -1,7 +1,7 @@
 """One sandbox: a process that runs SQL on its own database until its stdin ends.
 
 Each input line is a JSON list, [statement, argument, ...]. The response is one line of JSON, either
-{"rows": [...]} or {"error": "..."}.
+{"rows": [...]} or {"error": "..."}. A BLOB is given in hexadecimal.
 """
 
 import json
@@ -15,9 +15,9 @@ def main(path: str) -> None:
         statement, *arguments = json.loads(line)
         try:
             answer: dict[str, object] = {"rows": database.execute(statement, arguments).fetchall()}
-        except sqlite3.Error as error:
+        except (sqlite3.Error, OverflowError, UnicodeError) as error:
             answer = {"error": str(error)}
-        print(json.dumps(answer), flush=True)
+        print(json.dumps(answer, default=bytes.hex), flush=True)
 
 
 if __name__ == "__main__":
