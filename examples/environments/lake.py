@@ -29,6 +29,8 @@ def reset(seed: Annotated[int, Body(embed=True)], rollout: Rollout):
 @app.post("/step")
 def step(action: Annotated[int, Body(embed=True)], rollout: Rollout):
     position, reward, over, too_long, _ = lakes[rollout].step(action)
+    if over or too_long:
+        del lakes[rollout]
     return {"position": int(position), "reward": float(reward), "done": over or too_long}
 
 

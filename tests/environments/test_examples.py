@@ -202,6 +202,15 @@ def test_a_loop_and_its_environment_continue_at_every_turn(
     check_loop(loop, case.task, model=case.answers, servers=[make])
 
 
+def test_a_lake_is_freed_when_its_episode_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(EXAMPLES)
+    lake = importlib.import_module("lake")
+    lake.reset(7, "finished")
+    while not lake.step(1, "finished")["done"]:
+        pass
+    assert "finished" not in lake.lakes
+
+
 def test_every_example_is_covered() -> None:
     assert {path.stem for path in EXAMPLES.glob("*.py")} == {case.name for case in CASES} | {
         "loops"
