@@ -31,6 +31,8 @@ log = logger("quiesce.job")
 # The job adds the model's key, so no header with a credential reaches the journal.
 _FORWARDED_HEADERS = ("content-type", "anthropic-version", "anthropic-beta", "openai-beta")
 _INFRASTRUCTURE_ERRORS = ("SandboxError", "InterceptionError", "TunnelError")
+# verifiers accepts a trace that stopped so, although its reward is missing or incomplete.
+_INFRASTRUCTURE_TIMEOUTS = ("setup_timeout", "finalize_timeout", "scoring_timeout")
 MAX_PAUSED_SHARE = 0.05  # of an episode's time; beyond it, a timeout is not the agent's fault
 
 
@@ -82,7 +84,7 @@ class VerifiersAgent:
         Some tasksets are endless.
 
         Raises:
-            ValueError: A field of the tasks cannot be serialized.
+            ValueError: A task cannot be rebuilt from its serialized data.
         """
         for task in self._env.taskset:
             fields = type(task.data).model_fields
@@ -91,7 +93,14 @@ class VerifiersAgent:
                     f"The task field {excluded[0]!r} cannot be saved, because it has exclude=True. "
                     "Remove that option from the field."
                 )
-            yield task.data.model_dump(mode="json")
+            data = task.data.model_dump(mode="json")
+            if lost := self._lost_part(task, data):
+                raise ValueError(
+                    f"Task {task.data.idx} cannot be saved, because its {lost} differs when it is "
+                    "rebuilt from JSON. Yield only the taskset's declared Task and TaskData, with "
+                    "`self.config.task`, and keep what varies in typed fields of the data."
+                )
+            yield data
 
     async def __call__(self, task: Mapping[str, Any]) -> Any:
         """Play one episode of a task from `tasks`, and return its reward and its traces' scores."""
@@ -119,6 +128,9 @@ class VerifiersAgent:
                 "the episode hit a timeout of the verifiers library, which counted the time that "
                 "the job was paused",
             )
+        for trace in played.traces:
+            if trace.stop_condition in _INFRASTRUCTURE_TIMEOUTS:
+                raise ends.Outage(ends.SANDBOX, f"a trace stopped at {trace.stop_condition}")
         if not self._env.complete(played):
             raise _error_of(played)
         if player.trained - {trace.id for trace in played.traces}:
@@ -136,6 +148,17 @@ class VerifiersAgent:
         if "generation" not in kind.data_type().model_fields:
             data.pop("generation", None)  # the job adds it
         return kind(kind.data_type().model_validate(data), self._env.config.taskset.task)
+
+    def _lost_part(self, task: Any, data: Mapping[str, Any]) -> str | None:
+        """Name a part of the task that `_build_task` does not bring back, if there is one."""
+        rebuilt, again = self._build_task(data), self._build_task(data)
+        if type(rebuilt) is not type(task):
+            return "class"
+        for name, value in vars(task).items():
+            # What differs between any two instances, such as a client, cannot be compared.
+            if value != getattr(rebuilt, name, None) == getattr(again, name, None):
+                return str(name)
+        return None
 
 
 async def _first_model(episode: ExternalEpisode) -> str:

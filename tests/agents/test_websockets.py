@@ -4,6 +4,9 @@ import asyncio
 import contextlib
 
 import pytest
+from starlette.applications import Starlette
+from starlette.responses import JSONResponse
+from starlette.routing import Route, WebSocketRoute
 
 from quiesce import Tool
 from quiesce.demo.processes import free_ports
@@ -79,6 +82,52 @@ def test_a_reader_task_does_not_block_a_save(websockets):
     assert "3 exact" in check(loop, depends_on_time=True)
 
 
+def test_an_http_call_does_not_overtake_a_message(websockets):
+    moves = []
+
+    async def play(websocket):
+        moves.clear()
+        await websocket.accept()
+        moves.append(await websocket.receive_text())
+
+    routes = [WebSocketRoute("/ws", play), Route("/moves", lambda _: JSONResponse(moves))]
+
+    async def loop(task, http):
+        async with websockets.connect("ws://env/ws") as connection:
+            await connection.send("e4")
+            assert (await http.get("http://env/moves")).json() == ["e4"]
+        await turn(http)
+
+    assert "1 exact" in check(loop, Starlette(routes=routes))
+
+
+@pytest.mark.timeout(60)
+def test_close_stops_waiting_for_an_unanswered_message(websockets):
+    may_reply = asyncio.Event()
+
+    async def stuck(websocket):
+        await websocket.accept()
+        async for text in websocket.iter_text():
+            while not may_reply.is_set():  # noqa: ASYNC110  each attempt has its own event loop
+                await asyncio.sleep(0.01)
+            await websocket.send_text(text)
+
+    async def loop(task, http):
+        may_reply.clear()
+        async with websockets.connect("ws://env/ws", close_timeout=0.01) as connection:
+            await connection.send("step")
+        may_reply.set()
+        for _ in range(2):
+            await http.get("http://env/missing")  # waits for the late reply
+            await turn(http)
+        assert (connection.close_code, connection.state.name) == (1006, "CLOSED")
+        with pytest.raises(websockets.ConnectionClosedError):
+            await connection.recv()
+
+    tool = Starlette(routes=[WebSocketRoute("/ws", stuck)])
+    assert "2 exact" in check(loop, tool, depends_on_time=True)
+
+
 def test_a_wrong_path_and_a_failing_handler_raise_the_usual_errors(websockets):
     async def loop(task, http):
         with pytest.raises(websockets.InvalidStatus):
@@ -133,6 +182,45 @@ def test_a_running_server_that_is_down_gives_no_reward(websockets):
     [port] = free_ports(1)
     with pytest.raises(AssertionError, match="a tool server failed"):
         check(loop, app_of(Tool(url=f"http://127.0.0.1:{port}")))
+
+
+async def reply_and_vanish(scope, receive, send):
+    """Ends without a close frame, like a server that is killed, unless told to restart."""
+    await receive()
+    await send({"type": "websocket.accept"})
+    if (text := (await receive()).get("text")) != "die":
+        await send({"type": "websocket.send", "text": "you won"})
+    if text == "restart":
+        await send({"type": "websocket.close", "code": 1012})
+
+
+def test_a_running_server_may_end_without_closing_after_its_reply(websockets):
+    async def loop(task, http):
+        async with websockets.connect("ws://env/ws") as connection:
+            await connection.send("move")
+            assert await connection.recv() == "you won"
+            await turn(http)
+
+    with served(reply_and_vanish) as url:
+        assert "1 exact" in check(loop, app_of(Tool(url=url)))
+
+
+@pytest.mark.parametrize(
+    "actions", ["die", "die recv", "move recv move", "move recv recv", "restart recv recv"]
+)
+def test_a_running_server_that_is_lost_while_needed_gives_no_reward(
+    websockets, monkeypatch, actions
+):
+    async def loop(task, http):
+        with contextlib.suppress(websockets.ConnectionClosed):
+            async with websockets.connect("ws://env/ws") as connection:
+                for action in actions.split():
+                    await (connection.recv() if action == "recv" else connection.send(action))
+        await turn(http)
+
+    monkeypatch.setattr("quiesce.participants.replay.patches.websocket_clients.FIRST_POLL_S", 0.01)
+    with served(reply_and_vanish) as url, pytest.raises(AssertionError, match="tool server failed"):
+        check(loop, app_of(Tool(url=url)))
 
 
 def test_a_session_on_a_running_server_is_rebuilt(websockets):

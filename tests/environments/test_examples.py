@@ -158,6 +158,9 @@ async def walks(http: httpx.AsyncClient) -> None:
 
 
 async def queries(http: httpx.AsyncClient) -> None:
+    # The first query leaves the database empty.
+    blob = await http.post("/run", json={"sql": "SELECT x'00ff', 1e999"})
+    assert blob.json() == {"rows": [["00ff", float("inf")]]}
     for sql in ("CREATE TABLE tea (name)", "INSERT INTO tea VALUES (1)", "SELECT * FROM tea"):
         await http.post("/run", json={"sql": sql})
 
@@ -197,6 +200,15 @@ def test_a_loop_and_its_environment_continue_at_every_turn(
     make = getattr(importlib.import_module(case.name), case.name)
     loop = getattr(importlib.import_module("loops"), case.loop)
     check_loop(loop, case.task, model=case.answers, servers=[make])
+
+
+def test_a_lake_is_freed_when_its_episode_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(EXAMPLES)
+    lake = importlib.import_module("lake")
+    lake.reset(7, "finished")
+    while not lake.step(1, "finished")["done"]:
+        pass
+    assert "finished" not in lake.lakes
 
 
 def test_every_example_is_covered() -> None:

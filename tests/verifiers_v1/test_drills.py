@@ -81,6 +81,50 @@ def test_a_timeout_is_an_outage_only_after_pauses(own_s, error, monkeypatch):
         asyncio.run(agent._play(NOTES["tasks"][0], episode))
 
 
+@pytest.mark.parametrize("stage", ["setup", "finalize", "scoring", "agent"])
+def test_only_the_agents_own_timeout_gives_a_reward(stage, monkeypatch):
+    monkeypatch.syspath_prepend(NOTES["path"])
+    chat = {"runtime": {"type": "subprocess"}, "timeout": {"setup": 1e-9}}
+    agent = quiesce.VerifiersAgent({"taskset": {"id": "notebook-env"}, "agent": chat}, model="m")
+    # The quickest timeout stands in for each of them.
+    monkeypatch.setattr(
+        "verifiers.v1.rollout.Rollout.timeout", lambda self, _: self.trace.record_timeout(stage)
+    )
+    play = agent._play(NOTES["tasks"][0], SimpleNamespace(clocks_s=lambda: (0, 0)))
+    if stage == "agent":
+        assert "reward" in asyncio.run(play)
+    else:
+        with pytest.raises(Outage, match=f"{stage}_timeout"):
+            asyncio.run(play)
+
+
+@pytest.mark.parametrize("part", ["class", "data", "config", "answer"])
+def test_a_task_that_cannot_be_rebuilt_from_its_data_is_refused(part, monkeypatch):
+    monkeypatch.syspath_prepend(NOTES["path"])
+    agent = quiesce.VerifiersAgent("notebook-env")
+    [task] = agent._env.taskset
+    if part == "class":
+        task.__class__ = type("Special", (type(task),), {})
+    elif part == "data":
+        task.data = type("Special", (type(task.data),), {})(prompt="Take notes.")
+    elif part == "config":
+        task.config = task.config.model_copy(update={"judges": ["strict"]})
+    else:
+        task.answer = 4
+    monkeypatch.setattr(agent._env.taskset, "load", lambda: [task])
+    with pytest.raises(ValueError, match=f"its {part}"):
+        list(agent.tasks())
+
+
+def test_a_task_may_create_objects_of_its_own(monkeypatch):
+    def init(self, data, config):
+        self.data, self.config, self.parser = data, config, object()
+
+    monkeypatch.syspath_prepend(NOTES["path"])
+    monkeypatch.setattr("notebook_env.NotebookTask.__init__", init)
+    assert len(list(quiesce.VerifiersAgent("notebook-env").tasks())) == 1
+
+
 def test_a_pickled_agent_lists_the_same_tasks(monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLES / "verifiers")
     agent = pickle.loads(pickle.dumps(quiesce.VerifiersAgent("piggy-bank")))
