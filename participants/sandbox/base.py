@@ -107,7 +107,10 @@ class _Program(RunningSandbox):
         new: bool,
     ) -> None:
         layout = opened.layout
-        super().__init__(opened.send, launch, layout.tops[0].path, layout.home, opened.user)
+        super().__init__(
+            opened.send, launch, layout.tops[0].path, layout.home, opened.user,
+            tmpdir=workspace.tmpdir,
+        )  # fmt: skip
         self._workspace, self.records_commands = workspace, opened.records_commands
         self._processes = ProcessWatch(
             opened.send, launch, env=self._program_env, stateless=stateless,

@@ -20,6 +20,7 @@ from quiesce.participants.sandbox.base import (
 from quiesce.participants.sandbox.engines import PerTask, container_name
 from quiesce.participants.sandbox.local import Folder
 from quiesce.participants.sandbox.port import Launch, SandboxError
+from quiesce.participants.sandbox.restore_plan import CONTAINER_TMPDIR
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, TrackedFolder
 from quiesce.storage.disk import durable
@@ -101,10 +102,10 @@ class ContainerSandbox(ToolSandbox):
             raise SandboxError(f"the container of {settings.image} cannot listen on ports {ports}")
         shells = ("sh", "bash") if launch.command else ()
         wrappers = {shell: shell_wrapper(shell, " ".join(runtime.PYTHON)) for shell in shells}
-        paths = await engines.prepare(tool.send, image, settings, wrappers)
+        paths = await engines.prepare(tool.send, image, settings, wrappers, CONTAINER_TMPDIR)
         upper = await self._engine.upper_layer(name)
         layout = Layout(
-            _tracked(paths), paths.home, "", image_digest=image.digest,
+            _tracked(paths), paths.home, "", image_digest=image.digest, tmpdir=paths.tmpdir,
             reserve_watches=hints.WatchQuota(stack).reserve,
             upper_folders=hints.UpperLayer(upper).folders if upper else None,
         )  # fmt: skip
@@ -166,7 +167,7 @@ def _tracked(paths: engines.ContainerPaths) -> list[TrackedFolder]:
     """Return the folders to save. No writable mount is shared, so only devices are left out."""
     mounts = [path for path in paths.mounts if not path.startswith(INSTALL_DIR)]
     tops: dict[str, TrackedFolder] = {}
-    for path in (paths.workspace, paths.home, "/tmp", *mounts):
+    for path in (paths.workspace, paths.home, "/tmp", CONTAINER_TMPDIR, *mounts):
         if Path(path).is_relative_to("/dev") and path != "/dev/shm":
             tops[path] = TrackedFolder(path, "watched")
         else:

@@ -91,21 +91,30 @@ class ContainerImage:
 
 
 class ContainerPaths(Struct):
-    """The real paths of a container's workspace, home folder and writable mounts."""
+    """The real paths of a container's workspace, home folder and writable mounts.
+
+    Attributes:
+        tmpdir: The program's TMPDIR, or "". It is None in older checkpoints, whose tool needs one.
+    """
 
     workspace: str
     home: str
     mounts: list[str]
+    tmpdir: str | None = None
 
 
 async def prepare(
-    send: Send, image: ContainerImage, settings: ContainerSettings, shells: Mapping[str, str]
+    send: Send,
+    image: ContainerImage,
+    settings: ContainerSettings,
+    shells: Mapping[str, str],
+    tmpdir: str = "",
 ) -> ContainerPaths:
-    """Create a new container's workspace, and replace its shells with the scripts in `shells`."""
+    """Create a new container's workspace and `tmpdir`, and replace its shells with `shells`."""
     paths, _ = await call_tool(
         send, ContainerPaths, operation="prepare", user=image.user, home=image.env.get("HOME", ""),
         workspace=posixpath.normpath(settings.workspace or image.workspace),
-        folder=INSTALL_DIR, stand_ins=shells,
+        folder=INSTALL_DIR, stand_ins=shells, tmpdir=tmpdir,
     )  # fmt: skip
     return paths
 

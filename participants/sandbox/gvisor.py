@@ -93,7 +93,10 @@ class _RunningGvisor(RunningSandbox):
         paths: engines.ContainerPaths,
         max_bytes: int,
     ) -> None:
-        super().__init__(channel.send, launch, paths.workspace, paths.home, bundle.image.user)
+        super().__init__(
+            channel.send, launch, paths.workspace, paths.home, bundle.image.user,
+            tmpdir=paths.tmpdir,
+        )  # fmt: skip
         self._bundle, self._channel = bundle, channel
         self._paths, self._max_bytes = paths, max_bytes
         self._idle: tuple[ChannelState, State] | None = None  # the last save without a process

@@ -22,6 +22,8 @@ from quiesce.participants.sandbox.processes import ProcessSummary
 
 Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Name = Annotated[str, Meta(max_length=4096)]  # a path
+# A container's TMPDIR. Unlike a folder in the home folder, every user can write to it.
+CONTAINER_TMPDIR = "/.quiesce-tmp"
 
 
 # -- trees of differences from the image -----------------------------------------------------------
@@ -129,8 +131,9 @@ def fingerprint(node: Node) -> str:
 
 
 def is_private(path: str, home: str | None) -> bool:
-    """Return whether the path is under `~/.*`, where programs keep their logs and settings."""
-    return home is not None and path.startswith(f"{home}/.")
+    """Return whether the path is under `~/.*` or TMPDIR, where programs keep their own files."""
+    is_hidden_in_home = home is not None and path.startswith(f"{home}/.")
+    return is_hidden_in_home or path.startswith(f"{CONTAINER_TMPDIR}/")
 
 
 @frozen(kw_only=True)

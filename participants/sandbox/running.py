@@ -37,6 +37,7 @@ class RunningSandbox(ABC):
 
     Args:
         user: Who runs commands by default, or "" for the user of the tool.
+        tmpdir: The program's TMPDIR, or "" to set none, or None for a folder in `home`.
 
     Attributes:
         main: Waits for the program's exit.
@@ -44,11 +45,21 @@ class RunningSandbox(ABC):
 
     records_commands = False
 
-    def __init__(self, send: Send, launch: Launch, workspace: str, home: str, user: str) -> None:
+    def __init__(
+        self,
+        send: Send,
+        launch: Launch,
+        workspace: str,
+        home: str,
+        user: str,
+        *,
+        tmpdir: str | None,
+    ) -> None:
         self._send, self._launch = send, launch
         self._cwd, self._home, self._user = workspace, home, user
-        # With TMPDIR here, the program's temporary files count as its private files.
-        self._env = {"HOME": home, "TMPDIR": f"{home}/.tmp", **launch.env}
+        # A restore resets /tmp, so the program needs another place for its own temporary files.
+        tmpdir = f"{home}/.tmp" if tmpdir is None else tmpdir
+        self._env = {"HOME": home, **({"TMPDIR": tmpdir} if tmpdir else {}), **launch.env}
         self._program_env = {"PWD": workspace, **self._env, "QUIESCE_DOOR": launch.door}
         self._inits = set[tuple[int, int]]()  # the provider's own processes
         self.main = asyncio.create_task(self._run_program())

@@ -85,6 +85,7 @@ class Layout:
         image_digest: Identifies the image, so that its files need not be compared.
         reserve_watches: Requests inotify watches, and returns how many the tool may use.
         upper_folders: Returns the folders in the upper layer of /, or None if that is unreadable.
+        tmpdir: A new program's TMPDIR, or None for a folder in `home`.
     """
 
     tops: Sequence[TrackedFolder]
@@ -96,6 +97,7 @@ class Layout:
     image_digest: str = ""
     reserve_watches: Callable[[int], int] = lambda _: 0
     upper_folders: Callable[[], list[str] | None] | None = None
+    tmpdir: str | None = None
 
 
 class _ScanEntry(Struct, gc=False):
@@ -153,6 +155,7 @@ class _SetupRecord(Struct):
         cleared: The image's folders that the setup deleted.
         from_image: Whether a restore runs the setup on the image, and writes the saved files only
             at the save point (P22).
+        tmpdir: The `Layout.tmpdir` with which the rollout began.
     """
 
     image: dict[str, str]
@@ -160,6 +163,7 @@ class _SetupRecord(Struct):
     watched: list[str] = []
     cleared: list[str] = []
     from_image: bool = False
+    tmpdir: str | None = None
 
 
 @frozen
@@ -245,7 +249,8 @@ class Workspace:
         )
         cache.clear()
         cache.update(begun.cache)
-        self._sizes, self._origin = begun.sizes, _SetupRecord(begun.digests)
+        self._sizes = begun.sizes
+        self._origin = _SetupRecord(begun.digests, tmpdir=self._layout.tmpdir)
         if state is None:
             return
         saved = await to_daemon(self._read_state, state, contents)
@@ -261,6 +266,11 @@ class Workspace:
         """Whether saved files are restored at the program's first model call, not at its start."""
         return self._origin.from_image
 
+    @property
+    def tmpdir(self) -> str | None:
+        """The rollout's `Layout.tmpdir`. A restore keeps it, because saved files are in it."""
+        return self._origin.tmpdir
+
     async def end_setup(self, contents: Contents, running: ProcessSummary) -> None:
         """Record the files that the program changed before its first model call (P22).
 
@@ -274,7 +284,7 @@ class Workspace:
         changed_files = not all(is_private(path, self._home) for path in setup)
         from_image = changed_files or bool(self._watched) or running.was_set_up
         self._origin = _SetupRecord(
-            self._origin.image, setup, sorted(self._watched), cleared, from_image
+            self._origin.image, setup, sorted(self._watched), cleared, from_image, self.tmpdir
         )
         self._watched_after_setup = self._watched
 

@@ -1,6 +1,7 @@
 """ContainerSandbox and GvisorSandbox on real Podman and gVisor."""
 
 import asyncio
+import contextlib
 import re
 import shutil
 import subprocess
@@ -9,19 +10,22 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
-from quiesce.participants.sandbox import runtime
+from quiesce.participants.sandbox import engines, runtime
 from quiesce.sandbox import (
     ContainerSandbox,
+    Contents,
     ExecRequest,
     GvisorSandbox,
     IncompleteState,
+    Launch,
     SandboxDied,
     SandboxError,
     StateRejected,
 )
 from quiesce.testing import SandboxConformance
-from tests.sandboxes import as_tool, check_saves_of_many_files
+from tests.sandboxes import NO_DOOR, as_tool, check_saves_of_many_files
 from tests.terminal.containers import IMAGE, needs_tun
 
 pytestmark = [pytest.mark.terminal, pytest.mark.sampled(10)]
@@ -110,6 +114,62 @@ async def test_the_entire_root_file_system_is_restored(kind, tmp_path):
             first, second = [await each.sh(look, user="ada", cwd="/") for each in (box, again)]
     assert first == second
     assert "(mail)" in second
+
+
+@contextlib.asynccontextmanager
+async def ended_program(sandbox, contents, state=None):
+    """Start a program that exits at once, and yield a function that runs a script as its check."""
+
+    async def check(script):
+        ended = await program.run(["sh", "-ec", script])
+        assert ended.code == 0, ended.output
+        return ended.output
+
+    try:
+        launch = Launch(name="program", task={}, command=["/bin/id"], door=NO_DOOR)
+        program = await sandbox.start(launch, state, contents)
+        assert (await program.wait()).code == 0
+        yield check
+    finally:
+        await sandbox.stop("program")
+
+
+@on_both
+async def test_every_user_can_create_temporary_files(kind, tmp_path):
+    async with ended_program(kind(IMAGE, scratch=tmp_path), Contents()) as check:
+        await check("chmod 700 /root; setpriv --reuid=www-data mktemp")
+
+
+@on_both
+async def test_a_program_starts_without_a_writable_home_folder(kind, tmp_path, bare_image):
+    container = output("podman", "create", "--network=none", bare_image).strip()
+    image = output("podman", "commit", "-q", "--change=ENV=HOME=/bin", container).strip()
+    async with ended_program(kind(image, scratch=tmp_path), Contents()) as check:
+        assert await check("test ! -w ~; : > ${TMPDIR-/tmp}/file; echo ~") == "/bin\n"
+
+
+async def test_a_restored_program_keeps_its_new_temporary_files(tmp_path):
+    sandbox, contents = ContainerSandbox(IMAGE, scratch=tmp_path), Contents()
+    async with ended_program(sandbox, contents) as check:
+        state = await sandbox.save("program", contents)
+        await check("touch /tmp/new $TMPDIR/own")
+        await sandbox.put("program", state, contents)
+        await check("test ! -e /tmp/new; test -e $TMPDIR/own")
+
+
+@on_both
+async def test_an_older_state_keeps_its_tmpdir_in_the_home_folder(kind, tmp_path, monkeypatch):
+    async def older(*arguments, prepare=engines.prepare):
+        return structs.replace(await prepare(*arguments), tmpdir=None)
+
+    sandbox, contents = kind(IMAGE, scratch=tmp_path), Contents()
+    with monkeypatch.context() as patch:
+        patch.setattr(engines, "prepare", older)
+        async with ended_program(sandbox, contents) as check:
+            await check("echo saved > $TMPDIR/file")
+            state = await sandbox.save("program", contents)
+    async with ended_program(sandbox, contents, state) as check:
+        assert await check("echo $TMPDIR; cat $TMPDIR/file") == "/root/.tmp\nsaved\n"
 
 
 async def test_a_container_with_many_files_saves_every_change(tmp_path):

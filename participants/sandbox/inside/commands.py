@@ -30,7 +30,8 @@ def run(request: Message, _: bytes) -> tuple[Message, bytes]:
     """Run a program until it exits, without waiting for processes that it leaves running."""
     _become(request["user"])
     env = {**os.environ, "PWD": request["cwd"], **request["env"]}  # some programs trust PWD
-    os.makedirs(env["TMPDIR"], exist_ok=True)
+    if "TMPDIR" in request["env"]:
+        os.makedirs(env["TMPDIR"], exist_ok=True)
     for name, content in request["files"].items():
         write_file({"path": os.path.join(env["HOME"], name)}, content.encode())
     if request["runner"]:

@@ -60,15 +60,17 @@ def prepare(request: Message, _: bytes) -> tuple[Message, bytes]:
     if not os.path.isdir(request["workspace"]):
         os.makedirs(request["workspace"])
         os.chown(request["workspace"], uid, gids[0])
-    if not os.path.isdir("/tmp"):
-        os.mkdir("/tmp")
-        os.chmod("/tmp", 0o1777)
+    for folder in ("/tmp", request["tmpdir"]):
+        if folder and not os.path.isdir(folder):
+            os.mkdir(folder)
+            os.chmod(folder, 0o1777)
     install.replace_shells(request["folder"], request["stand_ins"])
     mounts = install.mounts([])
     return {
         "workspace": os.path.realpath(request["workspace"]),
         "home": os.path.realpath(home) if home != "/" and os.path.isdir(home) else "/tmp",
         "mounts": mounts["own"] + mounts["other"],
+        "tmpdir": request["tmpdir"],
     }, b""
 
 
