@@ -109,13 +109,14 @@ class Budget:
         self._open_calls, self._call_ended = 0, asyncio.Event()
         self._busy_at_s = 0.0
         self._tokens = 0
+        self._supplied = sum(entry.supplied for entry in run.journal.record().entries)
         for entry in run.journal.committed():
             self._count(entry.outcome)
 
     @property
     def turns(self) -> int:
-        """The number of finished turns, plus the admitted calls that may still become turns."""
-        return len(self._run.journal.committed()) + self._open_calls
+        """The number of generated and supplied replies, plus the admitted calls that await one."""
+        return len(self._run.journal.committed()) + self._supplied + self._open_calls
 
     @property
     def has_turns_left(self) -> bool:

@@ -1,8 +1,10 @@
 """Forks of programs (P31)."""
 
 import asyncio
+import contextlib
 import json
 
+import httpx
 import pytest
 
 from quiesce import Refused
@@ -61,6 +63,18 @@ async def test_forks_and_their_forks_have_the_files_of_their_own_history(root, r
         for fork, turn, log in [(0, 3, "1;7;3;"), (1, 3, "1;8;3;"), (1, 1, "1;"), (1, 0, "")]:
             [again] = await world.runner.fork(forks[fork], turn, actions=["I give up."])
             assert again.result == {"log": log}
+
+
+async def test_supplied_replies_count_toward_max_turns(root):
+    async def program(box):
+        with contextlib.suppress(httpx.HTTPStatusError):
+            await box.talk()
+
+    async with ForkingHarness(root, DictSandbox(program), max_turns=3) as world:
+        rollout = await world.runner.run({})
+        for turn, log in [(1, "1;7;3;"), (2, "1;7;7;")]:
+            [rollout] = await world.runner.fork(rollout, turn, actions=[ToolCall("bash", turn=7)])
+            assert rollout.result == {"limit": "max_turns", "log": log}
 
 
 async def test_a_running_program_is_forked_and_continues(root):
