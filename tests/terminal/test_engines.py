@@ -172,6 +172,25 @@ async def test_an_older_state_keeps_its_tmpdir_in_the_home_folder(kind, tmp_path
         assert await check("echo $TMPDIR; cat $TMPDIR/file") == "/root/.tmp\nsaved\n"
 
 
+async def test_a_timeout_kills_a_command_that_became_root(tmp_path):
+    async with as_tool(sandbox := ContainerSandbox(IMAGE, scratch=tmp_path)) as box:
+        await box.sh("install -m 4755 /usr/bin/setpriv /usr/bin/sudo")
+        for script in ("exec sudo --reuid=0 sleep 9999", "sudo --reuid=0 sleep 9999; true"):
+            request = ExecRequest(["sh", "-c", script], user="nobody", timeout_s=0.5)
+            assert (await sandbox.exec(box.name, request)).timed_out
+        await box.sh("while pgrep -f '^sleep 9999'; do sleep 0.05; done", timeout_s=60)
+
+
+@on_both
+async def test_another_users_command_has_no_privileges(kind, tmp_path):
+    script = "import os; print(*os.getresuid(), flush=True); os.setuid(0)"
+    async with as_tool(sandbox := kind(IMAGE, scratch=tmp_path)) as box:
+        done = await sandbox.exec(box.name, ExecRequest(["python3", "-c", script], user="12"))
+        assert (done.stdout, done.code) == (b"12 12 12\n", 1)
+        request = ExecRequest(["sleep", "9999"], user="12", timeout_s=0.01)
+        assert (await sandbox.exec(box.name, request)).timed_out
+
+
 async def test_a_container_with_many_files_saves_every_change(tmp_path):
     sandbox = ContainerSandbox(IMAGE, scratch=tmp_path)
     await check_saves_of_many_files(sandbox, "python3", "/usr/lib/python3.11/json/tool.py")

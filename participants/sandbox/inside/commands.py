@@ -123,6 +123,7 @@ class _Child:
                 left_s -= min(time.monotonic() - began_s, 2 * TICK_S)
                 if left_s <= 0:
                     self.timed_out, left_s = True, None
+                    os.seteuid(os.getresuid()[2])  # the command may have become root with sudo
                     os.killpg(self._process.pid, signal.SIGKILL)
         self._transfer(0)
         return self._process.returncode
@@ -227,7 +228,7 @@ def _become(user: str) -> dict[str, str]:
         try:
             os.setgroups(gids)
             os.setgid(gids[0])
-            os.setuid(uid)
+            os.setresuid(uid, uid, -1)  # `exec` drops the saved id, so no command inherits it
         except OSError:
             raise ValueError(f"this sandbox cannot switch to the user {user!r}") from None
     return {"HOME": home}
