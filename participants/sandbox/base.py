@@ -253,6 +253,12 @@ class BaseSandbox(ABC, Generic[Opened, Running]):
 
         `contents` has those files' bytes. If `state` is None, the image's initial files are used.
         """
+        try:
+            return await self._start(launch, state, contents)
+        except OSError as error:  # such as a full scratch folder, so another start may succeed
+            raise SandboxError(f"cannot start the sandbox: {error}") from error
+
+    async def _start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
         if not self._swept:
             self._swept = True
             await self._remove_abandoned()

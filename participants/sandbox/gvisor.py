@@ -47,6 +47,8 @@ CPU_PERIOD_US = 100_000
 EXIT_TIMEOUT_S = 10.0
 OLDEST_RELEASE = "20240729"
 CHANNEL_FILE = "channel"
+# How runsc refuses a checkpoint from another CPU. Any other failure may be temporary.
+OTHER_CPU = re.compile("incompatible FeatureSet|incompatible with host")
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # These are Docker's defaults, and ptrace for freezer.py. They apply only to gVisor's own kernel.
 CAPABILITIES = (
@@ -264,10 +266,10 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         try:
             async with asyncio.timeout(engines.COMMAND_TIMEOUT_S):
                 await channel.start(saved, end_processes=bool(value and value.end_processes))
-        except (SandboxDied, TimeoutError) as error:
-            why = (await to_daemon(errors.read_text, "utf-8", "replace")).strip()[:800]
-            kind = StateRejected if value and isinstance(error, SandboxDied) else SandboxError
-            raise kind(f"`runsc {action[0]}` failed: {why or 'no response'}") from None
+        except (SandboxDied, TimeoutError):
+            why = (await to_daemon(errors.read_text, "utf-8", "replace")).strip()
+            kind = StateRejected if value and OTHER_CPU.search(why) else SandboxError
+            raise kind(f"`runsc {action[0]}` failed: {why[:800] or 'no response'}") from None
         if value is None:
             paths = await engines.prepare(channel.send, opened.image, opened.settings, {})
             files = {"/etc/hosts": GENERATED_FILES["/etc/hosts"]}

@@ -240,6 +240,22 @@ async def test_only_the_containers_of_a_dead_job_are_removed(kind, tmp_path):
         await living.sh("true")
 
 
+async def test_a_failed_restore_rejects_only_a_checkpoint_of_another_cpu(tmp_path):
+    runsc, failure = tmp_path / "runsc", tmp_path / "failure"
+    runsc.write_text(f"""#!/bin/sh
+        case " $* " in *" restore "*) cat {failure} >&2; exit 128;; esac; exec runsc "$@"
+        """)
+    runsc.chmod(0o755)
+    async with as_tool(GvisorSandbox(IMAGE, runsc=runsc, scratch=tmp_path)) as box:
+        saved = await box.save()
+    for text, kind in [("no memory", SandboxError), ("incompatible FeatureSet", StateRejected)]:
+        failure.write_text(text)
+        with pytest.raises(SandboxError, match=text) as raised:
+            async with as_tool(box.sandbox, saved):
+                pass
+        assert raised.type is kind
+
+
 async def test_tmux_and_a_server_are_restored_and_checkpoints_share_chunks(tmp_path):
     async with as_tool(GvisorSandbox(IMAGE, scratch=tmp_path)) as box:
         await box.sh("head -c 30M /dev/urandom > large")

@@ -442,9 +442,11 @@ class ProgramServer(RunServer[ProgramRun]):
         state = attempt.first_state
         try:
             program = await self._sandbox.start(launch, state, contents)
-        except SandboxError as error:
+        except (SandboxError, OSError) as error:
+            if state is None:
+                raise error if isinstance(error, SandboxError) else SandboxError(error) from None
             kind = ReplayMismatch if isinstance(error, StateRejected) else _StartFailed
-            raise error if state is None else kind(str(error)) from None
+            raise kind(str(error)) from None
         attempt.started(program)
         if not program.records_commands and self._resume_methods == ("replay",):
             self._warn(

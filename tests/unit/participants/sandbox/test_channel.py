@@ -9,6 +9,7 @@ import pytest
 from quiesce.participants.sandbox.channel import Channel, ChannelState
 from quiesce.participants.sandbox.inside import multiplexer as frames
 from quiesce.sandbox import ContainerSandbox, GvisorSandbox, SandboxDied, SandboxError
+from tests.sandboxes import as_tool
 
 
 @contextlib.asynccontextmanager
@@ -60,3 +61,10 @@ def test_the_error_for_an_invalid_argument_names_it(kind, name, value):
 def test_the_error_for_a_missing_container_engine_names_it(tmp_path):
     with pytest.raises(SandboxError, match="podman"):
         ContainerSandbox("debian", engine=tmp_path / "podman")
+
+
+async def test_a_start_that_cannot_write_to_scratch_raises_sandbox_error(tmp_path):
+    (tmp_path / "file").touch()
+    with pytest.raises(SandboxError):
+        async with as_tool(ContainerSandbox("image", engine="true", scratch=tmp_path / "file")):
+            pass

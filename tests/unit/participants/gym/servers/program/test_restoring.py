@@ -158,9 +158,9 @@ async def test_a_rollout_starts_over_if_its_files_cannot_be_restored(root, metho
     assert (await starts_over(root, sandbox, "the image has other files")).model.asked == []
 
 
-@pytest.mark.parametrize("failures", [3, 4])
-async def test_a_failed_start_is_retried_three_times(root, monkeypatch, failures):
-    errors = [SandboxError("the registry is away")] * failures
+@pytest.mark.parametrize(("kind", "failures"), [(SandboxError, 3), (SandboxError, 4), (OSError, 3)])
+async def test_a_failed_start_is_retried_three_times(root, monkeypatch, kind, failures):
+    errors = [kind("the registry is away")] * failures
 
     async def fail(called):
         if called == "start" and errors:
