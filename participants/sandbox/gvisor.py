@@ -39,7 +39,7 @@ from quiesce.participants.sandbox.port import (
     call_tool,
 )
 from quiesce.participants.sandbox.running import RunningSandbox
-from quiesce.participants.sandbox.scratch import Scratch
+from quiesce.participants.sandbox.scratch import Scratch, is_in_memory
 from quiesce.participants.sandbox.workspace import MAX_BYTES
 
 PAGE_BYTES, MEAN_CHUNK_PAGES, MAX_CHUNK_BYTES = 4096, 32, 1 << 20
@@ -167,7 +167,8 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         network: Allow connections to other hosts. This needs slirp4netns.
         read_only: Host paths that appear at the same place. They must not change until a restore.
         ports: Ports on the host's loopback that the sandbox may reach, besides the gateway.
-        scratch: Where the sandbox's files are kept while it runs.
+        scratch: Where the sandbox's files are kept while it runs. With `memory_bytes` it must be
+            on a disk, and is /var/tmp by default if the temporary folder is not.
         max_bytes: The most bytes of memory and changed files to save.
 
     Raises:
@@ -193,6 +194,8 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         scratch: Folder | None = None,
         max_bytes: int = MAX_BYTES,
     ) -> None:
+        if memory_bytes is not None:
+            scratch = _folder_on_disk(scratch)
         super().__init__(Scratch(scratch, "gvisor"), max_bytes)
         self._settings = engines.settings_by_task(
             image=image, workspace=workspace, cpus=cpus, memory_bytes=memory_bytes,
@@ -292,6 +295,17 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
 
     async def _remove_orphans(self) -> None:
         await self._engine.remove_orphans(self._scratch.path)
+
+
+def _folder_on_disk(scratch: Folder | None) -> Folder:
+    """Return a scratch folder whose files do not count toward a sandbox's memory limit."""
+    for folder in [scratch] if scratch else [tempfile.gettempdir(), "/var/tmp"]:
+        if not is_in_memory(folder):
+            return folder
+    raise SandboxError(
+        f"{folder} is in memory, so a checkpoint there would count toward memory_bytes and could "
+        "kill the sandbox. Set `scratch` to a folder on a disk"
+    )
 
 
 async def _version(runsc: str) -> str:

@@ -14,6 +14,14 @@ from quiesce.participants.sandbox.port import SandboxError
 from quiesce.storage.disk import durable
 
 
+def is_in_memory(folder: Path | str) -> bool:
+    """Return whether files in this folder, which need not exist yet, take memory and no disk."""
+    path = Path(folder).expanduser().absolute()
+    existing = next(above for above in (path, *path.parents) if os.path.exists(above))
+    found = subprocess.run(["stat", "-fc%T", existing], capture_output=True, check=False)
+    return found.stdout.strip() in (b"tmpfs", b"ramfs")
+
+
 class LockedFolder:
     """An exclusive lock on a folder, which the kernel releases when the process dies.
 

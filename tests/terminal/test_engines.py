@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -209,6 +210,14 @@ async def test_resource_limits_are_enforced_and_there_is_no_network(kind, tmp_pa
         else:
             with pytest.raises(SandboxDied):
                 await sandbox.exec(box.name, large)
+
+
+def test_checkpoints_under_a_memory_limit_are_not_written_to_memory(monkeypatch):
+    with pytest.raises(SandboxError, match="memory_bytes"):
+        GvisorSandbox(IMAGE, scratch="/dev/shm/new", memory_bytes=1 << 30)
+    monkeypatch.setattr(tempfile, "tempdir", "/dev/shm")
+    assert GvisorSandbox(IMAGE, memory_bytes=1 << 30)._scratch.path.parent == Path("/var/tmp")
+    assert GvisorSandbox(IMAGE)._scratch.path.parent == Path("/dev/shm")
 
 
 @on_both
