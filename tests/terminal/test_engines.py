@@ -291,6 +291,19 @@ async def test_blocked_processes_do_not_notice_a_checkpoint(tmp_path):
                 assert seen.split() == ["opened", "line", "0", "accepted"]
 
 
+async def test_a_wait_for_a_signal_does_not_notice_a_checkpoint(tmp_path):
+    waiter = """import ctypes, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [10])
+wait, signals = ctypes.CDLL(None).sigwaitinfo, (ctypes.c_long * 16)(1 << 9)
+print(flush=True); print(wait(signals, None))"""
+    async with as_tool(GvisorSandbox(IMAGE, scratch=tmp_path)) as box:
+        await box.sh(f"""python3 -c '{waiter}' > out & echo $! > pid
+            until [ -s out ] && grep -q '^State:.S' /proc/$!/status; do sleep 0.05; done""")
+        await box.save()
+        script = "kill -USR1 $(cat pid) || true; until grep . out; do sleep 0.05; done"
+        assert await box.sh(script) == "10\n"
+
+
 async def test_an_open_connection_to_the_host_prevents_a_checkpoint(tmp_path):
     writers = asyncio.Queue()
     async with await asyncio.start_server(lambda _, w: writers.put(w), "127.0.0.1", 0) as server:

@@ -17,7 +17,7 @@ ALL_THREADS = 0x40000000  # __WALL
 PATIENCE_S = 2.0  # the parent of a stopped `vfork` child never stops
 ERESTARTNOHAND = 514  # restart the call, unless a signal handler runs
 # The registers and system calls of x86-64.
-REGISTERS, R10, RAX, RCX, ORIG_RAX, RIP = 27, 7, 10, 11, 15, 16
+REGISTERS, R10, RAX, RCX, RDX, ORIG_RAX, RIP = 27, 7, 10, 11, 12, 15, 16
 RESTARTED = {
     0: "read",
     2: "open",
@@ -32,7 +32,8 @@ RESTARTED = {
     257: "openat",
     288: "accept4",
 }
-EPOLL_WAITS = (232, 281)  # restarted only without a timeout, which would begin again
+# These are restarted only without a timeout, which would begin again.
+EPOLL_WAITS, SIGTIMEDWAIT = (232, 281), 128
 
 
 class ThreadFreezer:
@@ -82,9 +83,12 @@ class ThreadFreezer:
         registers = self._registers
         if os.uname().machine != "x86_64" or self._ptrace(GETREGS, tid, 0, registers):
             return
-        call, has_no_timeout = registers[ORIG_RAX], registers[R10] & (1 << 31)
+        call = registers[ORIG_RAX]
+        waits_forever = (call in EPOLL_WAITS and registers[R10] & (1 << 31)) or (
+            call == SIGTIMEDWAIT and not registers[RDX]
+        )
         was_interrupted = registers[RAX] == -errno.EINTR and registers[RCX] == registers[RIP]
-        if was_interrupted and (call in RESTARTED or (call in EPOLL_WAITS and has_no_timeout)):
+        if was_interrupted and (call in RESTARTED or waits_forever):
             registers[RAX] = -ERESTARTNOHAND
             self._ptrace(SETREGS, tid, 0, registers)
 
