@@ -107,7 +107,10 @@ class _Program(RunningSandbox):
         new: bool,
     ) -> None:
         layout = opened.layout
-        super().__init__(opened.send, launch, layout.tops[0].path, layout.home, opened.user)
+        super().__init__(
+            opened.send, launch, layout.tops[0].path, layout.home, opened.user,
+            tmpdir=workspace.tmpdir,
+        )  # fmt: skip
         self._workspace, self.records_commands = workspace, opened.records_commands
         self._processes = ProcessWatch(
             opened.send, launch, env=self._program_env, stateless=stateless,
@@ -250,6 +253,12 @@ class BaseSandbox(ABC, Generic[Opened, Running]):
 
         `contents` has those files' bytes. If `state` is None, the image's initial files are used.
         """
+        try:
+            return await self._start(launch, state, contents)
+        except OSError as error:  # such as a full scratch folder, so another start may succeed
+            raise SandboxError(f"cannot start the sandbox: {error}") from error
+
+    async def _start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
         if not self._swept:
             self._swept = True
             await self._remove_abandoned()

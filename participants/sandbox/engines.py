@@ -91,11 +91,16 @@ class ContainerImage:
 
 
 class ContainerPaths(Struct):
-    """The real paths of a container's workspace, home folder and writable mounts."""
+    """The real paths of a container's workspace, home folder and writable mounts.
+
+    Attributes:
+        tmpdir: The program's TMPDIR, or "". It is None in older checkpoints, whose tool needs one.
+    """
 
     workspace: str
     home: str
     mounts: list[str]
+    tmpdir: str | None = None
 
 
 async def prepare(
@@ -104,15 +109,16 @@ async def prepare(
     settings: ContainerSettings,
     shells: Mapping[str, str],
     public_folders: Sequence[str],
+    tmpdir: str = "",
 ) -> ContainerPaths:
     """Create a new container's workspace, and replace its shells with the scripts in `shells`.
 
-    Also create `public_folders`, in which every user may write.
+    Also create `public_folders` and `tmpdir`, in which every user may write.
     """
     paths, _ = await call_tool(
         send, ContainerPaths, operation="prepare", user=image.user, home=image.env.get("HOME", ""),
         workspace=posixpath.normpath(settings.workspace or image.workspace),
-        folder=INSTALL_DIR, stand_ins=shells, public_folders=public_folders,
+        folder=INSTALL_DIR, stand_ins=shells, public_folders=public_folders, tmpdir=tmpdir,
     )  # fmt: skip
     return paths
 

@@ -39,7 +39,7 @@ from quiesce.participants.sandbox.port import (
     call_tool,
 )
 from quiesce.participants.sandbox.running import RunningSandbox
-from quiesce.participants.sandbox.scratch import Scratch
+from quiesce.participants.sandbox.scratch import Scratch, is_in_memory
 from quiesce.participants.sandbox.workspace import MAX_BYTES
 
 PAGE_BYTES, MEAN_CHUNK_PAGES, MAX_CHUNK_BYTES = 4096, 32, 1 << 20
@@ -47,6 +47,8 @@ CPU_PERIOD_US = 100_000
 EXIT_TIMEOUT_S = 10.0
 OLDEST_RELEASE = "20240729"
 CHANNEL_FILE = "channel"
+# How runsc refuses a checkpoint from another CPU. Any other failure may be temporary.
+OTHER_CPU = re.compile("incompatible FeatureSet|incompatible with host")
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # These are Docker's defaults, and ptrace for freezer.py. They apply only to gVisor's own kernel.
 CAPABILITIES = (
@@ -93,7 +95,10 @@ class _RunningGvisor(RunningSandbox):
         paths: engines.ContainerPaths,
         max_bytes: int,
     ) -> None:
-        super().__init__(channel.send, launch, paths.workspace, paths.home, bundle.image.user)
+        super().__init__(
+            channel.send, launch, paths.workspace, paths.home, bundle.image.user,
+            tmpdir=paths.tmpdir,
+        )  # fmt: skip
         self._bundle, self._channel = bundle, channel
         self._paths, self._max_bytes = paths, max_bytes
         self._idle: tuple[ChannelState, State] | None = None  # the last save without a process
@@ -162,7 +167,8 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         network: Allow connections to other hosts. This needs slirp4netns.
         read_only: Host paths that appear at the same place. They must not change until a restore.
         ports: Ports on the host's loopback that the sandbox may reach, besides the gateway.
-        scratch: Where the sandbox's files are kept while it runs.
+        scratch: Where the sandbox's files are kept while it runs. With `memory_bytes` it must be
+            on a disk, and is /var/tmp by default if the temporary folder is not.
         max_bytes: The most bytes of memory and changed files to save.
 
     Raises:
@@ -189,6 +195,8 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         scratch: Folder | None = None,
         max_bytes: int = MAX_BYTES,
     ) -> None:
+        if memory_bytes is not None:
+            scratch = _folder_on_disk(scratch)
         super().__init__(Scratch(scratch, "gvisor"), max_bytes)
         self._settings = engines.settings_by_task(
             image=image, workspace=workspace, cpus=cpus, memory_bytes=memory_bytes,
@@ -262,10 +270,10 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         try:
             async with asyncio.timeout(engines.COMMAND_TIMEOUT_S):
                 await channel.start(saved, end_processes=bool(value and value.end_processes))
-        except (SandboxDied, TimeoutError) as error:
-            why = (await to_daemon(errors.read_text, "utf-8", "replace")).strip()[:800]
-            kind = StateRejected if value and isinstance(error, SandboxDied) else SandboxError
-            raise kind(f"`runsc {action[0]}` failed: {why or 'no response'}") from None
+        except (SandboxDied, TimeoutError):
+            why = (await to_daemon(errors.read_text, "utf-8", "replace")).strip()
+            kind = StateRejected if value and OTHER_CPU.search(why) else SandboxError
+            raise kind(f"`runsc {action[0]}` failed: {why[:800] or 'no response'}") from None
         if value is None:
             paths = await engines.prepare(
                 channel.send, opened.image, opened.settings, {}, self._public_folders
@@ -290,6 +298,17 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
 
     async def _remove_orphans(self) -> None:
         await self._engine.remove_orphans(self._scratch.path)
+
+
+def _folder_on_disk(scratch: Folder | None) -> Folder:
+    """Return a scratch folder whose files do not count toward a sandbox's memory limit."""
+    for folder in [scratch] if scratch else [tempfile.gettempdir(), "/var/tmp"]:
+        if not is_in_memory(folder):
+            return folder
+    raise SandboxError(
+        f"{folder} is in memory, so a checkpoint there would count toward memory_bytes and could "
+        "kill the sandbox. Set `scratch` to a folder on a disk"
+    )
 
 
 async def _version(runsc: str) -> str:

@@ -1,27 +1,32 @@
 """ContainerSandbox and GvisorSandbox on real Podman and gVisor."""
 
 import asyncio
+import contextlib
 import re
 import shutil
 import subprocess
 import sys
 import tarfile
+import tempfile
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
-from quiesce.participants.sandbox import runtime
+from quiesce.participants.sandbox import engines, runtime
 from quiesce.sandbox import (
     ContainerSandbox,
+    Contents,
     ExecRequest,
     GvisorSandbox,
     IncompleteState,
+    Launch,
     SandboxDied,
     SandboxError,
     StateRejected,
 )
 from quiesce.testing import SandboxConformance
-from tests.sandboxes import as_tool, check_saves_of_many_files
+from tests.sandboxes import NO_DOOR, as_tool, check_saves_of_many_files
 from tests.terminal.containers import IMAGE, needs_tun
 
 pytestmark = [pytest.mark.terminal, pytest.mark.sampled(10)]
@@ -112,6 +117,81 @@ async def test_the_entire_root_file_system_is_restored(kind, tmp_path):
     assert "(mail)" in second
 
 
+@contextlib.asynccontextmanager
+async def ended_program(sandbox, contents, state=None):
+    """Start a program that exits at once, and yield a function that runs a script as its check."""
+
+    async def check(script):
+        ended = await program.run(["sh", "-ec", script])
+        assert ended.code == 0, ended.output
+        return ended.output
+
+    try:
+        launch = Launch(name="program", task={}, command=["/bin/id"], door=NO_DOOR)
+        program = await sandbox.start(launch, state, contents)
+        assert (await program.wait()).code == 0
+        yield check
+    finally:
+        await sandbox.stop("program")
+
+
+@on_both
+async def test_every_user_can_create_temporary_files(kind, tmp_path):
+    async with ended_program(kind(IMAGE, scratch=tmp_path), Contents()) as check:
+        await check("chmod 700 /root; setpriv --reuid=www-data mktemp")
+
+
+@on_both
+async def test_a_program_starts_without_a_writable_home_folder(kind, tmp_path, bare_image):
+    container = output("podman", "create", "--network=none", bare_image).strip()
+    image = output("podman", "commit", "-q", "--change=ENV=HOME=/bin", container).strip()
+    async with ended_program(kind(image, scratch=tmp_path), Contents()) as check:
+        assert await check("test ! -w ~; : > ${TMPDIR-/tmp}/file; echo ~") == "/bin\n"
+
+
+async def test_a_restored_program_keeps_its_new_temporary_files(tmp_path):
+    sandbox, contents = ContainerSandbox(IMAGE, scratch=tmp_path), Contents()
+    async with ended_program(sandbox, contents) as check:
+        state = await sandbox.save("program", contents)
+        await check("touch /tmp/new $TMPDIR/own")
+        await sandbox.put("program", state, contents)
+        await check("test ! -e /tmp/new; test -e $TMPDIR/own")
+
+
+@on_both
+async def test_an_older_state_keeps_its_tmpdir_in_the_home_folder(kind, tmp_path, monkeypatch):
+    async def older(*arguments, prepare=engines.prepare):
+        return structs.replace(await prepare(*arguments), tmpdir=None)
+
+    sandbox, contents = kind(IMAGE, scratch=tmp_path), Contents()
+    with monkeypatch.context() as patch:
+        patch.setattr(engines, "prepare", older)
+        async with ended_program(sandbox, contents) as check:
+            await check("echo saved > $TMPDIR/file")
+            state = await sandbox.save("program", contents)
+    async with ended_program(sandbox, contents, state) as check:
+        assert await check("echo $TMPDIR; cat $TMPDIR/file") == "/root/.tmp\nsaved\n"
+
+
+async def test_a_timeout_kills_a_command_that_became_root(tmp_path):
+    async with as_tool(sandbox := ContainerSandbox(IMAGE, scratch=tmp_path)) as box:
+        await box.sh("install -m 4755 /usr/bin/setpriv /usr/bin/sudo")
+        for script in ("exec sudo --reuid=0 sleep 9999", "sudo --reuid=0 sleep 9999; true"):
+            request = ExecRequest(["sh", "-c", script], user="nobody", timeout_s=0.5)
+            assert (await sandbox.exec(box.name, request)).timed_out
+        await box.sh("while pgrep -f '^sleep 9999'; do sleep 0.05; done", timeout_s=60)
+
+
+@on_both
+async def test_another_users_command_has_no_privileges(kind, tmp_path):
+    script = "import os; print(*os.getresuid(), flush=True); os.setuid(0)"
+    async with as_tool(sandbox := kind(IMAGE, scratch=tmp_path)) as box:
+        done = await sandbox.exec(box.name, ExecRequest(["python3", "-c", script], user="12"))
+        assert (done.stdout, done.code) == (b"12 12 12\n", 1)
+        request = ExecRequest(["sleep", "9999"], user="12", timeout_s=0.01)
+        assert (await sandbox.exec(box.name, request)).timed_out
+
+
 async def test_a_container_with_many_files_saves_every_change(tmp_path):
     sandbox = ContainerSandbox(IMAGE, scratch=tmp_path)
     await check_saves_of_many_files(sandbox, "python3", "/usr/lib/python3.11/json/tool.py")
@@ -130,6 +210,14 @@ async def test_resource_limits_are_enforced_and_there_is_no_network(kind, tmp_pa
         else:
             with pytest.raises(SandboxDied):
                 await sandbox.exec(box.name, large)
+
+
+def test_checkpoints_under_a_memory_limit_are_not_written_to_memory(monkeypatch):
+    with pytest.raises(SandboxError, match="memory_bytes"):
+        GvisorSandbox(IMAGE, scratch="/dev/shm/new", memory_bytes=1 << 30)
+    monkeypatch.setattr(tempfile, "tempdir", "/dev/shm")
+    assert GvisorSandbox(IMAGE, memory_bytes=1 << 30)._scratch.path.parent == Path("/var/tmp")
+    assert GvisorSandbox(IMAGE)._scratch.path.parent == Path("/dev/shm")
 
 
 @on_both
@@ -161,6 +249,22 @@ async def test_only_the_containers_of_a_dead_job_are_removed(kind, tmp_path):
         await living.sh("true")
 
 
+async def test_a_failed_restore_rejects_only_a_checkpoint_of_another_cpu(tmp_path):
+    runsc, failure = tmp_path / "runsc", tmp_path / "failure"
+    runsc.write_text(f"""#!/bin/sh
+        case " $* " in *" restore "*) cat {failure} >&2; exit 128;; esac; exec runsc "$@"
+        """)
+    runsc.chmod(0o755)
+    async with as_tool(GvisorSandbox(IMAGE, runsc=runsc, scratch=tmp_path)) as box:
+        saved = await box.save()
+    for text, kind in [("no memory", SandboxError), ("incompatible FeatureSet", StateRejected)]:
+        failure.write_text(text)
+        with pytest.raises(SandboxError, match=text) as raised:
+            async with as_tool(box.sandbox, saved):
+                pass
+        assert raised.type is kind
+
+
 async def test_tmux_and_a_server_are_restored_and_checkpoints_share_chunks(tmp_path):
     async with as_tool(GvisorSandbox(IMAGE, scratch=tmp_path)) as box:
         await box.sh("head -c 30M /dev/urandom > large")
@@ -185,6 +289,19 @@ async def test_blocked_processes_do_not_notice_a_checkpoint(tmp_path):
             for each in (box, again):
                 seen = await each.sh(UNBLOCK, timeout_s=120)
                 assert seen.split() == ["opened", "line", "0", "accepted"]
+
+
+async def test_a_wait_for_a_signal_does_not_notice_a_checkpoint(tmp_path):
+    waiter = """import ctypes, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [10])
+wait, signals = ctypes.CDLL(None).sigwaitinfo, (ctypes.c_long * 16)(1 << 9)
+print(flush=True); print(wait(signals, None))"""
+    async with as_tool(GvisorSandbox(IMAGE, scratch=tmp_path)) as box:
+        await box.sh(f"""python3 -c '{waiter}' > out & echo $! > pid
+            until [ -s out ] && grep -q '^State:.S' /proc/$!/status; do sleep 0.05; done""")
+        await box.save()
+        script = "kill -USR1 $(cat pid) || true; until grep . out; do sleep 0.05; done"
+        assert await box.sh(script) == "10\n"
 
 
 async def test_an_open_connection_to_the_host_prevents_a_checkpoint(tmp_path):

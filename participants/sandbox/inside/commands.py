@@ -30,7 +30,8 @@ def run(request: Message, _: bytes) -> tuple[Message, bytes]:
     """Run a program until it exits, without waiting for processes that it leaves running."""
     _become(request["user"])
     env = {**os.environ, "PWD": request["cwd"], **request["env"]}  # some programs trust PWD
-    os.makedirs(env["TMPDIR"], exist_ok=True)
+    if "TMPDIR" in request["env"]:
+        os.makedirs(env["TMPDIR"], exist_ok=True)
     for name, content in request["files"].items():
         write_file({"path": os.path.join(env["HOME"], name)}, content.encode())
     if request["runner"]:
@@ -122,6 +123,7 @@ class _Child:
                 left_s -= min(time.monotonic() - began_s, 2 * TICK_S)
                 if left_s <= 0:
                     self.timed_out, left_s = True, None
+                    os.seteuid(os.getresuid()[2])  # the command may have become root with sudo
                     os.killpg(self._process.pid, signal.SIGKILL)
         self._transfer(0)
         return self._process.returncode
@@ -226,7 +228,7 @@ def _become(user: str) -> dict[str, str]:
         try:
             os.setgroups(gids)
             os.setgid(gids[0])
-            os.setuid(uid)
+            os.setresuid(uid, uid, -1)  # `exec` drops the saved id, so no command inherits it
         except OSError:
             raise ValueError(f"this sandbox cannot switch to the user {user!r}") from None
     return {"HOME": home}
