@@ -105,8 +105,9 @@ class ContainerSandbox(ToolSandbox):
         shells = ("sh", "bash") if launch.command else ()
         wrappers = {shell: shell_wrapper(shell, " ".join(runtime.PYTHON)) for shell in shells}
         paths = await engines.prepare(
-            tool.send, image, settings, wrappers, self._public_folders, CONTAINER_TMPDIR
-        )
+            tool.send, image, settings, wrappers,
+            public_folders=self._public_folders, tmpdir=CONTAINER_TMPDIR,
+        )  # fmt: skip
         upper = await self._engine.upper_layer(name)
         layout = Layout(
             _tracked(paths), paths.home, "", image_digest=image.digest, tmpdir=paths.tmpdir,

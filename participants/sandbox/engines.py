@@ -108,6 +108,7 @@ async def prepare(
     image: ContainerImage,
     settings: ContainerSettings,
     shells: Mapping[str, str],
+    *,
     public_folders: Sequence[str],
     tmpdir: str = "",
 ) -> ContainerPaths:

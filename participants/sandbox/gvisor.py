@@ -276,7 +276,7 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
             raise kind(f"`runsc {action[0]}` failed: {why[:800] or 'no response'}") from None
         if value is None:
             paths = await engines.prepare(
-                channel.send, opened.image, opened.settings, {}, self._public_folders
+                channel.send, opened.image, opened.settings, {}, public_folders=self._public_folders
             )
             files = {"/etc/hosts": GENERATED_FILES["/etc/hosts"]}
             files |= {"/etc/resolv.conf": RESOLV_CONF} if opened.settings.network else {}

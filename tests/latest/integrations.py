@@ -88,8 +88,18 @@ INTEGRATIONS = (
         "verifiers_v1/test_drills.py::test_drill[a_tool_server_gets_its_state_back]",
     ),
     _library("OpenEnv", "openenv", "agents", "agents/test_openenv.py::test_drill"),
-    _library("MCP", "mcp", "environments", "environments/test_mcp.py::test_drill"),
-    _library("Harbor", "harbor", "environments", "environments/test_atif.py::test_drill"),
+    _library(
+        "MCP",
+        "mcp",
+        "environments",
+        "environments/test_mcp.py::test_a_killed_job_gives_the_same_result",
+    ),
+    _library(
+        "Harbor",
+        "harbor",
+        "environments",
+        "environments/test_atif.py::test_a_killed_job_exports_the_same_steps_as_an_undisturbed_one",
+    ),
     _library(
         "Gymnasium",
         "gymnasium",

@@ -160,8 +160,8 @@ async def test_a_restored_program_keeps_its_new_temporary_files(tmp_path):
 
 @on_both
 async def test_an_older_state_keeps_its_tmpdir_in_the_home_folder(kind, tmp_path, monkeypatch):
-    async def older(*arguments, prepare=engines.prepare):
-        return structs.replace(await prepare(*arguments), tmpdir=None)
+    async def older(*arguments, prepare=engines.prepare, **options):
+        return structs.replace(await prepare(*arguments, **options), tmpdir=None)
 
     sandbox, contents = kind(IMAGE, scratch=tmp_path), Contents()
     with monkeypatch.context() as patch:

@@ -159,12 +159,12 @@ def test_the_live_records_of_a_mostly_stale_segment_are_rewritten(writer):
 
 
 def test_damage_to_a_shared_segment_is_found_in_each_snapshot(writer, tmp_path):
-    snapshots = [writer.save({"r1": 1, "r2": 2}), writer.save({"r1": 1, "r2": 3})]
-    file = tmp_path / snapshots[-1] / PART / "turns-000001.jsonl"
+    saved = [(writer.save({"r1": 1, "r2": r2}), writer.files) for r2 in (2, 3)]
+    file = tmp_path / saved[-1][0] / PART / "turns-000001.jsonl"
     file.write_bytes(file.read_bytes().replace(b"1}", b"7}"))
-    for snapshot in snapshots:
-        with pytest.raises(SnapshotRejected, match=r"turns-000001.jsonl: its SHA-256"):
-            writer.read(snapshot)
+    for snapshot, files in saved:
+        with pytest.raises(SnapshotRejected, match=r"turns(-000001)?.jsonl: its SHA-256"):
+            list(SavedFolder(tmp_path, snapshot, PART, files).records("turns"))
 
 
 def test_a_segment_whose_fsync_failed_is_never_used(writer, monkeypatch):
