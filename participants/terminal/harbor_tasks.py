@@ -33,7 +33,9 @@ _VARIABLE = re.compile(r"\$\{([^}:]+)(?::-(.*))?\}")
 _FINAL_ENTRYPOINT = re.compile(
     r'^ENTRYPOINT\s(?![\s\\]*\[\s*(""\s*)?\])(?!.*^[ \t]*(?i:ENTRYPOINT|FROM)\s)', re.M | re.S
 )
-_SYSTEM_PATH = re.compile(r"(/usr(/local)?)?/(s?bin|lib(32|64|exec)?|share|etc|dev|proc|sys)(/|$)")
+_SYSTEM_PATH = re.compile(
+    r"(/usr(/local)?)?/(s?bin|lib(32|64|exec)?|share|etc|dev(?!/shm/)|proc|sys)(/|$)"
+)
 _INSTALL_TESTS = (
     f"{commands.UNPACK_FOLDER} && chmod +x /tests/test.sh && mkdir -p /logs/verifier && "
     "chmod 777 /logs/verifier && rm -f /logs/verifier/reward.json /logs/verifier/reward.txt"
