@@ -96,7 +96,7 @@ def test_a_float_column_accepts_integers_but_not_text() -> None:
 
 def test_a_rejected_batch_does_not_change_the_known_column_types() -> None:
     kinds: dict[str, str] = {}
-    with pytest.raises(ValueError, match=r"'b', column 'x': float64 where .* int64"):
+    with pytest.raises(ValueError, match=r"'b', column 'x': .*float64.* int64"):
         columns.pack({"a": {"x": [1]}, "b": {"x": [0.5]}}, kinds)
     assert kinds == {}
 
