@@ -127,7 +127,7 @@ class TestTransferQueuePlane(DataPlaneConformance):
     def test_a_column_of_another_type_is_refused_and_named_in_the_error(self) -> None:
         async def main(plane: TransferQueuePlane) -> None:
             await plane.put_rows(TRAIN, {"a": {"x": [1, 2]}}, {})
-            with pytest.raises(ValueError, match=r"'b', column 'x': float64.*int64"):
+            with pytest.raises(ValueError, match=r"'b', column 'x': .*float64.*int64"):
                 await plane.put_rows(TRAIN, {"b": {"x": [0.5]}}, {})
             assert set(await plane.keys(TRAIN)) == {"a"}
 
