@@ -173,17 +173,22 @@ async def test_other_parsers_turn_token_mode_off(tools, reasoning):
         await detect(vllm_with(tools, reasoning), append_only=False)
 
 
-@pytest.mark.parametrize("server", ["vllm", "sglang"])
+ROOM_CASES = [(20, 64, 20, True), (20, 70, 20, False), (None, 42, 43, True), (None, 43, 85, False)]
+
+
 @pytest.mark.parametrize(
-    ("limit", "reasoning", "max_tokens", "appends"),
-    [(20, 64, 20, True), (20, 70, 20, False), (None, 42, 43, True), (None, 43, 85, False)],
+    ("server", "limit", "reasoning", "max_tokens", "appends"),
+    [
+        *[(server, *case) for server in ("vllm", "sglang") for case in ROOM_CASES],
+        ("vllm", 32_000, 42, 43, True),
+    ],
 )
 async def test_appending_leaves_room_for_the_reply(server, limit, reasoning, max_tokens, appends):
     """The context has 99 tokens, and the agent's own second prompt has 14."""
 
     async def send(path, body):
         ids = list(await template()(json.loads(body)["messages"]))
-        sampling = {"max_tokens": limit or 99 - len(ids)}
+        sampling = {"max_tokens": min(limit or 99, 99 - len(ids))}
         reply = {"tokens": ids, "token_ids": ids, "sampling_params": sampling}
         return httpx.Response(200, json=reply)
 

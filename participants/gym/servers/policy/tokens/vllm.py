@@ -53,7 +53,6 @@ STATEFUL = (
     "repetition_detection", "extra_args", "watermarking",
 )  # fmt: skip
 STATEFUL_EVEN_IF_ZERO = ("seed", "thinking_token_budget")
-LIMITS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 DEFAULT_MAX_TOKENS = 16  # Render omits parameters that have their default value.
 STUB = {"messages": [{"role": "user", "content": "x"}]}
 # A reply in the formats of the parsers qwen3 and hermes, which are the tested ones (G14).
@@ -227,11 +226,13 @@ class VllmApi:
         chat_request = WRITERS[path].chat_options(fields) | STUB
         key = request.format.prompt
         max_tokens = rendered["sampling_params"].get("max_tokens", DEFAULT_MAX_TOKENS)
+        ids = array(TOKEN_TYPE, rendered.pop("token_ids"))
+        # Render fills the context if the request has no limit, or a larger one, as Claude Code's.
+        limit = max_tokens if len(ids) + max_tokens < self.context_tokens else None
         prompt_ids, mark = await next_prompt(
-            fields.pop(key), array(TOKEN_TYPE, rendered.pop("token_ids")), previous,
+            fields.pop(key), ids, previous,
             lambda stub: _prompt_ids(send, path, fields | {key: stub}),
-            end_of_turn=self.end_of_turn, context_tokens=self.context_tokens,
-            limit=max_tokens if any(map(fields.get, LIMITS)) else None,
+            end_of_turn=self.end_of_turn, context_tokens=self.context_tokens, limit=limit,
         )  # fmt: skip
         if mark:
             max_tokens = min(max_tokens, self.context_tokens - len(prompt_ids))
