@@ -25,7 +25,7 @@ Place = tuple[Any, ...]
 
 _REPLY_DEPTH = 3  # as in `(observation, reward, {"board": board})`
 _PLACE_DEPTH = 2  # how deep `objects_by_place` looks
-_LONG_LIST = 64
+_LONG_LIST = 64  # items; a longer list is judged by its first and last one
 _CODE = (type, ModuleType, FunctionType)
 
 
@@ -79,7 +79,7 @@ def reconnect(
         The reply, with those originals in place of their copies.
 
     Raises:
-        Separated: No object of other code has been changed.
+        Separated: An original cannot be put back. None of the originals has been changed then.
     """
     outside = holder.outside()
     if not (shared := _referred_to_by_other_code(before, outside.values())):
@@ -95,13 +95,14 @@ def reconnect(
             continue
         visited.add((id(original), id(copy)))
         if id(original) in shared:
-            if place in returned_places and _can_update(original, copy):
-                plan.update(place[0], original, copy)
-            elif place not in returned_places and _is_new(place, copy, in_reply):
+            if place not in returned_places and _is_new(place, copy, in_reply):
                 continue
-            elif name_of(place) not in replaced and pickles.are_equal(original, copy, outside):
+            # An equal object is never written to, because other rollouts may be reading it.
+            if name_of(place) not in replaced and pickles.are_equal(original, copy, outside):
                 plan.keep(place[0], original, copy)
                 continue
+            if place in returned_places and _can_update(original, copy):
+                plan.update(place[0], original, copy)
             elif place[0] not in untouched:
                 raise Separated(place[0])
         pending += [((*place, key), *pair) for key, pair in _pairs(original, copy)]

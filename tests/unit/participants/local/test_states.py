@@ -387,6 +387,16 @@ async def test_a_session_that_copies_a_shared_object_never_changes_the_original(
     assert (await restored(store, loop))[1] == []
 
 
+async def test_a_restore_does_not_rewrite_a_returned_object_that_has_not_changed(store):
+    async def loop():
+        chat = Chat(messages := [{"content": "task"}])
+        first_id = id(messages[0])  # A reference would itself make the message shared.
+        await turn(0)
+        return chat.reset() is messages and id(messages[0]) == first_id
+
+    assert (await restored(store, loop, after_s=1.5))[:2] == (True, True)
+
+
 async def test_an_object_that_is_also_a_key_is_not_replaced_in_only_one_place(store):
     async def loop():
         chat = NestedChat()
