@@ -24,7 +24,7 @@ from quiesce.controller import (
 )
 from quiesce.demo import local_ray
 from quiesce.gym import Gym
-from quiesce.jobs.local_launcher import local_servers
+from quiesce.jobs.local_launcher import LocalLauncher
 from quiesce.jobs.runtime import config_of
 from quiesce.jobs.servers import server_specs
 from quiesce.participants.histories.archive import FOLDER
@@ -87,7 +87,7 @@ async def main(
         rows, builder = on_ray.start(folder, model)
         policy = evolve(policy, builder=builder)
     root, barrier = folder / "root", AsyncBarrier()
-    async with local_servers([policy, *others], root, rows.plane) as servers:
+    async with LocalLauncher([policy, *others], root).connected(rows.plane) as servers:
         rl = RlController(
             rows.plane, barrier, servers.gym, ListLoader(tasks),
             group_size=group_size, keep_rollouts=root / FOLDER,

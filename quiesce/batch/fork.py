@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quiesce.batch.settings import BatchSettings
-from quiesce.jobs.local_launcher import local_servers
+from quiesce.jobs.local_launcher import LocalLauncher
 from quiesce.jobs.results import Group
 from quiesce.jobs.sandboxes import SAVE_POINTS
 from quiesce.jobs.side_rollouts import SideRollouts, saved_history
@@ -40,7 +40,7 @@ async def fork(
     ForkPoint.of(parent, turn, actions)  # raises before any server starts
     with tempfile.TemporaryDirectory(prefix="quiesce-fork-") as root:
         _share_sandbox_states(folder, Path(root))
-        async with local_servers(settings.specs(1), Path(root), plane) as servers:
+        async with LocalLauncher(settings.specs(1), Path(root)).connected(plane) as servers:
             await servers.start()
             runner = Runner(servers.gym, plane, keep_rollouts=folder / FOLDER)
             return await SideRollouts(runner, len(actions)).fork(parent, turn, None, actions)

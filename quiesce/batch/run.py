@@ -189,7 +189,7 @@ class BatchRun:
         collector = ResultCollector(self._runtime, tasks, self._settings.samples)
         engine = await self._runtime.open(collector)
         self._settings.write(self.folder)
-        await self._runtime.start_servers()
+        await self._runtime.launcher.start()
         # A result or a rollout that is lost is played again, so an older snapshot does no harm.
         await engine.restore(if_none="start", if_bad="older")
         self._announce_long_read()

@@ -323,7 +323,7 @@ class Job:
         running = self._check_running()
         _check_not_paused("resize")
         try:
-            await self._runtime.resize(running.engine, _at_least(1, "workers", workers))
+            await self._runtime.launcher.resize(running.engine, _at_least(1, "workers", workers))
         finally:
             await running.source.rl.refresh_agents()
 
@@ -377,7 +377,7 @@ class Job:
         if entry is not None and entry.state == "dispatched":
             with contextlib.suppress(Refused):  # it has just finished
                 parent = await running.runner.history(name)
-        parent = parent or await self._runtime.read(
+        parent = parent or await self._runtime.launcher.read(
             running.engine, lambda root: saved_history(root, name)
         )
         n = self._group_size if n is None and actions is None else n
@@ -411,7 +411,7 @@ class Job:
                 anchor=lambda: Anchor(self._checkpoints[-1], f"step {self._checkpoints[-1]}"),
                 kept_anchors=lambda: self._checkpoints,
             )
-            await runtime.start_servers()
+            await runtime.launcher.start()
             await self._restore(engine, source)
             if isinstance(source, Stream):
                 stack.push_async_callback(source.stop)

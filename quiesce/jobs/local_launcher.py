@@ -19,7 +19,7 @@ import tempfile
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import httpx
 from attrs import frozen
@@ -27,9 +27,9 @@ from attrs import frozen
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.servers import (
     TRAINER,
-    JobServers,
     ServerContext,
     ServerSpec,
     placeholder_url,
@@ -45,7 +45,6 @@ from quiesce.participants.gym.servers.policy.sink import receiver
 
 log = logger("quiesce.job")
 
-START_TIMEOUT_S = 1800.0  # a tool may load a model; a server that fails is reported at once
 MAX_FOLDER_CHARS = 60  # the path of a Unix socket has at most 107 bytes
 ALL_UP = b"."
 _ORIGIN = "http://server"
@@ -87,29 +86,40 @@ class _ToSocket(httpx.AsyncBaseTransport):
         await self._inner.aclose()
 
 
-@contextlib.asynccontextmanager
-async def local_servers(
-    specs: Sequence[ServerSpec], root: Path, sink: CaptureSink
-) -> AsyncIterator[JobServers]:
-    """Prepare the servers, and stop them when the block ends. `sink` gets the captured tokens."""
-    parent = tempfile.gettempdir()
-    folder = tempfile.mkdtemp(
-        prefix="quiesce-", dir=parent if len(parent.encode()) < MAX_FOLDER_CHARS else "/tmp"
-    )
-    async with contextlib.AsyncExitStack() as stack:
-        stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        sockets, token = UnixSockets(Path(folder)), secrets.token_hex(32)
-        listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
-        await stack.enter_async_context(listener)
-        supervisor = SupervisorProcess(specs, ServerContext(root, sockets, token))
-        stack.push_async_callback(supervisor.stop)
-        servers = [
-            GymServer(spec.kind, spec.name, placeholder_url(spec.name), sockets.path_of(spec.name))
-            for spec in specs
-        ]
-        gym = GymCoordinator(servers, token, run_token=token)
-        stack.push_async_callback(gym.close)
-        yield JobServers(gym, partial(supervisor.start, partial(gym.until_up, START_TIMEOUT_S)))
+class LocalLauncher(Launcher):
+    """Runs each server in a process of its own, under a supervisor."""
+
+    def __init__(self, specs: Sequence[ServerSpec], root: Path) -> None:
+        self.root = root
+        self._specs = specs
+
+    @contextlib.asynccontextmanager
+    async def connected(self, sink: CaptureSink) -> AsyncIterator[Self]:
+        parent = tempfile.gettempdir()
+        folder = tempfile.mkdtemp(
+            prefix="quiesce-", dir=parent if len(parent.encode()) < MAX_FOLDER_CHARS else "/tmp"
+        )
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(shutil.rmtree, folder, ignore_errors=True)
+            sockets = UnixSockets(Path(folder))
+            token = secrets.token_hex(32)
+            listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
+            await stack.enter_async_context(listener)
+            context = ServerContext(self.root, sockets, token)
+            self._supervisor = SupervisorProcess(self._specs, context)
+            stack.push_async_callback(self._supervisor.stop)
+            servers = [
+                GymServer(
+                    spec.kind, spec.name, placeholder_url(spec.name), sockets.path_of(spec.name)
+                )
+                for spec in self._specs
+            ]
+            self.gym = GymCoordinator(servers, token, run_token=token)
+            stack.push_async_callback(self.gym.close)
+            yield self
+
+    async def start(self) -> None:
+        await self._supervisor.start(partial(self.gym.until_up, START_TIMEOUT_S))
 
 
 class SupervisorProcess:

@@ -2,38 +2,31 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import Any, Self
 
 from quiesce._engine.engine import Engine
-from quiesce._engine.preemption import Notice, Signal, ray_drain
+from quiesce._engine.preemption import Notice, Signal
 from quiesce.fsm.ports.config import EngineConfig
-from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.importing import missing_extra
-from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
+from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import Store
-from quiesce.jobs.cluster.parts import ClusterDataPlanePart, ClusterGym
+from quiesce.jobs.cluster.parts import ClusterDataPlanePart
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import Preempted
-from quiesce.jobs.local_launcher import local_servers
-from quiesce.jobs.servers import JobServers, ServerSpec
+from quiesce.jobs.launcher import Launcher
+from quiesce.jobs.local_launcher import LocalLauncher
+from quiesce.jobs.servers import ServerSpec
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
-from quiesce.participants.gym.client.client import cancel_all
-from quiesce.participants.gym.participant import Gym
-
-if TYPE_CHECKING:
-    from quiesce.jobs.cluster.launcher import RayServers
-
-T = TypeVar("T")
 
 DEFAULTS = {
     "snapshot_attempt_interval_s": "auto",
@@ -52,6 +45,23 @@ def config_of(config: EngineConfig | Mapping[str, Any] | None) -> EngineConfig:
     return EngineConfig.from_mapping({**DEFAULTS, **(config or {})})
 
 
+def default_backend(
+    store: Store, root: Path, specs: Sequence[ServerSpec], cluster: RayCluster | None
+) -> tuple[Launcher, DataPlanePart]:
+    """Return what runs a job's servers, and the participant that holds its data plane."""
+    if cluster is None:
+        return LocalLauncher(specs, root), DataPlanePart(MemoryDataPlane())
+    try:
+        from quiesce.jobs.cluster.launcher import RayLauncher
+    except ModuleNotFoundError as error:
+        raise missing_extra("A job on a cluster", "cluster", error) from error
+    return RayLauncher(cluster, specs, root, store), ClusterDataPlanePart(MemoryDataPlane())
+
+
+# Set this to give `Job` and `quiesce run` another launcher or data plane, as the simulation does.
+BACKEND = ContextVar("backend", default=default_backend)
+
+
 class Runtime:
     """The servers, the data plane and the engine of a job. Use it with `async with`."""
 
@@ -67,20 +77,18 @@ class Runtime:
                 "A job needs a folder path, or a store with a local folder (such as FolderStore), "
                 f"not {store!r:.80}."
             )
-        self.root, self.plane, self.barrier = root, MemoryDataPlane(), AsyncBarrier()
-        self._store, self._specs, self._config = store, specs, config
+        self.root = root
+        self.launcher, self._plane_part = BACKEND.get()(store, root, specs, cluster)
+        self.plane = self._plane_part.plane
+        self.barrier = AsyncBarrier()
+        self._store = store
+        self._config = config
         self._stack = contextlib.AsyncExitStack()
-        self._on_ray = None if cluster is None else _ray_servers(cluster, specs, root, store)
 
     async def __aenter__(self) -> Self:
         """Prepare the servers without starting them. They are stopped on exit."""
-        launcher: contextlib.AbstractAsyncContextManager[JobServers | RayServers] = (
-            local_servers(self._specs, self.root, self.plane)
-            if self._on_ray is None
-            else self._on_ray.connected(self.plane)
-        )
-        self._servers = await self._stack.enter_async_context(launcher)
-        self.gym = self._servers.gym
+        await self._stack.enter_async_context(self.launcher.connected(self.plane))
+        self.gym = self.launcher.gym
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -99,8 +107,7 @@ class Runtime:
         `participants` are extra components to save. `anchor` returns the trainer's latest
         checkpoint, and `kept_anchors` the training steps whose snapshots must be retained.
         """
-        gym, rows = (ClusterGym, ClusterDataPlanePart) if self._on_ray else (Gym, DataPlanePart)
-        ours = [gym([self.gym]), rows(self.plane), Controller(rl)]
+        ours = [self.launcher.participant(), self._plane_part, Controller(rl)]
         engine = Engine(
             self._config, self._store, [*ours, *participants],
             barrier=self.barrier, anchor=anchor, kept_anchors=kept_anchors,
@@ -109,53 +116,16 @@ class Runtime:
         await engine.open()
         return engine
 
-    async def start_servers(self) -> None:
-        await self._servers.start()
-
-    async def read(self, engine: Engine, reader: Callable[[Path], Awaitable[T]]) -> T:
-        """Return `reader(root)`, after downloading files that nodes sent to a bucket, if needed."""
-        try:
-            return await reader(self.root)
-        except SnapshotRejected:
-            if self._on_ray is None or self._on_ray.transfer is None:
-                raise
-        async with engine.exclusive("download"):  # The next snapshot would lack them again.
-            await self._on_ray.transfer.complete_newest()
-            return await reader(self.root)
-
-    async def resize(self, engine: Engine, workers: int) -> None:
-        """Change the number of agent servers. Raises ValueError unless they are on a cluster."""
-        if self._on_ray is None:
-            raise ValueError(
-                "Only a job on a cluster can be resized. Restart this job with Job(workers=...)."
-            )
-        await self._on_ray.resize(engine, workers)
-
     @contextlib.asynccontextmanager
     async def running(self, engine: Engine, notices: Sequence[Notice]) -> AsyncIterator[None]:
-        """Save periodically while the block runs, and move servers off nodes that Ray is draining.
+        """Save periodically while the block runs, and move servers off hosts that shut down.
 
         Raises:
-            Preempted: One of `notices` announced a shutdown, or Ray is draining the trainer's node.
+            Preempted: One of `notices`, or of the launcher's own, announced a shutdown.
         """
-        on_ray = self._on_ray
-        async with _saving(engine, [*notices, await to_daemon(ray_drain)] if on_ray else notices):
-            tasks = [asyncio.create_task(on_ray.vacate_draining_nodes(engine))] if on_ray else []
-            try:
-                yield
-            finally:
-                await cancel_all(tasks)
-
-
-def _ray_servers(
-    cluster: RayCluster, specs: Sequence[ServerSpec], root: Path, store: Store
-) -> RayServers:
-    """Return the launcher for a cluster. It is imported only now, because Ray is optional."""
-    try:
-        from quiesce.jobs.cluster.launcher import RayServers
-    except ModuleNotFoundError as error:
-        raise missing_extra("A job on a cluster", "cluster", error) from error
-    return RayServers(cluster, specs, root, store)
+        notices = [*notices, *await self.launcher.notices()]
+        async with _saving(engine, notices), self.launcher.maintaining(engine):
+            yield
 
 
 def default_notices() -> list[Notice]:

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
@@ -26,7 +26,6 @@ from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of, pro
 from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
 from quiesce.jobs.serializing import Serializer, loads
 from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
-from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.connections import ConnectionPool
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
@@ -218,20 +217,6 @@ def placeholder_url(server: str) -> str:
 def server_at(url: httpx.URL) -> str:
     """Return the name of the server whose `placeholder_url` this is."""
     return "/".join(url.host.rsplit(_REPLICA, 1))
-
-
-@frozen
-class JobServers:
-    """What a launcher gives the trainer.
-
-    Attributes:
-        gym: The client of all servers.
-        start: Starts them, and returns when all answer. From then on, one that dies is restarted.
-            Raises JobError if one cannot start.
-    """
-
-    gym: GymCoordinator
-    start: Callable[[], Awaitable[None]]
 
 
 def server_specs(

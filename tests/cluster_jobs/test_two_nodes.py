@@ -104,8 +104,8 @@ def test_workers_are_removed_and_added_while_rollouts_play(cluster, model, start
 
 def test_every_port_needs_the_token_which_is_in_no_command_line_or_file(cluster, model, start):
     play_two_turns(trainer := start(), model)
-    token = trainer.call("job._runtime._on_ray._settings.token").encode()
-    urls = trainer.call("[it.url for it in job._runtime._on_ray._addresses.values()]")
+    token = trainer.call("job._runtime.launcher._settings.token").encode()
+    urls = trainer.call("[it.url for it in job._runtime.launcher._addresses.values()]")
     with httpx.Client(timeout=None, trust_env=False) as client:
         assert [client.post(f"{url}/add").status_code for url in urls] == [401] * 6
     for node in cluster.nodes:
@@ -148,7 +148,7 @@ def test_a_program_gets_its_large_file_back(store, cluster, model, start, tmp_pa
     model.holds = lambda _, turn: turn >= 2
     (trainer := start(options)).call(f"play({TASKS[:1]})")
     wait_until(lambda: trainer.call("save()") == [2])
-    connections = "job._runtime._on_ray._connections.values()"
+    connections = "job._runtime.launcher._connections.values()"
     wait_until(lambda: store == "disk" or trainer.call(f"all(it.uploads for it in {connections})"))
     assert trainer.finish() == 0
     files = max(trainer.root.glob("snapshot_*")).rglob("contents*")

@@ -70,7 +70,7 @@ class Commands:
         while True:
             outcome = await self.job.save()
             if isinstance(outcome, quiesce.Saved) and not outcome.left_out:
-                return await self.job._runtime.read(self.job.engine, unfinished_turns)
+                return await self.job._runtime.launcher.read(self.job.engine, unfinished_turns)
             await asyncio.sleep(0.5)
 
     async def update_weights(self):

@@ -13,26 +13,28 @@ import secrets
 import shutil
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Self, TypeVar, cast
 
 import ray
 from attrs import define, evolve, field
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from quiesce._engine.engine import Engine
+from quiesce._engine.preemption import Notice, ray_drain
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import Unavailable
+from quiesce.fsm.ports.outcome import SnapshotRejected, Unavailable
 from quiesce.fsm.ports.store import Store
 from quiesce.jobs.cluster import nodes
 from quiesce.jobs.cluster.network import JobNetwork, ServerAddress
+from quiesce.jobs.cluster.parts import ClusterGym
 from quiesce.jobs.cluster.relay import Relay, RelayDirectory, RelaySettings, actor_name
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.cluster.transfer import RelayConnection, RelayTransfer
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.local_launcher import START_TIMEOUT_S
+from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.servers import TRAINER, ServerSpec, placeholder_url, server_at
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.error_log import ThrottledLog
@@ -47,6 +49,7 @@ from quiesce.participants.gym.servers.policy.sink import receiver
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.parts.transfer import CACHES, FileCache
 
+T = TypeVar("T")
 log = logger("quiesce.job")
 
 FORWARDED_VARIABLES = ("OPENAI_", "ANTHROPIC_")  # prefixes; model clients read these
@@ -89,18 +92,19 @@ class _Shard:
         return [spec for spec in self.specs if spec.kind == "agent"]
 
 
-class RayServers:
-    """The servers of a job on a Ray cluster. Use it inside `connected`.
+class RayLauncher(Launcher):
+    """Runs the servers of a job on a Ray cluster.
 
     Attributes:
-        gym: The client of all servers.
         transfer: Moves their snapshot files, unless they have a shared folder.
     """
 
     def __init__(
         self, cluster: RayCluster, specs: Sequence[ServerSpec], root: Path, store: Store
     ) -> None:
-        self._cluster, self._specs, self._root = cluster, specs, root
+        self.root = root
+        self._cluster = cluster
+        self._specs = specs
         token = secrets.token_hex(32)
         variables = {k: v for k, v in os.environ.items() if k.startswith(FORWARDED_VARIABLES)}
         shared_root = root if cluster.shared_folder else None
@@ -124,7 +128,7 @@ class RayServers:
         )  # fmt: skip
 
     @contextlib.asynccontextmanager
-    async def connected(self, sink: CaptureSink) -> AsyncIterator[RayServers]:
+    async def connected(self, sink: CaptureSink) -> AsyncIterator[Self]:
         """Join the cluster, and stop all servers after the block. `sink` gets captured tokens."""
         await to_daemon(nodes.connect, self._cluster.address)
         self._own_node = ray.get_runtime_context().get_node_id()
@@ -143,13 +147,30 @@ class RayServers:
         Raises:
             JobError: A server cannot start, or the trainer cannot reach it.
         """
-        await to_daemon(shutil.rmtree, self._root / CACHES, True)  # A killed trainer leaves them.
+        await to_daemon(shutil.rmtree, self.root / CACHES, True)  # A killed trainer leaves them.
         await self._add(self._specs)
         try:
             await self.gym.until_up(REACH_TIMEOUT_S)
         except Unavailable as error:
             advice = "The nodes must accept each other's connections on all TCP ports."
             raise JobError(f"{error.detail}. {advice}") from error
+
+    def participant(self) -> Gym:
+        return ClusterGym([self.gym])
+
+    async def notices(self) -> list[Notice]:
+        return [await to_daemon(ray_drain)]
+
+    async def read(self, engine: Engine, reader: Callable[[Path], Awaitable[T]]) -> T:
+        """Return `reader(root)`, after downloading files that nodes sent to a bucket, if needed."""
+        try:
+            return await reader(self.root)
+        except SnapshotRejected:
+            if self.transfer is None:
+                raise
+        async with engine.exclusive("download"):  # The next snapshot would lack them again.
+            await self.transfer.complete_newest()
+            return await reader(self.root)
 
     # -- planned changes -----------------------------------------------------------------------
 
@@ -171,7 +192,15 @@ class RayServers:
                     await self._remove({spec.name for spec in new} - {*await self.gym.agents()})
                     raise
 
-    async def vacate_draining_nodes(self, engine: Engine) -> None:
+    @contextlib.asynccontextmanager
+    async def maintaining(self, engine: Engine) -> AsyncIterator[None]:
+        vacating = asyncio.create_task(self._vacate_draining_nodes(engine))
+        try:
+            yield
+        finally:
+            await cancel_all([vacating])
+
+    async def _vacate_draining_nodes(self, engine: Engine) -> None:
         """Move the servers off each node that Ray drains, until cancelled."""
         errors = ThrottledLog(log)
         while True:
@@ -275,7 +304,7 @@ class RayServers:
         relay_id, options = secrets.token_hex(8), self._actor_options(shard, usable)
         actor = self._actor_class.options(name=actor_name(relay_id), **options).remote()
         relay = cast("Relay", RemoteActor(actor, f"the relay of {shard.names[-1]}"))
-        connection = RelayConnection(relay_id, relay, FileCache(self._root, relay_id))
+        connection = RelayConnection(relay_id, relay, FileCache(self.root, relay_id))
         try:
             shard.node, shard.addresses = await relay.open(relay_id, shard.specs, self._settings)
             shard.connection = connection
