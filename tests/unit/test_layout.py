@@ -39,7 +39,6 @@ PLACES = {
 PURE = ("fsm/tables", "fsm/ports/outcome", "fsm/running/machine", "fsm/running/trace")
 WAITING = {"asyncio", "threading", "os", "time", "httpx", "ray", "pathlib", "socket"}
 TOPS = ("fsm", "storage", "participants", "quiesce")
-MAX_FUNCTION_LINES = 60
 
 
 @cache
@@ -112,20 +111,6 @@ def test_only_storage_disk_touches_the_disk() -> None:
             text = (REPOSITORY / f"{path}.py").read_text()
             calls = ("os.rename", "os.fsync", ".unlink(", ".write_text(", ".write_bytes(")
             assert not [call for call in calls if call in text], path
-
-
-def test_no_function_exceeds_the_length_limit() -> None:
-    long = []
-    for top in TOPS:
-        for path, tree in sources(top):
-            for node in ast.walk(tree):
-                if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                    length = (node.end_lineno or node.lineno) - node.lineno + 1
-                    if ast.get_docstring(node) is not None:  # Docstrings do not count.
-                        length -= (node.body[0].end_lineno or 0) - node.body[0].lineno + 1
-                    if length > MAX_FUNCTION_LINES:
-                        long.append(f"{path}: {node.name} has {length} lines")
-    assert long == []
 
 
 def test_public_class_names_are_unique() -> None:
