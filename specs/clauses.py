@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from tests.mutants.safeguard import Safeguard
+from tests.mutants.safeguards import SAFEGUARDS
 
 HERE = Path(__file__).parent
 CLAUSE = re.compile(r"^(?:- )?\*\*([A-Z][0-9.]+)\*\*", re.MULTILINE)
@@ -38,3 +39,7 @@ def _table(spec: str, rows: Iterable[Safeguard]) -> str:
         source = f"[{Path(row.file).name}](../{row.file})"
         lines.append(f"| {row.protects} | {source}: {code} | [{test}](../{file}) |")
     return "\n".join(lines) + "\n"
+
+
+if __name__ == "__main__":
+    print(index(SAFEGUARDS))

@@ -1,8 +1,8 @@
 """Fills the generated parts of the specs from the code: `python specs/generate.py [--check]`.
 
 A generated part sits between `<!-- KIND:NAME -->` and `<!-- end -->`. KIND is `table` or `diagram`
-(NAME is a table of the engine), `messages` (of HOLD), `rooms` (the source folders) or `clauses`
-(their index). `openapi.json` is generated whole. --check writes nothing and fails on drift.
+(NAME is a table of the engine), `messages` (of HOLD), `rooms` (the source folders) or `features`
+(of rollouts). `openapi.json` is generated whole. --check writes nothing and fails on drift.
 """
 
 from __future__ import annotations
@@ -12,18 +12,17 @@ import re
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1]))  # `specs` and `tests` are not installed
+sys.path.insert(0, str(Path(__file__).parents[1]))  # `specs` is not installed
 
 from quiesce.fsm.checking.diagram import markdown, mermaid
 from quiesce.fsm.checking.explore import EVERY_TABLE
 from quiesce.fsm.tables.hold import HOLD, MESSAGES
 from quiesce.participants.rollouts.recorder import RECORDERS
-from specs import clauses, openapi
-from tests.mutants.safeguards import SAFEGUARDS
+from specs import openapi
 
 TABLES = {table.name: table for table in EVERY_TABLE}
 PART = re.compile(
-    r"(<!-- (table|diagram|messages|rooms|features|clauses):(\w+) -->\n).*?(<!-- end -->)",
+    r"(<!-- (table|diagram|messages|rooms|features):(\w+) -->\n).*?(<!-- end -->)",
     re.DOTALL,
 )
 HERE = Path(__file__).parent
@@ -52,8 +51,6 @@ def filled(text: str) -> str:
 
     def part(match: re.Match[str]) -> str:
         head, kind, name, end = match.groups()
-        if kind == "clauses":
-            return head + clauses.index(SAFEGUARDS) + end
         if build := {"messages": messages, "rooms": rooms, "features": features}.get(kind):
             return head + build() + end
         table = TABLES[name]

@@ -16,11 +16,10 @@ import subprocess
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Mapping
+from dataclasses import replace
 from difflib import SequenceMatcher
 from functools import cache
 from pathlib import Path
-
-from attrs import evolve
 
 from tests.mutants.safeguard import Safeguard, problem_of
 
@@ -86,7 +85,7 @@ class Sources:
         end = found[-1].end() + max(0, end - old[last].end())
         while text.count(text[start:end]) > 1:
             start, without = start - 1, text[start - 1] + without
-        return evolve(row, file=file, line=text[start:end], without=without)
+        return replace(row, file=file, line=text[start:end], without=without)
 
     def _most_like(self, code: list[str]) -> tuple[str, list[re.Match[str]]]:
         votes = Counter[tuple[str, int]]()

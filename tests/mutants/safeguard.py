@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import ast
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from attrs import frozen
 
-
-@frozen
+@dataclass(frozen=True)  # The site is built from these rows, in an environment without attrs.
 class Safeguard:
     """A place in the source that some clause depends on, and the test that fails without it.
 
