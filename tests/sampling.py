@@ -1,38 +1,36 @@
-"""Samples test cases where running all of them is slow. Each commit runs a different subset.
+"""Samples test cases where running all of them is slow. Each round of commits runs another subset.
 
 The sample's name alone determines the subset, and the examples that Hypothesis draws. Every run
-prints that name. `SAMPLE=4f2a91c` repeats a run, and `SAMPLE=all` runs all cases.
+prints that name. `SAMPLE=42` repeats a run, and `SAMPLE=all` runs all cases.
 """
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import math
 import os
 import random
-import subprocess
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
+from operator import attrgetter
 from typing import TypeVar
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.fresh import REPOSITORY
+from tests.ci import rounds
 
 ALL = "all"
+NODE_ID = attrgetter("nodeid")
 T = TypeVar("T")
 
 
 @cache
 def name() -> str:
-    """Return the sample's name: $SAMPLE if it is set, or else the commit's short hash."""
-    if given := os.environ.get("SAMPLE"):
-        return given
-    ask = ["git", "rev-parse", "--short=7", "HEAD"]
-    done = subprocess.run(ask, cwd=REPOSITORY, capture_output=True, text=True, check=False)
-    return done.stdout.strip() or "without-git"
+    """Return the sample's name: $SAMPLE if it is set, or else the number of the round."""
+    return os.environ.get("SAMPLE") or str(len(rounds.of_checkout()))
 
 
 def said() -> str:
@@ -42,11 +40,17 @@ def said() -> str:
     return f"a sample: SAMPLE={name()} repeats it, SAMPLE={ALL} tries all cases"
 
 
-def some(cases: Sequence[T], count: int, of: str) -> list[T]:
-    """Return `count` of the cases, in their order. `of` names the set and seeds the choice."""
+def some(cases: Sequence[T], count: int, of: str, key: Callable[[T], str] | None = None) -> list[T]:
+    """Return `count` of the cases, in their order. `of` names the set and seeds the choice.
+
+    Each case draws its own lot, by `key` or else by position. So a fix that adds a case displaces
+    at most one other.
+    """
     if name() == ALL or len(cases) <= count:
         return list(cases)
-    chosen = random.Random(f"{name()} {of}").sample(range(len(cases)), count)
+    labels = map(key, cases) if key else range(len(cases))
+    lots = [hashlib.sha256(f"{name()} {of} {label}".encode()).digest() for label in labels]
+    chosen = sorted(range(len(cases)), key=lots.__getitem__)[:count]
     return [cases[number] for number in sorted(chosen)]
 
 
@@ -109,7 +113,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "sampled(count, among=None): so many cases in each commit")
+    config.addinivalue_line("markers", "sampled(count, among=None): so many cases in each sample")
     if config.option.hypothesis_seed is None:
         new = str(random.SystemRandom().randrange(2**32))
         config.option.hypothesis_seed = new if SOAK else name()
@@ -146,7 +150,7 @@ def _beyond_their_count(items: Sequence[pytest.Item]) -> set[pytest.Item]:
             whole[group, mark.args[0]].append(item)
     left_out = set[pytest.Item]()
     for (of, count), cases in whole.items():
-        left_out |= {*cases} - {*some(cases, count, of)}
+        left_out |= {*cases} - {*some(cases, count, of, NODE_ID)}
     return left_out
 
 
@@ -158,5 +162,5 @@ def _beyond_their_share(items: Sequence[pytest.Item], one_in: int) -> set[pytest
     left_out = set[pytest.Item]()
     for file, tests in files.items():
         if not file.startswith(NEAR_DEPENDENCIES):
-            left_out |= {*tests} - {*some(tests, math.ceil(len(tests) / one_in), file)}
+            left_out |= {*tests} - {*some(tests, math.ceil(len(tests) / one_in), file, NODE_ID)}
     return left_out

@@ -2,7 +2,7 @@
 
     python -m tests.http_faults [words]     Run only the kinds whose name has one of the words.
 
-Each commit samples a fifth of the calls, and SAMPLE=all tries all of them. The output lists the
+Each run samples a fifth of the calls, and SAMPLE=all tries all of them. The output lists the
 runs of each kind and how the saves ended: complete, without some rollouts, or aborted.
 
 The exit code is 1 if there was a violation or a kind was never tried. With SAMPLE=all, it is also 1

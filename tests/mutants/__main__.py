@@ -2,8 +2,8 @@
 
     python -m tests.mutants [words]     words: clauses (S5), or parts of a file or test name
 
-Without words, it tries up to 30 rows whose file or test changed in the last day of commits, and a
-sample of the others. SAMPLE=all tries every row.
+Without words, it tries up to 30 rows whose file or test changed in this round of commits or the day
+before, and a sample of the others. SAMPLE=all tries every row.
 
 First, all the named tests must pass on an unchanged copy. Then, two at a time, each safeguard is
 removed from its own copy, and its test is run there. The exit code is 1 if a mutant survives, or if
@@ -25,13 +25,14 @@ from pathlib import Path
 from attrs import frozen
 
 from tests import sampling
+from tests.ci import rounds
 from tests.mutants.safeguard import Safeguard, apply, problem_of
 from tests.mutants.safeguards import SAFEGUARDS
 
 ROOT = Path(__file__).parents[2]
 AT_A_TIME = 2
 DAY_S = 24 * 3600
-OF_THE_CHANGED, OF_THE_OTHERS = 30, 10  # The sample sizes for each commit.
+OF_THE_CHANGED, OF_THE_OTHERS = 30, 10  # The sample sizes for each round.
 TEST_LIMIT_S = 30  # A test that hangs without its safeguard counts as detecting the mutant.
 RUN_LIMIT_S = 300  # A run whose threads never end counts as a fault of the test.
 ALL_LIMIT_S = 3000  # For all tests on the unchanged copy. It is generous, for a busy machine.
@@ -71,15 +72,14 @@ def chosen() -> Sequence[Safeguard]:
     new = changed()
     old = [row for row in SAFEGUARDS if new.isdisjoint({row.file, row.test.partition("::")[0]})]
     recent = [row for row in SAFEGUARDS if row not in old]
-    tried = sampling.some(recent, OF_THE_CHANGED, "changed safeguards")
-    tried += sampling.some(old, OF_THE_OTHERS, "safeguards")
+    tried = sampling.some(recent, OF_THE_CHANGED, "changed safeguards", key=repr)
+    tried += sampling.some(old, OF_THE_OTHERS, "safeguards", key=repr)
     return [row for row in SAFEGUARDS if row in tried]
 
 
 def changed() -> set[str]:
-    """Return the files that the last day's commits added or modified, excluding pure moves."""
-    last = _git("log", "-1", "--format=%ct").strip() or "0"
-    since = f"--since={int(last) - DAY_S}"
+    """Return the files added or modified since a day before this round, excluding pure moves."""
+    since = f"--since={max(rounds.of_checkout(), default=0) - DAY_S}"
     return set(_git("log", since, "--format=", "--name-only", "--diff-filter=AM", "-M").split())
 
 

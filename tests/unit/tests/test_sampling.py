@@ -1,4 +1,4 @@
-"""A sample of test cases is reproducible, and each commit gets a different one."""
+"""A sample of test cases is reproducible, and each round gets a different one."""
 
 from __future__ import annotations
 
@@ -32,8 +32,15 @@ def test_a_sample_is_determined_by_its_name(sample_of) -> None:
     assert sample_of(sampling.ALL) == sample_of("4f2a91c", 100) == [*CASES]
 
 
-def test_every_case_is_sampled_within_200_commits(sample_of) -> None:
-    assert {case for commit in range(200) for case in sample_of(str(commit))} == {*CASES}
+def test_every_case_is_sampled_within_200_rounds(sample_of) -> None:
+    assert {case for number in range(200) for case in sample_of(str(number))} == {*CASES}
+
+
+def test_a_new_case_displaces_at_most_one_other(sample_of) -> None:
+    sample_of("42")
+    before = sampling.some(CASES, 10, "a test", key=str)
+    after = sampling.some([-1, *CASES], 10, "a test", key=str)
+    assert {*after} - {*before} <= {-1}
 
 
 def test_an_endless_sequence_is_sampled_at_every_nth_number(sample_of) -> None:
