@@ -3,6 +3,8 @@
 PYTHON ?= python3
 BIN := .venv/bin
 ARGS ?=
+# The environment that gets Ray, torch and TransferQueue.
+FULL := .venv
 # Tests start some thousand processes: without it each would compile every module anew.
 unexport PYTHONDONTWRITEBYTECODE
 # What pip installs as torch, options included: TORCH="torch==2.13.0 --index-url ..." takes another
@@ -30,12 +32,17 @@ TEST_ENV := .venv$(VERSIONS:%=-%)
 ON_LOOPBACK = unshare --map-root-user --net sh -c \
 	'PATH=$$PATH:/usr/sbin:/sbin ip link set lo up && exec "$$@"' -
 
+# `a $(THEN) b $(END)` runs both commands, and fails if either does. With --only, pytest exits with
+# 5 in the commands that do not have that test.
+THEN = || $(if $(findstring --only,$(ARGS)),[ $$? = 5 ] ||) failed=1;
+END = $(THEN) exit $${failed:-0}
+
 # Every target in this file is phony. `make help` lists those with a ## comment.
 .PHONY: $(shell sed -n 's/^\([a-z][a-z0-9 -]*\):.*/\1/p' Makefile)
 
 # The flags rule out a fallback if a package is missing. ARGS can override them.
-demo: .venv/demo ## Run the demo with Ray, TransferQueue and a small LLM
-	$(BIN)/quiesce demo --policy llm --data-plane transfer_queue $(ARGS)
+demo: $(FULL)/demo ## Run the demo with Ray, TransferQueue and a small LLM
+	$(FULL)/bin/quiesce demo --policy llm --data-plane transfer_queue $(ARGS)
 
 look: .venv/test ## Run the demo without them, which installs in seconds
 	$(BIN)/quiesce demo --policy scripted --data-plane memory $(ARGS)
@@ -47,44 +54,52 @@ lock: .venv/bin/uv ## Pin the dependency groups in requirements/; ARGS=--upgrade
 	$(BIN)/python requirements/lock.py $(ARGS)
 
 check: .venv/test ## Check lint, formatting, layers and generated files
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
-	$(BIN)/lint-imports --no-cache
-	$(BIN)/python specs/generate.py --check
+	$(BIN)/ruff check . $(THEN) \
+	$(BIN)/ruff format --check . $(THEN) \
+	$(BIN)/lint-imports --no-cache $(THEN) \
+	$(BIN)/python specs/generate.py --check $(END)
 
-types: .venv/demo ## Run mypy, which also reads Ray, torch and TransferQueue
-	$(BIN)/mypy
+types: $(FULL)/demo ## Run mypy, which also reads Ray, torch and TransferQueue
+	$(FULL)/bin/mypy
 
 docs: .venv-docs/ready ## Build the site in build/site; any warning fails
 	PATH="$(CURDIR)/.venv-docs/bin:$$PATH" mkdocs build --strict $(ARGS)
 
+# Programs run in bubblewrap. Power is cut on real file systems, on a disk of FUSE; system calls fail
+# under strace. Hosts get their own clocks from faketime, and slow links from vde. Slurm preempts a job.
+debian-packages: ## Install the system packages that the suites need; needs root
+	apt-get update -qq
+	DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends \
+		bindfs btrfs-progs bubblewrap e2fsprogs faketime iproute2 libfuse3-3 slurm-client slurmctld \
+		slurmd strace vde-switch vde-wirefilter xfsprogs >/dev/null
+
 clean: ## Remove environments, builds and caches
 	rm -rf .venv .venv-* build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 
-# Suites. Where all cases take long, each commit tries some, and SAMPLE=all tries all of them.
+# Suites. Where all cases take long, each run tries some, and SAMPLE=all tries all of them.
 
 NO_OTHER_SUITE := not slow and not frameworks and not crashes and not install and not programs and not hosts
 NO_OTHER_SUITE += and not cluster and not launchers and not terminal
 
 test: $(TEST_ENV)/test ## Run the fast tests of every package; ARGS="-n 0" in one process
 	$(TEST_ENV)/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --tmpfs \
-		-m "not integration and $(NO_OTHER_SUITE)" $(ARGS)
+		-m "not integration and $(NO_OTHER_SUITE)" $(ARGS) $(if $(VERSIONS),$(END))
 
 # These tests often wait, so three workers keep two cores busy.
 test-integration: $(TEST_ENV)/test ## Run the tests that start processes or play whole jobs
-	$(TEST_ENV)/bin/pytest -n 3 --dist loadgroup -m "integration and $(NO_OTHER_SUITE)" $(ARGS)
+	$(TEST_ENV)/bin/pytest -n 3 --dist loadgroup -m "integration and $(NO_OTHER_SUITE)" $(ARGS) $(if $(VERSIONS),$(END))
 
 test-lowest test-newest: test-%: ## Run both with the lowest or the newest versions, not the locked
-	$(MAKE) --no-print-directory --jobs 1 test test-integration VERSIONS=$*
+	$(MAKE) --no-print-directory --keep-going --jobs 1 test test-integration VERSIONS=$*
 
 test-all: export SAMPLE = all
 test-all: ## Run every case of every suite except test-vllm and test-latest, which takes hours
-	$(MAKE) --no-print-directory test test-integration test-faults test-http-faults test-agents \
+	$(MAKE) --no-print-directory --keep-going test test-integration test-faults test-http-faults test-agents \
 		test-environments test-verifiers \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
-		test-model-servers test-routers test-weight-updates test-hosts test-cluster test-launchers soak
-	$(MAKE) --no-print-directory test-programs test-terminal HARNESSES=all
-	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7
+		test-model-servers test-routers test-weight-updates test-hosts test-cluster test-launchers soak $(THEN) \
+	$(MAKE) --no-print-directory --keep-going test-programs test-terminal HARNESSES=all $(THEN) \
+	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7 $(END)
 
 test-security: .venv/test ## Test the rules of SECURITY.md, and print case counts
 	$(BIN)/pytest tests/security --counts $(ARGS)
@@ -110,24 +125,24 @@ test-cluster: .venv-cluster/ready ## Test a job on Ray nodes with private disks;
 
 # Slurm calls setgroups, which ON_LOOPBACK's user namespace forbids, and resolves no address unless
 # the host has one besides 127.0.0.1. The PID namespace ends whatever a failed test leaves behind.
-test-launchers: .venv/demo ## Preempt the examples under Slurm and torchrun; needs root
+test-launchers: $(FULL)/demo ## Preempt the examples under Slurm and torchrun; needs root
 	unshare --net --pid --kill-child --mount-proc sh -c \
 		'ip link set lo up && ip address add 127.0.0.2/8 dev lo && "$$@"; exit' - \
-		$(BIN)/pytest tests/launchers $(ARGS)
+		$(FULL)/bin/pytest tests/launchers $(ARGS)
 
 mutants: .venv/test ## Remove each safeguard, and expect its test to fail
 	$(BIN)/python -m tests.mutants $(ARGS)
 
 # Tests that start Ray share one worker, because two at once would be slow to start.
-slow: .venv/demo ## Test with real Ray, TransferQueue and a model, and run the model checker
-	$(BIN)/pytest tests/unit/participants/transfer_queue/test_columns.py $(ARGS)
-	$(BIN)/pytest tests/unit/quiesce/_query -k transfer_queues $(ARGS)
-	$(BIN)/pytest -n 2 --dist loadgroup -m slow $(ARGS)
+slow: $(FULL)/demo ## Test with real Ray, TransferQueue and a model, and run the model checker
+	$(FULL)/bin/pytest tests/unit/participants/transfer_queue/test_columns.py $(ARGS) $(THEN) \
+	$(FULL)/bin/pytest tests/unit/quiesce/_query -k transfer_queues $(ARGS) $(THEN) \
+	$(FULL)/bin/pytest -n 2 --dist loadgroup -m slow $(ARGS) $(END)
 
 SOAK_S ?= 7200
 soak: .venv/test ## Try new seeds and examples; ARGS=--hypothesis-seed=N repeats the examples
-	SAMPLE=$$(date +%s) $(BIN)/python -m tests.simulation --seconds $(SOAK_S)
-	HYPOTHESIS_PROFILE=soak $(BIN)/pytest tests/model --timeout 1800 $(ARGS)
+	SAMPLE=$$(date +%s) $(BIN)/python -m tests.simulation --seconds $(SOAK_S) $(THEN) \
+	HYPOTHESIS_PROFILE=soak $(BIN)/pytest tests/model --timeout 1800 $(ARGS) $(END)
 
 # --counts fails if a kind of fault was never tried, so no test may be left out.
 test-stores: .venv-stores/ready ## Test a job on emulators of S3, GCS and Azure; needs npm
@@ -156,22 +171,22 @@ test-terminal: .venv-terminal/ready .venv-containers/ready ## Kill terminal task
 	unshare --net --pid --kill-child --mount-proc sh -c 'ip link set lo up && "$$@"; exit' - \
 		.venv-terminal/bin/pytest tests/terminal $(ARGS)
 
-# The trainer of the drills runs in .venv.
-test-nemo-gym: .venv/demo ## Test wrapped NeMo Gym servers; SHORT=1 runs one drill, not its own tests
+# The trainer of the drills runs in $(FULL).
+test-nemo-gym: $(FULL)/demo ## Test wrapped NeMo Gym servers; SHORT=1 runs one drill, not its own tests
 	@if $(BIN)/uv python find --no-python-downloads '$(GYM_PYTHON)' >/dev/null 2>&1; \
 	then $(MAKE) --no-print-directory nemo-gym-tests; \
-	else echo "skipped: no Python $(GYM_PYTHON) found for NeMo Gym $(GYM); give its path as GYM_PYTHON"; fi
+	else echo "skipped: no Python $(GYM_PYTHON) found for NeMo Gym $(GYM); give its path as GYM_PYTHON"; \
+		$(if $(findstring --strict-skips,$(ARGS)),exit 1;) fi
 
-# A target of its own, so that `make --jobs` can run it beside the default release.
-test-nemo-gym-newest: .venv/demo ## Run the short form on NeMo Gym 0.7
+test-nemo-gym-newest: $(FULL)/demo ## Run the short form on NeMo Gym 0.7
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7 SHORT=1
 
 nemo-gym-tests: $(GYM_VENV)/ready
 	$(GYM_BIN)/pytest -p no:asyncio -W ignore::DeprecationWarning \
-		tests/nemo_gym --ignore tests/nemo_gym/test_drills.py $(ARGS)
-	$(if $(SHORT),,$(GYM_BIN)/python -m tests.nemo_gym.own_tests)
-	QUIESCE_GYM_PYTHON=$(CURDIR)/$(GYM_BIN)/python $(BIN)/pytest -n 2 \
-		tests/nemo_gym/test_drills.py $(GYM_DRILLS) -k $(if $(SHORT),blackjack,nemo) $(ARGS)
+		tests/nemo_gym --ignore tests/nemo_gym/test_drills.py $(ARGS) $(THEN) \
+	$(if $(SHORT),,$(GYM_BIN)/python -m tests.nemo_gym.own_tests $(THEN)) \
+	QUIESCE_GYM_PYTHON=$(CURDIR)/$(GYM_BIN)/python $(FULL)/bin/pytest -n 2 \
+		tests/nemo_gym/test_drills.py $(GYM_DRILLS) -k $(if $(SHORT),blackjack,nemo) $(ARGS) $(END)
 
 survey-nemo-gym: $(GYM_VENV)/ready ## Write docs/reference/nemo-gym-servers*.md, in 15 minutes
 	$(BIN)/uv pip install --quiet --python $(GYM_BIN)/python -r requirements/survey.txt
@@ -191,7 +206,7 @@ test-trainers: $(foreach t,$(TRAINERS),$(call TRAINER_ENV,$t)/ready) ## Kill and
 	@$(foreach t,$(TRAINERS), \
 		OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 RAY_USAGE_STATS_ENABLED=0 $(ON_LOOPBACK) \
 			$(call TRAINER_ENV,$t)/bin/python -m tests.trainers.drill $t \
-			$(if $(SHORT),--short) $(ARGS) || exit;)
+			$(if $(SHORT),--short) $(ARGS) $(THEN)) true $(END)
 
 test-vllm: .venv/test $(GYM_VENV)/ready .venv-vllm/ready ## Kill and restore a job on a real vLLM (3 GB)
 	QUIESCE_MODEL_SERVERS=vllm QUIESCE_GYM_PYTHON=$(CURDIR)/$(GYM_BIN)/python \

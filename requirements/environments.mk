@@ -21,9 +21,9 @@ COMPILE_RAY = $(@D)/bin/python -c 'from ray.dashboard import agent, head, http_s
 
 # The main environment.
 
-.venv/bin/uv:
-	$(PYTHON) -m venv .venv
-	$(BIN)/pip install --quiet --upgrade pip uv
+$(sort .venv/bin/uv $(FULL)/bin/uv): %/bin/uv:
+	$(PYTHON) -m venv $*
+	$*/bin/pip install --quiet --upgrade pip uv
 
 # uv compiles no bytecode. Importing the demo's modules compiles just those, which is much faster
 # than --compile-bytecode.
@@ -33,10 +33,10 @@ COMPILE_RAY = $(@D)/bin/python -c 'from ray.dashboard import agent, head, http_s
 	touch $@
 
 # pip installs torch, because it finds a local CPU build where there is one.
-.venv/demo: requirements/full.txt .venv/test
-	$(BIN)/pip install --quiet --no-compile $(TORCH)
+$(FULL)/demo: requirements/full.txt .venv/test $(FULL)/bin/uv
+	$(FULL)/bin/pip install --quiet --no-compile $(TORCH)
 	$(INSTALL) -r $<
-	$(BIN)/python -c 'import quiesce.transfer_queue'
+	$(FULL)/bin/python -c 'import quiesce.cli, quiesce.demo.trainer, quiesce.transfer_queue'
 	$(COMPILE_RAY)
 	touch $@
 
@@ -124,4 +124,9 @@ AFTER_terminal = $(AFTER_programs)
 
 .venv-containers/ready: requirements/containers.sh
 	$< $(@D)
+	touch $@
+
+# NeMo Gym 0.7 needs a newer Python than most machines have.
+.venv-python/ready:
+	micromamba create --quiet --yes --prefix "$(CURDIR)/$(@D)" -c conda-forge 'python>=3.13.14,<3.14'
 	touch $@

@@ -24,6 +24,7 @@ from tests.traces import problems
 pytest_plugins = (
     "tests.skips",
     "tests.counts",
+    "tests.failures",
     "tests.loop_table",
     "tests.sampling",
     "tests.suites",
