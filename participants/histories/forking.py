@@ -104,6 +104,7 @@ class ForkPoint:
         # Switch to the fork's own seed at the first event where that changes no shared call (B5).
         delivered, issued = len(record.events), record.events[-1].issued if record.events else 0
         seed = hashlib.sha256(f"{self.seed} {index}".encode()).hexdigest()
+        seed += self.seed[len(seed) :]  # The length of a seed says how it is used.
         fork = Fork(self.parent, self.turns, delivered + (issued < len(entries)), seed)
         record = evolve(
             record,

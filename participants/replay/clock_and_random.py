@@ -13,7 +13,8 @@ from random import Random
 from time import time_ns  # the real one: patches leave this package alone
 from typing import Any
 
-from quiesce.participants.rollouts.journal import Beginning, Reads
+from quiesce.participants.replay.seeding import SeededGenerators
+from quiesce.participants.rollouts.journal import Beginning, Journal, Reads, Record
 
 TICK_US = 10_000
 
@@ -30,11 +31,18 @@ class ClockAndRandom:
         name: The name of that thread, which is mixed into the seed.
         now: Returns the run's actual monotonic and wall-clock times, in microseconds.
         reads: The clock reads of the saved run, which are reproduced first.
+        seeded: The generators that it shares with the run's other threads, if there can be any.
     """
 
     def __init__(
-        self, beginning: Beginning, name: str, now: Callable[[], tuple[int, int]], reads: Reads
+        self,
+        beginning: Beginning,
+        name: str,
+        now: Callable[[], tuple[int, int]],
+        reads: Reads,
+        seeded: SeededGenerators | None = None,
     ) -> None:
+        self.seeded = seeded or SeededGenerators(Journal(Record(beginning)))
         self._at_us, self._wall_us = beginning.at_us, beginning.wall_us
         self._now, self._saved = now, reads
         self._read_count, self._since = (
@@ -42,12 +50,13 @@ class ClockAndRandom:
             0,
         )  # clock reads in total, and since the clock was last set
         self._ticks: list[tuple[int, int, int]] = []
-        self._name, self._seed = name, ""
+        self.name = name
+        self._seed = ""
         self.seed(beginning.seed)
 
     def seed(self, seed: str) -> None:
         """Restart the random generators from this seed, unless it is already the current one."""
-        if (own := f"{seed}:{self._name}") != self._seed:
+        if (own := f"{seed}:{self.name}") != self._seed:
             self._seed = own
             self._numpy: Any = None
             self._random: Random | None = None
@@ -109,7 +118,7 @@ class ClockAndRandom:
 
     @property
     def random(self) -> Random:
-        """The replacement for the global generator of `random`.
+        """The source of `os.urandom`, and the global generator of `random` until that is seeded.
 
         It is created lazily, because its state takes 2.5 kB and many runs never use it.
         """
@@ -119,7 +128,7 @@ class ClockAndRandom:
 
     @property
     def numpy(self) -> Any:
-        """The replacement for numpy's global generator."""
+        """The replacement for numpy's global generator, until that is seeded."""
         if self._numpy is None:
             from numpy.random import RandomState
 

@@ -23,6 +23,7 @@ from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.collector import GC_SCHEDULER
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.run_clock import RunClock
+from quiesce.participants.replay.seeding import SeededGenerators
 from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
 from quiesce.participants.rollouts.journal import (
     JOB_EVENT,
@@ -200,6 +201,7 @@ class Scheduler(RunState):
         self.journal, self._gate = journal, gate
         self._on_idle, self._on_mismatch = on_idle, on_mismatch
         self._own_clock_and_random = sources
+        self.seeded = SeededGenerators(journal) if sources else None
         self.transport: Any = None  # the run's transport, also used by the loop's own clients
         self.replayed = asyncio.Event()
         self._waiting = False  # for the gate to be released
@@ -241,7 +243,7 @@ class Scheduler(RunState):
     def new_clock_and_random(self, name: str) -> ClockAndRandom:
         """Create and register the clock and randomness of the main thread or of a named job."""
         reads = self.journal.reads.get(name, Reads())
-        sources = ClockAndRandom(self.journal.beginning, name, self.clock.now, reads)
+        sources = ClockAndRandom(self.journal.beginning, name, self.clock.now, reads, self.seeded)
         sources.seed(self.journal.seed)
         self._clocks_and_random[name] = sources
         return sources

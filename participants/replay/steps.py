@@ -17,7 +17,13 @@ from collections.abc import Callable
 from contextvars import Context, copy_context
 from typing import Any, ParamSpec, TypeVar
 
-from quiesce.participants.replay.context import CURRENT, current_run, submit_to_loop
+from quiesce.participants.replay.context import (
+    CURRENT,
+    STEP_GENERATORS,
+    current_run,
+    submit_to_loop,
+)
+from quiesce.participants.replay.seeding import SeededGenerators
 from quiesce.participants.rollouts.journal import Failure
 from quiesce.participants.rollouts.json_values import dumps
 from quiesce.participants.rollouts.reply import Reply
@@ -43,8 +49,9 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
     list. If the function raises, or its result is not JSON, the call raises `StepFailed`.
 
     Args:
-        work: The function, which sees the real clock and real randomness. A coroutine function
-            stays one. Any other function blocks the event loop or thread that calls it.
+        work: The function, which sees the real clock, and real randomness unless the rollout has
+            set a seed. A coroutine function stays one. Any other function blocks the event loop or
+            thread that calls it.
 
     Returns:
         A function that takes the same arguments as `work`.
@@ -99,12 +106,28 @@ def context_outside_runs() -> Context:
     return context
 
 
+def context_of_step(seeded: SeededGenerators | None, number: int) -> Context:
+    """Return the context of a step, which shares only the seeded generators with its run."""
+    context = context_outside_runs()
+    if seeded is not None and not seeded.is_single_stream:
+        context.run(STEP_GENERATORS.set, (seeded, f"step {number}"))
+    return context
+
+
+def _release_generators() -> None:
+    if (generators := STEP_GENERATORS.get()) is not None:
+        seeded, name = generators
+        seeded.end_step(name)
+
+
 async def _await_outcome(bound: Callable[[], Any]) -> Reply | Failure:
     """Await a step's function, and return a `Reply` with its JSON result, or a `Failure`."""
     try:
         return _reply(await bound())
     except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
         return _failure(error)
+    finally:
+        _release_generators()
 
 
 def _call_outcome(bound: Callable[[], Any]) -> Reply | Failure:
@@ -113,6 +136,8 @@ def _call_outcome(bound: Callable[[], Any]) -> Reply | Failure:
         return _reply(bound())
     except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
         return _failure(error)
+    finally:
+        _release_generators()
 
 
 def _reply(result: Any) -> Reply:

@@ -463,7 +463,7 @@ class GrowingList(Generic[T]):
         return GrowingList(self.items[: part.kept[0]] + part.items, self.kept)
 
 
-def common_prefix_length(before: tuple[Any, ...], now: tuple[Any, ...]) -> int:
+def common_prefix_length(before: Sequence[Any], now: Sequence[Any]) -> int:
     """Return the length of a common prefix, which may be shorter than the longest one.
 
     It searches from the end in doubling steps, because usually only the last item differs.

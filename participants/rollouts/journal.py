@@ -34,7 +34,10 @@ _untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", cty
 Kind = Literal["loop", "program", "local"]
 STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent's process
 REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds of events
-SEED_BYTES = 32
+SEED_BYTES = 33
+# A seed of this length marks a history in which `random.seed` also seeds `os.urandom`, and reaches
+# no other thread. The mark is in the seed because forks and rebuilt sessions inherit only that.
+SINGLE_STREAM_SEED_CHARS = 64
 SHARED = "shared-"  # marks the key of a row that a fork copied from its parent: `child/shared-3`
 SUPPLIED = "x-quiesce-given", "yes"  # the header of a reply supplied in place of the model's
 MAX_QUOTED_CALLS = 16  # how many recent replies a request is searched for repeats of
@@ -279,6 +282,27 @@ class Resumption(NamedTuple):
     turns: int
 
 
+class Handover(NamedTuple):
+    """Records that a seeded random generator passed to another thread or step.
+
+    Attributes:
+        uses: How often each thread had used the generator, including the use that takes it over.
+            Threads that have not used it since its previous handover are omitted.
+        kept: How many characters of its state, as JSON, are those of its previous handover.
+        rest: The remainder of its state.
+        issued: How many calls the loop had made.
+        delivered: How many events the loop had received.
+    """
+
+    generator: str
+    thread: str
+    uses: tuple[tuple[str, int], ...]
+    kept: int
+    rest: str
+    issued: int
+    delivered: int
+
+
 @frozen
 class Record(IncrementalHistory[Entry]):
     """An immutable copy of a journal, or of a part of one.
@@ -296,14 +320,17 @@ class Record(IncrementalHistory[Entry]):
     resumptions: tuple[Resumption, ...] = ()
     earlier: tuple[Entry, ...] = field(default=(), eq=False, repr=False)
     kind: Kind = "loop"
+    handovers: tuple[Handover, ...] = ()
 
     def since(self, before: Self) -> Self | None:
         """Return the part added since `before`, or None if `before` is a different history."""
         part = super().since(before)
-        if part is None:
+        known = len(before.handovers)
+        if part is None or self.handovers[:known] != before.handovers:
             return None
         task = "" if before.task else self.task
-        return evolve(part, task=task, earlier=self.entries[: part.kept[0]])
+        earlier = self.entries[: part.kept[0]]
+        return evolve(part, task=task, earlier=earlier, handovers=self.handovers[known:])
 
     def then(self, part: Self) -> Self:
         """Return this journal followed by `part`, reversing `since`."""
@@ -314,6 +341,7 @@ class Record(IncrementalHistory[Entry]):
             task=task,
             forks=part.forks,
             resumptions=part.resumptions,
+            handovers=self.handovers + part.handovers,
         )
 
 
@@ -337,6 +365,7 @@ class Journal:
         untrack(*record.entries, *[entry.outcome for entry in record.entries], *record.events)
         self.addresses, self.task, self.forks = record.addresses, record.task, record.forks
         self.resumptions, self.kind = record.resumptions, record.kind
+        self.handovers = list(record.handovers)
         self.delivered = 0  # events delivered to this run so far
         # The number of entries before the first model call in flight, and the turns among them.
         # They are cached so that each turn does not scan all earlier ones.
@@ -515,7 +544,7 @@ class Journal:
         return Record(
             self.beginning, entries, events, dict(self.reads),
             addresses=self.addresses, task=self.task, forks=self.forks,
-            resumptions=self.resumptions, kind=self.kind,
+            resumptions=self.resumptions, kind=self.kind, handovers=tuple(self.handovers),
         )  # fmt: skip
 
     def committed(self) -> list[Entry]:
@@ -602,9 +631,14 @@ def truncated(record: Record, issued: int, delivered: int) -> Record:
     resumptions = tuple(
         resumption for resumption in record.resumptions if resumption.turns <= committed
     )
+    handovers = tuple(
+        handover
+        for handover in record.handovers
+        if handover.issued <= issued and handover.delivered <= delivered
+    )
     return evolve(
         record, entries=tuple(entries), events=record.events[:delivered], reads=reads, forks=forks,
-        resumptions=resumptions,
+        resumptions=resumptions, handovers=handovers,
     )  # fmt: skip
 
 

@@ -21,6 +21,7 @@ from quiesce.participants.rollouts.journal import (
     Event,
     Failure,
     Fork,
+    Handover,
     Kind,
     Reads,
     Record,
@@ -57,6 +58,7 @@ def encode_journal(record: Record, *, binary: bool = False) -> dict[str, Any]:
         **({"task": record.task} if record.task else {}),
         **({"forks": [tuple(fork) for fork in record.forks]} if record.forks else {}),
         **({"resumptions": list(map(tuple, record.resumptions))} if record.resumptions else {}),
+        **({"handovers": list(map(tuple, record.handovers))} if record.handovers else {}),
     }
 
 
@@ -151,6 +153,7 @@ def decode_journal(
             earlier,
             # Earlier releases stored no kind. Of their rollouts, only programs have no seed.
             saved.kind or ("loop" if seed else "program"),
+            saved.handovers,
         )
     except (msgspec.ValidationError, ValueError) as problem:
         raise ValueError(f"a journal is damaged: {problem}") from None
@@ -273,3 +276,4 @@ class _Journal(Struct, gc=False):
     forks: tuple[Fork, ...] = ()
     resumptions: tuple[Resumption, ...] = ()
     kind: Kind | None = None
+    handovers: tuple[Handover, ...] = ()

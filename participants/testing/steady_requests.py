@@ -25,7 +25,7 @@ class DeterministicRequest:
     """A clock and randomness fixed by a request's `number`, for the context variable `SESSION`."""
 
     def __init__(self, number: int) -> None:
-        beginning = Beginning(f"{number:064x}", AT_US, WALL_US + number * STEP_US)
+        beginning = Beginning(f"{number:066x}", AT_US, WALL_US + number * STEP_US)
         self._clock_and_random = ClockAndRandom(
             beginning, "check", lambda: (AT_US, WALL_US), Reads()
         )

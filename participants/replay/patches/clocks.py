@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import asyncio.base_events
 import asyncio.tasks
+import contextlib
 import ctypes
 import datetime
 import gc
@@ -15,17 +16,20 @@ import importlib
 import logging
 import os
 import random
-import sys
+import tempfile
 import threading
 import time
 import types
 import uuid
 from collections.abc import Callable, Iterator
+from contextvars import Context
+from functools import partial
 from typing import Any
 
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
-from quiesce.participants.replay.context import CURRENT, SESSION
+from quiesce.participants.replay.context import CURRENT, SESSION, STEP_GENERATORS
 from quiesce.participants.replay.patches.replacing import Wrap, replace
+from quiesce.participants.replay.seeding import Library
 
 US = 1_000_000
 # Microseconds from 1582, the epoch of UUID timestamps, to 1970.
@@ -38,6 +42,26 @@ _CLOCKS: dict[str, Callable[[ClockAndRandom], Any]] = {
     "monotonic_ns": lambda own: own.read_monotonic_us() * 1000,
     "perf_counter": lambda own: own.read_monotonic_us() / US,
     "perf_counter_ns": lambda own: own.read_monotonic_us() * 1000,
+}
+# These set or expose a generator's state, so later draws have to follow from that state alone.
+_SEEDING = frozenset(
+    {
+        "seed",
+        "getstate",
+        "setstate",
+        "get_state",
+        "set_state",
+        "get_bit_generator",
+        "set_bit_generator",
+    }
+)
+# The functions of `numpy.random` that use its global generator, but are not methods of it.
+_NUMPY_FUNCTIONS: dict[str, Callable[..., Any]] = {
+    "seed": lambda own, seed=None: _seed_numpy(own, seed),
+    "sample": lambda own, size=None: own.random_sample(size),
+    "ranf": lambda own, size=None: own.random_sample(size),
+    "get_bit_generator": lambda own: own._bit_generator,
+    "set_bit_generator": lambda own, bitgen: own.__init__(bitgen),
 }
 _lock = threading.Lock()
 _collecting: set[int] = set()  # threads in which the garbage collector is running
@@ -88,10 +112,12 @@ def install() -> None:
             asyncio.base_events.time = logging.time = real  # type: ignore[attr-defined]
             _patch_datetime()
             replace(*_stdlib_patches())
-        if "numpy" in sys.modules:
-            # numpy imports this lazily. `default_rng()` gets its seed from `secrets`.
-            module = importlib.import_module("numpy.random")
-            replace(*_random_patches(module, module.mtrand._rand, lambda sources: sources.numpy))
+            vars(tempfile)["_Random"] = _tempfile_generator
+            # A run that imported numpy itself would lose its seed when the next run patched it.
+            # `default_rng()` needs no patch, because it gets its seed from `secrets`.
+            with contextlib.suppress(ImportError):
+                module = importlib.import_module("numpy.random")
+                replace(*_random_patches(module, module.mtrand._rand, "numpy"))
         _install_gc_callbacks()
 
 
@@ -102,11 +128,10 @@ def _stdlib_patches() -> Iterator[tuple[Any, str, Wrap]]:
     for name in ("gmtime", "localtime", "ctime"):
         yield time, name, _default_to_now
     yield time, "strftime", _strftime
-    yield from _random_patches(random, vars(random)["_inst"], lambda sources: sources.random)
+    yield from _random_patches(random, vars(random)["_inst"], "random")
     yield random.Random, "seed", _seed
-    drawn = _patch_with(lambda sources, size, /: sources.random.randbytes(size))
-    yield os, "urandom", drawn
-    yield random, "_urandom", drawn  # used by SystemRandom and secrets
+    yield os, "urandom", _urandom
+    yield random, "_urandom", _urandom  # used by SystemRandom and secrets
     yield uuid, "uuid1", _patch_with(_uuid1)
     yield asyncio.tasks, "as_completed", _as_completed
     yield asyncio, "as_completed", _as_completed
@@ -192,25 +217,91 @@ def _as_completed(real: Any) -> Any:
 # -- randomness ------------------------------------------------------------------------------------
 
 
+def _entropy_sources() -> ClockAndRandom | None:
+    """Return `current_sources`, but None in forked processes, which would all draw the same."""
+    sources = current_sources()
+    if sources is None or sources.seeded.is_single_stream:
+        return sources
+    return None if sources.seeded.is_in_child_process else sources
+
+
 def _random_patches(
-    module: Any, generator: Any, run_generator: Callable[[ClockAndRandom], Any]
+    module: Any, generator: Any, library: Library
 ) -> Iterator[tuple[Any, str, Wrap]]:
-    """Yield patches for a module's functions that are methods of its global generator."""
+    """Yield patches for a module's functions that use its global generator."""
     for name in module.__all__:
         if getattr(getattr(module, name), "__self__", None) is generator:
-            yield module, name, _patch_with(_method(run_generator, name))
+            yield module, name, partial(_global_function, library, name)
+    for name in _NUMPY_FUNCTIONS if library == "numpy" else ():
+        yield module, name, partial(_global_function, library, name)
 
 
-def _method(generator: Callable[[ClockAndRandom], Any], name: str) -> Callable[..., Any]:
-    """Return a function that calls the method `name` on a run's own random generator."""
-    return lambda sources, *args, **kwargs: getattr(generator(sources), name)(*args, **kwargs)
+def _global_function(library: Library, name: str, real: Any) -> Any:
+    """Return the replacement for a function such as `random.choice` or `numpy.random.seed`."""
+    special = _NUMPY_FUNCTIONS.get(name) if library == "numpy" else None
+
+    def function(*args: Any, **kwargs: Any) -> Any:
+        sources = _entropy_sources()
+
+        def call(generator: Any) -> Any:
+            if generator is None:
+                if sources is None:
+                    return real(*args, **kwargs)
+                generator = getattr(sources, library)
+            method = partial(special, generator) if special else getattr(generator, name)
+            return method(*args, **kwargs)
+
+        user = STEP_GENERATORS.get() if sources is None else (sources.seeded, sources.name)
+        if user is None or threading.get_ident() in _collecting:
+            return real(*args, **kwargs)
+        seeded, thread = user
+        if seeded.is_single_stream:
+            return real(*args, **kwargs) if special else call(None)
+        if seeded.is_in_child_process:
+            return real(*args, **kwargs)
+        if name in ("seed", "setstate", "set_state"):
+            # SciPy and scikit-learn draw from the process's generator without these functions.
+            Context().run(real, *args, **kwargs)
+        return seeded.of(library).use(thread, call, seeds=name in _SEEDING)
+
+    return function
+
+
+def _seed_numpy(generator: Any, seed: Any) -> None:
+    """Implement `numpy.random.seed`, which unlike the method accepts any bit generator."""
+    bits = generator._bit_generator
+    if type(bits).__name__ == "MT19937":
+        generator.seed(seed)
+    else:
+        bits.state = type(bits)(seed).state
+
+
+def _urandom(real: Any) -> Any:
+    """Make `os.urandom` draw from the run's own stream, which no seed affects."""
+
+    def urandom(size: int, /) -> Any:
+        sources = _entropy_sources()
+        return real(size) if sources is None else sources.random.randbytes(size)
+
+    return urandom
+
+
+def _tempfile_generator() -> random.Random:
+    """Create the generator of temporary names, which belongs to the process and to no run.
+
+    It would otherwise use up numbers of whichever run comes first, which is another in a replay.
+    """
+    sources = current_sources()
+    if sources is not None and sources.seeded.is_single_stream:
+        return random.Random()
+    return Context().run(random.Random)
 
 
 def _seed(real: Any) -> Any:
     """Make an unseeded `random.Random()` take its seed from the run."""
 
     def seed(self: Any, a: Any = None, version: int = 2) -> None:
-        sources = current_sources() if a is None else None
+        sources = _entropy_sources() if a is None else None
         real(self, a if sources is None else sources.random.getrandbits(256), version)
 
     return seed

@@ -19,6 +19,7 @@ from quiesce.participants.replay.context import (
     GUARD,
     IN_POOLS,
     SESSION_IN_POOLS,
+    STEP_GENERATORS,
     calling_run,
 )
 from quiesce.participants.replay.patches.replacing import replace
@@ -33,7 +34,7 @@ def _submit(real: Any) -> Any:
     """Wrap `ThreadPoolExecutor.submit` so that the work is attributed to its caller."""
 
     def submit(self: ThreadPoolExecutor, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if SESSION_IN_POOLS.get():
+        if SESSION_IN_POOLS.get() or STEP_GENERATORS.get():
             fn = partial(copy_context().run, fn)
         work = real(self, _as_job_of_run(fn), *args, **kwargs)
         if (in_pools := IN_POOLS.get()) is not None:

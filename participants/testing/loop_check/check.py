@@ -53,7 +53,7 @@ from quiesce.participants.testing.one_rollout import (
 )
 from quiesce.participants.testing.steady_requests import deterministic
 
-BEGINNING = Beginning(seed="5eed" * 16, at_us=1_000_000, wall_us=1_700_000_000_000_000)
+BEGINNING = Beginning(seed="5eed" * 17, at_us=1_000_000, wall_us=1_700_000_000_000_000)
 STEP_US = 1000  # how far the clock advances with each event, unless a timer needs more
 # How long to wait for a silent thread, which may itself be waiting for another event.
 PATIENCE_S = 0.5

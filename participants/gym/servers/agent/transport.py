@@ -27,7 +27,7 @@ from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.context import CURRENT, JOB, submit_to_loop
 from quiesce.participants.replay.digests import BodyDigests
 from quiesce.participants.replay.patches.replacing import report_websocket
-from quiesce.participants.replay.steps import context_outside_runs
+from quiesce.participants.replay.steps import context_of_step
 from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpts
 from quiesce.participants.rollouts.journal import STEP, Address, Entry, Failure, ReplayMismatch
@@ -279,7 +279,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         `work` does internally.
         """
         entry = self._issue_step(name, digest)
-        context = context_outside_runs()
+        context = context_of_step(self._run.scheduler.seeded, entry.number)
         return await self._outcome_of(entry, lambda: self.calls.begin_step(entry, work, context))
 
     def step_now(
@@ -291,7 +291,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         """
         entry = self._issue_step(name, digest)
         if entry.outcome is None:
-            outcome = context_outside_runs().run(work)
+            outcome = context_of_step(self._run.scheduler.seeded, entry.number).run(work)
             self.calls.settle(entry, outcome)
             return outcome
         return entry.outcome
