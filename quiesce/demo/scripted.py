@@ -17,6 +17,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from attrs import evolve
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
@@ -64,6 +65,7 @@ class Scripted:
         body = await request.json()
         generation = await self._generate(body, body["messages"])
         if body.get("stream"):
+            generation = evolve(generation, include_usage=chat.includes_usage(body))
             events = b"".join(map(event_of, chat.events(generation)))
             return Response(events, media_type="text/event-stream")
         return JSONResponse(completion(generation))

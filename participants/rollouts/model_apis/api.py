@@ -72,12 +72,14 @@ class Generation:
     Attributes:
         number: The position of the model call in its rollout, from 1. The reply's ids and
             timestamps derive from it, so that each attempt of a loop receives the same reply.
+        include_usage: Whether the request asked for a last stream event that has no choices.
     """
 
     number: int
     model: str
     text: str
     tool_calls: Sequence[ToolCall] = ()
+    include_usage: bool = False
 
     @property
     def only_text(self) -> str:

@@ -189,6 +189,11 @@ def reply(generation: Generation) -> dict[str, Any]:
     }
 
 
+def includes_usage(request: Mapping[str, Any]) -> bool:
+    """Return whether the request asks for a stream event that has only the usage."""
+    return bool(mapping(request.get("stream_options")).get("include_usage"))
+
+
 def events(generation: Generation) -> Iterator[dict[str, Any] | str]:
     """Yield the stream events of a scripted reply."""
     chunk = head(generation, "chat.completion.chunk")
@@ -196,8 +201,11 @@ def events(generation: Generation) -> Iterator[dict[str, Any] | str]:
     yield chunk | {"choices": [first]}
     calls = [{"index": n} | tool_call(*call) for n, call in enumerate(generation.numbered_calls())]
     delta = ({"content": generation.text} if generation.text else {}) | {"tool_calls": calls}
-    yield chunk | {"choices": [_choice(generation, delta=delta)]}
-    yield chunk | {"choices": [], "usage": usage(generation)}
+    choices = [_choice(generation, delta=delta)]
+    if generation.include_usage:
+        yield chunk | {"choices": choices}
+        choices = []
+    yield chunk | {"choices": choices, "usage": usage(generation)}
     yield DONE
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import httpx
 
-from quiesce.participants.rollouts.model_apis import PATHS, UNKNOWN, api_of
+from quiesce.participants.rollouts.model_apis import PATHS, UNKNOWN, api_of, chat
 from quiesce.participants.rollouts.model_apis.api import (
     Action,
     Generation,
@@ -37,7 +37,8 @@ def response_to(
         )
     calls = [action] if isinstance(action, ToolCall) else [] if isinstance(action, str) else action
     text = action if isinstance(action, str) else ""
-    generation = Generation(number, str(request.get("model", "")), text, calls)
+    include_usage = chat.includes_usage(request)
+    generation = Generation(number, str(request.get("model", "")), text, calls, include_usage)
     streams = api.streams(request)
     pieces = list(api.events(generation)) if streams else [api.reply(generation)]
     if not tokens:

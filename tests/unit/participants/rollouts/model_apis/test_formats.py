@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from quiesce.participants.rollouts.model_apis import APIS, UNKNOWN, api_of
+from quiesce.participants.rollouts.model_apis.scripted import response_to
 from tests.replies import GENERATION
 
 each = pytest.mark.parametrize("known", APIS, ids=lambda known: known.name)
@@ -47,3 +50,12 @@ def test_each_added_reply_field_maps_to_a_known_request_option(known):
     for field, asks in known.brought.items():
         assert asks & (names | most.keys()), field
     assert known.asks[-1] == {}, "the last request is the loop's own"
+
+
+@pytest.mark.parametrize("include_usage", [False, True])
+def test_a_scripted_stream_has_an_event_without_choices_only_on_request(include_usage):
+    request = {"stream": True, "stream_options": {"include_usage": include_usage}}
+    lines = response_to("/v1/chat/completions", request, "hi", 1).text.splitlines()
+    events = [json.loads(line.removeprefix("data:")) for line in lines if "{" in line]
+    assert sum(not event["choices"] for event in events) == include_usage
+    assert events[-1]["usage"]["completion_tokens"] == 1
