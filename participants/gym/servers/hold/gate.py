@@ -494,7 +494,9 @@ class ServerGate:
     def _wrong_phase(self, name: str) -> Refused:
         """Return the error for a message that the current phase does not allow."""
         why = (
-            "It may have restarted since the others were paused." if self.phase == hold.OPEN else ""
+            " It may have restarted since the others were paused."
+            if self.phase == hold.OPEN
+            else ""
         )
         return Refused(
             wire.INVALID_PHASE, f"Cannot {name} while the server's phase is {self.phase}.{why}"
