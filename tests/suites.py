@@ -40,6 +40,7 @@ INTEGRATION = (
     "tests/model/test_watchdog.py",
     "tests/recovery/",
     "tests/released/test_coding_agents.py",
+    "tests/released/test_jobs.py",
     "tests/released/test_programs.py",
     "tests/samples/",
     "tests/security/test_sandboxes.py",
