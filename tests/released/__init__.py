@@ -7,9 +7,11 @@ Each release has a folder:
     programs/       programs, each with what it had saved when it was killed
     agents/         programs that need an agent framework
     demos/          demos, each with what it had saved when it was killed
+    jobs/           the same for `Job`, `LocalJob`, `quiesce run` and the README's programs
+    terminals/      the same for a job with containers
 
-`python -m tests.released NAME` uses the current code to write the folder of a new release. Without
-a name it writes only `unreleased`, which is one root in the current snapshot format.
+`python -m tests.released COMMIT` writes the folder of a new release. Without a commit it writes
+only `unreleased`, which is one root in the current snapshot format.
 """
 
 from __future__ import annotations
@@ -18,8 +20,12 @@ import lzma
 import tarfile
 from pathlib import Path
 
+import pytest
+
+pytest.register_assert_rewrite("tests.released.jobs")
+
 HERE = Path(__file__).parent
-RELEASES = ["e2608ce", "d18611c9"]  # The oldest release comes first.
+RELEASES = ["e2608ce", "d18611c9", "8ccfb996"]  # The oldest release comes first.
 UNRELEASED = HERE / "unreleased" / "roots" / "whole"
 # These files are not archived, because they are specific to the old processes and their disk.
 GONE = {

@@ -1,7 +1,11 @@
-"""`python -m tests.released NAME` archives what the current code writes, for later releases.
+"""`python -m tests.released COMMIT [PATTERN...]` archives what a release writes, for later ones.
 
-The programs and demos come from the previous release. This needs the demo's environment. For the
-NeMo Gym demos, set QUIESCE_GYM_PYTHON to an interpreter that has NeMo Gym.
+It writes the missing files of the release's folder, or those of them that match a pattern such as
+'jobs/*'. Jobs and terminals run the commit's code from git, so they can be added at any time. The
+rest needs a checkout with the commit's packages. Programs and demos come from earlier releases.
+
+This needs the demo's environment. For the NeMo Gym demos, set QUIESCE_GYM_PYTHON to an interpreter
+that has NeMo Gym. Terminals need root and `make .venv-containers/ready`.
 """
 
 from __future__ import annotations
@@ -9,68 +13,114 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 
 from attrs import evolve
 
 from quiesce.demo.options import NEMO_GYM, Options
+from tests.fresh import PACKAGES, REPOSITORY
 from tests.nemo_gym.conftest import GYM_PYTHON
-from tests.released import GONE, HERE, RELEASES, UNRELEASED, pack, unpack
+from tests.released import GONE, HERE, UNRELEASED, kept, pack, record_jobs, roots, unpack
 from tests.released.demos import OPTIONS, RESTORED, between
+from tests.released.image import load_image
 from tests.released.programs import Job, play
-from tests.released.roots import JOBS, write
 from tests.released.surface import surface
+from tests.terminal.containers import private_engines
+
+# A writer takes the path to write and an empty temporary folder.
+Writer = Callable[[Path, Path], None]
 
 
-@contextmanager
-def unpacked(archive: Path) -> Iterator[tuple[Path, Path]]:
-    """Yield a temporary folder with the archive's contents, and a second, empty one."""
-    with tempfile.TemporaryDirectory() as temporary:
-        before, now = Path(temporary, "before"), Path(temporary, "now")
-        now.mkdir()
-        unpack(archive, before)
-        yield before, now
+def write_surface(target: Path, scratch: Path) -> None:
+    target.write_text(json.dumps(surface(), indent=1) + "\n")
 
 
-def main(name: str) -> None:
-    release, before = HERE / name, HERE / RELEASES[-1]
-    for kind in ("agents", "programs", "demos"):
-        (release / kind).mkdir(parents=True)
-    (release / "surface.json").write_text(json.dumps(surface(), indent=1) + "\n")
-    for root in JOBS:
-        with tempfile.TemporaryDirectory() as folder:
-            write(root, release / "roots" / root, Path(folder))
-    for archive in (*before.glob("programs/*"), *before.glob("agents/*")):
-        with unpacked(archive) as (program, folder):
-            play(Job.load(program), program, folder)
-            pack(folder, release / archive.relative_to(before))
-    for archive in before.glob("demos/*"):
-        with unpacked(archive) as (demo, folder):
-            shutil.copy(demo / OPTIONS, folder)
-            options = Options(**json.loads((demo / OPTIONS).read_text()))
-            if options.env.startswith(NEMO_GYM):
-                options = evolve(options, gym_python=os.environ[GYM_PYTHON])
-            between(folder, options).first()
-            copy = folder.with_name("copy")
-            shutil.copytree(folder, copy, ignore=shutil.ignore_patterns(*GONE))
-            with (life := between(copy, options)).alive(1):
-                (folder / RESTORED).write_text(json.dumps(life.restored()))
-            pack(folder, release / "demos" / archive.name)
-    print(f"{release}: add {name!r} to RELEASES, and commit it")
+def write_program(earlier: Path, target: Path, scratch: Path) -> None:
+    unpack(earlier, program := scratch / "before")
+    job = Job.load(program)
+    if job.before:  # Otherwise it has saved nothing, and the earlier archive tests the same.
+        play(job, program, scratch / "now")
+        pack(scratch / "now", target)
+
+
+def write_demo(earlier: Path, target: Path, scratch: Path) -> None:
+    unpack(earlier, demo := scratch / "before")
+    (folder := scratch / "now").mkdir()
+    shutil.copy(demo / OPTIONS, folder)
+    options = Options(**json.loads((demo / OPTIONS).read_text()))
+    if options.env.startswith(NEMO_GYM):
+        options = evolve(options, gym_python=os.environ[GYM_PYTHON])
+    between(folder, options).first()
+    copy = folder.with_name("copy")
+    shutil.copytree(folder, copy, ignore=shutil.ignore_patterns(*GONE))
+    with (life := between(copy, options)).alive(1):
+        (folder / RESTORED).write_text(json.dumps(life.restored()))
+    pack(folder, target)
+
+
+def write_job(source: Path, name: str, target: Path, scratch: Path) -> None:
+    if name in record_jobs.README_JOBS:
+        record_jobs.play_and_kill_readme(name, scratch / "now", source)
+    else:
+        record_jobs.play_and_kill(record_jobs.JOBS[name], scratch / "now", source)
+    record_jobs.archive_job(scratch / "now", source, target)
+
+
+def write_container(source: Path, target: Path, scratch: Path) -> None:
+    with private_engines():
+        load_image()
+        record_jobs.play_and_kill(record_jobs.CONTAINER, scratch / "now", source)
+        record_jobs.archive_job(scratch / "now", source, target)
+
+
+def writers(commit: str, source: Path) -> dict[str, Writer]:
+    """Return the writer of each file that this checkout can write for the commit."""
+    found: dict[str, Writer] = {}
+    for name in (*record_jobs.JOBS, *record_jobs.README_JOBS):
+        found[f"jobs/{name}.tar.xz"] = partial(write_job, source, name)
+    found["terminals/container.tar.xz"] = partial(write_container, source)
+    if subprocess.call(["git", "diff", "--quiet", commit, "--", *PACKAGES], cwd=REPOSITORY):
+        print(f"The packages differ from {commit}, so only jobs and terminals can be written.")
+        return found
+    found["surface.json"] = write_surface
+    for name in roots.JOBS:
+        found[f"roots/{name}"] = partial(roots.write, name)
+    for kind in ("programs", "agents", "demos"):
+        write = write_demo if kind == "demos" else write_program
+        found |= {f"{kind}/{path.name}": partial(write, path) for path in kept(f"{kind}/*")}
+    return found
+
+
+def main(commit: str, *patterns: str) -> None:
+    with tempfile.TemporaryDirectory() as source:
+        record_jobs.check_out(commit, Path(source))
+        known = writers(commit, Path(source))
+        for pattern in patterns or ["*"]:
+            if not (names := [name for name in known if fnmatch(name, pattern)]):
+                sys.exit(f"No file matches {pattern}. Choose from {', '.join(known)}.")
+            for name in names:
+                if not (target := HERE / commit / name).exists():
+                    print(f"Recording {name}.", flush=True)
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    with tempfile.TemporaryDirectory() as scratch:
+                        known[name](target, Path(scratch))
+    print(f"{HERE / commit}: add {commit!r} to RELEASES, and commit it")
 
 
 def write_unreleased() -> None:
     shutil.rmtree(UNRELEASED, ignore_errors=True)
     with tempfile.TemporaryDirectory() as folder:
-        write(UNRELEASED.name, UNRELEASED, Path(folder))
+        roots.write(UNRELEASED.name, UNRELEASED, Path(folder))
 
 
 if __name__ == "__main__":
     if sys.argv[1:]:
-        main(sys.argv[1])
+        main(*sys.argv[1:])
     else:
         write_unreleased()

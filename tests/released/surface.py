@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import ast
 import enum
 import functools
@@ -39,6 +40,10 @@ def surface() -> dict[str, Any]:
         "defaults": asdict(Config()),
         "commands": commands(),
         "routes": routes(),
+        "argument_defaults": {
+            name: argument_defaults(module, _public(module)) for name, module in modules().items()
+        },
+        "flag_defaults": flag_defaults(),
     }
 
 
@@ -50,6 +55,30 @@ def modules() -> dict[str, Any]:
 
 def names_of(module: Any, names: Iterable[str]) -> Names:
     return {name: _told(getattr(module, name)) for name in sorted(names) if hasattr(module, name)}
+
+
+def argument_defaults(module: Any, names: Iterable[str]) -> dict[str, str]:
+    """Return the literal defaults of these functions and classes, and of the classes' methods."""
+    things = {name: getattr(module, name, None) for name in sorted(names)}
+    for name, kind in list(things.items()):
+        if inspect.isclass(kind):
+            things |= {f"{name}.{member}": getattr(kind, member, None) for member in _members(kind)}
+    found = {}
+    for name, thing in things.items():
+        is_ours = (getattr(thing, "__module__", None) or "").startswith("quiesce")
+        if is_ours and _signature(thing) not in (None, ENUM_CALL):
+            for parameter in inspect.signature(thing).parameters.values():
+                if literal := _literal(parameter.default):
+                    found[f"{name}({parameter.name})"] = literal
+    return found
+
+
+def _literal(value: object) -> str | None:
+    """Return the value's source if it is a literal, which reads the same in every process."""
+    with suppress(ValueError, SyntaxError):
+        ast.literal_eval(repr(value))
+        return repr(value)
+    return None
 
 
 def pickled() -> dict[str, str]:
@@ -129,6 +158,19 @@ def commands() -> dict[str, Any]:
     """Return each command's options from its help, with their choices, metavar or None."""
     names = re.findall(r"^    ([a-z]\S*)(?: \((\S+)\))?", _help(), re.MULTILINE)
     return {name: _options(_help(name)) for both in names for name in both if name}
+
+
+def flag_defaults() -> dict[str, str | None]:
+    """Return every spelling of each command's flags, with its default if that is a literal."""
+    found = {}
+    for command in commands():
+        with mock.patch.object(argparse.ArgumentParser, "print_help", autospec=True) as print_help:
+            _help(command)
+        for action in print_help.call_args.args[0]._actions:
+            if action.dest != "help":
+                for flag in action.option_strings:
+                    found[f"{command} {flag}"] = _literal(action.default)
+    return found
 
 
 def _help(*command: str) -> str:

@@ -1,7 +1,14 @@
 """Finished rollouts that a release kept can still be read, with their journals and tokens."""
 
+import json
+from collections import Counter
+
+import pytest
+
 from quiesce.rollouts import conversation, read
-from tests.released import HERE, unpack
+from tests.released import HERE, kept, named, unpack
+from tests.released.jobs import Recording
+from tests.released.model import reply_to
 
 
 def test_kept_rollouts_of_format_1_are_read_completely(tmp_path):
@@ -12,3 +19,22 @@ def test_kept_rollouts_of_format_1_are_read_completely(tmp_path):
     ]
     assert [round(14 * one.result["reward"]) for one in histories] == [3, 5, 1, 5]
     assert all(one.task and conversation(one) for one in histories)
+
+
+@pytest.mark.parametrize("archive", kept("jobs/play.*") + kept("jobs/run.*"), ids=named)
+def test_kept_and_unfinished_rollouts_of_a_job_are_read_completely(archive, tmp_path):
+    unpack(archive, tmp_path)
+    recording = Recording.read(tmp_path)
+    histories = {
+        "{name}/{generation}".format(**history.task): history
+        for history in read(tmp_path / "job", forkable=True)
+        if history.turns
+    }
+    turns = Counter(call[0] for call in recording.saved)
+    assert {name: history.turns for name, history in histories.items()} == turns
+    assert {name: len(history.rows) for name, history in histories.items()} == turns
+    results = {name: history.result for name, history in histories.items() if history.finished}
+    assert results == {name: json.loads(row["result"]) for name, row in recording.rows.items()}
+    for *texts, _ in recording.saved:
+        turn = conversation(histories[texts[0]])["turns"][len(texts) // 2]
+        assert reply_to(texts) in json.dumps(turn)

@@ -30,12 +30,21 @@ def test_a_module_has_all_its_names(release: str, module: str) -> None:
     before = BEFORE[release]["modules"][module]
     now = surface.names_of(importlib.import_module(module), before)
     assert list(lacking(now, before, module)) == []
+    defaults = BEFORE[release].get("argument_defaults", {}).get(module, {})
+    defaults_now = surface.argument_defaults(importlib.import_module(module), before)
+    assert {name: defaults_now.get(name) for name in defaults} == defaults
 
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_commands_and_the_routes_still_exist(release: str) -> None:
     assert list(lacking(surface.commands(), BEFORE[release]["commands"], "quiesce")) == []
     assert list(lacking(surface.routes(), BEFORE[release]["routes"], "routes")) == []
+
+
+@pytest.mark.parametrize("release", [name for name in BEFORE if "flag_defaults" in BEFORE[name]])
+def test_flags_keep_their_spellings_and_defaults(release: str) -> None:
+    before = BEFORE[release]["flag_defaults"]
+    assert {flag: one for flag, one in surface.flag_defaults().items() if flag in before} == before
 
 
 # This default differs on purpose from the releases', in which one straggler aborted the whole save.

@@ -1,0 +1,205 @@
+"""Runs an archived job in a process of its own, and checks what it delivers and requests.
+
+An archive has the user's code, the job's folder, and a `Recording`. Nothing here knows a stored
+format, and the right results follow from the tasks and the model alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from attrs import asdict, field, frozen
+
+from tests.docs.snippets import prints_as_said
+from tests.fresh import REPOSITORY
+from tests.jobs.model import served
+from tests.jobs.support import descendants, wait_until_gone
+from tests.released.model import PARTIAL_TOKENS, Model, logprob_of, reply_to, tokens_of
+
+RECORDING = "recording.json"
+OUTPUT = "output.txt"
+README_PROGRAM = "train.py"
+MODEL_URL = re.compile(r"http://127\.0\.0\.1:\d+/v1")
+LIMIT_S = 240.0  # This limit only catches hangs.
+
+
+@frozen(kw_only=True)
+class Recording:
+    """How to continue a job, and what it had done when it was killed.
+
+    Attributes:
+        command: Python's arguments, in which `{model}` stands for the model's URL.
+        saved: The model calls that were saved, and so must not be repeated.
+        held: The model calls that were in flight.
+        prints: For a program of the README, the output that the README promises.
+        remaining: For such a program, the calls that an undisturbed run makes besides `saved`.
+        rows: The rows of the finished rollouts by name, as the release itself read them back.
+    """
+
+    command: Sequence[str]
+    token_mode: bool = False
+    saved: Sequence[list[str]] = ()
+    held: Sequence[list[str]] = ()
+    prints: str = ""
+    remaining: Sequence[list[str]] = ()
+    rows: dict[str, Any] = field(factory=dict)
+
+    @classmethod
+    def read(cls, folder: Path) -> Recording:
+        return cls(**json.loads((folder / RECORDING).read_text()))
+
+    def write(self, folder: Path) -> None:
+        (folder / RECORDING).write_text(json.dumps(asdict(self)))
+
+
+@frozen
+class RunningJob:
+    folder: Path
+    process: subprocess.Popen[bytes]
+
+    def output(self) -> str:
+        return (self.folder / OUTPUT).read_text()
+
+    def wait_for(self, condition: Callable[[], object]) -> None:
+        deadline_s = time.monotonic() + LIMIT_S
+        while not condition():
+            assert self.process.poll() is None, self.output()
+            assert time.monotonic() < deadline_s, self.output()
+            time.sleep(0.05)
+
+    def wait_until_held(self, model: Model, count: int) -> None:
+        """Wait until this many rollouts have played all the turns that the model allows."""
+        self.wait_for(lambda: sum(len(c) // 2 > model.max_turns for c in model.held) >= count)
+
+    def save(self) -> None:
+        self.process.send_signal(signal.SIGUSR1)
+        self.wait_for((self.folder / "saved").exists)
+        (self.folder / "saved").unlink()
+
+    def finish(self) -> str:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.process.wait(LIMIT_S)
+        assert self.process.returncode == 0, self.output()
+        return self.output()
+
+
+@contextlib.contextmanager
+def running(
+    folder: Path, command: Sequence[str], model: Model, source: Path = REPOSITORY
+) -> Iterator[RunningJob]:
+    """Run a job with the quiesce in `source`, and end all its processes with SIGKILL."""
+    with served(model.app) as address, (folder / OUTPUT).open("w") as output:
+        url = f"{address}/v1"
+        if (program := folder / README_PROGRAM).exists():
+            program.write_text(MODEL_URL.sub(url, program.read_text()))
+        process = subprocess.Popen(
+            [sys.executable, *(word.replace("{model}", url) for word in command)],
+            cwd=folder,
+            env=os.environ | {"PYTHONPATH": str(source), "MODEL": url},
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+        )
+        try:
+            yield RunningJob(folder, process)
+        finally:
+            pids = [process.pid, *descendants(process.pid)] if process.poll() is None else []
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            process.wait()
+            wait_until_gone(pids)
+
+
+def read_lines(path: Path) -> list[Any]:
+    return [json.loads(line) for line in path.read_text().splitlines()]
+
+
+def delivered(folder: Path) -> dict[str, Any]:
+    """Return what the trainer has received or `quiesce run` has written, by rollout name."""
+    [path] = folder.rglob("results.jsonl")
+    rollouts = read_lines(path)
+    if path.parent != folder:
+        rollouts = [row | {"result": json.loads(row["result"]), "row": row} for row in rollouts]
+    by_name = {rollout["result"]["texts"][0]: rollout for rollout in rollouts}
+    assert len(by_name) == len(rollouts), "A rollout was delivered twice."
+    return by_name
+
+
+def finish_and_check(folder: Path, source: Path = REPOSITORY) -> str:
+    """Continue a job to its end, check its results and its model calls, and return its output."""
+    recording = Recording.read(folder)
+    model = Model(token_mode=recording.token_mode)
+    with running(folder, recording.command, model, source) as job:
+        output = job.finish()
+    print(output)
+    if recording.prints:
+        assert prints_as_said(output, recording.prints)
+        # Rollouts with equal hands make equal calls, so only the counts reveal a repetition.
+        assert sorted(model.answered) == sorted(recording.remaining)
+        return output
+
+    rollouts = delivered(folder)
+    _check_calls(recording, model.answered, rollouts)
+    for name, row in recording.rows.items():
+        assert {column: rollouts[name]["row"][column] for column in row} == row
+    for task in read_lines(folder / "tasks.jsonl"):
+        for generation, turns in enumerate(task["turns"]):
+            _check_rollout(rollouts.pop(f"{task['name']}/{generation}"), task, turns)
+    assert not rollouts
+    return output
+
+
+def _check_calls(recording: Recording, answered: list[list[str]], rollouts: dict[str, Any]) -> None:
+    saved_turns = {(call[0], len(call)) for call in recording.saved}
+    repeated = [call for call in answered if (call[0], len(call)) in saved_turns]
+    assert not repeated, "The model was asked for saved turns."
+    conversations = [rollout["result"]["texts"] for rollout in rollouts.values()]
+    prompts = {tuple(texts[:end]) for texts in conversations for end in range(1, len(texts), 2)}
+    assert {tuple(call[:-1]) for call in (*recording.saved, *answered)} == prompts
+    if recording.token_mode:
+        for *texts, _ in recording.held:
+            prefixes = [call[-1] for call in answered if call[:-1] == texts]
+            assert prefixes == [reply_to(texts)[:PARTIAL_TOKENS]]
+
+
+def _check_rollout(rollout: dict[str, Any], task: dict[str, Any], turns: int) -> None:
+    texts = rollout["result"]["texts"]
+    assert len(texts) == 1 + 2 * turns
+    total = 0
+    seeded = random.Random(task.get("seed"))
+    for index in range(1, len(texts), 2):
+        assert texts[index] == reply_to(texts[:index])
+        total += int(texts[index][0])
+        observed, *draws = texts[index + 1].split()
+        assert observed == str(total)
+        if task.get("sources") == "random":
+            assert draws == [str(seeded.random())]
+    assert rollout["reward"] == total
+    if task.get("sources") == "all":
+        draws = [draw for text in texts[2::2] for draw in text.split()[1:7]]
+        assert len(set(draws)) == len(draws), "A random generator has started again."
+    if "trajectory" in rollout:
+        _check_trajectory(rollout["trajectory"], texts, rollout["step"])
+
+
+def _check_trajectory(trajectory: dict[str, Any], texts: list[str], step: int) -> None:
+    assert trajectory["prompt_ids"] == tokens_of(texts[:1])
+    assert trajectory["completion_ids"] == tokens_of(texts[1:-1])[:-1]
+    columns = [trajectory[key] for key in ("completion_ids", "logprobs", "policy_versions", "mask")]
+    sampled = [values for *values, mask in zip(*columns, strict=True) if mask]
+    assert bytes(token for token, _, _ in sampled).decode() == "".join(texts[1::2])
+    for token, logprob, version in sampled:
+        assert logprob == logprob_of(token, version)
+        assert step - 2 <= version < step

@@ -1,0 +1,186 @@
+"""Starts jobs with a release's own code, which comes from git, and kills them in mid-rollout."""
+
+from __future__ import annotations
+
+import io
+import json
+import shlex
+import shutil
+import subprocess
+import tarfile
+import tempfile
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from attrs import evolve, frozen
+
+from quiesce.rollouts import read
+from tests.docs.snippets import commands, snippets
+from tests.fresh import PACKAGES, REPOSITORY
+from tests.released import HERE, pack, unpack
+from tests.released.jobs import (
+    MODEL_URL,
+    OUTPUT,
+    README_PROGRAM,
+    Recording,
+    delivered,
+    finish_and_check,
+    running,
+)
+from tests.released.model import Model
+
+SAVED_TURNS = 2
+# These are the turns of each group's two rollouts. Those with more than SAVED_TURNS get stuck.
+FINISHED = [1, 2]
+HALF_FINISHED = [2, 4]
+UNFINISHED = [4, 5]
+
+
+def tasks_with(*groups: list[int]) -> list[dict[str, Any]]:
+    return [{"name": f"task{n}", "turns": turns} for n, turns in enumerate(groups)]
+
+
+ONE_STEP = tasks_with(FINISHED, HALF_FINISHED, UNFINISHED)
+# Step 1 has a checkpoint, step 2 has none, step 3 is half played, and step 5 has not started.
+FIVE_STEPS = tasks_with(*[FINISHED] * 7, HALF_FINISHED, *[UNFINISHED] * 5)
+RANDOM_TASKS = [
+    {"name": "unseeded", "turns": UNFINISHED, "sources": "all"},
+    {"name": "seeded", "turns": UNFINISHED, "sources": "random", "seed": 7},
+    {"name": "seeded-and-mixed", "turns": UNFINISHED, "sources": "all", "seed": 7},
+]
+RUN = (
+    "-m quiesce run tasks.jsonl --agent agents:with_tool --tool counter=agents:counter "
+    "--forkable counter --model {model} -n 2 --concurrency 6 --token-ids --out job"
+)
+
+
+@frozen
+class Scenario:
+    """A job, and the moment at which it is killed.
+
+    Attributes:
+        held: How many rollouts are then waiting for the model.
+        logs_a_turn: Whether they play one more turn after the last snapshot.
+        restores_log: Whether a restore must keep that turn.
+    """
+
+    command: str
+    tasks: Sequence[dict[str, Any]]
+    held: int
+    token_mode: bool = False
+    logs_a_turn: bool = False
+    restores_log: bool = False
+
+
+JOBS = {
+    "play": Scenario("trainer.py play", FIVE_STEPS, 3),
+    "stream": Scenario("trainer.py stream", FIVE_STEPS, 9),
+    "run": Scenario(RUN, FIVE_STEPS, 5),
+    "bucket": Scenario("trainer.py bucket", FIVE_STEPS, 3),
+    "token_mode": Scenario("trainer.py play", FIVE_STEPS, 3, token_mode=True),
+    "randomness": Scenario("trainer.py randomness", RANDOM_TASKS, 6),
+    "command": Scenario("trainer.py command", ONE_STEP, 3),
+    # An agent server's log is for its replicas. A restore is not promised to use it (L12).
+    "agent_log": Scenario("trainer.py agent_log", ONE_STEP, 3, logs_a_turn=True),
+    "local_log": Scenario("trainer.py local_log", ONE_STEP, 3, logs_a_turn=True, restores_log=True),
+}
+CONTAINER = Scenario("trainer.py container", tasks_with(UNFINISHED), 2)
+GVISOR = Scenario("trainer.py gvisor", tasks_with(UNFINISHED), 2)
+# For each program of the README: how its command starts, its folder, and the calls before the kill.
+README_JOBS = {
+    "readme_train": (f"python {README_PROGRAM}", "run7", 90),
+    "readme_run": ("quiesce run", "run8", 200),
+}
+
+
+def check_out(commit: str, source: Path) -> None:
+    """Put a commit's packages and README into the folder `source`."""
+    data = subprocess.check_output(
+        ["git", "archive", commit, "README.md", *PACKAGES], cwd=REPOSITORY
+    )
+    with tarfile.open(fileobj=io.BytesIO(data)) as tar:
+        tar.extractall(source, filter="tar")
+
+
+def play_and_kill(scenario: Scenario, folder: Path, source: Path) -> None:
+    """Leave a half-finished job and its `Recording` in a new folder."""
+    shutil.copytree(HERE / "user_code", folder)
+    (folder / "tasks.jsonl").write_text("".join(json.dumps(task) + "\n" for task in scenario.tasks))
+    command = scenario.command.split()
+    model = Model(token_mode=scenario.token_mode)
+    model.max_turns = SAVED_TURNS
+    with running(folder, command, model, source) as job:
+        job.wait_until_held(model, scenario.held)
+        if scenario.command == RUN:
+            job.wait_for(lambda: _is_saved(folder / "job", model))
+        else:
+            job.save()
+        saved = list(model.answered)
+        if scenario.logs_a_turn:
+            model.max_turns += 1
+            job.wait_until_held(model, scenario.held)
+        held = list(model.held)
+    saved = model.answered if scenario.restores_log else saved
+    Recording(command=command, token_mode=scenario.token_mode, saved=saved, held=held).write(folder)
+
+
+def play_and_kill_readme(name: str, folder: Path, source: Path) -> None:
+    """Leave a half-finished job of the release's README and its `Recording` in a new folder."""
+    start, root, free_calls = README_JOBS[name]
+    blocks = snippets(source / "README.md")
+    lines = [command for block in blocks for command in commands(block)]
+    [program] = [block.text for block in blocks if block.file == README_PROGRAM]
+    [write_tasks] = [command.line for command in lines if command.line.endswith("> tasks.jsonl")]
+    [shown] = [command for command in lines if command.line.startswith(start)]
+    words = shlex.split(MODEL_URL.sub("{model}", shown.line))
+    command = words[1:] if words[0] == "python" else ["-m", *words]
+    folder.mkdir()
+    (folder / README_PROGRAM).write_text(program)
+    subprocess.run(write_tasks, shell=True, cwd=folder, check=True)
+
+    undisturbed = Model()
+    copy = shutil.copytree(folder, folder.with_name("undisturbed"))
+    with running(copy, command, undisturbed, source) as job:
+        job.finish()
+
+    model = Model(free_calls=free_calls)
+    model.max_turns = 0
+    with running(folder, command, model, source) as job:
+        job.wait_for(lambda: model.held and _is_saved(folder / root, model))
+        held = list(model.held)
+    printed = job.output().splitlines()
+    prints = [line for line in shown.prints.splitlines() if line not in (*printed, "...")]
+    remaining = Counter(map(tuple, undisturbed.answered)) - Counter(map(tuple, model.answered))
+    Recording(
+        command=command,
+        saved=model.answered,
+        held=held,
+        prints="...".join(["", *prints, ""]),
+        remaining=[list(call) for call in remaining.elements()],
+    ).write(folder)
+
+
+def _is_saved(root: Path, model: Model) -> bool:
+    with suppress(ValueError):  # There is no snapshot yet.
+        return sum(history.turns for history in read(root)) == len(model.answered)
+    return False
+
+
+def archive_job(folder: Path, source: Path, archive: Path) -> None:
+    """Archive a killed job, once the release itself has continued a copy of it correctly."""
+    (folder / OUTPUT).unlink()
+    recording = Recording.read(folder)
+    with tempfile.TemporaryDirectory() as temporary:
+        draft = Path(temporary, archive.name)
+        copy = Path(temporary, "copy")
+        pack(folder, draft)
+        unpack(draft, copy)
+        finish_and_check(copy, source)
+        rollouts = {} if recording.prints else delivered(copy)
+    finished = {call[0] for call in recording.saved} - {call[0] for call in recording.held}
+    rows = {name: one["row"] for name, one in rollouts.items() if name in finished and "row" in one}
+    evolve(recording, rows=rows).write(folder)
+    pack(folder, archive)

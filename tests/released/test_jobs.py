@@ -1,0 +1,61 @@
+"""Jobs that were killed under an earlier release finish correctly, and repeat no saved turn."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from attrs import evolve
+
+from quiesce.rollouts import read
+from tests.released import kept, named, unpack
+from tests.released.jobs import Recording, finish_and_check, read_lines, running
+from tests.released.model import Model
+from tests.sandboxes import needs_bubblewrap
+
+LOCAL = kept("jobs/local_log.*")
+JOBS = [
+    pytest.param(archive, marks=needs_bubblewrap if archive in kept("jobs/command.*") else ())
+    for archive in kept("jobs/*")
+    if archive not in LOCAL
+]
+
+
+@pytest.mark.parametrize("archive", JOBS, ids=named)
+def test_a_killed_job_continues(archive: Path, tmp_path: Path) -> None:
+    unpack(archive, tmp_path)
+    finish_and_check(tmp_path)
+
+
+@pytest.mark.parametrize("archive", LOCAL, ids=named)
+def test_local_rollouts_repeat_no_logged_turn_or_step(archive: Path, tmp_path: Path) -> None:
+    unpack(archive, tmp_path)
+    steps = finish_and_check(tmp_path).count("The environment takes a step.")
+    turns = sum(sum(task["turns"]) for task in read_lines(tmp_path / "tasks.jsonl"))
+    assert steps == turns - len(Recording.read(tmp_path).saved)
+
+
+@pytest.mark.parametrize("archive", kept("jobs/randomness.*"), ids=named)
+def test_rollouts_with_turns_of_two_releases_continue(archive: Path, tmp_path: Path) -> None:
+    unpack(archive, tmp_path)
+    recording = Recording.read(tmp_path)
+    model = Model()
+    model.max_turns = len(recording.held[0]) // 2
+    with running(tmp_path, recording.command, model) as job:
+        job.wait_until_held(model, len(recording.held))
+        job.save()
+    assert len(model.answered) == len(recording.held)
+    evolve(recording, saved=[*recording.saved, *model.answered]).write(tmp_path)
+    finish_and_check(tmp_path)
+
+
+@pytest.mark.parametrize("archive", kept("jobs/run.*"), ids=named)
+def test_a_kept_rollout_is_forked_with_the_stored_options(archive: Path, tmp_path: Path) -> None:
+    unpack(archive, tmp_path)
+    command = ["-m", "quiesce", "fork", "job", "p0_g1", "--turn", "1", "--model", "{model}"]
+    with running(tmp_path, command, model := Model()) as job:
+        job.finish()
+    [parent] = read(tmp_path / "job", rollout_id="p0_g1")
+    [fork] = [history for history in read(tmp_path / "job") if history.parent == "p0_g1"]
+    assert fork.result == parent.result
+    assert model.answered == [[*parent.result["texts"][:3], ""]]
