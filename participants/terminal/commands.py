@@ -13,6 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from attrs import evolve
+
 from quiesce.participants.sandbox.base import as_list, inside_path
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import (
@@ -39,8 +41,49 @@ _MISSING_TOOLS = "for t in cat chmod dd mkdir rm tar; do command -v $t >/dev/nul
 
 # The shell reads a line from a FIFO for each command. It has a process group of its own, so it
 # outlives this script. Each command gets a new output file, as background jobs keep the old one.
-# Journals hold this text, so it must not change.
+#
+# The shell writes one line to `done` when it starts, and one with the status of each command. A
+# `read` that times out can lose what it has read, so the timed wait is on `wake`, which is only a
+# hint. The shell uses `builtin` and reports at the top of its loop, because a command may redefine
+# `echo` or call `continue`.
+#
+# A restored sandbox may have a shell that _RECORDED_SHELL started. That one never writes to `wake`,
+# and leaves every status in the file `code`.
 _SHELL = r"""
+d=/tmp/.quiesce-shell
+alive() { read -r _ _ state _ < /proc/$pid/stat && [ $state != Z ]; } 2>/dev/null
+receive() {
+  code=
+  until read -t 0 -u 9 || ! alive; do read -rt 0.2 -u 6 _; done
+  read -t 0 -u 9 && read -ru 9 code
+}
+if read -r pid 2>/dev/null < $d/pid && alive && [ -p $d/go ] && [ -p $d/done ]; then
+  [ -p $d/wake ] || mkfifo $d/wake || exit 126
+  exec 6<>$d/wake 8<>$d/go 9<>$d/done
+else
+  rm -rf $d; mkdir -p $d && mkfifo $d/go $d/done $d/wake || exit 126
+  set -m
+  bash -c "trap 'echo \$? > $d/code' EXIT; shopt -s expand_aliases
+    exec 29<>$d/wake 30<>$d/go 31<>$d/done
+    while builtin echo \"\$?\" >&31 && builtin echo >&29; do
+      until TMOUT= builtin read -ru 30 _; do ((\$? > 128)) || builtin exit; done
+      for _ in 1; do . $d/command; done >|$d/output 2>&1 29<&- 30<&- 31<&-
+    done" </dev/null >/dev/null 2>&1 &
+  pid=$!; echo $pid > $d/pid; disown; set +m
+  exec 6<>$d/wake 8<>$d/go 9<>$d/done
+  receive
+fi
+while read -t 0 -u 6; do read -ru 6 _; done
+rm -f $d/code $d/output; printf '%s\n' "$1" > $d/command; : > $d/output
+exec 7<$d/output; echo >&8
+receive
+cat <&7; [ "$code" ] || read -r code 2>/dev/null < $d/code; exit ${code:-137}
+"""
+_SHELL_PROCESS = "bash -c trap 'echo $? > /tmp/.quiesce-shell/code' EXIT"  # in its command line
+
+# Requests name the persistent shell by this text, and `execute` runs _SHELL in its place. Journals
+# hold the digests of requests, so it must not change.
+_RECORDED_SHELL = r"""
 d=/tmp/.quiesce-shell
 alive() { read -r pid < $d/pid && read -r _ _ state _ < /proc/$pid/stat && [ $state != Z ]; }
 if ! { alive && [ -p $d/go ]; } 2>/dev/null; then
@@ -57,7 +100,7 @@ exec 7<$d/output 8<>$d/go 9<>$d/done; echo >&8
 until read -rt 0.2 -u 9 _; do alive 2>/dev/null || break; done
 cat <&7; read -r code 2>/dev/null < $d/code; exit ${code:-137}
 """
-IN_SHELL = ("bash", "-c", _SHELL, "bash")  # followed by a command line
+IN_SHELL = ("bash", "-c", _RECORDED_SHELL, "bash")  # followed by a command line
 _KILL_SHELL = "d=/tmp/.quiesce-shell; kill -9 -- -$(cat $d/pid); rm -f $d/pid"
 KILL_TIMEOUT_S = 60.0
 
@@ -82,10 +125,17 @@ def bash(text: str) -> list[str]:
 
 async def execute(run: Exec, request: ExecRequest) -> ExecResult:
     """Run a command. If it times out in the persistent shell, also kill that shell."""
-    result = await run(request)
-    if result.timed_out and tuple(request.command[:-1]) == IN_SHELL:
+    if tuple(request.command[:-1]) != IN_SHELL:
+        return await run(request)
+    result = await run(evolve(request, command=["bash", "-c", _SHELL, "bash", request.command[-1]]))
+    if result.timed_out:
         await run(ExecRequest(bash(_KILL_SHELL), user=request.user, timeout_s=KILL_TIMEOUT_S))
     return result
+
+
+def comparable_processes(lines: Sequence[str]) -> list[str]:
+    """Return command lines without the persistent shell's script, which depends on the release."""
+    return [_SHELL_PROCESS if _SHELL_PROCESS in line else line for line in lines]
 
 
 async def copy(

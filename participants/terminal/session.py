@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Awaitable, Callable
-from functools import partial
+from collections.abc import Sequence
 from time import monotonic
-from typing import TypeVar
 
 import msgspec
 from attrs import evolve, frozen
@@ -27,7 +25,13 @@ from quiesce.participants.sandbox.port import (
     StateRejected,
     saves_processes,
 )
-from quiesce.participants.terminal.commands import NOT_STARTED, CopyFailed, execute, grading
+from quiesce.participants.terminal.commands import (
+    NOT_STARTED,
+    CopyFailed,
+    comparable_processes,
+    execute,
+    grading,
+)
 from quiesce.participants.terminal.harbor_tasks import verify
 from quiesce.participants.terminal.saved import (
     CommandLog,
@@ -38,7 +42,6 @@ from quiesce.participants.terminal.saved import (
 
 log = logger("quiesce.sandbox")
 
-T = TypeVar("T")
 MAX_IDLE_S = 60.0  # the longest wait between two commands that a restore repeats
 SETTLE_PAUSES_S = (0.0, 0.1, 0.4, 1.5, 3.0)  # for re-executed processes to start and end
 
@@ -229,9 +232,17 @@ class TerminalSession:
             if result.timed_out or result != self.saved.load(command.result, ExecResult):
                 await self._go_back(first, f"command {position + 1} ended differently this time")
             count, expected = self.log.processes or (0, ())
-            running = partial(self._sandbox.processes, self._name)
-            if count == position + 1 and not await _becomes(running, list(expected)):
+            if count == position + 1 and not await self._processes_become(expected):
                 await self._go_back(first, f"command {count} left other processes this time")
+
+    async def _processes_become(self, expected: Sequence[str]) -> bool:
+        """Return whether the sandbox has exactly these processes within a few seconds."""
+        for pause_s in SETTLE_PAUSES_S:
+            await asyncio.sleep(pause_s)
+            running = await self._sandbox.processes(self._name)
+            if comparable_processes(running) == comparable_processes(expected):
+                return True
+        return False
 
     async def _wait_as_before(self, idle_s: float) -> None:
         """Give background processes the time that they had, which the agent's replay skips."""
@@ -268,12 +279,3 @@ class TerminalSession:
                 await asyncio.shield(self._sandbox.stop(name))
         except Exception as error:  # noqa: BLE001  this must not lose the result
             log.warning("%s: the sandbox %s may be left behind: %r", self._label, name, error)
-
-
-async def _becomes(current: Callable[[], Awaitable[T]], expected: T) -> bool:
-    """Return whether `current` returns the expected value within a few seconds."""
-    for pause_s in SETTLE_PAUSES_S:
-        await asyncio.sleep(pause_s)
-        if await current() == expected:
-            return True
-    return False
