@@ -49,7 +49,8 @@ class Launch:
         name: A name that is unique to this start. The other `Sandbox` methods get it too.
         task: The rollout's task.
         command: The program and its arguments. It may be empty for a `CommandSandbox`.
-        env: The environment variables of the program and of other commands.
+        env: The environment variables of the program and of other commands. The built-in
+            sandboxes give those that lead to the policy only to the program.
         files: Text to write before the start, by path relative to the home folder.
         door: The URL of the server's gateway, which the program must be able to reach, or "".
     """
@@ -60,6 +61,13 @@ class Launch:
     env: Mapping[str, str] = field(factory=dict, repr=False)
     files: Mapping[str, str] = field(factory=dict, repr=False)
     door: str = field(default="", repr=False)
+    # These replace `env` for commands other than the program, such as a verifier.
+    _command_env: Mapping[str, str] | None = field(default=None, repr=False, alias="_command_env")
+
+
+def command_env(launch: Launch) -> Mapping[str, str]:
+    """Return the variables of the commands other than the program."""
+    return launch.env if launch._command_env is None else launch._command_env
 
 
 @frozen

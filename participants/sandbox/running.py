@@ -19,6 +19,7 @@ from quiesce.participants.sandbox.port import (
     Send,
     State,
     call_tool,
+    command_env,
 )
 from quiesce.participants.sandbox.processes import list_processes, runner_name
 
@@ -59,8 +60,9 @@ class RunningSandbox(ABC):
         self._cwd, self._home, self._user = workspace, home, user
         # A restore resets /tmp, so the program needs another place for its own temporary files.
         tmpdir = f"{home}/.tmp" if tmpdir is None else tmpdir
-        self._env = {"HOME": home, **({"TMPDIR": tmpdir} if tmpdir else {}), **launch.env}
-        self._program_env = {"PWD": workspace, **self._env, "QUIESCE_DOOR": launch.door}
+        folders = {"HOME": home, **({"TMPDIR": tmpdir} if tmpdir else {})}
+        self._env = {**folders, **command_env(launch)}
+        self._program_env = {"PWD": workspace, **folders, **launch.env, "QUIESCE_DOOR": launch.door}
         self._inits = set[tuple[int, int]]()  # the provider's own processes
         self.main = asyncio.create_task(self._run_program())
         self.main.add_done_callback(lambda task: task.cancelled() or task.exception())
@@ -85,7 +87,7 @@ class RunningSandbox(ABC):
         return self.main.result()
 
     async def run(self, command: Sequence[str]) -> Exit:
-        """Run another command in the workspace, with the program's variables."""
+        """Run another command in the workspace, with the user's variables."""
         return await self._run(await self._sender(), command, self._env, {}, "")
 
     async def exec(self, request: ExecRequest) -> ExecResult:
@@ -94,7 +96,8 @@ class RunningSandbox(ABC):
         ended, output = await call_tool(
             await self._sender(request.id), _CommandResponse, request.stdin, operation="execute",
             command=list(request.command), cwd=self._path(request.cwd or self._cwd),
-            env={**home, **self._launch.env, **request.env}, user=str(request.user or self._user),
+            env={**home, **command_env(self._launch), **request.env},
+            user=str(request.user or self._user),
             timeout_s=request.timeout_s,
         )  # fmt: skip
         stdout, stderr = output[: ended.stdout_bytes], output[ended.stdout_bytes :]

@@ -194,20 +194,25 @@ def clean_copy_folders(folders: str | Sequence[str]) -> tuple[str, ...]:
 
 @contextlib.asynccontextmanager
 async def grading(
-    sandbox: CommandSandbox, name: str, task: Mapping[str, Any], clean_copy: Sequence[str]
+    sandbox: CommandSandbox,
+    name: str,
+    task: Mapping[str, Any],
+    clean_copy: Sequence[str],
+    env: Mapping[str, str] = {},
 ) -> AsyncIterator[Exec]:
     """Yield a function that runs a reward's commands for the sandbox `name`.
 
     They run in that sandbox, unless `clean_copy` lists folders. Then they run in a new sandbox of
-    the task's image, which gets only those folders.
+    the task's image, which gets only those folders and the variables `env`.
 
     Raises:
         CopyFailed: A copy failed, and the agent may have caused that.
         SandboxError: The host or the image is at fault, so there must be no reward.
     """
     original = partial(sandbox.exec, name)
+    place = _fresh(sandbox, task, env) if clean_copy else contextlib.nullcontext(original)
     try:
-        async with _fresh(sandbox, task) if clean_copy else contextlib.nullcontext(original) as run:
+        async with place as run:
             for folder in clean_copy:
                 await _replace_folder(original, run, folder)
             yield run
@@ -215,7 +220,7 @@ async def grading(
         if any(text in str(error) for text in _DISK_ERRORS):
             raise SandboxError(f"{error}. Check the host's disk.") from None
         if "not found" in str(error):  # only a new sandbox shows whether the agent removed a tool
-            async with _fresh(sandbox, task) as run:
+            async with _fresh(sandbox, task, env) as run:
                 missing = (await run(ExecRequest(script(_MISSING_TOOLS)))).stdout.decode().split()
             if missing:
                 raise SandboxError(f"{error}. Install {', '.join(missing)} in the image.") from None
@@ -223,9 +228,11 @@ async def grading(
 
 
 @contextlib.asynccontextmanager
-async def _fresh(sandbox: CommandSandbox, task: Mapping[str, Any]) -> AsyncIterator[Exec]:
+async def _fresh(
+    sandbox: CommandSandbox, task: Mapping[str, Any], env: Mapping[str, str]
+) -> AsyncIterator[Exec]:
     """Yield a function that runs commands in a temporary sandbox of the task's image."""
-    launch = Launch(name=f"reward-{secrets.token_hex(6)}", task=task)
+    launch = Launch(name=f"reward-{secrets.token_hex(6)}", task=task, env=env)
     try:
         await sandbox.start(launch, None, Contents())
         yield partial(sandbox.exec, launch.name)

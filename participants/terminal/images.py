@@ -20,7 +20,14 @@ from quiesce.participants.sandbox.container import ContainerSandbox
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.engines import ContainerEngine, run_program
 from quiesce.participants.sandbox.gvisor import GvisorSandbox
-from quiesce.participants.sandbox.port import CommandSandbox, Launch, Program, SandboxError, State
+from quiesce.participants.sandbox.port import (
+    CommandSandbox,
+    Launch,
+    Program,
+    SandboxError,
+    State,
+    command_env,
+)
 from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
 from quiesce.participants.terminal.harbor_tasks import (
     FOLDER_FIELD,
@@ -71,7 +78,13 @@ def task_sandbox(
                 "image": images[key], "workspace": config.workdir, "cpus": config.cpus,
                 "memory_bytes": config.memory_bytes, "network": config.network == "public",
             }  # fmt: skip
-            launch = evolve(launch, task=settings, env={**resolved(config.env), **launch.env})
+            env = resolved(config.env)
+            launch = evolve(
+                launch,
+                task=settings,
+                env={**env, **launch.env},
+                _command_env={**env, **command_env(launch)},
+            )
             program: Program = await super().start(launch, state, contents)
             return program
 

@@ -124,9 +124,11 @@ class TrialRecorder:
         """Point the command at the gateway wherever it names the model server."""
         if not self.origin:
             return TerminalCall(request)
-        origin, gateway_url = self.origin, self._inner_gateway_url
-        command = [word.replace(origin, gateway_url) for word in request.command]
-        env = {name: value.replace(origin, gateway_url) for name, value in request.env.items()}
+        # A judge's host or port may begin with the model server's.
+        origin = re.compile(rf"{re.escape(self.origin)}(?![\w.:-])")
+        gateway_url = self._inner_gateway_url
+        command = [origin.sub(gateway_url, word) for word in request.command]
+        env = {name: origin.sub(gateway_url, value) for name, value in request.env.items()}
         return TerminalCall(evolve(request, command=command, env=env))
 
     def _digest(self, text: str) -> str:

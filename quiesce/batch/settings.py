@@ -14,6 +14,8 @@ from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.servers import NO_KEY, ServerSpec, server_specs
 from quiesce.jobs.tools import Tool
+from quiesce.participants.gym.protocol.placement import service_of
+from quiesce.participants.terminal.client import SERVICE as TERMINAL
 from quiesce.participants.terminal.images import SandboxKind
 
 FILE, FORMAT = "run.json", 1
@@ -46,7 +48,7 @@ class BatchSettings:
     api_key_env: str | None = None
 
     def specs(self, workers: int) -> list[ServerSpec]:
-        """Return the specs of the servers to start, and set OpenAI's URL and key in `os.environ`.
+        """Return the specs of the servers to start.
 
         Raises:
             ValueError: The settings do not fit together.
@@ -56,10 +58,19 @@ class BatchSettings:
             api_key=self.api_key(), timeout_s=self.timeout_s,
             policy_options={"tokens": "wanted" if self.token_ids else "given"},
         )  # fmt: skip
-        # Workers inherit these, so `AsyncOpenAI()` needs no arguments.
-        os.environ["OPENAI_BASE_URL"] = self.openai_url()
-        os.environ[DEFAULT_KEY] = self.api_key() or NO_KEY
-        return specs
+        return [evolve(spec, environment=self._environment_of(spec)) for spec in specs]
+
+    def _environment_of(self, spec: ServerSpec) -> dict[str, str]:
+        """Return the variables that point a server's `AsyncOpenAI()` at the policy, if it should.
+
+        Servers that run verifiers get none, or the policy would grade itself. A tool may be a
+        judge too, so it keeps a URL that the user has set.
+        """
+        runs_function = spec.kind == "agent" and self.command is None
+        is_tool = spec.kind == "resource" and service_of(spec.name) != TERMINAL
+        if runs_function or (is_tool and not os.environ.get("OPENAI_BASE_URL")):
+            return {"OPENAI_BASE_URL": self.openai_url(), DEFAULT_KEY: self.api_key() or NO_KEY}
+        return {}
 
     def openai_url(self) -> str:
         """Return the first model's URL, with `/v1` appended if it has no path."""

@@ -131,7 +131,7 @@ def _plays_harbor_tasks(agent: CommandAgent) -> bool:
 def _grading(
     sandbox: CommandSandbox, clean_copy: Sequence[str], finished: Finished
 ) -> AbstractAsyncContextManager[Exec]:
-    return grading(sandbox, finished._name, finished.task, clean_copy)
+    return grading(sandbox, finished._name, finished.task, clean_copy, finished._env)
 
 
 def _installations(program: str) -> list[Path]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -194,14 +195,17 @@ class ServerSpec:
         name: Such as "agent/0". It stays the same when the server is restarted.
         builder: A pickled function from the name and a `ServerContext` to the server's app. It is
             unpickled only in the server's own process, because that imports the user's code.
+        environment: Variables to set in that process first.
     """
 
     kind: wire.Kind
     name: str
     builder: bytes = field(repr=False)
+    environment: Mapping[str, str] = field(factory=dict, repr=False, hash=False)
 
     def build(self, context: ServerContext) -> App:
         """Unpickle the server's builder, and return the ASGI app that it builds."""
+        os.environ.update(self.environment)
         build: Callable[[str, ServerContext], ControlPlane] = loads(self.builder)
         app = build(self.name, context)
         if context.has_private_root:

@@ -343,3 +343,29 @@ def test_a_command_continues_with_its_files_and_never_sees_the_key(folder, model
     assert {json.loads(one["result"])["output"] for one in folder.results()} == {"unused\n"}
     assert {headers["authorization"] for _, headers, _ in model.requests} == {f"Bearer {KEY}"}
     assert model.repeated == set()
+
+
+@needs_bubblewrap
+@pytest.mark.parametrize("place", [(), ("--clean-copy", "/workspace")])
+def test_a_check_gets_the_users_variables_and_none_that_lead_to_the_policy(folder, place):
+    (folder.path / "repo").mkdir()
+    (folder.path / "repo" / "agent.py").write_text(PROGRAM)
+    folder.write([{"task": "a"}])
+    command = ("--command", "python agent.py {task}", "--image", "repo")
+    variables = ("--env", "JUDGE_URL=mine", "--env", "MODEL_URL={url}")
+    check = ("--check", "env | grep -E '_URL=|_API_'")
+    code, _, err = folder.run(*variables, *check, *place, agent=command)
+    assert code == 0, err
+    assert json.loads(folder.results()[0]["result"])["check_output"] == "JUDGE_URL=mine\n"
+
+
+@pytest.mark.parametrize(("own_url", "kinds"), [("", {"agent", "resource"}), ("judge", {"agent"})])
+def test_a_tool_is_pointed_at_the_policy_only_without_a_url_of_the_user(
+    monkeypatch, own_url, kinds
+):
+    monkeypatch.setenv("OPENAI_BASE_URL", own_url)
+    before = dict(os.environ)
+    tools = {"judge": "tests.jobs.agents:counter"}
+    specs = BatchSettings(models=(agents.TOOL,), agent=AGENT[1], tools=tools).specs(1)
+    assert {spec.kind for spec in specs if spec.environment} == kinds
+    assert dict(os.environ) == before

@@ -63,7 +63,7 @@ class CommandLine:
 
     @classmethod
     def of(cls, command: Command, env: Mapping[str, Any], files: Mapping[str, str]) -> CommandLine:
-        """Validate the arguments and add the default variables. Raises ValueError."""
+        """Validate the arguments. Raises ValueError."""
         for name, text in files.items():
             path = PurePosixPath(name)
             if path.is_absolute() or ".." in path.parts or not path.name:
@@ -72,7 +72,7 @@ class CommandLine:
                 raise ValueError(f"files[{name!r}] must be the file's text, not {type(text)}")
         return cls(
             arguments_of(command),
-            ENV | {name: str(value) for name, value in env.items()},
+            {name: str(value) for name, value in env.items()},
             {name.removeprefix("~/"): text for name, text in files.items()},
         )
 
@@ -83,14 +83,16 @@ class CommandLine:
         field.
         """
         values = {**task, "url": url}
-
+        env = {key: filled(text, values) for key, text in {**ENV, **self.env}.items()}
         return Launch(
             name=name,
             task=task,
             command=[filled(argument, values) for argument in self.command],
-            env={key: filled(text, values) for key, text in self.env.items()},
+            env=env,
             files={path: filled(text, values) for path, text in self.files.items()},
             door=url,
+            # A check or verifier that calls a judge must not be pointed at the policy.
+            _command_env={key: env[key] for key, text in self.env.items() if "{url}" not in text},
         )
 
 

@@ -65,6 +65,7 @@ from quiesce.participants.sandbox.port import (
     SandboxError,
     State,
     StateRejected,
+    command_env,
     saves_processes,
 )
 from quiesce.storage.disk.paths import resolve_user_path
@@ -106,6 +107,7 @@ class Finished:
     _program: Program = field(repr=False)
     limit: Limit | None = None
     _name: str = field(default="", repr=False)  # of its sandbox
+    _env: Mapping[str, str] = field(factory=dict, repr=False, alias="_env")  # of its commands
 
     async def run(self, command: Command) -> Exit:
         """Run a command in the workspace, such as the tests.
@@ -415,8 +417,9 @@ class ProgramServer(RunServer[ProgramRun]):
             limit = _ending_limit(attempt, ended)
             if limit is not None:
                 self.counts[f"ended_by_{limit}"] += 1
+            env = command_env(launch)
             return await self._result(
-                Finished(run.task, ended.code, ended.output, program, limit, attempt.name)
+                Finished(run.task, ended.code, ended.output, program, limit, attempt.name, env)
             )
         except ReplayMismatch as mismatch:
             if attempt.live.is_set():  # its journal has advanced, so no other way can be tried
