@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import re
 
+from quiesce.fsm.ports.secrets import redacted_urls
+
 # Characters that move the cursor, end a line or change the text direction, and lone surrogates,
 # which no terminal encoding supports.
 _CONTROLS = "\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff"
@@ -33,7 +35,7 @@ def counted(count: int, noun: str) -> str:
 
 
 def logger(name: str) -> logging.Logger:
-    """Return the named logger, with a filter that escapes control characters.
+    """Return the named logger, with a filter that escapes control characters and redacts URLs.
 
     Each message is then a single line, whichever handlers and formatters print it. Tracebacks keep
     their line breaks.
@@ -44,7 +46,7 @@ def logger(name: str) -> logging.Logger:
 
 
 def _escape_record(record: logging.LogRecord) -> bool:
-    """Escape the record's message and traceback.
+    """Escape and redact the record's message and traceback.
 
     A record that needs no escaping is left unchanged, because some handlers group by `msg`.
     """
@@ -52,11 +54,11 @@ def _escape_record(record: logging.LogRecord) -> bool:
         message = record.getMessage()
     except Exception:  # noqa: BLE001  an argument's `__str__` failed; the handlers report that
         return True
-    if (shown := plain(message)) != message:
+    if (shown := plain(redacted_urls(message))) != message:
         record.msg, record.args = shown, None
     if record.exc_info:
         raised = _TRACEBACKS.formatException(record.exc_info)
-        if (shown := plain(raised, lines=True)) != raised:
+        if (shown := plain(redacted_urls(raised), lines=True)) != raised:
             # Formatters print `exc_text` if it is set. Clearing `exc_info` keeps them from
             # formatting the exception again.
             record.exc_info, record.exc_text = None, shown

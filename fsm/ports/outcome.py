@@ -13,6 +13,7 @@ from typing import Any
 from attrs import field, frozen
 
 from quiesce.fsm.ports.logs import plain
+from quiesce.fsm.ports.secrets import redacted_urls
 
 
 class QuiesceError(Exception):
@@ -24,7 +25,7 @@ class QuiesceError(Exception):
     """
 
     def __str__(self) -> str:
-        return plain(super().__str__())
+        return plain(redacted_urls(super().__str__()))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _rebuilt, (type(self), self.args, self.__dict__)

@@ -6,12 +6,24 @@ import contextlib
 import os
 import re
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 KEY, TOKEN, RUN_TOKEN = "QUIESCE_KEY", "QUIESCE_TOKEN", "QUIESCE_RUN_TOKEN"
 _HOW_TO_GENERATE = "make one with `openssl rand -hex 32`"
 _BLANK = " \t\r\n\v\f"
 _INVALID_IN_HEADER = re.compile("[\0\r\n\v\f\ud800-\udfff]")
+# The name of a query argument that may hold a key.
+KEY_NAME = re.compile(
+    r"(?i)[\w.%\[-]{0,40}?(?:key|token|secret|passw(?:or)?d|pwd|sig|signature|credentials?"
+    r"|auth|authorization|jwt|app_?id)(?:\]|%5D)?|code|pass|ak"
+)
+# The URL may be escaped for HTML or JSON, or be an argument of another URL.
+_KEY_IN_TEXT = re.compile(
+    rf"(?i)((?:[?&;#]|\\u0026|%3F|%26)(?:{KEY_NAME.pattern.removeprefix('(?i)')})(?:=|%3D))"
+    r"""([^&;#\s'"<>\\)]+)"""
+)
+_SECRET_VARIABLE = re.compile(r"(?i)(key|token|secret|passw(or)?d)(_?\d+)?$")
+MIN_KEY_CHARS = 8  # shorter keys are placeholders, and may be ordinary words
 _hidden: dict[str, str] = {}
 
 
@@ -44,13 +56,32 @@ def redacted_url(url: str) -> str:
     URL with a single slash.
     """
     login, at, rest = url.rpartition("@")
-    return (re.sub(r"(?s)(:/+).*", r"\1***", login) + at + rest).partition("?")[0]
+    masked = (re.sub(r"(?s)(:/+).*", r"\1***", login) + at + rest).partition("?")[0]
+    return replace_url_keys(masked, lambda _: "***")  # the last @ may have been in the query
+
+
+def replace_url_keys(text: str, replace: Callable[[str], str]) -> str:
+    """Apply `replace` to the value of each query argument in the text that is named like a key."""
+    return _KEY_IN_TEXT.sub(lambda found: found[1] + replace(found[2]), text)
+
+
+def redacted_urls(text: str) -> str:
+    """Mask the passwords and keys of the URLs in a message, and nothing else."""
+    return replace_url_keys(re.sub(r"://[^/\s]*@", "://***@", text), lambda _: "***")
 
 
 def redacted(text: str) -> str:
     """Mask the credentials in a library's message, which may contain valid URLs."""
-    text = re.sub(r"://[^/\s]*@", "://***@", text)
+    text = redacted_urls(text)
     return re.sub(r"(?i)(key|token|secret|password|sig|signature)=[^&\s]+", r"\1=***", text)
+
+
+def secret_variables() -> dict[str, str]:
+    """Return the environment variables that are named like secrets, without placeholders."""
+    values = {
+        name: os.environ.get(name, "") for name in filter(_SECRET_VARIABLE.search, os.environ)
+    }
+    return {name: value for name, value in values.items() if len(value) >= MIN_KEY_CHARS}
 
 
 def environment() -> dict[str, str]:

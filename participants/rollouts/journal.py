@@ -12,7 +12,7 @@ import gc
 import itertools
 import os
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Generic, Literal, NamedTuple, Self, TypeVar
 
 from attrs import evolve, field, frozen
@@ -26,6 +26,7 @@ from quiesce.participants.rollouts.deltas import (
     with_excerpts,
 )
 from quiesce.participants.rollouts.reply import Reply, call_id, call_number
+from quiesce.participants.rollouts.url_keys import UrlKeys, converted
 
 T = TypeVar("T")
 
@@ -378,6 +379,7 @@ class Journal:
         last = next((entry.call for entry in reversed(self._entries) if entry.call), "call-0")
         self._calls = call_number(last)
         self._patchers: dict[str, ReplyPatcher] = {}  # by server
+        self.keys = UrlKeys(record.beginning.seed)
 
     # -- calls ---------------------------------------------------------------------------------
 
@@ -395,6 +397,8 @@ class Journal:
             ReplayMismatch: The call differs from the next saved one, or comes before an event that
                 preceded it in the saved run.
         """
+        if "=" in route:
+            self.keys.note(self.issued + 1, route, self._has_received)
         route = without_credentials(route)
         event = self.next_event()
         if event is not None and self.issued >= event.issued:
@@ -413,6 +417,28 @@ class Journal:
         self._entries.append(entry)
         self.version = next(_VERSIONS)
         return entry
+
+    def _has_received(self, text: str) -> bool:
+        """Return whether the task or a server's reply to an earlier call contains this text."""
+        calls = (entry for entry in reversed(self._entries[: self.issued]) if entry.server != STEP)
+        data = text.encode()
+        return text in self.task or any(data in reply.body for _, reply in _replies_of(calls))
+
+    def revealed(self, entry: Entry, outcome: Reply | Failure) -> Reply | Failure:
+        """Return a call's recorded outcome as it was received, with any keys of URLs in it."""
+        return self._convert_keys(entry, outcome, self.keys.reveal)
+
+    def _convert_keys(
+        self, entry: Entry, outcome: Reply | Failure, convert: Callable[[str], str]
+    ) -> Reply | Failure:
+        """Apply `convert` to the texts of an outcome that may quote a URL's key."""
+        if not (self.keys.were_sent or entry.server == STEP):
+            return outcome
+        if isinstance(outcome, Failure):
+            return evolve(outcome, message=convert(outcome.message))
+        if entry.call is not None and outcome.good:
+            return outcome  # a model's reply must agree with its captured tokens
+        return converted(outcome, convert)
 
     def _since_last_turn(self) -> Iterator[Entry]:
         """Yield the latest entries, newest first, up to and including the last turn."""
@@ -460,6 +486,7 @@ class Journal:
         """
         current = self.entry(entry.number)
         if current.outcome is None:
+            outcome = self._convert_keys(current, outcome, self.keys.hide)
             if isinstance(outcome, Reply):
                 outcome = self._reply_patcher(current.server).patch(current.number, outcome)
             no_turn = current.no_turn or (current.call is not None and outcome.good and row is None)

@@ -22,7 +22,7 @@ from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.parsing import check_choice
-from quiesce.fsm.ports.secrets import bearer, redacted_url
+from quiesce.fsm.ports.secrets import MIN_KEY_CHARS, bearer, redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of, program_options
 from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
 from quiesce.jobs.serializing import Serializer, loads
@@ -49,7 +49,6 @@ log = logger("quiesce.job")
 NO_KEY = "unused"  # what programs in sandboxes send, because clients refuse to start without a key
 MAX_WAIT_S = 300.0  # per call; after that the agent gets the error, and ends as an outage
 MAX_BACKOFF_S = 30.0
-MIN_KEY_CHARS = 8  # shorter keys are placeholders, and may be words of the error itself
 _OVERLOADED = (503, 529)
 
 TRAINER = "trainer"  # the name under which servers reach the trainer

@@ -25,6 +25,7 @@ from typing import NoReturn
 from attrs import define
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.secrets import redacted_urls
 from quiesce.jobs.servers import ServerContext, ServerSpec
 from quiesce.participants.gym.servers.serve import serve
 
@@ -149,7 +150,7 @@ class ServerSupervisor:
             if os.getppid() == supervisor_pid:
                 code = self._build_and_serve(spec)
         except Exception:  # noqa: BLE001  it must not return into the supervisor's loop
-            traceback.print_exc()
+            sys.stderr.write(redacted_urls(traceback.format_exc()))
         finally:
             with contextlib.suppress(OSError, ValueError):
                 sys.stdout.flush()

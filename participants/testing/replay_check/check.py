@@ -8,6 +8,7 @@ from typing import Any
 
 from attrs import evolve
 
+from quiesce.fsm.ports.secrets import redacted_urls
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
 from quiesce.participants.gym.servers.hold.routes import ControlPlane
@@ -173,7 +174,8 @@ def _verdict_for_reply(verdict: Verdict, history: History, reply: RunReply) -> V
     """Complete the check's result for a loop that ended, comparing with any saved ending."""
     if not history.finished:
         return verdict
-    if (reply.result, reply.error) == (history.result, history.error):
+    saved_error = history.error and redacted_urls(history.error)  # earlier releases kept keys
+    if (reply.result, reply.error) == (history.result, saved_error):
         return evolve(verdict, outcome=SAME_RESULT)
     return evolve(
         verdict, outcome=OTHER_RESULT, **explain_ending(history, reply.result, reply.error)
@@ -190,7 +192,7 @@ def _verdict_for_error(history: History, error: BaseException, end: Stop | RunRe
         error = error.exceptions[0]
     matched_calls = end.matched_calls if isinstance(end, Stop) else len(history.journal.entries)
     kind, where = type(error).__name__, raised_at(error)
-    message = f"{kind}: {error}".removesuffix(": ")
+    message = redacted_urls(f"{kind}: {error}").removesuffix(": ")
     return verdict_at(
         history, RAISES, matched_calls, cause=f"raises {kind} {where and 'at '}{where}".rstrip(),
         detail=message, where=where, then=saved_act(history, matched_calls),

@@ -138,7 +138,8 @@ class SessionRebuilder:
                 outcome = await self._send(waiting, self.requests[entry.number], original_headers)
                 if revision_of(outcome) is None:
                     return False
-                if not _matches_recorded(outcome, entry.outcome):
+                recorded = entry.outcome and self._journal.revealed(entry, entry.outcome)
+                if not _matches_recorded(outcome, recorded):
                     raise SessionDiverged(entry)
         return True
 

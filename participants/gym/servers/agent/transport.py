@@ -263,7 +263,9 @@ class JournalTransport(httpx.AsyncBaseTransport):
         journal = self._run.journal
         number = journal.issued + 1
         if not journal.unreplayed:
-            return self._bodies.patch(number, recorded_body(body)) if self.records_requests else ()
+            if not self.records_requests:
+                return ()
+            return self._bodies.patch(number, journal.keys.mask(recorded_body(body)))
         if patch := journal.entry(number).request:
             self._bodies.text(number, without_excerpts(patch))
         return ()
@@ -294,7 +296,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
             outcome = context_of_step(self._run.scheduler.seeded, entry.number).run(work)
             self.calls.settle(entry, outcome)
             return outcome
-        return entry.outcome
+        return self._run.journal.revealed(entry, entry.outcome)
 
     def _issue_step(self, name: str, digest: str) -> Entry:
         """Return the step's journal entry, saved or new. A replay mismatch ends the run."""
@@ -322,4 +324,4 @@ class JournalTransport(httpx.AsyncBaseTransport):
         finally:
             if job is not None:
                 job.calls -= 1
-        return outcome
+        return self._run.journal.revealed(entry, outcome)

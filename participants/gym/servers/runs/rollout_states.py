@@ -222,6 +222,8 @@ def build_run_reply(run: ServerRun, result: Any, error: str | None) -> wire.RunR
         result = json.loads(canonical(as_json(result, "result", wire.UNSENDABLE)))
     except BadValue as problem:
         result, error = None, error or str(problem)
+    result = run.journal.keys.mask_result(result)
+    error = error and run.journal.keys.mask_error(error)
     return wire.RunReply(
         rollout_id=run.rollout_id,
         attempt_index=run.run.attempt_index,
