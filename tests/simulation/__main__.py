@@ -45,27 +45,34 @@ def stories(seeds, seconds: float, workers: int):
 
 
 def explore(seeds, seconds: float, workers: int) -> bool:
-    counts, limits, failed = Counter(), Counter(), []
+    counts = Counter()
+    limits = Counter()
+    expected = Counter()
+    failed = []
     for story in stories(seeds, seconds, workers):
         counts += story.counts + Counter(seeds=1)
         limits += Counter(story.limits.keys())
+        expected.update(story.expected)
+        counts["seeds with a known fault"] += bool(story.expected)
         failed += [story.seed] * bool(story.failures)
         for kind, detail in story.failures.items():
             print(f"seed {story.seed}: {kind}: {detail[-300:]}", flush=True)
     print(", ".join(f"{count:,} {name}" for name, count in counts.most_common()))
     for kind, count in limits.most_common():
         print(f"{count:5} seeds met a documented limit: {kind}")
+    for name, count in expected.most_common():
+        print(f"{count:5} seeds may have met a known fault: {name}")
     print(f"{len(failed)} of {counts['seeds']} seeds failed")
     if failed:
         print(f"Replay one with: python -m tests.simulation --replay {min(failed)}")
     return not failed
 
 
-def replay(given: str, *, is_verbose: bool, shrinks: bool) -> bool:
+def replay(given: str, *, is_verbose: bool, is_strict: bool, shrinks: bool) -> bool:
     case = case_of(int(given)) if given.isdecimal() else msgspec.json.decode(given, type=Case)
-    if shrinks and (failures := play(case).failures):
-        case = shrink(case, next(iter(failures)))
-    story = play(case, is_verbose=is_verbose)
+    if shrinks and (failures := play(case, is_strict=is_strict).failures):
+        case = shrink(case, next(iter(failures)), is_strict=is_strict)
+    story = play(case, is_verbose=is_verbose, is_strict=is_strict)
     print(*story.lines, *story.failures.values(), sep="\n")
     print(f"This case: --replay '{msgspec.json.encode(case).decode()}'")
     return not story.failures
@@ -79,15 +86,21 @@ def main() -> None:
     )
     add = parser.add_argument
     add("--seconds", type=float, default=float("inf"), help="start no seed after this time")
-    add("--seeds", metavar="FIRST:END", help="the default follows from the commit, and has no end")
+    add("--seeds", metavar="FIRST:END", help="the default follows from the sample, and has no end")
     add("--workers", type=int, default=len(os.sched_getaffinity(0)))
     add("--replay", metavar="SEED|JSON")
     add("--no-shrink", action="store_true", help="replay the case as it is")
+    add("--strict", action="store_true", help="let known faults fail the replay too")
     add("-v", "--verbose", action="store_true", help="show every request of the replay")
     given = parser.parse_args()
     warm_up()
     if given.replay:
-        passed = replay(given.replay, is_verbose=given.verbose, shrinks=not given.no_shrink)
+        passed = replay(
+            given.replay,
+            is_verbose=given.verbose,
+            is_strict=given.strict,
+            shrinks=not given.no_shrink,
+        )
     else:
         seeds = itertools.count(random.Random(sampling.name()).randrange(10**9))
         seeds = range(*map(int, given.seeds.split(":"))) if given.seeds else seeds

@@ -7,9 +7,12 @@ from typing import Literal
 
 from msgspec import Struct
 
+from tests.simulation.jobs import cases as job_cases
+from tests.simulation.jobs.cases import JobSetup, job_setup
 
-class Setup(Struct, omit_defaults=True, frozen=True):
-    """The job's configuration. Shrinking tries the default of each field.
+
+class Setup(Struct, omit_defaults=True, frozen=True, tag="parts"):
+    """A job that is assembled from its parts. Shrinking tries the default of each field.
 
     Attributes:
         style: How the rollouts work. "parallel" makes two model calls and two tool calls at once.
@@ -47,7 +50,7 @@ class Setup(Struct, omit_defaults=True, frozen=True):
 
 
 class Event(Struct, omit_defaults=True, frozen=True):
-    """One fault, or one operation of the trainer. `events.py` has a function for each kind.
+    """One fault, or one operation of the trainer. `events.py` and `jobs/faults.py` have the kinds.
 
     Attributes:
         after: Wait from `at_s` for a request whose path ends with this, and then for `lag_s`.
@@ -68,7 +71,7 @@ class Event(Struct, omit_defaults=True, frozen=True):
 
 
 class Case(Struct, frozen=True):
-    setup: Setup = Setup()
+    setup: Setup | JobSetup = Setup()
     events: tuple[Event, ...] = ()
     seed: int = 0
 
@@ -82,9 +85,33 @@ ROUTES = (
     *("precopy", "prepare", "prepare", "drain", "commit", "capture", "resume", "resume", "fence"),
     *("restore", "recall", "offer", "lookup", "retire", "acknowledge", "inventory", "/run", "/add"),
 )
+JOB_ROUTES = (
+    *("prepare", "capture", "commit", "resume", "restore", "acknowledge"),
+    *("/run", "completions", "reset_prefix_cache"),
+)
 
 
 def case_of(seed: int) -> Case:
+    """Return a case for the assembled parts for every third seed, and else for an entry point."""
+    return job_case(seed) if seed % 3 else parts_case(seed)
+
+
+def job_case(seed: int) -> Case:
+    dice = random.Random(seed)
+    setup = job_setup(dice)
+    # A fault that loses a malformed reply would rightly give its rollout another one.
+    count = 0 if setup.bad_task == "malformed" else dice.choice([0, 1, 1, 2, 3, 4])
+    events = []
+    at_s = 1.0
+    for kind in dice.choices(list(job_cases.FAULTS), list(job_cases.FAULTS.values()), k=count):
+        at_s += dice.uniform(0, dice.choice([4, 12, 12 + setup.longest_tool_s]))
+        timing = _timing(dice, JOB_ROUTES)
+        for_s = dice.choice([1, 5, 20])
+        events.append(Event(round(at_s, 3), kind, for_s=for_s, pick=dice.randrange(60), **timing))
+    return Case(setup, tuple(events), seed)
+
+
+def parts_case(seed: int) -> Case:
     dice = random.Random(seed)
     setup = _setup(dice)
     weights = OF_LOCAL if setup.style == "local" else OPERATIONS | CRASHES | FAULTS
@@ -123,6 +150,12 @@ def _setup(dice: random.Random) -> Setup:
     )
 
 
+def _timing(dice: random.Random, routes: tuple[str, ...]) -> dict:
+    if dice.random() >= 0.35:
+        return {}
+    return {"after": dice.choice(routes), "lag_s": dice.choice([0, 0.001, 0.003, 0.01])}
+
+
 def _event(dice: random.Random, at_s: float, kind: str) -> Event:
     def server(*services: str) -> str:
         return f"{dice.choice(services)}/{dice.randrange(3)}"
@@ -136,9 +169,7 @@ def _event(dice: random.Random, at_s: float, kind: str) -> Event:
         "crash_all": [0, 2],
         "kill": [lasting_s] * 3 + [0],
     }
-    timing = {}
-    if dice.random() < 0.35:
-        timing = {"after": dice.choice(ROUTES), "lag_s": dice.choice([0, 0.001, 0.003, 0.01])}
+    timing = _timing(dice, ROUTES)
     return Event(
         at_s,
         kind,

@@ -14,7 +14,7 @@ from quiesce.participants.testing.in_process import InProcess
 from tests.harness.network import Host, Network, url_of
 from tests.harness.processes import Process
 from tests.simulation import agents
-from tests.simulation.cases import Setup
+from tests.simulation.cases import Event, Setup
 from tests.simulation.model import Model
 from tests.simulation.story import Story, now_s
 
@@ -55,7 +55,13 @@ class Wire(Network):
             self.turns[history] = max(self.turns.get(history, 0), number)
         return response
 
-    async def next_request(self, route: str, timeout_s: float) -> None:
+    async def until_due(self, event: Event) -> None:
+        await asyncio.sleep(event.at_s)
+        if event.after:
+            await self._next_request(event.after, timeout_s=20)
+            await asyncio.sleep(event.lag_s)
+
+    async def _next_request(self, route: str, timeout_s: float) -> None:
         sent = asyncio.Event()
 
         def listen(_, path, __):

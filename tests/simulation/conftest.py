@@ -11,7 +11,7 @@ import pytest
 from tests.fresh import REPOSITORY
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="package")
 def simulator():
     """Yield a caller that runs functions in a process set up like `python -m tests.simulation`."""
     with subprocess.Popen(

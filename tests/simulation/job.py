@@ -110,10 +110,7 @@ class SimulatedJob:
         return {"snapshot": names[pick % len(names)]} if names else {}
 
     async def _happen(self, event: Event) -> None:
-        await asyncio.sleep(event.at_s)
-        if event.after:
-            await self.cluster.wire.next_request(event.after, timeout_s=20)
-            await asyncio.sleep(event.lag_s)
+        await self.cluster.wire.until_due(event)
         self.story.tell(f"EVENT {event.kind} {self.server(event.server)} {event}")
         self.story.counts["events"] += 1
         if event.kind in events.FAULTS:

@@ -5,6 +5,11 @@ from __future__ import annotations
 import inspect
 import textwrap
 
+from quiesce.batch import collector
+from quiesce.jobs import runtime
+from quiesce.jobs.job import Job
+from quiesce.jobs.side_rollouts import SideRollouts
+from quiesce.jobs.stream import Stream
 from quiesce.participants.controller import restoring, training_rows
 from quiesce.participants.controller.cleanup import Reconciler
 from quiesce.participants.controller.controller import RlController
@@ -41,11 +46,23 @@ BUGS = {
         (Reconciler.run_if_due, "has_ended or not due_in_s", "False"),
     ],
 }
+JOB_BUGS = {
+    "wrong result: tool output": BUGS["wrong row: states"],
+    "wrong versions": [(Job.new_weights.__wrapped__, "active, version)", "active, 0)")],
+    "wrong reward": [(collector._result_row, "training_rows.reward(reply)", "1.0")],
+    "wrong tokens": [(SideRollouts._rollout_of, "if entry.row]", "if entry.row][1:]")],
+    "stale tokens": [(Stream.groups, "= count, max_staleness", "= count, max_staleness + 1")],
+    "samples are missing or repeated": [(Stream.groups, "if not batch:", "if step > 1:")],
+    "repeated work: model": [(runtime.config_of, "**DEFAULTS, ", "")],
+    "slow job": [
+        (Job._source, "Steps(*parts, concurrency=self._concurrency", "Steps(*parts, concurrency=1")
+    ],
+}
 
 
 def plant(failure: str) -> None:
-    for function, old, new in BUGS[failure]:
+    for function, old, new in (BUGS | JOB_BUGS)[failure]:
         source, scope = textwrap.dedent(inspect.getsource(function)), {**function.__globals__}
         assert source.count(old) == 1, f"{function.__qualname__} must contain {old!r} once."
         exec(compile(source.replace(old, new), "<planted>", "exec"), scope)
-        function.__code__ = scope[function.__name__].__code__
+        function.__code__ = inspect.unwrap(scope[function.__name__]).__code__

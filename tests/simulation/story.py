@@ -19,6 +19,7 @@ class Story:
 
     Attributes:
         failures: The detail of the first violation of each kind.
+        expected: The names of the known faults that explain further violations.
         limits: How often the case ran into each documented limitation.
         counts: How often the case exercised each kind of event or operation.
     """
@@ -26,13 +27,16 @@ class Story:
     seed: int
     lines: list[str] = field(factory=list)
     failures: dict[str, str] = field(factory=dict)
+    expected: set[str] = field(factory=set)
     limits: Counter[str] = field(factory=Counter)
     counts: Counter[str] = field(factory=Counter)
     is_over: bool = False
 
     def tell(self, text: str) -> None:
         if not self.is_over:
-            self.lines.append(f"{now_s():9.3f} {text}")
+            # A program also logs before its event loop starts.
+            when = f"{now_s():.3f}" if asyncio._get_running_loop() else ""
+            self.lines.append(f"{when:>9} {text}")
 
     def fail(self, kind: str, detail: object) -> None:
         if not self.is_over:

@@ -6,8 +6,9 @@ from functools import partial
 
 import pytest
 
-from tests.simulation.cases import Case, Event, Setup, case_of
-from tests.simulation.planted import BUGS, plant
+from tests.simulation.cases import Case, Event, Setup, parts_case
+from tests.simulation.jobs.cases import JobSetup
+from tests.simulation.planted import BUGS, JOB_BUGS, plant
 from tests.simulation.runner import play, shrink
 
 pytestmark = [pytest.mark.xdist_group("simulation"), pytest.mark.timeout(600)]
@@ -25,19 +26,31 @@ EVENTS = {
     "no last snapshot": (Event(6, "kill", for_s=50), Event(6, "save_before", for_s=30)),
     "left behind": (),
 }
+CRASH = (Event(8, "crash"),)
+JOB_CASES = {
+    "wrong result: tool output": Case(JobSetup(tool="codec", turns=3), CRASH),
+    "wrong versions": Case(JobSetup(steps=2)),
+    "wrong reward": Case(JobSetup("run")),
+    "wrong tokens": Case(JobSetup(evaluates=True, forks=True)),
+    "stale tokens": Case(JobSetup("stream", steps=2, max_staleness=0)),
+    "samples are missing or repeated": Case(JobSetup("stream", steps=2)),
+    "repeated work: model": Case(JobSetup("run", turns=3), CRASH),
+    "slow job": Case(JobSetup()),
+}
 
 
-@pytest.mark.sampled(3)
-@pytest.mark.parametrize("failure", BUGS)
+@pytest.mark.sampled(5)
+@pytest.mark.parametrize("failure", BUGS | JOB_BUGS)
 def test_the_oracle_finds_a_planted_bug(simulator, failure):
-    case = Case(events=EVENTS[failure])
+    case = JOB_CASES.get(failure) or Case(events=EVENTS[failure])
     assert simulator(play, case).failures == {}
     found = simulator(play, case, plant=partial(plant, failure)).failures
     assert any(kind.startswith(failure) for kind in found), found
 
 
-def test_a_seed_determines_every_request(simulator):
-    first, second = (simulator(play, case_of(1), is_verbose=True) for _ in range(2))
+@pytest.mark.parametrize("case", [parts_case(1), Case(JobSetup(), CRASH)], ids=["parts", "job"])
+def test_a_seed_determines_every_request(simulator, case):
+    first, second = (simulator(play, case, is_verbose=True) for _ in range(2))
     assert first.counts["events"]
     assert [line[:50] for line in first.lines] == [line[:50] for line in second.lines]
 

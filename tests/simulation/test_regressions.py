@@ -18,4 +18,4 @@ pytestmark = pytest.mark.xdist_group("simulation")
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: str(case.seed))
 def test_a_regression_case_passes_the_oracle(simulator, case):
-    assert simulator(play, case).failures == {}
+    assert simulator(play, case, is_strict=True).failures == {}

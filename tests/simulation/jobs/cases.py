@@ -1,0 +1,135 @@
+"""What a seed chooses for a job: its entry point, its agent's habits, its tasks and its faults."""
+
+from __future__ import annotations
+
+import random
+from typing import Literal
+
+from msgspec import Struct
+
+HABITS = {
+    "catches": 0.7,  # It scores a failed model call with 0.
+    "streams": 0.25,
+    "seeds": 0.3,  # It calls `random.seed` with the task, and then `uuid4`.
+    "parallel_tools": 0.15,
+    "limits_model": 0.2,  # It has `asyncio.timeout` around each model call.
+    "limits_client": 0.1,  # It has the same limit as its HTTP client's timeout.
+    "limits_tool": 0.2,  # The slowest commands exceed this limit without quiesce too.
+    "shares_slots": 0.1,  # The rollouts of a process share a semaphore.
+}
+FAULTS = {
+    "crash": 6,
+    "preempt": 3,
+    "kill_server": 4,
+    "block_server": 1,
+    "block_trainer": 1,
+    "rate_limit": 1,
+    "model_outage": 1,
+    "no_credit": 0.5,
+    "judge_outage": 0.5,
+    "judge_overload": 0.5,
+}
+QUICK_TOOL_S = (0.01, 0.05, 0.1)
+SLOW_TOOL_S = (5, 5, 7, 12, 30, 60)
+GROUP_SIZE = 2
+GROUPS_PER_STEP = 2
+JUDGE_URLS = {
+    "none": "",
+    "declared": "http://judge/v1",
+    "undeclared": "http://judge/v1",
+    "on_policy_server": "http://model/v1",
+}
+
+
+class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
+    """What the user runs. Any option that it does not name has the product's default.
+
+    Attributes:
+        tool: "replay" and "codec" are apps that the job serves. "stateless" and "server" already
+            run, and the latter has sessions. "function" and "step" run in the agent's process.
+        tool_error: The status with which the tool answers some commands, after their effect.
+        bad_task: What the model does with the second task. It rejects an "overflow" with 400 from
+            the second turn, and an "oversized" prompt with 429. Its first reply to a "malformed"
+            one makes the agent raise.
+        has_timeout: `quiesce run` gets a `--timeout` that no rollout reaches without quiesce.
+    """
+
+    entry: Literal["play", "stream", "run"] = "play"
+    tool: Literal["replay", "codec", "stateless", "server", "function", "step"] = "replay"
+    has_slow_tools: bool = False
+    tool_error: Literal[422, 500] = 422
+    habits: tuple[str, ...] = ()
+    judge: Literal["none", "declared", "undeclared", "on_policy_server"] = "none"
+    bad_task: Literal["none", "overflow", "oversized", "malformed"] = "none"
+    steps: int = 1
+    turns: int = 2
+    workers: int = 1
+    checkpoint_every: int = 1
+    max_staleness: int = 1
+    generations: Literal["finish", "abort"] = "finish"
+    evaluates: bool = False
+    forks: bool = False
+    has_timeout: bool = False
+
+    @property
+    def longest_tool_s(self) -> float:
+        return max(SLOW_TOOL_S if self.has_slow_tools else QUICK_TOOL_S)
+
+    @property
+    def has_time_limit(self) -> bool:
+        return self.has_timeout or any(habit.startswith("limits_") for habit in self.habits)
+
+    def task(self, name: str, seed: int) -> dict:
+        """Return a task. It lists the commands of each turn, for each rollout of its group."""
+        dice = random.Random(f"{seed} {name}")
+
+        def commands() -> list[dict]:
+            return [
+                {
+                    "terminal": terminal,
+                    "takes_s": dice.choice(SLOW_TOOL_S if self.has_slow_tools else QUICK_TOOL_S),
+                    "status": self.tool_error if dice.random() < 0.2 else 200,
+                }
+                for terminal in range(2 if "parallel_tools" in self.habits else 1)
+            ]
+
+        return {
+            "name": name,
+            "habits": list(self.habits),
+            "tool": self.tool,
+            "judge_url": JUDGE_URLS[self.judge],
+            "commands": [[commands() for _ in range(self.turns + n)] for n in range(GROUP_SIZE)],
+        }
+
+    def tasks(self, seed: int) -> list[dict]:
+        return [self.task(f"task{n}", seed) for n in range(self.steps * GROUPS_PER_STEP)]
+
+
+def job_setup(dice: random.Random) -> JobSetup:
+    def one_of(**weights: float) -> str:
+        return dice.choices(list(weights), list(weights.values()))[0]
+
+    entry = one_of(play=1, stream=1, run=1)
+    is_job = entry != "run"
+    tool = one_of(replay=5, codec=3 * is_job, stateless=2, server=0.5, function=1, step=1)
+    bad_task = one_of(none=30, overflow=4, oversized=0.5, malformed=1)
+    # An agent that scored a 429 would be no reference, because quiesce rightly keeps that from it.
+    shares = HABITS | ({"catches": 0} if bad_task == "oversized" else {})
+    return JobSetup(
+        entry=entry,
+        tool=tool,
+        has_slow_tools=dice.random() < 0.4,
+        tool_error=500 if dice.random() < 0.15 else 422,
+        habits=tuple(habit for habit, share in shares.items() if dice.random() < share),
+        judge=one_of(none=12, declared=5, undeclared=1, on_policy_server=1),
+        bad_task=bad_task,
+        steps=dice.choice([1, 2] if entry == "play" else [2, 3]),
+        turns=dice.choice([2, 2, 3]),
+        workers=dice.choice([1, 1, 2]),
+        checkpoint_every=dice.choice([1, 2]),
+        max_staleness=dice.choice([0, 1, 1, 2]),
+        generations=one_of(finish=4, abort=1),
+        evaluates=is_job and dice.random() < 0.3,
+        forks=is_job and tool != "server" and dice.random() < 0.3,
+        has_timeout=not is_job and dice.random() < 0.3,
+    )

@@ -1,0 +1,71 @@
+"""What goes wrong during a job. Each function returns when its fault is over."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from functools import partial
+
+from tests.harness.processes import Process
+from tests.simulation.cases import Event
+from tests.simulation.jobs.machine import Machine
+from tests.simulation.story import now_s
+from tests.simulation.trainer import until_death
+
+GRACE_S = 30.0
+
+
+async def crash(machine: Machine, _: Event) -> None:
+    machine.trainer.kill()
+
+
+async def preempt(machine: Machine, _: Event) -> None:
+    """Send SIGTERM, and SIGKILL after the grace period."""
+    trainer = machine.trainer
+    if trainer.state != "dead" and callable(signal.getsignal(signal.SIGTERM)):
+        signal.raise_signal(signal.SIGTERM)
+        await until_death(trainer, asyncio.sleep(GRACE_S))
+    trainer.kill()
+
+
+async def kill_server(machine: Machine, event: Event) -> None:
+    _server(machine, event).kill()
+
+
+async def block_server(machine: Machine, event: Event) -> None:
+    # A blocked agent or tool would exceed a time limit without quiesce too.
+    service = "policy" if machine.case.setup.has_time_limit else ""
+    await _block(_server(machine, event, service), event.for_s)
+
+
+async def block_trainer(machine: Machine, event: Event) -> None:
+    await _block(machine.trainer, event.for_s)
+
+
+def _server(machine: Machine, event: Event, service: str = "") -> Process:
+    names = [name for name in machine.servers if name.startswith(service)]
+    name = names[event.pick % len(names)]
+    machine.story.tell(f"it hits {name}")
+    return machine.wire.hosts[name].process
+
+
+async def _block(process: Process, for_s: float) -> None:
+    process.stop()
+    await asyncio.sleep(for_s)
+    process.go_on()
+
+
+async def _refuse(model: str, error: str, machine: Machine, event: Event) -> None:
+    machine.provider.failing[model] = error, now_s() + event.for_s
+    await asyncio.sleep(event.for_s)
+
+
+OF_PROVIDERS = {
+    "rate_limit": partial(_refuse, "policy", "rate_limit"),
+    "model_outage": partial(_refuse, "policy", "outage"),
+    "no_credit": partial(_refuse, "policy", "no_credit"),
+    "judge_outage": partial(_refuse, "judge", "outage"),
+    "judge_overload": partial(_refuse, "judge", "overload"),
+}
+KILLS = {it.__name__: it for it in (crash, preempt, kill_server)}
+ALL = KILLS | OF_PROVIDERS | {it.__name__: it for it in (block_server, block_trainer)}

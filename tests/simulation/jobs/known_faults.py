@@ -1,0 +1,168 @@
+"""The faults that the product is known to have. Delete a row when its example stops failing."""
+
+from __future__ import annotations
+
+from attrs import frozen
+from msgspec import structs
+
+from tests.simulation.cases import Case, Event
+from tests.simulation.jobs.cases import JobSetup
+from tests.simulation.story import Story
+
+
+@frozen
+class KnownFault:
+    """A fault, and the failures of random cases that it explains.
+
+    Attributes:
+        needs: Groups of features, as `features_of` names them. A case needs one of each group.
+        explains: Kinds of failure. The example has the first.
+    """
+
+    name: str
+    needs: list[str]
+    explains: list[str]
+    example: Case
+
+    def applies_to(self, case: Case) -> bool:
+        return all(features_of(case).intersection(group.split()) for group in self.needs)
+
+
+def features_of(case: Case) -> set[str]:
+    """Return its habits, its kinds of event, its true flags, and FIELD=VALUE for other fields."""
+    fields = structs.asdict(case.setup).items()
+    features = {name if value is True else f"{name}={value}" for name, value in fields}
+    features |= {*case.setup.habits, *(event.kind for event in case.events)}
+    if case.setup.bad_task != "none" and "catches" not in features:
+        features.add("raises")
+    return features
+
+
+def set_aside(case: Case, story: Story) -> None:
+    """Move the failures that known faults explain from `story.failures` to `story.expected`."""
+    for kind in list(story.failures):
+        for fault in KNOWN_FAULTS:
+            if kind in fault.explains and fault.applies_to(case):
+                story.expected.add(fault.name)
+                story.failures.pop(kind, None)
+
+
+def _case(*events: Event, **setup) -> Case:
+    return Case(JobSetup(**setup), events)
+
+
+KILL = "crash preempt kill_server"
+JOB = "entry=play entry=stream"
+LIMIT = "limits_model limits_client limits_tool has_timeout"
+MODEL_TIMEOUT = "wrong result: model timeout"
+TOOL_TIMEOUT = "wrong result: tool timeout"
+NEEDLESS_FAILURE = "wrong result: a needless failure"
+LOST_WORK = ["repeated work: model", "repeated work: tool", "slow job"]
+# These follow when an agent raises in a job: it is played again, and in the end given up.
+RAISED = [
+    *LOST_WORK,
+    "samples are missing or repeated",
+    "the program stops: Refused",
+    "the program stops: JobError",
+]
+TIMED_OUT = [MODEL_TIMEOUT, NEEDLESS_FAILURE, *RAISED]
+LIMITED = ("catches", "limits_model")
+
+KNOWN_FAULTS = [
+    KnownFault(
+        "a save waits for slow tools",
+        ["has_slow_tools", "tool=replay tool=codec tool=step"],
+        ["slow job", "repeated work: model"],
+        _case(has_slow_tools=True, turns=3),
+    ),
+    KnownFault(
+        "a weight update waits for slow tools",
+        ["has_slow_tools", "entry=stream evaluates"],
+        ["slow update", "slow job"],
+        _case(entry="stream", has_slow_tools=True, steps=3),
+    ),
+    KnownFault(
+        "a save runs on the clock of other rollouts",
+        ["has_slow_tools", "tool=replay tool=codec tool=step", LIMIT],
+        [*TIMED_OUT, TOOL_TIMEOUT],
+        _case(has_slow_tools=True, habits=LIMITED),
+    ),
+    KnownFault(
+        "a shared semaphore freezes the job",
+        ["shares_slots"],
+        ["slow job", "slow update", "the job does not end", "repeated work: model"],
+        _case(habits=("shares_slots",)),
+    ),
+    KnownFault(
+        "a blocked process runs on a rollout's clock",
+        ["block_trainer block_server", LIMIT],
+        TIMED_OUT,
+        _case(Event(2.5, "block_trainer", for_s=20), habits=LIMITED),
+    ),
+    KnownFault(
+        "retries run on a rollout's clock",
+        ["rate_limit model_outage bad_task=oversized", LIMIT],
+        TIMED_OUT,
+        _case(Event(1, "rate_limit", for_s=20), habits=LIMITED),
+    ),
+    KnownFault(
+        "a judge on the policy's server is trained on",
+        ["judge=on_policy_server"],
+        ["wrong tokens"],
+        _case(judge="on_policy_server"),
+    ),
+    KnownFault(
+        "a rollout that cannot be replayed loses its replies",
+        ["tool=server judge=undeclared", KILL],
+        LOST_WORK,
+        _case(Event(8, "crash"), tool="server", turns=3),
+    ),
+    KnownFault(
+        "a tool's status 500 keeps its rollout out of all later snapshots",
+        ["tool_error=500", "tool=replay tool=codec", KILL],
+        LOST_WORK,
+        _case(Event(9, "crash"), tool="codec", tool_error=500, turns=4),
+    ),
+    KnownFault(
+        "evaluations and forks are not saved",
+        ["evaluates forks", KILL],
+        LOST_WORK,
+        _case(Event(8, "crash"), evaluates=True, turns=3),
+    ),
+    KnownFault(
+        "an agent that raises is sampled again",
+        ["bad_task=malformed", JOB],
+        ["wrong result: a hidden failure"],
+        _case(bad_task="malformed"),
+    ),
+    KnownFault(
+        "a task that always fails stops its step, or is dropped",
+        ["raises", JOB],
+        ["the program stops: Refused", *RAISED],
+        _case(bad_task="overflow"),
+    ),
+    KnownFault(
+        "one oversized prompt stalls all rollouts",
+        ["bad_task=oversized"],
+        ["the job does not end"],
+        _case(entry="run", bad_task="oversized"),
+    ),
+    KnownFault(
+        "an empty account is scored",
+        ["no_credit"],
+        ["wrong result: model status 400", NEEDLESS_FAILURE, *RAISED],
+        _case(Event(1, "no_credit", for_s=5), entry="run", habits=("catches",)),
+    ),
+    KnownFault(
+        "a judge's outage is scored",
+        ["judge_outage", "judge=declared judge=undeclared"],
+        ["wrong result: judge status 503"],
+        _case(Event(1, "judge_outage", for_s=20), judge="undeclared"),
+    ),
+    KnownFault(
+        "a server that dies during the restore stops the job",
+        ["kill_server", "crash preempt"],
+        ["the program stops: RestoreFailed"],
+        _case(Event(4, "crash"), Event(5, "kill_server", after="restore", pick=2)),
+    ),
+]

@@ -1,0 +1,172 @@
+"""A simulated machine that runs unmodified programs, and the launcher that starts servers on it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import importlib
+import signal
+import sys
+from pathlib import Path
+from unittest import mock
+
+import httpx
+
+from quiesce.controller import DataPlanePart, MemoryDataPlane
+from quiesce.gym import GymCoordinator, GymServer
+from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
+from quiesce.jobs.runtime import BACKEND
+from quiesce.jobs.servers import TRAINER, ServerContext, redirected
+from quiesce.participants.gym.client.connections import ConnectionPool
+from quiesce.participants.gym.servers.policy.sink import receiver
+from tests.harness.network import Host, url_of
+from tests.harness.processes import Process, ProcessLoop
+from tests.simulation.cases import Case
+from tests.simulation.cluster import TOKEN, Wire
+from tests.simulation.jobs.provider import Provider
+from tests.simulation.story import Story
+from tests.simulation.trainer import until_death
+
+USER_CODE = "tests.simulation.jobs.user_code"
+SERVER_RESTART_S = 0.5
+
+
+class Killed(BaseException):
+    """The process of the program has received SIGKILL."""
+
+
+class Machine:
+    """The trainer's machine, and the services outside it, which survive its crashes.
+
+    Attributes:
+        trainer: The process of the program that runs now, or that ran last.
+        servers: The names of the servers that this program has started.
+    """
+
+    def __init__(self, loop: ProcessLoop, folder: Path, case: Case, story: Story, wire: Wire):
+        self.loop = loop
+        self.folder = folder
+        self.case = case
+        self.story = story
+        self.wire = wire
+        self.provider = Provider(story, case.setup.bad_task)
+        self.outside = Process("outside")
+        self.trainer = Process(TRAINER, "dead")
+        self.servers: list[str] = []
+        self._imports = []
+        wire.hosts["model"] = wire.hosts["judge"] = Host(self.outside, self.provider.app)
+        wire.hosts["shell"] = Host(self.outside, self.import_user_code().app)
+
+    def import_user_code(self):
+        """Import the user's module as a new process would."""
+        sys.modules.pop(USER_CODE, None)
+        self._imports.append(importlib.import_module(USER_CODE))
+        return self._imports[-1]
+
+    def commands(self) -> list[dict]:
+        """Return each command that the tool has run, in any process."""
+        return [request for module in self._imports for request in module.executed]
+
+    def start(self, work) -> asyncio.Task:
+        """Start a coroutine outside the processes that can be killed."""
+        return self.loop.create_task(work, context=self.outside.context())
+
+    def wait_for(self, work):
+        return self.loop.run_until_complete(self.start(work))
+
+    def execute(self, program):
+        """Call a program's main function, with this machine's event loop, network and launcher."""
+        context = contextvars.copy_context()
+        context.run(BACKEND.set, self._backend)
+        with (
+            mock.patch.object(asyncio, "run", self._run),
+            mock.patch.object(ConnectionPool, "handle_async_request", self.send),
+            mock.patch.object(httpx.AsyncHTTPTransport, "handle_async_request", self.send),
+        ):
+            return context.run(program)
+
+    async def send(self, request: httpx.Request) -> httpx.Response:
+        # Like a real socket, the network knows nothing of the rollout that uses it.
+        delivery = self.wire.handle_async_request(request)
+        try:
+            async with asyncio.timeout(request.extensions.get("timeout", {}).get("read")):
+                response = await asyncio.create_task(delivery, context=contextvars.Context())
+        except TimeoutError:
+            raise httpx.ReadTimeout("timed out", request=request) from None
+        unread = httpx.ByteStream(response.content)
+        return httpx.Response(response.status_code, headers=response.headers, stream=unread)
+
+    def _backend(self, store, root, specs, cluster):
+        return SimulatedLauncher(self, store, root, specs), DataPlanePart(MemoryDataPlane())
+
+    def _run(self, main):
+        """Stand in for `asyncio.run`, in a new process. Raises `Killed` if that is killed."""
+
+        async def outcome():
+            try:
+                return await main, None
+            except (Exception, SystemExit) as error:  # noqa: BLE001  It is raised again below.
+                return None, error
+
+        async def until_exit():
+            ended = await until_death(self.trainer, outcome())
+            self.trainer.kill()
+            return ended or (None, Killed())
+
+        self.trainer = Process(TRAINER)
+        result, error = self.wait_for(until_exit())
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if error is not None:
+            raise error
+        return result
+
+
+class SimulatedLauncher(Launcher):
+    """Restarts a server that dies, and ends all with the trainer, as the supervisor does."""
+
+    def __init__(self, machine: Machine, store, root: Path, specs) -> None:
+        self.root = root
+        self._machine = machine
+        self._store = store
+        self._specs = specs
+        self._supervisor = Process("supervisor")
+
+    @contextlib.asynccontextmanager
+    async def connected(self, sink):
+        machine = self._machine
+        # The kernel releases a process's file lock when the process dies.
+        machine.trainer.at_death += [self._store._root.release, self._supervisor.kill]
+        machine.wire.hosts[TRAINER] = Host(machine.trainer, receiver(sink, TOKEN))
+        servers = [GymServer(spec.kind, spec.name, url_of(spec.name)) for spec in self._specs]
+        self.gym = GymCoordinator(servers, TOKEN, run_token=TOKEN, transport=machine.wire)
+        try:
+            yield self
+        finally:
+            await self.gym.close()
+            self._supervisor.kill()
+
+    async def start(self) -> None:
+        for spec in self._specs:
+            self._start(spec)
+        self._machine.servers = [spec.name for spec in self._specs]
+        await self.gym.until_up(START_TIMEOUT_S)
+
+    def transport_to(self, server: str) -> httpx.AsyncBaseTransport:
+        def send(request):
+            url = httpx.URL(url_of(server), raw_path=request.url.raw_path)
+            return self._machine.send(redirected(request, url))
+
+        return httpx.MockTransport(send)
+
+    def _start(self, spec) -> None:
+        def restart() -> None:
+            if self._supervisor.state == "runs":
+                context = self._supervisor.context()
+                self._machine.loop.call_later(SERVER_RESTART_S, self._start, spec, context=context)
+
+        process = Process(spec.name, at_death=[restart])
+        self._supervisor.at_death.append(process.kill)
+        self._machine.import_user_code()
+        app = process.context().run(spec.build, ServerContext(self.root, self, TOKEN))
+        self._machine.wire.hosts[spec.name] = Host(process, app)

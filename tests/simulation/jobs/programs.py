@@ -1,0 +1,172 @@
+"""What the user runs: the manual's training loops, and the command `quiesce run`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import json
+from functools import partial
+
+from attrs import define, field, frozen
+
+import quiesce
+from quiesce import cli
+from tests.simulation.jobs.cases import GROUP_SIZE, GROUPS_PER_STEP
+from tests.simulation.jobs.machine import USER_CODE, Machine
+from tests.simulation.jobs.user_code import MODEL_URL, TOOL_URL
+from tests.simulation.story import now_s
+
+TRAIN_S = 2.0
+PUSH_S = 0.5
+CHECKPOINT_S = 0.5
+FORKED_TASK = "task0"
+FORK_ACTIONS = (None, "1000")
+
+
+@frozen
+class Sample:
+    """A rollout as the user receives it.
+
+    Attributes:
+        name: The same with and without quiesce, such as "task3.1", "test.0" or "fork.1".
+        result: What the agent returned, or None if it failed.
+        trajectories: Only a `Job` gives these.
+        token_counts: Only `quiesce run` gives these, of the prompts and of the replies.
+        step: The step that trains on it, if any.
+    """
+
+    name: str
+    task: dict
+    result: dict | None
+    reward: float | None
+    trajectories: list | None = None
+    token_counts: tuple[int, int] | None = None
+    step: int | None = None
+
+
+@define
+class Record:
+    """What the user's program has written down, over all of its starts.
+
+    Attributes:
+        received: Every sample, including those of steps that a crash has undone.
+        trained: The samples that the present weights contain, or the lines of the results file.
+        checkpoints: What `trained` was at the checkpoint of each step.
+        extras: The samples of the evaluation and of the forks, once each has finished.
+        updates_s: When each weight update was requested, and when its block began.
+    """
+
+    received: list[Sample] = field(factory=list)
+    trained: list[Sample] = field(factory=list)
+    checkpoints: dict[int, list[Sample]] = field(factory=lambda: {0: []})
+    extras: dict[str, list[Sample]] = field(factory=dict)
+    updates_s: list[tuple[float, float]] = field(factory=list)
+
+    def receive(self, group, name: str, step: int | None = None) -> list[Sample]:
+        samples = [
+            Sample(f"{name}.{n}", it.task, it.result, it.reward, it.trajectories, step=step)
+            for n, it in enumerate(group)
+        ]
+        self.received += samples
+        return samples
+
+    def final(self) -> list[Sample]:
+        return [*self.trained, *(sample for group in self.extras.values() for sample in group)]
+
+
+def new_job(machine: Machine) -> quiesce.Job:
+    setup = machine.case.setup
+    user = machine.import_user_code()
+    tool = {
+        "replay": quiesce.Tool(user.app_by_header, forkable=True) if setup.forks else user.app,
+        "codec": quiesce.Tool(user.app_by_header, codec=user.codec, forkable=setup.forks),
+        "stateless": quiesce.Tool(mode="stateless"),
+        "server": TOOL_URL,
+    }.get(setup.tool)
+    tools = {TOOL_URL: tool} if tool else {}
+    if setup.judge == "declared":
+        tools["http://judge"] = quiesce.Tool(mode="stateless")
+    return quiesce.Job(
+        machine.folder / "out",
+        agent=user.agent,
+        model=MODEL_URL,
+        tools=tools,
+        group_size=GROUP_SIZE,
+        tasks=setup.tasks(machine.case.seed) if setup.entry == "stream" else None,
+        workers=setup.workers,
+    )
+
+
+async def train(job, machine: Machine, record: Record) -> None:
+    """Train with a `Job`, or with the `PlainJob` that stands in for it."""
+    setup = machine.case.setup
+    tasks = setup.tasks(machine.case.seed)
+
+    async def played():
+        for step in range(job.step + 1, setup.steps + 1):
+            yield await job.play(step, tasks[(step - 1) * GROUPS_PER_STEP :][:GROUPS_PER_STEP])
+
+    async def push_weights():
+        requested_s = now_s()
+        async with job.new_weights(generations=setup.generations):
+            record.updates_s.append((requested_s, now_s()))
+            await asyncio.sleep(PUSH_S)
+            machine.provider.version = job.step
+
+    async def write_checkpoint():
+        await asyncio.sleep(CHECKPOINT_S)
+        record.checkpoints[job.step] = list(record.trained)
+
+    async def evaluate():
+        (group,) = await job.evaluate([setup.task("test", machine.case.seed)], samples=GROUP_SIZE)
+        record.extras["test"] = record.receive(group, "test")
+
+    streamed = partial(job.stream, GROUPS_PER_STEP, max_staleness=setup.max_staleness)
+    async with job, asyncio.TaskGroup() as background:
+        machine.story.tell(f"the trainer starts from step {job.step}")
+        record.trained = list(record.checkpoints[job.step])
+        await push_weights()
+        if setup.evaluates and "test" not in record.extras:
+            background.create_task(evaluate())
+        async for groups in played() if setup.entry == "play" else streamed():
+            machine.story.tell(f"the trainer receives step {job.step}")
+            for group in groups:
+                name = group[0].task["name"]
+                record.trained += record.receive(group, name, job.step)
+                if setup.forks and name == FORKED_TASK and "fork" not in record.extras:
+                    turn = min(1, len(group[0].result["reply_ids"]))
+                    forks = await job.fork(group[0], turn, actions=FORK_ACTIONS)
+                    record.extras["fork"] = record.receive(forks, "fork")
+            await asyncio.sleep(TRAIN_S)
+            await push_weights()
+            if job.step % setup.checkpoint_every == 0:
+                await job.checkpoint(write_checkpoint)
+
+
+def quiesce_run(machine: Machine, record: Record, timeout_s: float) -> None:
+    """Run the command, and read its results. Raises SystemExit unless it finishes all tasks."""
+    setup = machine.case.setup
+    tasks = machine.folder / "tasks.jsonl"
+    tasks.write_text("".join(f"{json.dumps(it)}\n" for it in setup.tasks(machine.case.seed)))
+    options = [
+        f"--agent {USER_CODE}:agent --model {MODEL_URL} -n {GROUP_SIZE} --workers {setup.workers}",
+        f"--tool shell={USER_CODE}:app" * (setup.tool == "replay"),
+        f"--tool shell={TOOL_URL}" * (setup.tool in ("stateless", "server")),
+        "--tool-mode shell=stateless" * (setup.tool == "stateless"),
+        "--tool judge=http://judge --tool-mode judge=stateless" * (setup.judge == "declared"),
+        f"--timeout {timeout_s:.1f}s" * setup.has_timeout,
+    ]
+    out = machine.folder / "out"
+    output = io.StringIO()
+    with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
+        status = cli.main(["run", str(tasks), "--out", str(out), *" ".join(options).split()])
+    if status not in (0, cli.run.SOME_FAILED):
+        raise SystemExit(status, output.getvalue().splitlines()[-1])
+    for line in map(json.loads, (out / "results.jsonl").read_text().splitlines()):
+        task = json.loads(line["task"])
+        name = f"{task['name']}.{line['sample']}"
+        counts = line["prompt_tokens"], line["generated_tokens"]
+        result = json.loads(line["result"]) if line["status"] == "ok" else None
+        record.received.append(Sample(name, task, result, line["reward"], token_counts=counts))
+    record.trained = record.received

@@ -1,0 +1,142 @@
+"""An agent and its tool, as a user would write them.
+
+Each simulated process imports this module anew, and so has its own client, semaphore and sessions.
+The field `habits` of a task says what the agent does besides calling the model and the tool.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import random
+import uuid
+
+import httpx
+from starlette.applications import Starlette
+from starlette.responses import JSONResponse
+from starlette.routing import Route
+
+from quiesce.gym import step
+
+MODEL_URL = "http://model/v1"
+TOOL_URL = "http://shell"
+MODEL_LIMIT_S = 8
+TOOL_LIMIT_S = 45
+
+client = httpx.AsyncClient(timeout=600, verify=False, trust_env=False)
+slots = asyncio.Semaphore(2)
+
+
+async def agent(task):
+    """Return a reward, everything that the agent saw, and the ids of the policy's replies."""
+    habits = task["habits"]
+    name = f"{task['name']}.{task['generation']}"
+    messages = [{"role": "user", "content": name}]
+    if "seeds" in habits:
+        random.seed(task["name"])
+        messages.append({"role": "user", "content": f"Your number is {random.randrange(1000)}."})
+    session = uuid.uuid4().hex
+    seen = []
+    reply_ids = []
+    for commands in task["commands"][task["generation"]]:
+        try:
+            reply_id, text = await ask_policy(messages, habits)
+        except (TimeoutError, httpx.HTTPError) as error:
+            if "catches" not in habits:
+                raise
+            seen.append(f"model: {describe(error)}")
+            return {"reward": 0.0, "seen": seen, "reply_ids": reply_ids}
+        reply_ids.append(reply_id)
+        requests = [{"caller": name, "value": int(text), **command} for command in commands]
+        outputs = await asyncio.gather(*(use_tool(task, session, it) for it in requests))
+        seen += [f"model: {text}", *(f"tool: {output}" for output in outputs)]
+        messages.append({"role": "assistant", "content": text})
+        messages.append({"role": "user", "content": " ".join(outputs)})
+    for criterion in ("correct", "concise") if task["judge_url"] else ():
+        question = [*messages, {"role": "user", "content": f"Is that {criterion}?"}]
+        try:
+            _, verdict = await chat(task["judge_url"], {"model": "judge", "messages": question})
+        except httpx.HTTPError as error:
+            verdict = describe(error)
+        seen.append(f"judge: {verdict}")
+    return {"reward": sum("".join(seen).encode()) % 64 / 64, "seen": seen, "reply_ids": reply_ids}
+
+
+def describe(error):
+    if isinstance(error, httpx.HTTPStatusError):
+        return f"status {error.response.status_code}"
+    return "timeout" if isinstance(error, TimeoutError | httpx.TimeoutException) else "no answer"
+
+
+async def ask_policy(messages, habits):
+    body = {"model": "policy", "messages": messages, "stream": "streams" in habits}
+    async with (
+        slots if "shares_slots" in habits else contextlib.nullcontext(),
+        asyncio.timeout(MODEL_LIMIT_S if "limits_model" in habits else None),
+    ):
+        return await chat(MODEL_URL, body, MODEL_LIMIT_S if "limits_client" in habits else 600)
+
+
+async def chat(url, body, timeout_s=600):
+    response = await client.post(f"{url}/chat/completions", json=body, timeout=timeout_s)
+    response.raise_for_status()
+    if not body.get("stream"):
+        return response.json()["id"], response.json()["choices"][0]["message"]["content"]
+    events = [json.loads(line[5:]) for line in response.text.splitlines() if "{" in line]
+    return events[0]["id"], "".join(it["choices"][0]["delta"].get("content", "") for it in events)
+
+
+async def use_tool(task, session, request):
+    try:
+        async with asyncio.timeout(TOOL_LIMIT_S if "limits_tool" in task["habits"] else None):
+            if task["tool"] == "function":
+                return await execute([], request)
+            if task["tool"] == "step":
+                return await step(execute)([], request)
+            query = {} if task["tool"] == "stateless" else {"session": session}
+            response = await client.post(f"{TOOL_URL}/execute", params=query, json=request)
+            return response.raise_for_status().json()
+    except (TimeoutError, httpx.HTTPError) as error:
+        return describe(error)
+
+
+# -- the tool --------------------------------------------------------------------------------------
+
+executed = []  # The oracle reads this.
+sessions = {}
+
+
+async def execute(history, request):
+    """Run a command. Its output shows each earlier command of its terminal, and so any repeat."""
+    executed.append(request)
+    history.append([request["terminal"], request["value"]])
+    output = str([value for terminal, value in history if terminal == request["terminal"]])
+    await asyncio.sleep(request["takes_s"])
+    return output
+
+
+def app_with(session_of):
+    async def serve(request):
+        body = await request.json()
+        history = sessions.setdefault(session_of(request), []) if request.query_params else []
+        return JSONResponse(await execute(history, body), body["status"])
+
+    return Starlette(routes=[Route("/execute", serve, methods=["POST"])])
+
+
+class Codec:
+    def export_session(self, name):
+        return list(sessions.get(name, ()))
+
+    def import_session(self, name, state):
+        sessions[name] = list(state)
+
+    def drop_session(self, name):
+        sessions.pop(name, None)
+
+
+app = app_with(lambda request: request.query_params["session"])
+# Codecs and forks need an app that finds its sessions by this header.
+app_by_header = app_with(lambda request: request.headers["x-quiesce-rollout"])
+codec = Codec()
