@@ -641,12 +641,16 @@ class RlController:
             lineage=entry.lineage,
             expect=entry.expect,
             expect_call=entry.expect_call,
-            task=point.task if point else self._task(entry.prompt, entry.generation),
+            task=point.task if point else self._task_of(entry),
             past=point.inherited_history(entry.rollout_id, entry.generation)
             if point and may_begin
             else None,
             with_journal=self._archive is not None,
         )
+
+    def _task_of(self, entry: LedgerEntry) -> dict[str, Any]:
+        """Return the task to send for a rollout that is not a fork."""
+        return self._task(entry.prompt, entry.generation)
 
     def _task(self, prompt: int, generation: object) -> dict[str, Any]:
         """Return the loader's task for a prompt, with the rollout's index in its group added."""

@@ -171,9 +171,9 @@ class Totals:
 
 
 class LazyRecords(Sequence[Any]):
-    """Serializes ledger entries lazily, because thousands at once would stall the trainer."""
+    """Serializes frozen records lazily, because thousands at once would stall the trainer."""
 
-    def __init__(self, entries: tuple[LedgerEntry, ...]) -> None:
+    def __init__(self, entries: tuple[object, ...]) -> None:
         self._entries = entries
 
     def __len__(self) -> int:

@@ -89,7 +89,8 @@ class StepLoader:
         if recorded is None or recorded.digests != digests:
             recorded = self._position.steps[str(step)] = StepPrompts(self.drawn, digests)
         numbers = range(recorded.first, recorded.first + len(tasks))
-        self._tasks = dict(zip(numbers, tasks, strict=True))
+        # Copy them, because the trainer may edit its tasks before the last sibling has started.
+        self._tasks = {n: as_json(task, "task") for n, task in zip(numbers, tasks, strict=True)}
         self._to_draw = [number for number in numbers if number not in drawn]
         return numbers
 

@@ -8,7 +8,7 @@ from typing import Any
 from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.jobs.results import Group, assemble, groups_of
+from quiesce.jobs.results import Group, as_played, assemble, groups_of
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.restoring import OTHER_PROMPTS
@@ -89,8 +89,9 @@ class Steps(StepRollouts):
         """Play one step's tasks, and return a group of finished rollouts for each."""
         names = await self._play(step, tasks)
         rows = list(map((await self.rl.packed_rows(step)).__getitem__, names))
-        prompts = dict.fromkeys(row["prompt"] for row in rows)
-        return groups_of(rows, dict(zip(prompts, tasks, strict=True)))
+        prompts = {row["group"]: row["prompt"] for row in rows}
+        played = map(as_played, tasks, map(self._loader.task, prompts.values()))
+        return groups_of(rows, dict(zip(prompts, played, strict=True)))
 
     async def start(self, step: int) -> None:
         """Prepare to continue from the trainer's checkpoint of `step`, after a restore.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Mapping, Sequence
 from functools import cached_property
@@ -11,12 +12,14 @@ from typing import Any
 from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import BadValue
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.ledger import MASKED
 from quiesce.participants.controller.trajectory import Trajectory, trajectories
 from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.wire import RunReply
+from quiesce.participants.rollouts.json_values import as_json
 
 log = logger("quiesce.job")
 
@@ -82,15 +85,31 @@ class Rollout:
 Group = list[Rollout]
 
 
-def groups_of(rows: Sequence[Row], tasks: Mapping[int, Mapping[str, Any]]) -> list[Group]:
+def as_played(given: Mapping[str, Any], sent: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the task that was sent as JSON, with the trainer's own objects where they still match.
+
+    An array in `given` thus stays an array, unless the trainer has edited it since.
+    """
+    unchanged = {}
+    for key, value in dict(given).items():
+        with contextlib.suppress(BadValue):
+            [(name, converted)] = as_json({key: value}, "task").items()
+            if name in sent and json.dumps(converted) == json.dumps(sent[name]):
+                unchanged[name] = key, value
+    if len(unchanged) == len(sent) == len(dict(given)):
+        return given
+    return dict(unchanged.get(name, (name, value)) for name, value in sent.items())
+
+
+def groups_of(rows: Sequence[Row], tasks: Mapping[str, Mapping[str, Any]]) -> list[Group]:
     """Turn training rows into a list of rollouts for each prompt, omitting those lost to outages.
 
-    `tasks` maps a row's `prompt` number to its task.
+    `tasks` maps a row's `group` to its task.
     """
     groups: dict[str, Group] = {}
     for row in rows:
         if MASKED not in row:
-            groups.setdefault(row["group"], []).append(Rollout.of(row, tasks[row["prompt"]]))
+            groups.setdefault(row["group"], []).append(Rollout.of(row, tasks[row["group"]]))
     if groups and not any(
         rollout.packed_row.get("turns", 1) for rollout in chain(*groups.values())
     ):

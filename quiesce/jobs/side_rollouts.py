@@ -7,13 +7,15 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
+from attrs import evolve
+
 from quiesce._query.search import read
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.jobs.controllers import with_generation
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.results import Group, Rollout, assemble
+from quiesce.jobs.results import Group, Rollout, as_played, assemble
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import (
     Rollbacks,
@@ -55,9 +57,11 @@ class SideRollouts:
             """Play one sample of the task at `index`, retrying after server failures."""
             task = with_generation(sent[index], sample)
             history = await self._retry_on_outage(partial(self._runner.run, task))
-            return self._rollout_of(history, tasks[index])
+            return self._rollout_of(history, sent[index])
 
         rollouts = await self._gather(play(i, k) for i in range(len(tasks)) for k in range(samples))
+        played = list(map(as_played, tasks, sent))
+        rollouts = [evolve(one, task=played[n // samples]) for n, one in enumerate(rollouts)]
         return [rollouts[first : first + samples] for first in range(0, len(rollouts), samples)]
 
     async def fork(

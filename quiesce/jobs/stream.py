@@ -4,20 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import bisect
+import contextlib
+import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
+from attrs import evolve, frozen
+
+from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
-from quiesce.jobs.controllers import REDRAWN, JobController
+from quiesce.jobs.controllers import REDRAWN, JobController, with_generation
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.results import Group, groups_of
+from quiesce.jobs.results import Group, as_played, groups_of
+from quiesce.participants.controller.ledger import LazyRecords, LedgerEntry
 from quiesce.participants.controller.loader import IfOther, ListLoader
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import GAVE_UP, ControllerState
-from quiesce.participants.controller.state import Found, Loaded, Records
+from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
+from quiesce.participants.rollouts.json_values import as_json
 
 log = logger("quiesce.job")
 
@@ -58,8 +65,18 @@ class VersionedLoader(ListLoader):
         self._version_starts = [(number, version) for number, version in state.get("versions", ())]
 
 
+@frozen
+class _GroupTask:
+    """The task that all rollouts of a group play, as JSON text."""
+
+    group: str
+    task: str
+
+
 class StreamController(JobController):
     """Notices when groups keep failing, so that a broken agent does not use up the data set.
+
+    It reads each group's task once and saves it, because a data set may give another row each time.
 
     Attributes:
         is_failing: While true, no group is drawn, and the tasks of failed groups are put back.
@@ -71,6 +88,41 @@ class StreamController(JobController):
         super().__init__(*parts, **options)
         self.failed: list[int] = []  # prompts that failed since a rollout last finished
         self.is_failing = self.lacks_claims = False
+        self._sent_tasks: dict[str, _GroupTask] = {}  # by group
+        self._given_tasks: dict[str, Task] = {}  # the same, as this process read them
+
+    def played_task(self, group: str) -> Task:
+        """Return the task that a group has played, for the trainer."""
+        entry = self.ledger.group(group)[0]
+        sent = self._read_once(entry)
+        if group not in self._given_tasks:
+            # After a restore, the data set only supplies the types of the values.
+            with contextlib.suppress(Exception):
+                self._given_tasks[group] = self.loader.task(entry.prompt)
+        return as_played(self._given_tasks.pop(group, sent), sent)
+
+    def _task_of(self, entry: LedgerEntry) -> dict[str, Any]:
+        return with_generation(self._read_once(entry), entry.generation)
+
+    def _read_once(self, entry: LedgerEntry) -> Task:
+        """Return a copy of the group's task, which the first call reads from the data set."""
+        if entry.group not in self._sent_tasks:
+            given = self.loader.task(entry.prompt)
+            text = json.dumps(as_json(given, "task"))
+            self._sent_tasks[entry.group] = _GroupTask(entry.group, text)
+            self._given_tasks[entry.group] = given
+        task: Task = json.loads(self._sent_tasks[entry.group].task)
+        return task
+
+    def state(self) -> RlCut:
+        """Return the state for a snapshot, and forget the tasks of trained and dropped groups."""
+        for group in list(self._sent_tasks):
+            if all(entry.is_closed for entry in self.ledger.group(group)):
+                del self._sent_tasks[group]
+                self._given_tasks.pop(group, None)
+        cut = super().state()
+        tasks = LazyRecords(tuple(self._sent_tasks.values()))
+        return evolve(cut, records={**cut.records, "tasks": tasks})
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
         """Restore the controller's saved state, and check it against the trainer's checkpoint.
@@ -81,7 +133,12 @@ class StreamController(JobController):
         if state is not None and found is not None and self.checkpoint_step is not None:
             ahead = range((found.anchor_step or 0) + 1, self.checkpoint_step + 1)
             self.lacks_claims = None in map(ControllerState.read(state).queue.claimed_by, ahead)
-        return await super().load(state, found)
+        records = (state or {}).get("tasks", ())  # Older snapshots have no tasks.
+        tasks = [strict.read(_GroupTask, record, "a group's task") for record in records]
+        loaded = await super().load(state, found)
+        self._sent_tasks = {task.group: task for task in tasks}
+        self._given_tasks = {}
+        return loaded
 
     async def finish(self, request: RunRequest, reply: RunReply) -> bool:
         """Record the agent's `reply` to a rollout `request`, which ends any run of failures."""
@@ -161,7 +218,7 @@ class Stream:
         await self.rl.claim(step, batch)
         self._step = step
         rows = list((await self.rl.packed_rows(step)).values())
-        return groups_of(rows, {row["prompt"]: self._loader.task(row["prompt"]) for row in rows})
+        return groups_of(rows, {group: self.rl.played_task(group) for group in batch})
 
     async def saved(self, step: int) -> None:
         """Release the rows of the steps that the trainer's checkpoint now contains."""

@@ -9,5 +9,5 @@ from quiesce.jobs.results import groups_of
 def test_a_step_without_any_recorded_model_call_warns(turns, warnings, caplog):
     row = {"group": "p0", "prompt": 0, "result": "1"}
     rows = [row | {"rollout": f"p0_g{n}", "turns": count} for n, count in enumerate(turns)]
-    groups_of(rows, {0: {}})
+    groups_of(rows, {"p0": {}})
     assert len(caplog.records) == warnings
