@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextvars import Context, copy_context
 from typing import Any, ParamSpec, TypeVar
 
+from quiesce.participants import open_files
 from quiesce.participants.replay.context import (
     CURRENT,
     STEP_GENERATORS,
@@ -147,7 +148,8 @@ def _reply(result: Any) -> Reply:
 
 def _failure(error: Exception) -> Failure:
     """Convert an exception to the class name and message that the journal stores."""
-    return Failure(type(error).__name__, str(error))
+    kind = open_files.FAILED_STEP if open_files.is_shortage(error) else type(error).__name__
+    return Failure(kind, str(error))
 
 
 def _result(outcome: Reply | Failure) -> Any:

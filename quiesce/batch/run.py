@@ -162,6 +162,7 @@ class BatchRun:
         self.folder: Path = self._runtime.root
         self.summary = BatchSummary(settings.samples, pass_reward)
         self.costs: dict[str, float] = {}
+        self._capacity = settings.capacity(concurrency, workers, is_local=not cluster)
         self.has_opened_results = False
 
     async def play(self) -> None:
@@ -201,6 +202,11 @@ class BatchRun:
             restored = (entry.prompt + 1 for entry in collector.ledger.entries())
             started = max([results.finished.end, *restored])
             await to_daemon(tasks.open, results.finished, started)
+            if not self._capacity.allows(self._concurrency):  # Few enough tasks may be left.
+                scan.resume()
+                await scanning
+                left = (scan.total or 0) - self.summary.tasks
+                self._capacity.check(left * self._settings.samples)
             self._report_start(len(collector.continuing(results)))
             with self._write_summary_on_exit(collector):
                 await self._collect(engine, collector, results, scan, scanning)

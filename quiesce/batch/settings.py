@@ -11,6 +11,7 @@ from attrs import asdict, evolve, field, frozen
 
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
+from quiesce.jobs.capacity import Capacity
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.servers import NO_KEY, ServerSpec, server_specs
 from quiesce.jobs.tools import Tool
@@ -72,6 +73,10 @@ class BatchSettings:
         if runs_function or (is_tool and not os.environ.get("OPENAI_BASE_URL")):
             return {"OPENAI_BASE_URL": self.openai_url(), DEFAULT_KEY: self.api_key() or NO_KEY}
         return {}
+
+    def capacity(self, concurrency: int, workers: int, *, is_local: bool) -> Capacity:
+        """Return how many rollouts of this agent can play at once."""
+        return Capacity(self._agent(), concurrency, workers, is_local=is_local)
 
     def openai_url(self) -> str:
         """Return the first model's URL, with `/v1` appended if it has no path."""

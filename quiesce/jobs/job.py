@@ -24,6 +24,7 @@ from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.jobs.agents import Agent
+from quiesce.jobs.capacity import Capacity
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.controllers import Steps
 from quiesce.jobs.results import Group, Rollout
@@ -144,6 +145,7 @@ class Job:
             )
         self._runtime = Runtime(self._store, specs, config_of(config), cluster)
         self._loader = None if tasks is None else VersionedLoader(tasks, epochs, if_other)
+        self._capacity = Capacity(agent, self._concurrency, workers, is_local=not cluster)
         self._limits = {"max_start_overs": max_start_overs, "max_masked": max_masked}
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
         self._participants, self._notices = list(participants), notices
@@ -187,6 +189,7 @@ class Job:
         Raises:
             ValueError: It is not the next step, or a task is not a dict of JSON values.
             Refused: A rollout kept failing. Call it again to repeat only that group.
+            JobError: The limit on open files is too low for so many rollouts at once.
         """
         source, tasks = self._check_running().source, _task_list(tasks)
         if not isinstance(source, Steps):
@@ -198,6 +201,7 @@ class Job:
                 f"The next step is {self._step + 1}, not {step}. Loop from job.step + 1. If you "
                 "have loaded another checkpoint, pass its step to Job(step=...)."
             )
+        self._capacity.check(len(tasks) * self._group_size)
         self._play_task, self._is_playing = asyncio.current_task(), True
         try:
             groups = await source.groups(step, tasks)
@@ -224,13 +228,14 @@ class Job:
 
         Raises:
             ValueError: The job was created without `tasks`.
-            JobError: Rollouts keep failing.
+            JobError: Rollouts keep failing, or the limit on open files is too low for them.
         """
         source = self._check_running().source
         if not isinstance(source, Stream):
             raise ValueError("job.stream() needs a data set. Pass it to Job(tasks=...).")
         count = _at_least(1, "groups_per_step", groups_per_step)
         max_staleness = _at_least(0, "max_staleness", max_staleness)
+        self._capacity.check(source.most_rollouts(count, max_staleness))
         while True:
             _check_not_paused("stream")
             if (groups := await source.groups(self._step + 1, count, max_staleness)) is None:
@@ -343,7 +348,10 @@ class Job:
         """
         side_rollouts = self._check_running().side_rollouts
         self._check_not_updating("evaluate")
-        return await side_rollouts.evaluate(_task_list(tasks), _at_least(1, "samples", samples))
+        tasks = _task_list(tasks)
+        samples = _at_least(1, "samples", samples)
+        self._capacity.check(len(tasks) * samples)
+        return await side_rollouts.evaluate(tasks, samples)
 
     async def fork(
         self,

@@ -40,6 +40,10 @@ class VersionedLoader(ListLoader):
         # Pairs of a group number and the weights version that applies from that group on.
         self._version_starts: list[tuple[int, int]] = []
 
+    def groups_within(self, limit: int) -> int:
+        """Return how many groups all epochs have together, but at most `limit`."""
+        return limit if self._epochs is None else min(limit, self._epochs * self._position.length)
+
     def note_version(self, version: int) -> None:
         """Record that groups are drawn with this version from now on."""
         self._version_starts = [first for first in self._version_starts if first[0] < self.drawn]
@@ -246,6 +250,11 @@ class Stream:
                 )  # fmt: skip
 
         loop.call_soon(check, loop.time())
+
+    def most_rollouts(self, groups_per_step: int, max_staleness: int) -> int:
+        """Return how many rollouts these limits and the data set let play at once."""
+        groups = self._loader.groups_within(groups_per_step * (max_staleness + 1))
+        return groups * self.rl.group_size
 
     def may_draw(self) -> bool:
         """Return whether a new group could still be trained on within `max_staleness`."""

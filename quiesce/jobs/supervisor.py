@@ -71,7 +71,9 @@ class ServerSupervisor:
 
     def _channel_is_open(self) -> bool:
         """Poll the trainer's connection, and note its message that all servers are up."""
-        if not select.select([self._channel], [], [], POLL_S)[0]:
+        poll = select.poll()  # The trainer may have passed a descriptor too high for `select`.
+        poll.register(self._channel, select.POLLIN)
+        if not poll.poll(POLL_S * 1000):
             return True
         with contextlib.suppress(ConnectionError):
             if self._channel.recv(1):

@@ -24,6 +24,7 @@ from quiesce.jobs.cluster.network import NodeNetwork, ServerAddress
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.local_launcher import SupervisorProcess
 from quiesce.jobs.servers import ServerContext, ServerSpec, placeholder_url
+from quiesce.participants import open_files
 from quiesce.participants.gym.client import fan_out, tls
 from quiesce.participants.gym.client.connections import MinimalClient
 from quiesce.participants.gym.client.failover import READ_TIMEOUT_S
@@ -90,6 +91,7 @@ class Relay:
         self, relay_id: str, specs: Sequence[ServerSpec], settings: RelaySettings
     ) -> tuple[str, dict[str, ServerAddress]]:
         """Reserve a folder and ports. Return the id of this node, and the servers' addresses."""
+        open_files.raise_limit()
         os.environ.update(settings.environment)
         sys.argv[:] = settings.argv
         folder = await to_daemon(_claim_folder, settings.scratch, relay_id)

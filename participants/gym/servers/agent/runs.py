@@ -10,6 +10,7 @@ import httpx
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables.run import CANCEL, FINISH
+from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import branching, wire
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs.rollout_states import (
@@ -57,6 +58,7 @@ class LoopRun(ServerRun):
         self._gate, self.write_ahead = gate, write_ahead
         self._since_s: dict[int, float] = {}  # when each call in flight left the gate
         self.left_out = False  # a straggler that is left out of the current snapshot
+        self.lacked_files = False  # whether its loop ran while descriptors were used up
         self.go_back: Callable[[LoopRun, str], object] | None = None
         if not self.aligned:
             self.in_flight[ALIGNING] = RESOURCE
@@ -185,6 +187,7 @@ class LoopRun(ServerRun):
 
     def _on_idle(self) -> None:
         """React to the loop going idle: queue its journal for disk, and wake a waiting save."""
+        self.lacked_files = self.lacked_files or open_files.are_used_up()
         if (
             self.write_ahead is not None
             and self.aligned

@@ -17,6 +17,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.running.timing import now_s
+from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import branching, weights, wire
 from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.calls import pause_clocks
@@ -222,6 +223,8 @@ class AgentServer(RunServer[LoopRun]):
         if the loop returned normally (W50).
         """
         result, error = await self._call_loop(run)
+        if run.lacked_files or open_files.are_used_up():  # The loop may have caught the error.
+            error = outages.OUT_OF_FILES
         return result, outages.rollout_error(run.journal.record(), error)
 
     async def _call_loop(self, run: LoopRun) -> tuple[Any, str | None]:
@@ -240,7 +243,7 @@ class AgentServer(RunServer[LoopRun]):
         except asyncio.CancelledError:
             return None, "CancelledError"
         except Exception as error:  # noqa: BLE001  # the loop is user code
-            if not run.scheduler.over:
+            if not (run.scheduler.over or open_files.is_shortage(error)):
                 log_raised(log, f"the loop of {run.rollout_id}", error)
             return None, outages.outage_in(error) or f"{type(error).__name__}: {error}"
         finally:

@@ -27,7 +27,8 @@ from starlette.responses import Response
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants import open_files
+from quiesce.participants.gym.protocol import ends, recovery, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.rollouts.reply import Reply, call_number, parse_unsigned
@@ -209,11 +210,16 @@ async def call_buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]
             content.extend(message.get("body", b""))
             complete = not message.get("more_body", False)
 
+    outage = ((ends.HEADER, ends.TOOL_SERVER),)
     try:
         await app(scope, receive, send)
     except Exception as error:  # noqa: BLE001  an app may raise anything
+        if open_files.is_shortage(error):
+            return Reply(500, outage, b"Too many open files"), False
         log_raised(log, "the app", error)
         return Reply(500, (("content-type", "text/plain"),), b"Internal Server Error"), False
+    if open_files.are_used_up():  # The app may have caught the error.
+        headers += outage
     return Reply(status, headers, bytes(content)), complete and status < 500
 
 

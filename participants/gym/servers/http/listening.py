@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.fsm.ports.logs import plain
+from quiesce.participants import open_files
 from quiesce.participants.gym.servers.http.admission import SameOrigin
 from quiesce.participants.gym.servers.http.asgi import LOOPBACK, is_loopback
 
@@ -97,12 +98,15 @@ def listening(host: str, port: int) -> socket.socket:
 
     asyncio sets that option only on sockets that name their protocol, which these do not. Without
     it, a response would wait 40 ms for the client's ACK.
+
+    It also raises the process's limit on open files, because every rollout takes a connection.
     """
+    open_files.raise_limit()
     if host.startswith(UNIX):
         return _listening_at(Path(host.removeprefix(UNIX)).expanduser())
     listener = socket.create_server((host, int(port)), backlog=BACKLOG)
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return listener
+    return open_files.QuietListener(listener)
 
 
 def _listening_at(path: Path) -> socket.socket:
@@ -121,4 +125,4 @@ def _listening_at(path: Path) -> socket.socket:
         listener.bind(str(path))
         listener.listen(BACKLOG)
         opened.pop_all()
-    return listener
+    return open_files.QuietListener(listener)

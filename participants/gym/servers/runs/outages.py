@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import starmap
 
+from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.protocol.ends import Outage, caused_by_request
 from quiesce.participants.gym.servers.runs.calls import DELAYED, UNSENDABLE, Outcome, error_code_of
@@ -15,6 +16,7 @@ from quiesce.participants.rollouts.reply import Reply
 _UNAVAILABLE = frozenset({429, 502, 503, 504})
 _UNSUPPORTED = frozenset({401, 403, 404, 405, 501})  # on a route that has never worked
 _POLICY_FAILURES = frozenset({wire.TOKENS_MISSING, wire.GENERATION_FAILED, wire.UNREACHABLE})
+OUT_OF_FILES = str(Outage(ends.SANDBOX, f"the agent's process {open_files.SHORTAGE}"))
 
 
 def describe_failure(outcome: Outcome, *, model: bool) -> str:
@@ -42,8 +44,10 @@ def _is_model_failure(reply: Reply) -> bool:
 def outage_in(error: BaseException) -> str | None:
     """Return the message of an `Outage` in this error, its causes or its exception group.
 
-    Task groups and agent frameworks wrap what a tool raises.
+    Task groups and agent frameworks wrap what a tool raises. A lack of descriptors counts too.
     """
+    if open_files.is_shortage(error):
+        return OUT_OF_FILES
     return next(
         (str(item) for item in _nested_errors(error, set()) if isinstance(item, Outage)), None
     )
@@ -156,6 +160,8 @@ def _reported(entry: Entry, outcome: Outcome) -> str | None:
             Outage(ends.TOOL_SERVER, f"{_describe_call(entry)} timed out while it was unreachable")
         )
     if not isinstance(outcome, Reply):
+        if outcome.kind == open_files.FAILED_STEP:
+            return OUT_OF_FILES
         is_ours = outcome.kind == Outage.__name__ and ends.end_of(outcome.message) in ends.OUTAGES
         return outcome.message if is_ours else None
     if entry.call is None and _lost_mcp_question(outcome):

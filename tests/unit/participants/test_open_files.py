@@ -1,0 +1,92 @@
+"""A process that runs out of descriptors gives no reward for it, and logs one line (W50)."""
+
+import asyncio
+import contextlib
+import os
+import resource
+import socket
+from pathlib import Path
+
+import pytest
+from starlette.responses import JSONResponse
+
+from quiesce.participants import open_files
+from quiesce.participants.gym.protocol import ends
+from quiesce.participants.gym.servers.http.asgi import call_buffered
+from quiesce.participants.gym.servers.http.listening import listening
+from quiesce.participants.replay.steps import StepFailed, step
+from tests.gym_world import GymHarness, until
+
+
+@contextlib.contextmanager
+def no_descriptors():
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+def grade():
+    try:
+        Path(os.devnull).read_bytes()
+    except OSError as error:
+        raise RuntimeError("The grader failed.") from error
+    return 1.0
+
+
+async def raises(shortage):
+    with shortage():
+        return grade()
+
+
+async def catches(shortage):
+    reward = 0.0
+    with shortage():
+        with contextlib.suppress(RuntimeError):
+            reward = grade()
+        await asyncio.sleep(0.001)
+    return reward
+
+
+async def catches_from_a_step(shortage):
+    try:
+        return await step(raises)(shortage)
+    except StepFailed:
+        return 0.0
+
+
+@pytest.mark.parametrize("agent", [raises, catches, catches_from_a_step])
+async def test_an_agent_gets_its_plain_reward_or_an_outage(tmp_path, agent):
+    healthy = await GymHarness(tmp_path, lambda *_: agent(contextlib.nullcontext)).run()
+    assert (healthy.result, healthy.error) == (await agent(contextlib.nullcontext), None)
+    assert (await GymHarness(tmp_path, lambda *_: agent(no_descriptors)).run()).is_outage
+
+
+@pytest.mark.parametrize("handler", [raises, catches])
+async def test_a_tool_reports_an_outage(handler):
+    async def app(scope, receive, send):
+        await JSONResponse(await handler(contextlib.nullcontext))(scope, receive, send)
+
+    healthy, _ = await call_buffered(app, {"type": "http"}, b"")
+    with no_descriptors():
+        starved, _ = await call_buffered(app, {"type": "http"}, b"")
+    assert [ends.HEADER in dict(reply.headers) for reply in (healthy, starved)] == [False, True]
+
+
+async def test_a_listener_warns_once_and_accepts_when_descriptors_are_free_again(caplog):
+    def accepted(reader, writer):
+        writer.close()
+        has_accepted.set()
+
+    open_files._warn_once.cache_clear()
+    asyncio.get_running_loop().set_exception_handler(None)  # Log errors, as outside tests.
+    has_accepted = asyncio.Event()
+    listener = listening("127.0.0.1", 0)
+    async with await asyncio.start_server(accepted, sock=listener):
+        with socket.create_connection(listener.getsockname()):
+            with no_descriptors():
+                await until(lambda: caplog.records)
+            await has_accepted.wait()
+    assert [record.exc_info for record in caplog.records] == [None]
