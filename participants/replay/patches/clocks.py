@@ -16,6 +16,7 @@ import importlib
 import logging
 import os
 import random
+import sys
 import tempfile
 import threading
 import time
@@ -30,6 +31,7 @@ from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import CURRENT, SESSION, STEP_GENERATORS
 from quiesce.participants.replay.patches.replacing import Wrap, replace
 from quiesce.participants.replay.seeding import Library
+from quiesce.participants.rollouts.journal import SINGLE_STREAM_SEED_CHARS
 
 US = 1_000_000
 # Microseconds from 1582, the epoch of UUID timestamps, to 1970.
@@ -103,8 +105,8 @@ def _install_gc_callbacks() -> None:
         gc.callbacks[:] = [_on_gc_start, *others, _on_gc_stop]
 
 
-def install() -> None:
-    """Patch the clock and random functions. Safe and cheap to repeat."""
+def install(seed: str = "") -> None:
+    """Patch the clock and random functions for a history with this seed. It is cheap to repeat."""
     with _lock:
         if not hasattr(time.time, "of_a_run"):
             # The event loop's timers and log timestamps keep the real time.
@@ -113,7 +115,9 @@ def install() -> None:
             _patch_datetime()
             replace(*_stdlib_patches())
             vars(tempfile)["_Random"] = _tempfile_generator
-            # A run that imported numpy itself would lose its seed when the next run patched it.
+        # Code that imported numpy itself would lose its seed when the next run patched it. But a
+        # history with a single stream was recorded that way.
+        if "numpy" in sys.modules or len(seed) != SINGLE_STREAM_SEED_CHARS:
             # `default_rng()` needs no patch, because it gets its seed from `secrets`.
             with contextlib.suppress(ImportError):
                 module = importlib.import_module("numpy.random")

@@ -180,7 +180,7 @@ class AgentServer(RunServer[LoopRun]):
             raise Refused(branching.NOT_FORKABLE, f"{request.rollout_id}: {why}")
         http_clients.install()  # repeated for each run, because a library may be imported late
         if self._sources:
-            clocks.install()
+            clocks.install(plan.journal.beginning.seed if plan.journal else "")
         run = LoopRun(
             request, plan, self.gate.seen_by(request.during_pause), self._rollouts.mark_dirty,
             sources=self._sources, write_ahead=self._write_ahead,

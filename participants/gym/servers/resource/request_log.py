@@ -200,7 +200,7 @@ class RequestLog:
 
     def _new_sources(self, reads: Reads) -> ClockAndRandom:
         """Create the session's clock and random source, which first repeat `reads`."""
-        clocks.install()
+        clocks.install(self.seed)
         return ClockAndRandom(self._beginning, "session", self._now, reads)
 
     def _now(self) -> tuple[int, int]:
