@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.ci import rounds
 from tests.ci.processes import ProcessTree
-from tests.ci.steps import REQUIRED, SLOW, STEPS, Step, plan
+from tests.ci.steps import REQUIRED, STEPS, Step, plan
 
 BUDGET_S = 39 * 60  # The last minute is for stopping a step.
 # A step hangs if it prints nothing for HANG_S, or runs that much longer than a busy machine needs.
@@ -83,10 +83,9 @@ def main() -> int:
 def run_all(steps: Sequence[Step], deadline: float) -> list[Result]:
     results = []
     for step in steps:
-        needed_s = step.estimate_s if step.tier is SLOW else 0
         if step.tier is REQUIRED:
             results.append(run(step, math.inf))
-        elif time.monotonic() + needed_s < deadline:
+        elif time.monotonic() + step.estimate_s < deadline:
             results.append(run(step, deadline))
         else:
             results.append(Result(step, Outcome.LEFT_OUT))

@@ -12,7 +12,6 @@ from enum import Enum
 
 class Tier(Enum):
     REQUIRED = "runs to its end, whatever the clock says"
-    CORE = "starts if any time is left"
     SLOW = "starts if its estimate fits the time that is left"
     RELEASE = "runs only by name or with --release"
 
@@ -43,7 +42,7 @@ class Step:
         return command
 
 
-REQUIRED, CORE, SLOW, RELEASE = Tier
+REQUIRED, SLOW, RELEASE = Tier
 BASE = (
     "could not import '(ray|torch|tensordict|transfer_queue|nemo_gym)'|xllamacpp"
     "|make test-(nemo-gym|vllm|model-servers|routers)|needs root|no node here|no Chromium here"
@@ -59,13 +58,13 @@ STEPS = (
     Step("docs", REQUIRED, 45),
     Step("debian-packages", REQUIRED, 20),
     Step("test", REQUIRED, 300, args="--counts", skips=BASE),
-    Step("test-integration", CORE, 660, args="--counts --durations 15", skips=BASE),
-    Step("test-simulation", CORE, 100, make="SIMULATE_S=90"),
-    Step("test-faults", CORE, 180, skips=BASE),
-    Step("test-http-faults", CORE, 45),
-    Step("mutants", CORE, 70),
-    Step("look", CORE, 30, args=SHORT_DEMO),
-    Step("test-hosts", CORE, 60, skips="/dev/net/tun"),
+    Step("test-integration", REQUIRED, 660, args="--counts --durations 15", skips=BASE),
+    Step("test-simulation", REQUIRED, 100, make="SIMULATE_S=90"),
+    Step("test-faults", REQUIRED, 180, skips=BASE),
+    Step("test-http-faults", REQUIRED, 45),
+    Step("mutants", REQUIRED, 70),
+    Step("look", REQUIRED, 30, args=SHORT_DEMO),
+    Step("test-hosts", REQUIRED, 60, skips="/dev/net/tun"),
     # Neighbours often run together, so those that share an environment are adjacent.
     Step("slow", SLOW, 600, args="--durations 15", skips=FULL),
     Step("demo", SLOW, 60, args=f"--policy scripted --seed 1 {SHORT_DEMO}"),
@@ -96,13 +95,13 @@ SLOW_SUITES_PER_RUN = 3
 def plan(steps: Sequence[Step], round_number: int) -> list[Step]:
     """Return the steps of an ordinary run, in order.
 
-    One slow suite has its turn. It is required and precedes the core, which therefore cannot use
-    up its time. Each of n slow suites has one turn in any n successive rounds, because the stride
-    has no divisor in common with n.
+    One slow suite has its turn. It is required, so that even the longest cannot starve. Each of n
+    slow suites has one turn in any n successive rounds, because the stride has no divisor in common
+    with n.
     """
     tiers = {tier: [step for step in steps if step.tier is tier] for tier in Tier}
     slow = tiers[SLOW]
     stride = next(n for n in itertools.count(SLOW_SUITES_PER_RUN) if math.gcd(n, len(slow)) == 1)
     turn = round_number * stride % len(slow)
     first, *others = slow[turn:] + slow[:turn]
-    return [*tiers[REQUIRED], replace(first, tier=REQUIRED), *tiers[CORE], *others]
+    return [*tiers[REQUIRED], replace(first, tier=REQUIRED), *others]

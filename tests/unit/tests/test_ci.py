@@ -14,7 +14,7 @@ import pytest
 
 from tests.ci import rounds, runner
 from tests.ci.runner import Outcome, Result
-from tests.ci.steps import CORE, RELEASE, REQUIRED, SLOW, STEPS, Step, plan
+from tests.ci.steps import RELEASE, REQUIRED, SLOW, STEPS, Step, plan
 from tests.fresh import REPOSITORY
 
 HOUR_S = 3600
@@ -71,14 +71,11 @@ def test_a_busy_machine_runs_fewer_steps_and_starves_no_slow_suite(monkeypatch, 
         results = runner.run_all(plan(STEPS, number), runner.BUDGET_S)
         assert len(results) == sum(step.tier is not RELEASE for step in STEPS)
         assert runner.report(results, "7") == 0
-        if slowdown <= 1.5:
+        if slowdown == 1:
             assert clock.now <= runner.BUDGET_S
         passed.append({one.step.name for one in results if one.outcome is Outcome.PASSED})
-    always = set.intersection(*passed)
-    assert always >= {"check", "types", "docs", "test"}
+    assert set.intersection(*passed) >= {step.name for step in STEPS if step.tier is REQUIRED}
     assert set.union(*passed) >= SLOW_NAMES
-    if slowdown == 1:
-        assert always >= {step.name for step in STEPS if step.tier in (REQUIRED, CORE)}
 
 
 @pytest.mark.parametrize(
@@ -98,7 +95,7 @@ from tests.ci import runner, processes, steps
 
 runner.time = types.SimpleNamespace(monotonic=lambda: 2 * os.path.exists("late"))
 processes.GRACE_S = 0 if "daemon" in sys.argv else 200
-chosen = [steps.Step(name, steps.CORE, 1, skips="") for name in sys.argv[1:]]
+chosen = [steps.Step(name, steps.SLOW, 0, skips="") for name in sys.argv[1:]]
 sys.exit(runner.report(runner.run_all(chosen, deadline=1), "7"))
 """
 MAKEFILE = f"""
