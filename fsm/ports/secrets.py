@@ -22,7 +22,6 @@ _KEY_IN_TEXT = re.compile(
     rf"(?i)((?:[?&;#]|\\u0026|%3F|%26)(?:{KEY_NAME.pattern.removeprefix('(?i)')})(?:=|%3D))"
     r"""([^&;#\s'"<>\\)]+)"""
 )
-_SECRET_VARIABLE = re.compile(r"(?i)(key|token|secret|passw(or)?d)(_?\d+)?$")
 MIN_KEY_CHARS = 8  # shorter keys are placeholders, and may be ordinary words
 _hidden: dict[str, str] = {}
 
@@ -74,14 +73,6 @@ def redacted(text: str) -> str:
     """Mask the credentials in a library's message, which may contain valid URLs."""
     text = redacted_urls(text)
     return re.sub(r"(?i)(key|token|secret|password|sig|signature)=[^&\s]+", r"\1=***", text)
-
-
-def secret_variables() -> dict[str, str]:
-    """Return the environment variables that are named like secrets, without placeholders."""
-    values = {
-        name: os.environ.get(name, "") for name in filter(_SECRET_VARIABLE.search, os.environ)
-    }
-    return {name: value for name, value in values.items() if len(value) >= MIN_KEY_CHARS}
 
 
 def environment() -> dict[str, str]:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import itertools
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from urllib.parse import quote, quote_plus, unquote
 
-from quiesce.fsm.ports.secrets import KEY_NAME, MIN_KEY_CHARS, replace_url_keys, secret_variables
+from quiesce.fsm.ports.secrets import KEY_NAME, MIN_KEY_CHARS, replace_url_keys
 
 _CREDENTIAL = re.compile(
     "(api|app|application|access|auth|functions|security|subscription)[-_]?(key|token)"
@@ -25,7 +24,12 @@ _IN_HEADERS = re.compile(
     re.IGNORECASE,
 )
 _ARGUMENT = re.compile("(?<![^?&])([^?&=/]+)=([^&]*)")
-KEY_DIGEST = re.compile(r"\*\*\*[0-9a-f]{12}")
+LONG_KEY_CHARS = 16  # shorter values are often words or the ids of records
+_KEY_VARIABLE = re.compile(r"(?i)(key|token|secret|passw(?:or)?d)(?:_?\d+)?$")
+_DATA_VARIABLE = re.compile(
+    r"(?i)(?:^|_)(?:cache|sort|partition|primary|object|idempotency|public|page|next)_?(?:key|token)"
+)
+_WORD = re.compile(rf"[A-Za-z0-9]{{{MIN_KEY_CHARS},}}")
 # Bodies are recorded only for people to read, so redacting too much breaks nothing.
 _IN_BODIES = re.compile(
     f"{_CREDENTIAL.pattern}|authorization|password|secret|(refresh|id|session|bearer)[-_]?token",
@@ -45,47 +49,59 @@ def is_credential(header: str) -> bool:
 def without_credentials(route: str) -> str:
     """Return a route or query with the values of arguments such as `api_key` removed.
 
-    A plain `key`, `token` or `password` may be the tool's real input. If it looks like a key, it
-    is replaced by its digest, so that a replay still notices a change.
+    A plain `key`, `token` or `password` keeps its value, because it may be the tool's real input.
     """
     if "=" not in route:
         return route
-    return with_key_digests(_blanked(route))
-
-
-def logged_query(query: str) -> str:
-    """Return a query without the values that `with_credentials` can put back."""
-    if "=" not in query:
-        return query
-    keys = {form for key in secret_variables().values() for form in url_forms(key)}
-    return _ARGUMENT.sub(
-        lambda match: f"{match[1]}={_digest(match[2])}" if match[2] in keys else match[0],
-        _blanked(query),
-    )
-
-
-def _blanked(route: str) -> str:
     return _ARGUMENT.sub(
         lambda match: f"{match[1]}=" if _CREDENTIAL.search(match[1]) else match[0], route
     )
 
 
-def keys_in(route: str) -> Iterator[tuple[str, str, bool]]:
-    """Yield each query argument that looks like a key, its value, and whether it surely is one."""
+def recorded_route(route: str) -> str:
+    """Return a route for a journal, which compares routes and never sends them.
+
+    A value that only looks like a key becomes its digest, so that a replay still notices a change.
+    """
+    if "=" not in route:
+        return route
+    return replace_url_keys(
+        without_credentials(route), lambda key: _digest(key) if looks_like_key(key) else key
+    )
+
+
+def key_arguments(route: str) -> Iterator[tuple[str, str, bool]]:
+    """Yield each argument that is named like a key, its value, and whether the name proves it."""
     for name, value in _ARGUMENT.findall(route):
-        if looks_like_key(value):
-            is_sure = (
-                bool(_CREDENTIAL.search(name)) or unquote(value) in secret_variables().values()
-            )
-            if is_sure or KEY_NAME.fullmatch(name):
-                yield name, value, is_sure
+        is_sure = bool(_CREDENTIAL.search(name))
+        if is_sure or KEY_NAME.fullmatch(name):
+            yield name, value, is_sure
+
+
+def keys_in_environment() -> list[str]:
+    """Return the values of the variables that hold secrets, unlike `SORT_KEY=created_at`."""
+    keys = []
+    for name in filter(_KEY_VARIABLE.search, os.environ):
+        value = os.environ.get(name, "")
+        is_secret = _CREDENTIAL.search(name) or _looks_random(value)
+        if is_secret and looks_like_key(value) and not _DATA_VARIABLE.search(name):
+            keys.append(value)
+    return keys
+
+
+def _looks_random(value: str) -> bool:
+    """Return whether the value is long, and has a part that is neither a word nor a number."""
+    return len(value) >= LONG_KEY_CHARS and any(
+        len(word) >= LONG_KEY_CHARS or not (word.isalpha() or word.isdigit())
+        for word in _WORD.findall(value)
+    )
 
 
 def looks_like_key(value: str) -> bool:
     """Return False for words, small numbers, source code, templates and digests of keys."""
     if not re.fullmatch(r"[\w.~+/=:@!-]+", text := unquote(value), re.ASCII):
         return False
-    return len(text) >= (2 * MIN_KEY_CHARS if text.isalpha() else MIN_KEY_CHARS)
+    return len(text) >= (LONG_KEY_CHARS if text.isalpha() else MIN_KEY_CHARS)
 
 
 def url_forms(key: str) -> list[str]:
@@ -96,19 +112,6 @@ def url_forms(key: str) -> list[str]:
 
 def _digest(key: str) -> str:
     return f"***{hashlib.sha256(os.fsencode(key)).hexdigest()[:12]}"
-
-
-def with_key_digests(text: str) -> str:
-    """Replace the keys in the text's URLs by their digests. Repeating this changes nothing."""
-    return replace_url_keys(text, lambda key: _digest(key) if looks_like_key(key) else key)
-
-
-def with_keys(text: str, candidates: Iterable[str]) -> str:
-    """Undo `with_key_digests` for the keys that are among the candidates."""
-    if not KEY_DIGEST.search(text):
-        return text
-    keys = {_digest(form): form for key in candidates for form in url_forms(key)}
-    return KEY_DIGEST.sub(lambda found: keys.get(found[0], found[0]), text)
 
 
 def recorded_body(body: bytes) -> str:
@@ -137,9 +140,7 @@ def _without_secret(member: re.Match[str]) -> str:
 
 
 def with_credentials(query: str, present: str) -> str:
-    """Undo `logged_query`, with values from the environment and a current call's query."""
-    sent = (value for _, value in _ARGUMENT.findall(present))
-    query = with_keys(query, itertools.chain(sent, os.environ.values()))
+    """Undo `without_credentials`, taking the values from `present`, the query of a current call."""
     current = {
         name: value for name, value in _ARGUMENT.findall(present) if _CREDENTIAL.search(name)
     }

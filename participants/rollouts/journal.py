@@ -13,11 +13,12 @@ import itertools
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Generic, Literal, NamedTuple, Self, TypeVar
 
 from attrs import evolve, field, frozen
 
-from quiesce.participants.rollouts.credentials import without_credentials
+from quiesce.participants.rollouts.credentials import recorded_route
 from quiesce.participants.rollouts.deltas import (
     Patch,
     ReplyPatcher,
@@ -398,8 +399,8 @@ class Journal:
                 preceded it in the saved run.
         """
         if "=" in route:
-            self.keys.note(self.issued + 1, route, self._has_received)
-        route = without_credentials(route)
+            self.keys.note(self.issued + 1, route, self._has_received, model=model)
+        route = recorded_route(route)
         event = self.next_event()
         if event is not None and self.issued >= event.issued:
             raise ReplayMismatch(
@@ -425,8 +426,19 @@ class Journal:
         return text in self.task or any(data in reply.body for _, reply in _replies_of(calls))
 
     def revealed(self, entry: Entry, outcome: Reply | Failure) -> Reply | Failure:
-        """Return a call's recorded outcome as it was received, with any keys of URLs in it."""
-        return self._convert_keys(entry, outcome, self.keys.reveal)
+        """Return a call's recorded outcome as it was received, with any keys of URLs in it.
+
+        Raises:
+            ReplayMismatch: The outcome is a step's, and has a key that is no longer available.
+        """
+        try:
+            return self._convert_keys(entry, outcome, self.keys.reveal)
+        except KeyError:
+            raise ReplayMismatch(
+                f"the saved outcome of step {entry.route!r} has a URL with a key from an "
+                "environment variable, which has changed or is unset. Keys are not saved, so "
+                "leave the URL out of what the step returns or raises"
+            ) from None
 
     def _convert_keys(
         self, entry: Entry, outcome: Reply | Failure, convert: Callable[[str], str]
@@ -486,7 +498,13 @@ class Journal:
         """
         current = self.entry(entry.number)
         if current.outcome is None:
-            outcome = self._convert_keys(current, outcome, self.keys.hide)
+            hide = partial(
+                self.keys.hide,
+                number=current.number,
+                is_success=isinstance(outcome, Reply) and outcome.status < 300,
+                is_step=current.server == STEP,
+            )
+            outcome = self._convert_keys(current, outcome, hide)
             if isinstance(outcome, Reply):
                 outcome = self._reply_patcher(current.server).patch(current.number, outcome)
             no_turn = current.no_turn or (current.call is not None and outcome.good and row is None)

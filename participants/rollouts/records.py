@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
-from quiesce.participants.rollouts.credentials import without_credentials
+from quiesce.participants.rollouts.credentials import recorded_route
 from quiesce.participants.rollouts.deltas import Excerpt, PatchedReply, Piece, body_bytes
 from quiesce.participants.rollouts.journal import (
     Address,
@@ -253,7 +253,7 @@ class _Entry(Struct, gc=False):
         `outcomes` supplies the call's reply or failure, and the earlier replies that its stored
         request refers to.
         """
-        route = without_credentials(self.route)  # earlier releases stored credentials
+        route = recorded_route(self.route)  # earlier releases stored credentials
         request = [
             outcomes.excerpt(*item) if isinstance(item, tuple) else item for item in self.request
         ]

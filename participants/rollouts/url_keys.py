@@ -1,8 +1,12 @@
 """Keeps the keys that a loop sends in URLs out of its journal, its result and its error.
 
 Such a key spreads, because servers quote URLs in redirects and links, and HTTP libraries quote them
-in exceptions. A recorded outcome has a label in its place, which names the call or the variable
-that had the key. A replay repeats that call first, so the loop always gets the original text.
+in exceptions. A recorded outcome has a label in its place, which names the call that had the key.
+A replay repeats that call first, so the loop gets the key back. The calls inside a step are not
+recorded, so their keys come back from the environment.
+
+A plain `?key=` or `?token=` may just as well be an id. Unless something else shows that it is a
+secret, it is hidden only in errors and redirects, because changing data would change rewards.
 """
 
 from __future__ import annotations
@@ -10,103 +14,148 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from quiesce.fsm.ports.secrets import redacted_urls, secret_variables
-from quiesce.participants.rollouts.credentials import keys_in, looks_like_key, url_forms
+from quiesce.fsm.ports.secrets import redacted_urls
+from quiesce.participants.rollouts.credentials import (
+    LONG_KEY_CHARS,
+    key_arguments,
+    keys_in_environment,
+    looks_like_key,
+    url_forms,
+)
 from quiesce.participants.rollouts.reply import Reply
 
-MAX_KEYS = 64  # a loop that signs its URLs has a new one for every call
-MIN_UNSURE_CHARS = 16  # a shorter `?key=` is more likely the id of a record
-_LABEL = re.compile(r"\*\*\*key-[0-9a-f]{16}")
+MAX_KEYS = 16  # a loop that signs its URLs has a new one for every call
 _MAY_HAVE_QUERY = re.compile(r"\?[\w.-]+=")
+_URL_IN_EXCEPTION = re.compile(r"(?:for|with|,) url[:=]? ?\S+")  # httpx, requests and aiohttp
+
+
+class _SentKey(NamedTuple):
+    first_call: int
+    label: str
+    is_sure: bool
 
 
 class UrlKeys:
     """The keys that one run has sent in URLs. They are never saved.
 
     Args:
-        seed: Makes labels unpredictable, so that a model cannot get a key by writing its label.
+        seed: Makes labels unpredictable, so that no other text is mistaken for one.
     """
 
     def __init__(self, seed: str) -> None:
-        self._seed = seed
+        self._prefix = f"***key-{_digest(seed)}"
         self._by_label: dict[str, str] = {}
-        self._labels: dict[str, str] = {}  # by key, for the keys to hide
+        self._hidden: dict[str, _SentKey] = {}  # by the text to replace
         self._sure: set[str] = set()
-        self._seen: set[str] = set()
+        self._unsure: set[str] = set()
 
     @property
     def were_sent(self) -> bool:
-        """Whether any URL has had something like a key."""
+        """Whether any URL has had an argument that is named like a key."""
         return bool(self._by_label)
 
-    def note(self, number: int, route: str, was_received: Callable[[str], bool]) -> None:
+    def note(
+        self, number: int, route: str, was_received: Callable[[str], bool], *, model: bool
+    ) -> None:
         """Learn the keys in the route of call `number`.
 
         A value that came from the task, the model or a tool is the rollout's data, and not a key.
         """
-        for index, (name, value, is_sure) in enumerate(keys_in(route)):
+        for index, (name, value, is_credential) in enumerate(key_arguments(route)):
             key = unquote(value)
-            labelled = _labelled((self._seed, number, index, name), [value, *url_forms(key)])
-            self._by_label |= labelled
-            is_likely = len(key) >= MIN_UNSURE_CHARS and len(self._labels) < MAX_KEYS
-            if key in self._seen or not (is_sure or is_likely):
+            # Every value gets labels, because the saved run may have had a real key in its place.
+            labelled = self._label((number, index), [value, *url_forms(key)])
+            if not looks_like_key(value):
                 continue
-            self._seen.add(key)
-            if not (was_received(key) or (value != key and was_received(value))):
+            is_sure = is_credential or (model and name == "key") or key in keys_in_environment()
+            is_long = len(key) >= LONG_KEY_CHARS
+            seen = self._sure if is_sure else self._unsure
+            if key in seen or len(seen) >= MAX_KEYS or not (is_sure or is_long):
+                continue
+            seen.add(key)
+            if not any(map(was_received, {key, value})):
+                before = "" if is_long else "="  # a short key may occur in other text by chance
                 for label, form in labelled.items():
-                    self._labels.setdefault(form, label)
-                if is_sure:
-                    self._sure.update(labelled.values())
+                    sent = _SentKey(number, before + label, is_sure)
+                    self._hidden.setdefault(before + form, sent)
 
-    def _variables_by_label(self) -> dict[str, str]:
-        """Return the environment's keys, which steps send in calls that are not recorded."""
-        found: dict[str, str] = {}
-        for name, key in secret_variables().items():
-            if looks_like_key(key):
-                found |= _labelled((self._seed, name), url_forms(key))
-        return found
+    def _label(self, source: object, forms: list[str]) -> dict[str, str]:
+        """Give each written form of one key a label, and return the forms by their labels."""
+        start = self._prefix + _digest((self._prefix, source))
+        labelled = {f"{start}{index}": form for index, form in enumerate(forms)}
+        self._by_label |= labelled
+        return labelled
 
-    def hide(self, text: str) -> str:
-        """Replace each key by its label."""
-        if _MAY_HAVE_QUERY.search(text):
-            for label, key in self._variables_by_label().items():
-                if key not in self._labels:
-                    text = text.replace(f"={key}", f"={label}")
-        return _replaced(text, self._labels)
+    def _label_environment(self) -> dict[str, str]:
+        """Return labels for the environment's keys. A changed value gets another label."""
+        return {
+            f"={form}": f"={label}"
+            for key in keys_in_environment()
+            for label, form in self._label(key, url_forms(key)).items()
+        }
+
+    def hide(self, text: str, *, number: int, is_success: bool, is_step: bool) -> str:
+        """Replace the keys in the outcome of call `number` by their labels."""
+        labels = {
+            form: sent.label
+            for form, sent in self._hidden.items()
+            # A fork may keep this outcome and never make the later calls.
+            if sent.first_call <= number and (sent.is_sure or not is_success)
+        }
+        text = _replaced(text, labels)
+        if is_step and _MAY_HAVE_QUERY.search(text):
+            return _replaced(text, self._label_environment())
+        return text
 
     def reveal(self, text: str) -> str:
-        """Undo `hide`. If a key has been rotated since, the text gets the new one."""
-        if not _LABEL.search(text):
+        """Undo `hide`. Raises KeyError if the environment no longer has a step's key."""
+        if self._prefix not in text:
             return text
-        keys = self._variables_by_label() | self._by_label
-        return _LABEL.sub(lambda found: keys.get(found[0], found[0]), text)
+        self._label_environment()
+        label = re.escape(self._prefix) + "[0-9a-f]{13}"
+        return re.sub(label, lambda found: self._by_label[found[0]], text)
 
     def mask(self, text: str) -> str:
-        """Mask the keys for good. One that may be a tool's input is masked only inside a URL."""
-        for key in sorted(self._labels, key=len, reverse=True):
-            if key in self._sure:
-                text = text.replace(key, "***")
-            elif key in text:
-                text = re.sub(rf"([?&;][\w.-]+=){re.escape(key)}", r"\1***", text)
-        if _MAY_HAVE_QUERY.search(text):
-            for key in self._variables_by_label().values():
-                text = text.replace(f"={key}", "=***")
+        """Mask the keys in a recorded request for good."""
+        return self._mask(text, _environment_masks() if _MAY_HAVE_QUERY.search(text) else {})
+
+    def _mask(self, text: str, environment: Mapping[str, str]) -> str:
+        if self._hidden:
+            text = _replaced(text, self._masks(only_sure=True))
+            if " url" in text:
+                masks = self._masks(only_sure=False)
+                text = _URL_IN_EXCEPTION.sub(lambda found: _replaced(found[0], masks), text)
+        if environment and _MAY_HAVE_QUERY.search(text):
+            return _replaced(text, environment)
         return text
+
+    def _masks(self, *, only_sure: bool) -> dict[str, str]:
+        return {
+            form: "=***" if form.startswith("=") else "***"
+            for form, sent in self._hidden.items()
+            if sent.is_sure or not only_sure
+        }
 
     def mask_result(self, result: Any) -> Any:
         """Return a JSON value with the keys in its strings masked."""
-        if isinstance(result, dict):
-            return {self.mask(name): self.mask_result(value) for name, value in result.items()}
-        if isinstance(result, list):
-            return list(map(self.mask_result, result))
-        return self.mask(result) if isinstance(result, str) else result
+        return self._mask_json(result, _environment_masks())
+
+    def _mask_json(self, value: Any, environment: Mapping[str, str]) -> Any:
+        if isinstance(value, dict):
+            return {
+                self._mask(name, environment): self._mask_json(member, environment)
+                for name, member in value.items()
+            }
+        if isinstance(value, list):
+            return [self._mask_json(item, environment) for item in value]
+        return self._mask(value, environment) if isinstance(value, str) else value
 
     def mask_error(self, error: str) -> str:
         """Mask everything that may be a key, because an error is only for people to read."""
-        return redacted_urls(_LABEL.sub("***", self.hide(error)))
+        return redacted_urls(_replaced(error, self._masks(only_sure=False) | _environment_masks()))
 
 
 def converted(reply: Reply, convert: Callable[[str], str]) -> Reply:
@@ -116,29 +165,12 @@ def converted(reply: Reply, convert: Callable[[str], str]) -> Reply:
     return Reply(reply.status, headers, body.encode(errors="surrogateescape"))
 
 
-def without_quoted_keys(reply: Reply, query: bytes) -> Reply:
-    """Return a reply with labels in place of the keys of its own request's query."""
-    labels = {key: label for label, key in _query_keys(query).items()}
-    return converted(reply, lambda text: _replaced(text, labels)) if labels else reply
+def _environment_masks() -> dict[str, str]:
+    return {f"={form}": "=***" for key in keys_in_environment() for form in url_forms(key)}
 
 
-def with_quoted_keys(reply: Reply, query: bytes) -> Reply:
-    """Undo `without_quoted_keys` for a repeat of the same request."""
-    keys = _query_keys(query)
-    return converted(reply, lambda text: _replaced(text, keys)) if keys else reply
-
-
-def _query_keys(query: bytes) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for _, value, _ in keys_in(query.decode("latin-1")):
-        found |= _labelled(value, [value, *url_forms(unquote(value))])
-    return found
-
-
-def _labelled(source: object, forms: list[str]) -> dict[str, str]:
-    """Return the written forms of one key by their labels, which depend only on `source`."""
-    digest = hashlib.sha256(ascii(source).encode()).hexdigest()[:15]
-    return {f"***key-{digest}{index}": form for index, form in enumerate(forms)}
+def _digest(source: object) -> str:
+    return hashlib.sha256(ascii(source).encode()).hexdigest()[:12]
 
 
 def _replaced(text: str, replacements: Mapping[str, str]) -> str:

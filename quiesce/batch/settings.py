@@ -16,7 +16,6 @@ from quiesce.jobs.errors import JobError
 from quiesce.jobs.servers import NO_KEY, ServerSpec, server_specs
 from quiesce.jobs.tools import Tool
 from quiesce.participants.gym.protocol.placement import service_of
-from quiesce.participants.rollouts.credentials import KEY_DIGEST, with_key_digests, with_keys
 from quiesce.participants.terminal.client import SERVICE as TERMINAL
 from quiesce.participants.terminal.images import SandboxKind
 
@@ -136,22 +135,8 @@ class BatchSettings:
             tools={redacted_url(name): redacted_url(app) for name, app in self.tools.items()},
             tool_modes={redacted_url(name): mode for name, mode in self.tool_modes.items()},
             forkable=tuple(map(redacted_url, self.forkable)),
-            command=self.command and with_key_digests(self.command),
-            check=self.check and with_key_digests(self.check),
             env=dict.fromkeys(self.env, "***"),
         )
-
-    def with_url_keys(self) -> BatchSettings:
-        """Return stored settings with the keys in their commands' URLs. Raises ValueError."""
-        command = self.command and with_keys(self.command, os.environ.values())
-        check = self.check and with_keys(self.check, os.environ.values())
-        for flag, line in (("--command", command), ("--check", check)):
-            if line and KEY_DIGEST.search(line):
-                raise ValueError(
-                    f"The run's {flag} has a URL with a key, which a run does not store. Set an "
-                    "environment variable of any name to that key."
-                )
-        return evolve(self, command=command, check=check)
 
     @property
     def has_sandbox(self) -> bool:

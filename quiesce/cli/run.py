@@ -231,7 +231,7 @@ def _fork(args: argparse.Namespace) -> int:
                 USAGE,
             )
         actions = [*replies, *[None] * ((args.forks or len(replies) or 1) - len(replies))]
-        settings = _settings(args, earlier or BatchSettings()).with_url_keys()
+        settings = _settings(args, earlier or BatchSettings())
         forks = asyncio.run(fork(folder, args.id, settings, turn=args.turn, actions=actions))
     facts = [
         {

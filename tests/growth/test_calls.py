@@ -8,7 +8,7 @@ import pytest
 
 from quiesce.fsm.ports.secrets import redacted, redacted_url
 from quiesce.participants.gym.servers.http.asgi import is_control, segments
-from quiesce.participants.rollouts.credentials import is_credential, without_credentials
+from quiesce.participants.rollouts.credentials import is_credential, recorded_route
 from tests.growth.cpu_time import assert_linear
 
 
@@ -29,7 +29,7 @@ def test_checks_of_common_headers_and_routes_are_cached(guard: Any, asked: Any) 
 @pytest.mark.parametrize("piece", [":/", "/", "://", "@", "key", "?a", "&key="])
 def test_a_url_that_a_model_wrote_is_redacted_in_linear_time(piece):
     def redact(size):
-        for guard in (redacted_url, redacted, without_credentials):
+        for guard in (redacted_url, redacted, recorded_route):
             guard(f"http://tools/:{piece * size}=")
 
     assert_linear(redact)

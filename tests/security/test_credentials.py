@@ -81,8 +81,8 @@ async def test_credentials_come_from_the_current_call_and_are_never_saved(tmp_pa
 
 async def test_older_snapshots_that_contain_credentials_are_restored(tmp_path, monkeypatch):
     with monkeypatch.context() as before:
-        before.setattr(journal, "without_credentials", str)
-        before.setattr(request_log, "logged_query", str)
+        before.setattr(journal, "recorded_route", str)
+        before.setattr(request_log, "without_credentials", str)
         before.setattr(request_log, "is_credential", lambda name: False)
         _, snapshot, saved = await _saved_at_call_2(world(tmp_path, OLD), fence(1))
     assert written(tmp_path / snapshot).count(OLD.encode()) == 3

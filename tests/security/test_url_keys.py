@@ -1,4 +1,4 @@
-"""A key in a URL reaches its server and the agent, and nothing that quiesce writes."""
+"""A key in a URL reaches its server and the agent, and no result, journal or log."""
 
 from __future__ import annotations
 
@@ -7,15 +7,14 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 
-from quiesce.batch.settings import FILE, BatchSettings
+from quiesce.batch.settings import BatchSettings
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.gym import StepFailed, step
 from quiesce.jobs.errors import JobError
-from quiesce.participants.rollouts.credentials import without_credentials
-from quiesce.participants.rollouts.journal import Journal, new_record
+from quiesce.participants.rollouts.credentials import recorded_route
+from quiesce.participants.rollouts.journal import STEP, Journal, new_record, truncated
 from quiesce.participants.rollouts.reply import Reply
-from quiesce.participants.rollouts.url_keys import with_quoted_keys, without_quoted_keys
 from tests.gym_world import GymHarness, fence
 from tests.security.test_credentials import written
 from tests.unit.participants.gym.servers.agent.test_server import (
@@ -60,7 +59,9 @@ def world(root, name, key, seen):
 async def test_a_quoted_key_is_not_saved_and_a_restored_loop_sees_it(tmp_path, monkeypatch, name):
     monkeypatch.setenv("SEARCH_KEY", KEY)
     _, snapshot, saved = await _saved_at_call_2(world(tmp_path, name, KEY, []), fence(1))
-    assert CORE.encode() not in written(tmp_path / snapshot)
+    journals = written(tmp_path / snapshot / "gym/agent")
+    assert b"/add" in journals
+    assert CORE.encode() not in journals
     seen = []
     later = world(tmp_path, name, KEY, seen)
     await _restored(later, snapshot, saved)
@@ -92,26 +93,103 @@ def test_values_from_the_task_or_the_model_stay_in_the_result():
     assert journal.keys.mask_result({"visited": [route]}) == {"visited": [route]}
 
 
-def test_a_replay_gets_a_rotated_key_where_the_server_quoted_the_old_one():
+@pytest.mark.parametrize("new", ["the-new-key", "none", ""])
+def test_a_replay_gets_a_rotated_key_where_the_server_quoted_the_old_one(new):
     journal = Journal(new_record("loop"))
     entry = journal.issue("tools", "GET", "/?api_key=the-old-key", "", model=False)
     journal.settle(entry, Reply(200, (), b"\xff/next?api_key=the-old-key"), 0)
     later = Journal(journal.record())
-    entry = later.issue("tools", "GET", "/?api_key=the-new-key", "", model=False)
-    assert later.revealed(entry, entry.outcome).body == b"\xff/next?api_key=the-new-key"
+    entry = later.issue("tools", "GET", f"/?api_key={new}", "", model=False)
+    assert later.revealed(entry, entry.outcome).body == b"\xff/next?api_key=" + new.encode()
 
 
-def test_a_tools_saved_reply_gets_its_key_back_from_the_repeated_request():
-    query = f"key={CORE}".encode()
-    reply = Reply(307, (("location", f"/find/?key={CORE}"),), b"\xff" + query)
-    saved = without_quoted_keys(reply, query)
-    assert CORE not in repr(saved)
-    assert with_quoted_keys(saved, query) == reply
+@pytest.mark.parametrize("now", ["", CORE[::-1]], ids=["missing", "rotated"])
+async def test_a_step_whose_key_is_gone_is_not_replayed_with_other_text(tmp_path, monkeypatch, now):
+    monkeypatch.setenv("SEARCH_KEY", KEY)
+    _, snapshot, saved = await _saved_at_call_2(world(tmp_path, "key", KEY, []), fence(1))
+    monkeypatch.setenv("SEARCH_KEY", now)
+    seen = []
+    later = world(tmp_path, "key", KEY, seen)
+    await _restored(later, snapshot, saved)
+    response = await later.start(**CONTINUE)
+    assert (response.json()["error"]["code"], seen) == ("replay_mismatch", [])
+
+
+@pytest.mark.parametrize(
+    ("variable", "value"),
+    [
+        ("UNRELATED", CORE),
+        ("CACHE_KEY", CORE),
+        ("ORDER_KEY", "created_at"),
+        ("S3_KEY", "datasets/train-20240115.parquet"),
+    ],
+)
+def test_data_that_resembles_a_key_is_recorded_and_returned_unchanged(monkeypatch, variable, value):
+    monkeypatch.setenv(variable, value)
+    route = f"/get?key={value}&code={value}&page_token={value}&monkey={value}&sort={value}"
+    journal = Journal(new_record("loop"))
+    for call in ("tools", "GET", route), (STEP, "DO", "link"):
+        entry = journal.issue(*call, "", model=False)
+        journal.settle(entry, Reply(200, (), route.encode()), 0)
+        assert journal.entry(entry.number).outcome.body == route.encode()
+    assert journal.keys.mask_result({value: [route]}) == {value: [route]}
+    assert journal.keys.mask(route) == route
+
+
+async def test_a_restored_tool_gets_its_query_although_a_variable_is_gone(tmp_path, monkeypatch):
+    queries = []
+
+    async def loop(task, http):
+        for query in f"n=1&key={CORE}", "n=2":
+            body = {"messages": [{"role": "user", "content": "next"}]}
+            await http.post("http://policy/v1/chat/completions", json=body)
+            await http.post(f"http://tools/add?{query}", json={})
+
+    async def tool(scope, receive, send):
+        queries.append(scope["query_string"].decode())
+        await JSONResponse(None)(scope, receive, send)
+
+    def harness():
+        made = GymHarness(tmp_path, loop, codec=None, mode="replay")
+        made.resource.inner = tool
+        return made
+
+    monkeypatch.setenv("TABLE_KEY", CORE)
+    _, snapshot, saved = await _saved_at_call_2(harness(), fence(1))
+    monkeypatch.delenv("TABLE_KEY")
+    queries.clear()
+    later = harness()
+    await _restored(later, snapshot, saved)
+    await later.run(**CONTINUE)
+    assert queries == [f"n=1&key={CORE}", "n=2"]
+
+
+def test_a_key_from_no_variable_is_hidden_in_an_error_reply_and_in_a_caught_exception():
+    journal = Journal(new_record("loop"))
+    entry = journal.issue("tools", "GET", f"/?key={CORE}", "", model=False)
+    reply = Reply(403, (), f"bad key {CORE}".encode())
+    journal.settle(entry, reply, 0)
+    assert CORE not in repr(journal.record())
+    assert journal.revealed(entry, journal.entry(1).outcome) == reply
+    response = httpx.Response(403, request=httpx.Request("GET", f"http://tools/?key={CORE}"))
+    with pytest.raises(httpx.HTTPStatusError) as caught:
+        response.raise_for_status()
+    assert journal.keys.mask_result(str(caught.value)) == str(caught.value).replace(CORE, "***")
+
+
+def test_a_reply_does_not_depend_on_a_later_call_that_a_fork_drops():
+    journal = Journal(new_record("loop"))
+    slow = journal.issue("tools", "GET", "/slow", "", model=False)
+    journal.issue("tools", "GET", f"/?api_key={CORE}", "", model=False)
+    journal.settle(slow, Reply(200, (), CORE.encode()), 0)
+    fork = Journal(truncated(journal.record(), 1, 0))
+    entry = fork.issue("tools", "GET", "/slow", "", model=False)
+    assert fork.revealed(entry, entry.outcome).body == CORE.encode()
 
 
 def test_recorded_routes_still_differ_by_a_value_that_may_be_an_input():
-    first, second = (without_credentials(f"/get?key={CORE}{n}") for n in (1, 2))
-    assert without_credentials(first) == first != second
+    first, second = (recorded_route(f"/get?key={CORE}{n}") for n in (1, 2))
+    assert recorded_route(first) == first != second
 
 
 @pytest.mark.parametrize(
@@ -129,14 +207,8 @@ def test_an_address_in_the_query_does_not_expose_the_key_after_it():
     assert CORE not in redacted_url(f"http://host/?mail=a@b&key={KEY}")
 
 
-def test_stored_settings_lack_keys_and_a_fork_takes_them_from_variables(tmp_path, monkeypatch):
-    line = f"curl 'http://judge/?key={KEY}&token={{task_token}}'"
+def test_a_fork_reads_the_commands_as_they_were_typed(tmp_path):
+    line = "curl 'http://judge/?code=order-1234'"
     settings = BatchSettings(command=line, check=line)
     settings.write(tmp_path)
-    assert CORE not in (tmp_path / FILE).read_text()
-    stored = BatchSettings.read(tmp_path)
-    assert settings.changes_since(stored) == settings.changes_since(settings) == []
-    with pytest.raises(ValueError, match="--command"):
-        stored.with_url_keys()
-    monkeypatch.setenv("ANY", KEY)
-    assert stored.with_url_keys() == settings
+    assert BatchSettings.read(tmp_path) == settings

@@ -23,7 +23,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import SavedRun, diges
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.histories.history import History
 from quiesce.participants.replay.context import CURRENT
-from quiesce.participants.rollouts.credentials import recorded_body, without_credentials
+from quiesce.participants.rollouts.credentials import recorded_body, recorded_route
 from quiesce.participants.rollouts.journal import (
     STEP,
     TIMER,
@@ -191,7 +191,7 @@ class ReplayTransport(JournalTransport):
 
         def describe_call() -> IssuedCall:
             """Describe this request for the report of a mismatch."""
-            path = without_credentials(route.decode("ascii"))
+            path = recorded_route(route.decode("ascii"))
             return IssuedCall(
                 (server, request.method, path, body_digest(body)), recorded_body(body)
             )

@@ -296,7 +296,14 @@ class JournalTransport(httpx.AsyncBaseTransport):
             outcome = context_of_step(self._run.scheduler.seeded, entry.number).run(work)
             self.calls.settle(entry, outcome)
             return outcome
-        return self._run.journal.revealed(entry, entry.outcome)
+        return self._revealed(entry, entry.outcome)
+
+    def _revealed(self, entry: Entry, outcome: Reply | Failure) -> Reply | Failure:
+        """Return a recorded outcome with its keys. A key that is gone ends the run."""
+        try:
+            return self._run.journal.revealed(entry, outcome)
+        except ReplayMismatch as mismatch:
+            raise self._run.diverge(str(mismatch)) from None
 
     def _issue_step(self, name: str, digest: str) -> Entry:
         """Return the step's journal entry, saved or new. A replay mismatch ends the run."""
@@ -324,4 +331,4 @@ class JournalTransport(httpx.AsyncBaseTransport):
         finally:
             if job is not None:
                 job.calls -= 1
-        return self._run.journal.revealed(entry, outcome)
+        return self._revealed(entry, outcome)

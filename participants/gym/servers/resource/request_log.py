@@ -23,8 +23,8 @@ from quiesce.participants.replay.context import SESSION
 from quiesce.participants.replay.patches import clocks
 from quiesce.participants.rollouts.credentials import (
     is_credential,
-    logged_query,
     with_credentials,
+    without_credentials,
 )
 from quiesce.participants.rollouts.journal import Beginning, IncrementalHistory, Reads
 from quiesce.participants.rollouts.model_apis import sse
@@ -252,7 +252,7 @@ def _log_entry(scope: Mapping[str, Any], body: bytes, at_us: int, wall_us: int) 
     return LoggedRequest(
         scope["method"],
         scope["path"],
-        logged_query(scope["query_string"].decode("latin-1")),
+        without_credentials(scope["query_string"].decode("latin-1")),
         tuple(
             (name, "" if is_credential(name) else value)
             for name, value in headers

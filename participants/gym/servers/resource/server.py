@@ -66,7 +66,6 @@ from quiesce.participants.gym.servers.resource.sessions import (
 )
 from quiesce.participants.rollouts.model_apis.sse import subscribes
 from quiesce.participants.rollouts.reply import Reply
-from quiesce.participants.rollouts.url_keys import with_quoted_keys, without_quoted_keys
 
 log = logger("quiesce.gym.resource")
 
@@ -388,8 +387,7 @@ class ResourceServer(Part[ResourceSession]):
                     f"request {request_id} was sent with another body before. "
                     "Give each new request its own id.",
                 )
-            reply = with_quoted_keys(previous.reply, scope["query_string"])
-            return at_revision(reply, previous.revision)
+            return at_revision(previous.reply, previous.revision)
         session.check_state(expected, identity.chain)
         if expected is not None:
             session.forget_responses(expected)
@@ -400,8 +398,7 @@ class ResourceServer(Part[ResourceSession]):
         identity, reply = identity.on(session), chained(session.chain, digest, reply)
         session.revision += 1
         self._part.global_changes += self.isolation == "shared"
-        saved = without_quoted_keys(reply, scope["query_string"])
-        session.record(request_id, RecordedResponse(digest, session.revision, saved))
+        session.record(request_id, RecordedResponse(digest, session.revision, reply))
         self.gate.touch(included=session.start_over_reason(self.mode) is None)
         reply = at_revision(reply, session.revision)
         self._reply_cache.put(rollout_id, request_id, str(identity), reply)
