@@ -69,8 +69,12 @@ class BatchSettings:
         """
         runs_function = spec.kind == "agent" and self.command is None
         is_tool = spec.kind == "resource" and service_of(spec.name) != TERMINAL
-        if runs_function or (is_tool and not os.environ.get("OPENAI_BASE_URL")):
+        own_url = os.environ.get("OPENAI_BASE_URL", "").rstrip("/")
+        if runs_function or (is_tool and own_url in ("", self.openai_url())):
             return {"OPENAI_BASE_URL": self.openai_url(), DEFAULT_KEY: self.api_key() or NO_KEY}
+        if is_tool and not os.environ.get(DEFAULT_KEY):
+            # The tool's module may also create the agent's client, which needs some key.
+            return {DEFAULT_KEY: NO_KEY}
         return {}
 
     def capacity(self, concurrency: int, workers: int, *, is_local: bool) -> Capacity:

@@ -364,8 +364,20 @@ def test_a_tool_is_pointed_at_the_policy_only_without_a_url_of_the_user(
     monkeypatch, own_url, kinds
 ):
     monkeypatch.setenv("OPENAI_BASE_URL", own_url)
+    monkeypatch.setenv("OPENAI_API_KEY", KEY)
     before = dict(os.environ)
     tools = {"judge": "tests.jobs.agents:counter"}
     specs = BatchSettings(models=(agents.TOOL,), agent=AGENT[1], tools=tools).specs(1)
     assert {spec.kind for spec in specs if spec.environment} == kinds
     assert dict(os.environ) == before
+
+
+@pytest.mark.parametrize(("own_url", "key"), [("http://llm/v1/", KEY), ("http://judge", "unused")])
+def test_a_tool_has_a_key_although_the_user_has_set_only_a_url(monkeypatch, own_url, key):
+    monkeypatch.setenv("OPENAI_BASE_URL", own_url)
+    monkeypatch.setenv("POLICY", KEY)
+    monkeypatch.delenv("OPENAI_API_KEY", raising=False)
+    tools = {"judge": "tests.jobs.agents:counter"}
+    run = BatchSettings(models=("http://llm",), agent=AGENT[1], tools=tools, api_key_env="POLICY")
+    [tool] = [spec for spec in run.specs(1) if spec.kind == "resource"]
+    assert tool.environment["OPENAI_API_KEY"] == key
