@@ -97,16 +97,17 @@ class ResultCollector(JobController):
         If a restored rollout failed before its first turn, its reply is discarded and the rollout
         restarts from scratch.
         """
-        if reply.rollout_id in self._restored:
-            self._restored.remove(reply.rollout_id)
-            if not reply.is_outage and _false_start(reply) is not None:
-                # It may have replayed an error response whose cause has since been fixed.
-                await self.start_over(request, FALSE_START, counted=False)
-                return
+        # A restored rollout may have replayed an error response whose cause has since been fixed.
+        may_be_stale = reply.rollout_id in self._restored and _false_start(reply) is not None
+        self._restored.discard(reply.rollout_id)
+        if may_be_stale and not reply.is_outage:
+            await self.start_over(request, FALSE_START, counted=False)
+            return
         await super().keep(request, reply)
         if reply.is_outage:
             self._last_errors[reply.rollout_id] = str(reply.error)
-        self._check_set_up(reply)
+        if not may_be_stale:
+            self._check_set_up(reply)
 
     async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
         """Give up on one task's rollouts, and write their results, with unfinished ones as failed.
