@@ -35,6 +35,8 @@ def features_of(case: Case) -> set[str]:
     features |= {*case.setup.habits, *(event.kind for event in case.events)}
     if case.setup.bad_task != "none" and "catches" not in features:
         features.add("raises")
+    if len(case.events) > 1:
+        features.add("several_faults")
     return features
 
 
@@ -53,6 +55,7 @@ def _case(*events: Event, **setup) -> Case:
 
 KILL = "crash preempt kill_server"
 JOB = "entry=play entry=stream"
+SERVED_TOOL = "tool=replay tool=codec tool=stateless tool=server"
 LIMIT = "limits_model limits_client limits_tool has_timeout"
 MODEL_TIMEOUT = "wrong result: model timeout"
 TOOL_TIMEOUT = "wrong result: tool timeout"
@@ -65,7 +68,7 @@ RAISED = [
     "the program stops: Refused",
     "the program stops: JobError",
 ]
-TIMED_OUT = [MODEL_TIMEOUT, NEEDLESS_FAILURE, *RAISED]
+TIMED_OUT = [MODEL_TIMEOUT, NEEDLESS_FAILURE, "the program stops: SystemExit", *RAISED]
 LIMITED = ("catches", "limits_model")
 
 KNOWN_FAULTS = [
@@ -94,6 +97,24 @@ KNOWN_FAULTS = [
         _case(habits=("shares_slots",)),
     ),
     KnownFault(
+        "a save that waits for a semaphore runs on the clock of its holders",
+        ["shares_slots", LIMIT],
+        TIMED_OUT,
+        _case(habits=(*LIMITED, "shares_slots")),
+    ),
+    KnownFault(
+        "a rollout's calls to one tool run one at a time",
+        ["has_slow_tools", "parallel_tools limits_tool", SERVED_TOOL],
+        ["slow job", NEEDLESS_FAILURE],
+        _case(tool="stateless", has_slow_tools=True, habits=("parallel_tools",)),
+    ),
+    KnownFault(
+        "a tool call uses up its time limit behind another call",
+        ["has_slow_tools", "limits_tool", SERVED_TOOL],
+        [TOOL_TIMEOUT, "wrong result: tool output", "other requests: tool"],
+        _case(tool="stateless", has_slow_tools=True, habits=("parallel_tools", "limits_tool")),
+    ),
+    KnownFault(
         "a blocked process runs on a rollout's clock",
         ["block_trainer block_server", LIMIT],
         TIMED_OUT,
@@ -106,6 +127,30 @@ KNOWN_FAULTS = [
         _case(Event(1, "rate_limit", for_s=20), habits=LIMITED),
     ),
     KnownFault(
+        "a call that is repeated runs on a rollout's clock twice",
+        [f"{KILL} generations=abort", LIMIT],
+        [*TIMED_OUT, TOOL_TIMEOUT],
+        _case(Event(3, "kill_server"), habits=LIMITED),
+    ),
+    KnownFault(
+        "rebuilding a session runs on a rollout's clock",
+        ["has_slow_tools", "tool=replay forks", "limits_tool", f"{KILL} forks"],
+        [TOOL_TIMEOUT],
+        _case(Event(50, "preempt"), has_slow_tools=True, habits=("limits_tool",)),
+    ),
+    KnownFault(
+        "saves become rare after one has met a dead or blocked process",
+        ["kill_server block_server block_trainer", KILL, "several_faults"],
+        LOST_WORK,
+        _case(Event(1, "kill_server", after="prepare"), Event(9, "crash"), turns=3),
+    ),
+    KnownFault(
+        "a rollout that has waited for a semaphore cannot be forked",
+        ["shares_slots", "forks"],
+        ["the program stops: Refused"],
+        _case(habits=("shares_slots",), evaluates=True, forks=True, entry="stream"),
+    ),
+    KnownFault(
         "a judge on the policy's server is trained on",
         ["judge=on_policy_server"],
         ["wrong tokens"],
@@ -116,6 +161,12 @@ KNOWN_FAULTS = [
         ["tool=server judge=undeclared", KILL],
         LOST_WORK,
         _case(Event(8, "crash"), tool="server", turns=3),
+    ),
+    KnownFault(
+        "a restored rollout repeats a command in its session on a running server",
+        ["tool=server", KILL],
+        ["wrong result: tool output", "other requests: model", "other requests: tool"],
+        _case(Event(0, "crash", after="/execute", lag_s=0.01), tool="server"),
     ),
     KnownFault(
         "a tool's status 500 keeps its rollout out of all later snapshots",
@@ -144,7 +195,7 @@ KNOWN_FAULTS = [
     KnownFault(
         "one oversized prompt stalls all rollouts",
         ["bad_task=oversized"],
-        ["the job does not end"],
+        ["the job does not end", "the program stops: PauseFailed"],
         _case(entry="run", bad_task="oversized"),
     ),
     KnownFault(
@@ -155,9 +206,21 @@ KNOWN_FAULTS = [
     ),
     KnownFault(
         "a judge's outage is scored",
-        ["judge_outage", "judge=declared judge=undeclared"],
+        ["judge_outage judge_overload", "judge=declared judge=undeclared"],
         ["wrong result: judge status 503"],
-        _case(Event(1, "judge_outage", for_s=20), judge="undeclared"),
+        _case(Event(1, "judge_overload", for_s=20), judge="declared"),
+    ),
+    KnownFault(
+        "a model's outage discards finished turns",
+        ["model_outage"],
+        LOST_WORK,
+        _case(Event(3, "model_outage", for_s=20)),
+    ),
+    KnownFault(
+        "a judge's outage discards the policy's turns",
+        ["judge_outage", "judge=declared judge=on_policy_server"],
+        LOST_WORK,
+        _case(Event(1, "judge_outage", for_s=10), judge="declared"),
     ),
     KnownFault(
         "a server that dies during the restore stops the job",

@@ -25,14 +25,18 @@ async def check(job: Execution, plain: Execution) -> None:
     story = job.machine.story
     story.counts["samples compared"] += len(job.record.received)
     expected = {sample.name: sample for sample in plain.record.final()}
-    wrong = [it for sample in job.record.received for it in _result(sample, expected[sample.name])]
+    wrong = []
+    for sample in job.record.received:
+        # A fork inherits whatever is wrong with its parent, which has been checked before it.
+        if not (wrong and sample.name.startswith("fork")):
+            wrong += _result(sample, expected[sample.name])
     failures = [*wrong, *(it for sample in job.record.received for it in _tokens(sample, job))]
-    # A rollout that takes another path also sends other requests, and takes another time.
-    if job.took_s is not None and not wrong:
-        failures += [*_requests(job, plain), *_repeats(job, plain), *_speed(job, plain)]
     names = sorted(sample.name for sample in job.record.final())
     if job.took_s is not None and names != sorted(expected):
         failures.append(("samples are missing or repeated", names))
+    # A rollout that takes another path also sends other requests, and takes another time.
+    elif job.took_s is not None and not wrong:
+        failures += [*_requests(job, plain), *_repeats(job, plain), *_speed(job, plain)]
     for kind, detail in failures:
         story.fail(kind, detail)
 
@@ -101,13 +105,14 @@ def _repeats(job: Execution, plain: Execution) -> Failures:
     windows_s = [(it.began_s, it.ended_s) for it in job.faults if it.kind in faults.KILLS]
     if job.machine.case.setup.generations == "abort":
         windows_s += job.record.updates_s
-    # A process that is blocked can neither take a reply nor save it.
-    blocks = [it for it in job.faults if it.kind.startswith("block")]
-    for block in sorted(blocks, key=lambda it: -it.began_s):
+    # Nothing is saved while a process is blocked, or during a weight update.
+    gaps_s = [(it.began_s, it.ended_s) for it in job.faults if it.kind.startswith("block")]
+    gaps_s += [(start_s, end_s + PUSH_S) for start_s, end_s in job.record.updates_s]
+    for gap_start_s, gap_end_s in sorted(gaps_s, reverse=True):
         windows_s += [
-            (block.began_s, end_s)
+            (gap_start_s, end_s)
             for start_s, end_s in windows_s
-            if block.began_s <= start_s <= block.ended_s + AT_RISK_S
+            if gap_start_s <= start_s <= gap_end_s + 1
         ]
 
     def was_interrupted(reply: Completion, again: Completion) -> bool:

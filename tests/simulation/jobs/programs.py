@@ -15,6 +15,7 @@ from quiesce import cli
 from tests.simulation.jobs.cases import GROUP_SIZE, GROUPS_PER_STEP
 from tests.simulation.jobs.machine import USER_CODE, Machine
 from tests.simulation.jobs.user_code import MODEL_URL, TOOL_URL
+from tests.simulation.model import MODEL_S
 from tests.simulation.story import now_s
 
 TRAIN_S = 2.0
@@ -54,7 +55,8 @@ class Record:
         trained: The samples that the present weights contain, or the lines of the results file.
         checkpoints: What `trained` was at the checkpoint of each step.
         extras: The samples of the evaluation and of the forks, once each has finished.
-        updates_s: When each weight update was requested, and when its block began.
+        updates_s: When each weight update was requested, and when its block began. If a crash
+            came first, that is when it should have begun.
     """
 
     received: list[Sample] = field(factory=list)
@@ -109,8 +111,9 @@ async def train(job, machine: Machine, record: Record) -> None:
 
     async def push_weights():
         requested_s = now_s()
+        record.updates_s.append((requested_s, requested_s + MODEL_S))
         async with job.new_weights(generations=setup.generations):
-            record.updates_s.append((requested_s, now_s()))
+            record.updates_s[-1] = requested_s, now_s()
             await asyncio.sleep(PUSH_S)
             machine.provider.version = job.step
 

@@ -21,7 +21,7 @@ from quiesce.gym import step
 
 MODEL_URL = "http://model/v1"
 TOOL_URL = "http://shell"
-MODEL_LIMIT_S = 8
+MODEL_LIMIT_S = 5
 TOOL_LIMIT_S = 45
 
 client = httpx.AsyncClient(timeout=600, verify=False, trust_env=False)
