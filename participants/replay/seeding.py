@@ -27,6 +27,10 @@ T = TypeVar("T")
 Library = Literal["random", "numpy"]
 
 LOCK_POLL_S = 0.0001
+MAX_LOCK_POLLS = 50
+# A seed rounds its thread's count of uses up to a multiple of this. A replay then gets the same
+# numbers even if it drew more or fewer before the seed, as a cache or a first import can cause.
+USES_PER_SEED = 1 << 32
 _NO_THREAD = ""
 
 
@@ -69,6 +73,7 @@ class SharedGenerator:
         self._library = library
         self._journal = journal
         self._lock = threading.RLock()
+        self._overdue = set[int]()  # the threads that have polled the lock for too long
         self._copies: dict[str, Any] = {}  # by thread
         self._uses = Counter[str]()  # by thread
         self._recorded_uses = Counter[str]()  # the same, at the last handover
@@ -81,11 +86,11 @@ class SharedGenerator:
 
     def use(self, thread: str, call: Callable[[Any], T], *, seeds: bool) -> T:
         """Pass the generator to `call`, or None if neither this use nor an earlier one `seeds`."""
-        # Threads that block on a lock take turns at every draw, which would fill the journal.
-        while not self._lock.acquire(blocking=False):
-            time.sleep(LOCK_POLL_S)
+        self._acquire()
         try:
             number = self._uses[thread] + 1
+            if seeds:
+                number += -number % USES_PER_SEED
             is_new = number > self._recorded_uses[thread]
             is_shared = seeds or self._owner is not None
             self._uses[thread] = number
@@ -94,16 +99,36 @@ class SharedGenerator:
             state = self._states_due.pop((thread, number), None)
             if state is not None or (seeds and thread not in self._copies):
                 self._copies[thread] = _new_generator(self._library, state or "")
-            return call(self._copies.get(thread))
+            if thread in self._copies:
+                return call(self._copies[thread])
         finally:
             self._lock.release()
+        return call(None)
+
+    def _acquire(self) -> None:
+        if self._overdue:
+            time.sleep(LOCK_POLL_S)
+        # Threads that block on a lock take turns at every draw, which would fill the journal.
+        polls = 0
+        while not self._lock.acquire(blocking=False):
+            polls += 1
+            if polls == MAX_LOCK_POLLS:
+                # numpy releases the GIL only while it draws, so every poll may find the lock taken.
+                self._overdue.add(threading.get_ident())
+                self._lock.acquire()
+                self._overdue.remove(threading.get_ident())
+                return
+            time.sleep(LOCK_POLL_S)
 
     def release(self, thread: str) -> None:
         """Record the generator's state, if this thread owns it."""
-        with self._lock:
+        self._acquire()
+        try:
             if self._owner == thread:
                 self._hand_over(_NO_THREAD)
             self._copies.pop(thread, None)
+        finally:
+            self._lock.release()
 
     def _hand_over(self, thread: str) -> None:
         state = self._last_state

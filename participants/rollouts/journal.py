@@ -289,7 +289,8 @@ class Handover(NamedTuple):
 
     Attributes:
         uses: How often each thread had used the generator, including the use that takes it over.
-            Threads that have not used it since its previous handover are omitted.
+            Threads that have not used it since its previous handover are omitted. A seed rounds
+            the count up to a multiple of `USES_PER_SEED`.
         kept: How many characters of its state, as JSON, are those of its previous handover.
         rest: The remainder of its state.
         issued: How many calls the loop had made.

@@ -34,8 +34,10 @@ def _submit(real: Any) -> Any:
     """Wrap `ThreadPoolExecutor.submit` so that the work is attributed to its caller."""
 
     def submit(self: ThreadPoolExecutor, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if SESSION_IN_POOLS.get() or STEP_GENERATORS.get():
+        if SESSION_IN_POOLS.get():
             fn = partial(copy_context().run, fn)
+        elif (generators := STEP_GENERATORS.get()) is not None:
+            fn = partial(_with_generators, generators, fn)
         work = real(self, _as_job_of_run(fn), *args, **kwargs)
         if (in_pools := IN_POOLS.get()) is not None:
             in_pools.add(work)
@@ -43,6 +45,15 @@ def _submit(real: Any) -> Any:
         return work
 
     return submit
+
+
+def _with_generators(generators: Any, work: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Call `work` with a step's seeded generators, but in the context of the pool's thread."""
+    before = STEP_GENERATORS.set(generators)
+    try:
+        return work(*args, **kwargs)
+    finally:
+        STEP_GENERATORS.reset(before)
 
 
 def _run_sync(real: Any) -> Any:

@@ -1,12 +1,14 @@
 """A seed has the same effect in a run as in plain Python, and a replay reproduces it (W9)."""
 
 import asyncio
+import decimal
 import multiprocessing
 import os
 import random
 import secrets
 import tempfile
 import threading
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from random import seed as imported_seed
@@ -91,6 +93,16 @@ async def steps():
     return [*drawn, await step(threads)()]
 
 
+async def pool_with_a_context_of_its_own():
+    @step
+    def divide():
+        with ThreadPoolExecutor(1, "", decimal.setcontext, (decimal.Context(prec=3),)) as pool:
+            return pool.submit(lambda: str(decimal.Decimal(random.random()) / 3)).result()
+
+    seed()
+    return divide()
+
+
 async def live_and_replayed(tmp_path, before, after=draw):
     """Return what a loop draws around a model call, undisturbed and restored at that call."""
 
@@ -107,7 +119,15 @@ async def live_and_replayed(tmp_path, before, after=draw):
 
 
 @pytest.mark.parametrize(
-    "code", [entropy_between_draws, saved_states, another_bit_generator, threads, steps]
+    "code",
+    [
+        entropy_between_draws,
+        saved_states,
+        another_bit_generator,
+        threads,
+        steps,
+        pool_with_a_context_of_its_own,
+    ],
 )
 async def test_seeded_numbers_are_those_of_plain_python(tmp_path, code):
     plain = [await code(), draw()]
@@ -133,6 +153,38 @@ async def test_threads_get_their_numbers_again_if_a_replay_runs_them_in_another_
 
     plain = [await race(), draw()]
     assert await live_and_replayed(tmp_path, race) == (plain, plain)
+
+
+@pytest.mark.parametrize("counts", [(0, 1, 0), (0, 0, 1)])
+async def test_draws_before_a_seed_need_not_be_repeated_in_a_replay(tmp_path, counts):
+    counts = iter(counts)
+
+    async def code():
+        for _ in range(next(counts)):  # as when only the first rollout of a process fills a cache
+            draw()
+        seed()
+        return [draw(), step(draw)(), draw(), await asyncio.to_thread(draw)]
+
+    plain = [await code(), draw()]
+    assert await live_and_replayed(tmp_path, code) == (plain, plain)
+
+
+@pytest.mark.parametrize("seeds", [False, True])
+def test_a_thread_that_keeps_drawing_lets_another_draw(seeds):
+    generator = SeededGenerators(Journal(Record(Beginning.now(0, 0)))).of("random")
+    has_begun = threading.Event()
+    has_drawn = threading.Event()
+
+    def long_draw(_):
+        has_begun.set()
+        time.sleep(0.002)  # This releases the GIL, as numpy does.
+        return has_drawn.is_set()
+
+    with ThreadPoolExecutor(1) as pool:
+        busy = pool.submit(any, (generator.use("a", long_draw, seeds=seeds) for _ in range(2000)))
+        has_begun.wait()
+        generator.use("b", lambda _: has_drawn.set(), seeds=False)
+    assert busy.result()
 
 
 async def test_entropy_differs_between_runs_with_one_seed_and_is_replayed(tmp_path, monkeypatch):
