@@ -409,7 +409,7 @@ class RlController:
             entry = self.in_flight(request)
             if entry is None:
                 return False
-            more = self.forks.columns(entry, reply.rows)
+            more = self._extra_columns(entry, reply)
             row = await put_row(
                 self.plane, entry, reply, self._assemble, more=more, rollbacks=self.rollbacks
             )
@@ -427,6 +427,10 @@ class RlController:
                 self.forks.release(entry.group, self.ledger)
             await self._clear(permit)
             return True
+
+    def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
+        """Return the columns to store in a training row besides those of `assemble`."""
+        return self.forks.columns(entry, reply.rows)
 
     async def start_over(self, request: RunRequest, reason: str, *, counted: bool = True) -> None:
         """Discard the rollout's history, so that its next run starts from the beginning.

@@ -30,6 +30,8 @@ log = logger("quiesce.job")
 
 MAX_BLOCKED_S = 10.0
 MAX_FAILED_GROUPS = 16  # this many failures in a row point to the agent, not to a task
+# A finished group keeps its task in its first row. A row is saved once, but a record at every save.
+TASK_COLUMN = "group_task"
 
 
 class VersionedLoader(ListLoader):
@@ -95,15 +97,29 @@ class StreamController(JobController):
         self._sent_tasks: dict[str, _GroupTask] = {}  # by group
         self._given_tasks: dict[str, Task] = {}  # the same, as this process read them
 
-    def played_task(self, group: str) -> Task:
-        """Return the task that a group has played, for the trainer."""
+    async def played_groups(self, step: int) -> list[Group]:
+        """Return the groups that a step has claimed, with the tasks that they played."""
+        rows = [dict(row) for row in (await self.packed_rows(step)).values()]
+        texts = {row["group"]: row.pop(TASK_COLUMN) for row in rows if TASK_COLUMN in row}
+        groups = self.replay.claimed_by(step) or ()
+        tasks = {group: self._played_task(group, texts.get(group)) for group in groups}
+        return groups_of(rows, tasks)
+
+    def _played_task(self, group: str, text: str | None) -> Task:
         entry = self.ledger.group(group)[0]
-        sent = self._read_once(entry)
+        # The rows of older snapshots have no task.
+        sent = self._read_once(entry) if text is None else json.loads(text)
         if group not in self._given_tasks:
             # After a restore, the data set only supplies the types of the values.
             with contextlib.suppress(Exception):
                 self._given_tasks[group] = self.loader.task(entry.prompt)
         return as_played(self._given_tasks.pop(group, sent), sent)
+
+    def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
+        columns = super()._extra_columns(entry, reply)
+        if entry.generation == 0 and entry.group in self._sent_tasks:
+            return {**columns, TASK_COLUMN: self._sent_tasks[entry.group].task}
+        return columns
 
     def _task_of(self, entry: LedgerEntry) -> dict[str, Any]:
         return with_generation(self._read_once(entry), entry.generation)
@@ -119,11 +135,13 @@ class StreamController(JobController):
         return task
 
     def state(self) -> RlCut:
-        """Return the state for a snapshot, and forget the tasks of trained and dropped groups."""
+        """Return the state for a snapshot, and forget the tasks that are no longer needed."""
         for group in list(self._sent_tasks):
-            if all(entry.is_closed for entry in self.ledger.group(group)):
+            if not any(entry.unfinished for entry in self.ledger.group(group)):
                 del self._sent_tasks[group]
-                self._given_tasks.pop(group, None)
+        for group in list(self._given_tasks):
+            if all(entry.is_closed for entry in self.ledger.group(group)):
+                del self._given_tasks[group]
         cut = super().state()
         tasks = LazyRecords(tuple(self._sent_tasks.values()))
         return evolve(cut, records={**cut.records, "tasks": tasks})
@@ -221,8 +239,7 @@ class Stream:
             return None
         await self.rl.claim(step, batch)
         self._step = step
-        rows = list((await self.rl.packed_rows(step)).values())
-        return groups_of(rows, {group: self.rl.played_task(group) for group in batch})
+        return await self.rl.played_groups(step)
 
     async def saved(self, step: int) -> None:
         """Release the rows of the steps that the trainer's checkpoint now contains."""

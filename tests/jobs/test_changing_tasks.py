@@ -46,12 +46,14 @@ async def test_a_streamed_group_keeps_its_task_through_a_restart_and_a_retry(mod
     async with Job(tmp_path, **given) as job:
         groups = await anext(job.stream(3))
         assert job.costs["start_overs"] == 1
-        saved = await job.checkpoint()
+        assert not job._check_running().source.rl.state().records["tasks"]
+    async with Job(tmp_path, **given) as job:
+        groups += await anext(job.stream(3))
     for group in groups:
+        assert group[0].row.keys() == group[1].row.keys()
         assert_played_its_task(group)
     assert len({group[0].task["name"] for group in groups}) == 3
     assert len(model.calls) == model.calls.total() == 18
-    assert saved.facts["controller"]["records"]["tasks"] == 0
 
 
 async def test_editing_a_task_changes_no_group_of_play_or_evaluate(model, tmp_path):
