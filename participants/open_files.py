@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import functools
 import logging
 import os
 import resource
 import socket
+from pathlib import Path
 from typing import Any
 
 from quiesce.fsm.ports.logs import logger
@@ -20,6 +20,7 @@ MAX_LIMIT = 1 << 20
 SHORTAGE = "ran out of open files. Raise `ulimit -Hn`, or lower the concurrency"
 FAILED_STEP = "OutOfOpenFiles"  # in a journal, the kind of failure of a step that ran out
 _ERRORS = (errno.EMFILE, errno.ENFILE)
+_short_pids = set[int]()  # A forked child must not inherit its parent's shortage.
 
 
 def raise_limit() -> int:
@@ -44,14 +45,17 @@ def are_used_up() -> bool:
 
 
 def is_shortage(error: BaseException | None) -> bool:
-    """Return whether a lack of descriptors caused this error, and warn the first time."""
+    """Return whether this process's lack of descriptors caused the error, and warn the first time.
+
+    The same error from a sandbox with a limit of its own is the policy's doing, and must not earn
+    it another sample.
+    """
     pending = [error]
     seen = set[int]()
     while pending:
         if (item := pending.pop()) is None or id(item) in seen:
             continue
-        if isinstance(item, OSError) and item.errno in _ERRORS:
-            _warn_once(os.getpid())
+        if isinstance(item, OSError) and item.errno in _ERRORS and _has_run_short(item):
             return True
         seen.add(id(item))
         pending += [item.__cause__, item.__context__]
@@ -59,15 +63,23 @@ def is_shortage(error: BaseException | None) -> bool:
     return False
 
 
-@functools.cache
-def _warn_once(pid: int) -> None:
+def _has_run_short(error: OSError) -> bool:
+    # Rollouts free their descriptors as they fail, so the last of them may find plenty.
+    if (pid := os.getpid()) in _short_pids:
+        return True
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    with contextlib.suppress(OSError):
+        if error.errno == errno.EMFILE and len(list(Path("/dev/fd").iterdir())) < limit // 2:
+            return False
+    _short_pids.add(pid)
     log.warning(
         "Process %d %s. Its limit is %d. Rollouts that are affected get no reward, and are played "
         "again. This is logged only once.",
         pid,
         SHORTAGE,
-        resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        limit,
     )
+    return True
 
 
 class _CannotAccept(OSError):

@@ -5,6 +5,7 @@ import contextlib
 import os
 import resource
 import socket
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -18,14 +19,24 @@ from quiesce.participants.replay.steps import StepFailed, step
 from tests.gym_world import GymHarness, until
 
 
+@pytest.fixture(autouse=True)
+def healthy_process(monkeypatch):
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    monkeypatch.setattr(open_files, "_short_pids", set())
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
 @contextlib.contextmanager
 def no_descriptors():
-    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+    """Leave no descriptor free in the block, and only a third of them afterwards."""
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    in_use = len(list(Path("/dev/fd").iterdir()))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
     try:
         yield
     finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, in_use * 3 // 2), hard))
 
 
 def grade():
@@ -64,6 +75,23 @@ async def test_an_agent_gets_its_plain_reward_or_an_outage(tmp_path, agent):
     assert (await GymHarness(tmp_path, lambda *_: agent(no_descriptors)).run()).is_outage
 
 
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+async def test_code_that_exceeds_the_limit_of_its_own_sandbox_keeps_its_reward(tmp_path):
+    @step
+    def execute():
+        limit = resource.RLIMIT_NOFILE, (3, 3)
+        with ProcessPoolExecutor(1, initializer=resource.setrlimit, initargs=limit) as sandbox:
+            return sandbox.submit(os.pipe).result()
+
+    async def agent(task, http):
+        with pytest.raises(StepFailed, match=r"OSError.*open files"):
+            execute()
+        return 0.0
+
+    reply = await GymHarness(tmp_path, agent).run()
+    assert (reply.result, reply.error) == (0.0, None)
+
+
 @pytest.mark.parametrize("handler", [raises, catches])
 async def test_a_tool_reports_an_outage(handler):
     async def app(scope, receive, send):
@@ -80,7 +108,6 @@ async def test_a_listener_warns_once_and_accepts_when_descriptors_are_free_again
         writer.close()
         has_accepted.set()
 
-    open_files._warn_once.cache_clear()
     asyncio.get_running_loop().set_exception_handler(None)  # Log errors, as outside tests.
     has_accepted = asyncio.Event()
     listener = listening("127.0.0.1", 0)
