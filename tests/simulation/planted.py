@@ -52,7 +52,7 @@ JOB_BUGS = {
     "wrong reward": [(collector._result_row, "training_rows.reward(reply)", "1.0")],
     "wrong tokens": [(SideRollouts._rollout_of, "if entry.row]", "if entry.row][1:]")],
     "stale tokens": [(Stream.groups, "= count, max_staleness", "= count, max_staleness + 1")],
-    "samples are missing or repeated": [(Stream.groups, "if not batch:", "if step > 1:")],
+    "samples are missing": [(Stream.groups, "if not batch:", "if step > 1:")],
     "repeated work: model": [(runtime.config_of, "**DEFAULTS, ", "")],
     "slow job": [
         (Job._source, "Steps(*parts, concurrency=self._concurrency", "Steps(*parts, concurrency=1")

@@ -33,7 +33,7 @@ JOB_CASES = {
     "wrong reward": Case(JobSetup("run")),
     "wrong tokens": Case(JobSetup(evaluates=True, forks=True)),
     "stale tokens": Case(JobSetup("stream", steps=2, max_staleness=0)),
-    "samples are missing or repeated": Case(JobSetup("stream", steps=2)),
+    "samples are missing": Case(JobSetup("stream", steps=2)),
     "repeated work: model": Case(JobSetup("run", turns=3), CRASH),
     "slow job": Case(JobSetup()),
 }

@@ -8,6 +8,7 @@ import signal
 
 from attrs import define, field
 
+from quiesce import JobError, Refused
 from tests.simulation.cases import Event
 from tests.simulation.jobs import faults
 from tests.simulation.jobs.machine import Killed, Machine
@@ -78,10 +79,11 @@ class Execution:
             it for it in self.faults if it.kind in faults.OF_PROVIDERS and it.ended_s > started_s
         ]
         was_signalled = isinstance(error, Killed) or error.args[:1] == (128 + signal.SIGTERM,)
-        if not was_signalled and not outages:
+        has_given_up = outages and isinstance(error, JobError | Refused | SystemExit)
+        if not was_signalled and not has_given_up:
             story.fail(f"the program stops: {type(error).__name__}", error)
             return False
-        if not was_signalled:
+        if not was_signalled:  # It has stopped as it does for a preemption, and at the same cost.
             self.faults.append(Fault("preempt", now_s(), now_s()))
         await asyncio.sleep(RESTART_S)
         return True

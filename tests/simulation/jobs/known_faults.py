@@ -60,11 +60,11 @@ LIMIT = "limits_model limits_client limits_tool has_timeout"
 MODEL_TIMEOUT = "wrong result: model timeout"
 TOOL_TIMEOUT = "wrong result: tool timeout"
 NEEDLESS_FAILURE = "wrong result: a needless failure"
-LOST_WORK = ["repeated work: model", "repeated work: tool", "slow job"]
+LOST_WORK = ["repeated work: model", "repeated work: tool", "repeated work: extras", "slow job"]
 # These follow when an agent raises in a job: it is played again, and in the end given up.
 RAISED = [
     *LOST_WORK,
-    "samples are missing or repeated",
+    "samples are missing",
     "the program stops: Refused",
     "the program stops: JobError",
 ]
@@ -75,7 +75,7 @@ KNOWN_FAULTS = [
     KnownFault(
         "a save waits for slow tools",
         ["has_slow_tools", "tool=replay tool=codec tool=step"],
-        ["slow job", "repeated work: model"],
+        ["slow job", *LOST_WORK],
         _case(has_slow_tools=True, turns=3),
     ),
     KnownFault(
@@ -93,7 +93,7 @@ KNOWN_FAULTS = [
     KnownFault(
         "a shared semaphore freezes the job",
         ["shares_slots"],
-        ["slow job", "slow update", "the job does not end", "repeated work: model"],
+        ["slow job", "slow update", "the job does not end", *LOST_WORK],
         _case(habits=("shares_slots",)),
     ),
     KnownFault(
@@ -130,30 +130,30 @@ KNOWN_FAULTS = [
         "a call that is repeated runs on a rollout's clock twice",
         [f"{KILL} generations=abort", LIMIT],
         [*TIMED_OUT, TOOL_TIMEOUT],
-        _case(Event(3, "kill_server"), habits=LIMITED),
+        _case(entry="stream", steps=2, turns=3, generations="abort", habits=LIMITED),
     ),
     KnownFault(
         "rebuilding a session runs on a rollout's clock",
         ["has_slow_tools", "tool=replay forks", "limits_tool", f"{KILL} forks"],
         [TOOL_TIMEOUT],
-        _case(Event(50, "preempt"), has_slow_tools=True, habits=("limits_tool",)),
+        _case(Event(90, "crash"), has_slow_tools=True, turns=3, habits=("limits_tool",)),
     ),
     KnownFault(
         "saves become rare after one has met a dead or blocked process",
         ["kill_server block_server block_trainer", KILL, "several_faults"],
         LOST_WORK,
-        _case(Event(1, "kill_server", after="prepare"), Event(9, "crash"), turns=3),
+        _case(Event(1, "kill_server", after="resume", lag_s=0.003), Event(8, "crash"), turns=3),
     ),
     KnownFault(
         "a rollout that has waited for a semaphore cannot be forked",
         ["shares_slots", "forks"],
         ["the program stops: Refused"],
-        _case(habits=("shares_slots",), evaluates=True, forks=True, entry="stream"),
+        Case(JobSetup(habits=("shares_slots",), judge="declared", forks=True), seed=421),
     ),
     KnownFault(
         "a judge on the policy's server is trained on",
         ["judge=on_policy_server"],
-        ["wrong tokens"],
+        ["wrong tokens: the judge's"],
         _case(judge="on_policy_server"),
     ),
     KnownFault(
@@ -177,7 +177,7 @@ KNOWN_FAULTS = [
     KnownFault(
         "evaluations and forks are not saved",
         ["evaluates forks", KILL],
-        LOST_WORK,
+        ["repeated work: extras", "slow job"],
         _case(Event(8, "crash"), evaluates=True, turns=3),
     ),
     KnownFault(

@@ -9,7 +9,7 @@ from itertools import pairwise, zip_longest
 
 from tests.simulation.jobs import faults
 from tests.simulation.jobs.execution import RESTART_S, Execution
-from tests.simulation.jobs.programs import PUSH_S, TRAIN_S, Sample
+from tests.simulation.jobs.programs import FORKED_TASK, PUSH_S, TRAIN_S, Sample
 from tests.simulation.jobs.provider import Completion
 from tests.simulation.model import MODEL_S
 
@@ -17,6 +17,8 @@ AT_RISK_S = 3.0  # A kill may lose the replies of this long before it.
 OVERHEAD_SHARE = 0.05
 SLACK_S = 2.0
 RECOVERY_S = 5.0
+FORKED = f"{FORKED_TASK}.0"
+JUDGE_TOKENS = "wrong tokens: the judge's"
 
 Failures = Iterator[tuple[str, object]]
 
@@ -32,8 +34,10 @@ async def check(job: Execution, plain: Execution) -> None:
             wrong += _result(sample, expected[sample.name])
     failures = [*wrong, *(it for sample in job.record.received for it in _tokens(sample, job))]
     names = sorted(sample.name for sample in job.record.final())
-    if job.took_s is not None and names != sorted(expected):
-        failures.append(("samples are missing or repeated", names))
+    if len(set(names)) < len(names):
+        failures.append(("samples are repeated", names))
+    elif job.took_s is not None and names != sorted(expected):
+        failures.append(("samples are missing", names))
     # A rollout that takes another path also sends other requests, and takes another time.
     elif job.took_s is not None and not wrong:
         failures += [*_requests(job, plain), *_repeats(job, plain), *_speed(job, plain)]
@@ -63,10 +67,15 @@ def _tokens(sample: Sample, job: Execution) -> Failures:
         return
     completions = job.machine.provider.completions
     replies = [completions[it] for it in sample.result["reply_ids"] if it in completions]
+    caller = FORKED if sample.name.startswith("fork") else sample.name
+    if any(reply.caller != caller for reply in replies):
+        yield "replies of another rollout", sample.name
+    verdicts = [it for it in completions.values() if it.model == "judge" and it.caller == caller]
     if sample.trajectories is None:
         counts = sum(len(it.prompt) for it in replies), sum(len(it.text) for it in replies)
         if sample.token_counts != counts:
-            yield "wrong tokens", f"{sample.name} counts {sample.token_counts}, not {counts}"
+            kind = JUDGE_TOKENS if verdicts and sample.token_counts > counts else "wrong tokens"
+            yield kind, f"{sample.name} counts {sample.token_counts}, not {counts}"
         return
     sampled = [
         (reply.prompt + reply.text[: n + 1].encode(), reply.logprob, reply.versions)
@@ -79,6 +88,9 @@ def _tokens(sample: Sample, job: Execution) -> Failures:
         for n, version in enumerate(it.policy_versions)
         if it.mask[n]
     ]
+    if of_judge := {it.logprob for it in verdicts} & {logprob for _, logprob, _ in trained}:
+        yield JUDGE_TOKENS, sample.name
+        trained = [token for token in trained if token[1] not in of_judge]
     for column, name in enumerate(("tokens", "logprobs", "versions")):
         ours, theirs = ([token[column] for token in tokens] for tokens in (trained, sampled))
         if ours != theirs:
@@ -96,7 +108,7 @@ def _requests(job: Execution, plain: Execution) -> Failures:
     ours, theirs = (Counter(map(json.dumps, it.machine.commands())) for it in (job, plain))
     if others := ours.keys() ^ theirs.keys():
         yield "other requests: tool", min(others)
-    elif not job.faults and (repeated := ours - theirs):
+    elif (repeated := ours - theirs) and all(it.kind not in faults.KILLS for it in job.faults):
         yield "repeated work: tool", min(repeated)
 
 
@@ -123,7 +135,13 @@ def _repeats(job: Execution, plain: Execution) -> Failures:
     for request, replies in _by_request(job).items():
         lost = [reply for reply, again in pairwise(replies) if not was_interrupted(reply, again)]
         if lost and len(lost) >= len(expected[request]):
-            yield "repeated work: model", f"{lost[-1].prompt} was answered at {lost[-1].ended_s}"
+            # A fork sends the requests of its parent, so the two cannot be told apart.
+            caller = lost[0].caller
+            is_extra = caller.startswith("test") or (
+                caller == FORKED and "fork" in job.record.extras
+            )
+            kind = f"repeated work: {'extras' if is_extra else 'model'}"
+            yield kind, f"{lost[-1].prompt} was answered at {lost[-1].ended_s}"
 
 
 def _speed(job: Execution, plain: Execution) -> Failures:

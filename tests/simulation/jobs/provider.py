@@ -43,6 +43,7 @@ class Completion:
         versions: The versions of the weights when it began and when it ended.
     """
 
+    model: str
     caller: str
     request: str
     prompt: bytes
@@ -91,6 +92,7 @@ class Provider:
         is_first = all(earlier.caller != caller for earlier in self.completions.values())
         number = len(self.completions) + 1
         completion = self.completions[f"reply{number}"] = Completion(
+            model=body["model"],
             caller=caller,
             request=json.dumps(
                 {k: body[k] for k in sorted(body) if not k.startswith(CAPTURE_FIELDS)}
