@@ -80,14 +80,14 @@ KNOWN_FAULTS = [
     ),
     KnownFault(
         "a weight update waits for slow tools",
-        ["has_slow_tools", "entry=stream evaluates"],
+        ["has_slow_tools", "entry=stream evaluates limits_tool"],
         ["slow update", "slow job"],
         _case(entry="stream", has_slow_tools=True, steps=3),
     ),
     KnownFault(
         "a save runs on the clock of other rollouts",
-        ["has_slow_tools", "tool=replay tool=codec tool=step", LIMIT],
-        [*TIMED_OUT, TOOL_TIMEOUT],
+        ["has_slow_tools", "tool=replay tool=codec tool=step tool=server", LIMIT],
+        [*TIMED_OUT, TOOL_TIMEOUT, "wrong result: a hidden failure"],
         _case(has_slow_tools=True, habits=LIMITED),
     ),
     KnownFault(
@@ -149,6 +149,68 @@ KNOWN_FAULTS = [
         ["shares_slots", "forks"],
         ["the program stops: Refused"],
         Case(JobSetup(habits=("shares_slots",), judge="declared", forks=True), seed=421),
+    ),
+    KnownFault(
+        "a tool call outlasts its time limit without a timeout",
+        ["has_slow_tools", "limits_tool", f"{KILL} entry=stream evaluates"],
+        [
+            "wrong result: tool status 422",
+            "wrong result: tool status 500",
+            "wrong result: tool output",
+        ],
+        Case(
+            JobSetup(
+                entry="stream",
+                has_slow_tools=True,
+                habits=("catches", "limits_tool"),
+                steps=3,
+                checkpoint_every=2,
+                evaluates=True,
+                forks=True,
+            ),
+            (Event(at_s=4.017, kind="preempt", for_s=20, pick=14),),
+            seed=665,
+        ),
+    ),
+    KnownFault(
+        "a reply that came too late for the agent is trained on",
+        ["limits_model", "catches"],
+        ["wrong tokens: after a timeout"],
+        Case(
+            JobSetup(
+                entry="stream",
+                has_slow_tools=True,
+                habits=("catches", "streams", "limits_model"),
+                judge="declared",
+                steps=2,
+                workers=2,
+                max_staleness=0,
+            ),
+            (),
+            seed=1586,
+        ),
+    ),
+    KnownFault(
+        "a preemption can raise ValueError in the training loop",
+        ["preempt", "has_slow_tools", JOB],
+        ["the program stops: ValueError"],
+        Case(
+            JobSetup(
+                entry="stream",
+                has_slow_tools=True,
+                habits=("catches", "streams", "seeds", "limits_model"),
+                steps=3,
+                checkpoint_every=2,
+                max_staleness=2,
+                generations="abort",
+            ),
+            (
+                Event(at_s=44.378, kind="crash", after="commit", lag_s=0.003, for_s=1, pick=20),
+                Event(at_s=90.137, kind="crash", after="restore", lag_s=0, for_s=20, pick=49),
+                Event(at_s=126.586, kind="preempt", for_s=5, pick=51),
+            ),
+            seed=1121,
+        ),
     ),
     KnownFault(
         "a judge on the policy's server is trained on",
@@ -225,7 +287,7 @@ KNOWN_FAULTS = [
     KnownFault(
         "a server that dies during the restore stops the job",
         ["kill_server", "crash preempt"],
-        ["the program stops: RestoreFailed"],
+        ["the program stops: RestoreFailed", "the program stops: SystemExit"],
         _case(Event(4, "crash"), Event(5, "kill_server", after="restore", pick=2)),
     ),
 ]

@@ -70,11 +70,14 @@ def _tokens(sample: Sample, job: Execution) -> Failures:
     caller = FORKED if sample.name.startswith("fork") else sample.name
     if any(reply.caller != caller for reply in replies):
         yield "replies of another rollout", sample.name
+    when = ": after a timeout" if "model: timeout" in sample.result["seen"] else ""
     verdicts = [it for it in completions.values() if it.model == "judge" and it.caller == caller]
     if sample.trajectories is None:
         counts = sum(len(it.prompt) for it in replies), sum(len(it.text) for it in replies)
         if sample.token_counts != counts:
-            kind = JUDGE_TOKENS if verdicts and sample.token_counts > counts else "wrong tokens"
+            kind = (
+                JUDGE_TOKENS if verdicts and sample.token_counts > counts else f"wrong tokens{when}"
+            )
             yield kind, f"{sample.name} counts {sample.token_counts}, not {counts}"
         return
     sampled = [
@@ -94,7 +97,7 @@ def _tokens(sample: Sample, job: Execution) -> Failures:
     for column, name in enumerate(("tokens", "logprobs", "versions")):
         ours, theirs = ([token[column] for token in tokens] for tokens in (trained, sampled))
         if ours != theirs:
-            yield f"wrong {name}", f"{sample.name} has {ours}, not {theirs}"
+            yield f"wrong {name}{when}", f"{sample.name} has {ours}, not {theirs}"
             break
     setup = job.machine.case.setup
     oldest = (sample.step or 0) - 1 - (setup.max_staleness if setup.entry == "stream" else 0)
