@@ -384,6 +384,7 @@ def names_of_loggers() -> set[str]:
                 assert ast.unparse(call) in (
                     "logging.getLogger('transitions')",
                     "logging.getLogger('httpx')",
+                    "logging.getLogger('asyncio')",
                     "logging.getLogger(_library)",
                 ), path
             if function == "logger" and isinstance(call.args[0], ast.Constant):
