@@ -73,9 +73,12 @@ async def test_a_log_of_the_setup_may_differ_in_its_times(lab):
 
 async def test_settings_that_contain_the_models_url_get_the_new_url(lab):
     entry, files = "echo $OPENAI_BASE_URL > url", {"~/.url": "{url}/v1\n", "~/.edited": "given\n"}
-    check = "echo $OPENAI_BASE_URL | tee /tmp/url | cmp - url; cmp ~/.url /tmp/url; cat ~/.edited"
+    # Only the program knows its URL, so it writes that down when it exits.
+    write = "print(os.environ['OPENAI_BASE_URL'], file=open('/tmp/url', 'w'), flush=True)"
+    first = f"py:import atexit; atexit.register(lambda: {write})"
+    check = "cmp /tmp/url url; cmp ~/.url /tmp/url; cat ~/.edited"
     steps = ["echo edited >> ~/.edited"]
-    kept = await restored(lab, steps, check, entry=entry, files=files, crashes=2)
+    kept = await restored(lab, steps, check, entry=entry, first=first, files=files, crashes=2)
     assert kept == (1, "given\nedited\n")
 
 
