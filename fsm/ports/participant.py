@@ -299,6 +299,7 @@ class Pause(Attempt):
     why: str = field(kw_only=True)
     generations: Generations = field(default="finish", kw_only=True)
     policy_version: int | None = field(default=None, kw_only=True)
+    _waits_for_tools: bool = field(default=True, kw_only=True)
 
 
 @frozen

@@ -50,6 +50,7 @@ class PauseSteps(SaveSteps, tables=[PAUSE]):
             why=self.why,
             generations=self.generations,
             policy_version=self.policy_version,
+            waits_for_tools=self.engine_context.config.drain == "calls",
         )
 
     async def hold(self) -> None:

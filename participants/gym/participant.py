@@ -150,9 +150,13 @@ class Gym(Participant):
             drain=attempt.drain,
             straggler=attempt.straggler,
         )
-        # A pause may skip a tool that hangs, but not a generation, which would continue under the
-        # new weights (U6).
-        for_policies = {"straggler": "abort"} if isinstance(attempt, Pause) else {}
+        for_policies = {}
+        if isinstance(attempt, Pause):
+            # A pause may skip a tool, but not a generation, which would continue under the new
+            # weights (U6).
+            for_policies = {"straggler": "abort", "drain": attempt.drain}
+            if not attempt._waits_for_tools:
+                message = evolve(message, drain="none")
         await self._call_and_merge(
             attempt, lambda actor: actor.prepare_checkpoint(message, **for_policies)
         )

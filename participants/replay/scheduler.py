@@ -18,7 +18,17 @@ from attrs import define
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.running.machine import IllegalEvent
-from quiesce.fsm.tables.run import AT_REST, AWAITING, CANCELLED, CATCH_UP, REST, RUN, STIR
+from quiesce.fsm.tables.run import (
+    AT_REST,
+    AWAITING,
+    BUSY,
+    CANCELLED,
+    CATCH_UP,
+    REPLAYING,
+    REST,
+    RUN,
+    STIR,
+)
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.collector import GC_SCHEDULER
 from quiesce.participants.replay.context import CURRENT
@@ -99,6 +109,10 @@ class RunState:
         return self.state in _OVER
 
     @property
+    def has_ready_callbacks(self) -> bool:
+        return self.state in (REPLAYING, BUSY)
+
+    @property
     def cancelled(self) -> bool:
         return self.state == CANCELLED
 
@@ -167,7 +181,7 @@ class RunGate(Protocol):
     """Holds the run back while a snapshot is taken."""
 
     @property
-    def drained(self) -> bool:
+    def holds_replies(self) -> bool:
         """Whether the run must not make any progress."""
 
     async def until(self, ready: Callable[[], bool]) -> None:
@@ -280,7 +294,7 @@ class Scheduler(RunState):
             if self.journal.unreplayed and self._deliver_unsaved_job():
                 return
             self._finish_replay()
-        if self._gate.drained:
+        if self._gate.holds_replies:
             self._wait_for_release()
             return
         self._pending = [
@@ -429,7 +443,7 @@ class Scheduler(RunState):
 
     async def _after_release(self) -> None:
         """Wait until the pause for a snapshot ends, then resume delivering events."""
-        await self._gate.until(lambda: not self._gate.drained)
+        await self._gate.until(lambda: not self._gate.holds_replies)
         self._waiting = False
         self.mark_active()
 

@@ -24,7 +24,8 @@ ALL_DOWN, TRAINER_DOWN, UP = "all down", "trainer down", "up"
 class RolloutGuard(enum.Enum):
     """The safeguards that keep the data intact. A test disables each of them in turn."""
 
-    PARKED = "a rollout whose tool call is in flight is not saved (H5)"
+    BOUNDARY = "a session whose call is running is saved as it was before the call (H24)"
+    SAVED_ANSWER = "a session that is a call ahead of its journal is saved with the answer (H24)"
     FITS = "a rollout whose session differs from the expected one is left out (S13)"
     REQUEST_ID = "a repeated tool call gets the recorded answer"
     NAMED_CALL = "a repeated model call gets the recorded answer"
@@ -81,6 +82,7 @@ class RolloutWorld(NamedTuple):
         chosen: The snapshot that the trainer went back to. A restore must find it until the next
             one is published.
         late_ack: An acknowledgement from the abandoned line may still arrive.
+        is_tool_running: The tool has changed its session, and has yet to answer.
     """
 
     data: Data
@@ -95,6 +97,7 @@ class RolloutWorld(NamedTuple):
     older: Data | None = None
     chosen: Data | None = None
     late_ack: bool = False
+    is_tool_running: bool = False
 
 
 Move = tuple[str, RolloutWorld]
@@ -183,8 +186,17 @@ class RolloutModel:
                     f"the reply of {world.request} is lost, and the client retries",
                     world._replace(response=None, faults=world.faults - 1),
                 )
+        elif world.is_tool_running:
+            answered = data._replace(tool_answered=True)
+            yield (
+                "the tool answers",
+                world._replace(data=answered, response=(TOOL, 0), is_tool_running=False),
+            )
+        elif world.request == TOOL and self._tool(world) == world:
+            yield "the tool repeats its answer", world._replace(response=(TOOL, 0))
         elif world.request == TOOL:
-            yield "the tool runs", self._tool(world)._replace(response=(TOOL, 0))
+            changed = data._replace(effects=data.effects + 1)
+            yield "the tool runs", world._replace(data=changed, is_tool_running=True)
         elif world.request:
             yield f"the policy server answers {world.request}", self._model(world)
         elif done < len(CALLS):
@@ -253,17 +265,21 @@ class RolloutModel:
     def _save(self, world: RolloutWorld) -> Iterator[Move]:
         """Yield the move that takes a snapshot, unless it would equal the previous one.
 
-        If the agent has not recorded a model call's response, a restore repeats the call with the
-        same id. A rollout that is in a tool call, or has lost its tool session, is left out and
+        It may come at any moment. If the agent has not recorded a call's response, a restore
+        repeats the call with the same id. A rollout that has lost its tool session is left out and
         starts over (S13). The snapshot belongs to the trainer's latest checkpoint, even one written
         after the save began.
         """
-        moves = world.request == TOOL and RolloutGuard.PARKED in self._guards
-        if moves or (_is_torn(world.data) and RolloutGuard.FITS in self._guards):
+        data = world.data
+        if world.is_tool_running and RolloutGuard.BOUNDARY in self._guards:
+            data = data._replace(effects=data.effects - 1)
+        if RolloutGuard.SAVED_ANSWER not in self._guards:
+            data = data._replace(tool_answered=False)
+        if _is_torn(data) and RolloutGuard.FITS in self._guards:
             saved, outcome = Data(), "saved without it"
         else:
             checkpoint = world.checkpoint if RolloutGuard.OF_THE_CUT in self._guards else 0
-            saved, outcome = world.data._replace(trained=checkpoint), "saved"
+            saved, outcome = data._replace(trained=checkpoint), "saved"
         if saved != world.saved:
             self.outcomes[outcome] += 1
             older = world.saved if world.faults else None  # going back costs a fault
@@ -335,8 +351,8 @@ def _is_torn(data: Data) -> bool:
 
 
 def _effect_is_accounted_for(world: RolloutWorld) -> bool:
-    """Return whether the agent still awaits the tool's response, or all processes have crashed."""
-    return world.request == TOOL or world.up == ALL_DOWN
+    """Return whether the agent's next response is the tool's, or all processes have crashed."""
+    return len(world.data.journal) == CALLS.index(TOOL) or world.up == ALL_DOWN
 
 
 def _crash(world: RolloutWorld, up: str) -> RolloutWorld:
@@ -347,7 +363,7 @@ def _crash(world: RolloutWorld, up: str) -> RolloutWorld:
     down = world._replace(up=up, faults=world.faults - 1)
     if up == TRAINER_DOWN:
         return down
-    return down._replace(data=Data(), request="", response=None, late=False)
+    return down._replace(data=Data(), request="", response=None, late=False, is_tool_running=False)
 
 
 def _trainer_problem(data: Data) -> str:

@@ -138,10 +138,13 @@ def _contradictions(
 def revision_mismatches(reports: Reports, out: Mapping[str, str]) -> dict[str, str]:
     """Return an error text by rollout, where its tool session was saved in another state.
 
-    A session's revision counts its changes, and must be the one that the agent last saw. Rollouts
-    in `out` are left out of the snapshot, and are skipped.
+    A session's revision counts its changes. It must be the one that the agent last saw, or the next
+    one, whose response the session has recorded (H24). Rollouts in `out` are left out of the
+    snapshot, and are skipped.
     """
     saved = _revisions(reports)
+    # The session of a run that goes back may be ahead by a call that the run will not repeat.
+    ahead = 0 if _is_aligning(reports) else 1
     return {
         line.rollout_id: (
             f"needs revision {revision} of its session in {service!r}, but the saved revision is "
@@ -149,9 +152,15 @@ def revision_mismatches(reports: Reports, out: Mapping[str, str]) -> dict[str, s
         )
         for line in continuations(reports)
         for service, revision in line.resource_state_revisions.items()
-        if (found := saved.get(service, {}).get(line.rollout_id)) != revision
+        if (found := saved.get(service, {}).get(line.rollout_id))
+        not in (revision, revision + ahead)
         and line.rollout_id not in out
     }
+
+
+def _is_aligning(reports: Reports) -> bool:
+    """Return whether a server has saved a rollout whose sessions have yet to be rebuilt."""
+    return any(report.counts.get(branching.ALIGNING) for report in reports.values())
 
 
 def lost_calls(reports: Reports, out: Mapping[str, str]) -> dict[str, str]:
@@ -217,8 +226,7 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
         out |= dict.fromkeys(rollouts, code)
     losses = any(outlook.losses for outlook in outlooks)
     # A branch that is not aligned yet is saved as a run to be recovered (B3).
-    aligning = any(report.counts.get(branching.ALIGNING) for report in reports.values())
-    recover = _recoverable(reports, out) if losses or aligning else []
+    recover = _recoverable(reports, out) if losses or _is_aligning(reports) else []
     for name in recover:
         del out[name]
     displaced = sorted(set[str]().union(*(outlook.displaced for outlook in outlooks)))

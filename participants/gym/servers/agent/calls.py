@@ -60,6 +60,10 @@ NO_SUBSCRIPTION = Reply(
 ModelOutcome = tuple[Outcome, str | None]  # with the key of the call's row of captured tokens
 SLACK_S = 0.01  # tolerance, because the two clocks are not read at the same instant
 
+WITHDRAWN = "Withdrawn"  # the failure of a tool call that the loop abandoned before it was sent
+# After one of these failures, a tool may still apply the call.
+_OPEN_FAILURES = (httpx.ReadTimeout.__name__, httpx.WriteTimeout.__name__, DELAYED)
+
 OutcomeOrError = Outcome | httpx.TransportError
 
 
@@ -192,6 +196,9 @@ class OutgoingCalls(CallSender):
 
     def begin(self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes) -> None:
         """Start a model or tool call in the background, and queue its outcome for the loop."""
+        if entry.abandoned or entry.outcome is not None:  # Only its effect is still due (H5).
+            self._sent.add(entry.number)
+            request.extensions.pop("timeout", None)
         self._detach(entry, partial(self._call, entry, url, request, body), Context())
 
     def begin_step(
@@ -211,6 +218,18 @@ class OutgoingCalls(CallSender):
         self._tasks[entry.number] = task
         task.add_done_callback(lambda _: self._tasks.pop(entry.number), context=Context())
 
+    def is_unresolved(self, entry: Entry) -> bool:
+        """Return whether the saved run gave up on this call while it could still have an effect."""
+        if entry.server == STEP:
+            return entry.outcome is None
+        if entry.call is not None or entry.server in self._gate.stateless:
+            return False
+        timed_out = isinstance(entry.outcome, Failure) and entry.outcome.kind in _OPEN_FAILURES
+        if entry.outcome is not None and not timed_out:
+            return False
+        since = self._run.journal.record().entries[entry.number - 1 :]
+        return all(call.revision is None for call in since if call.server == entry.server)
+
     def give_up(self, entry: Entry) -> None:
         """Abandon a call that the loop no longer waits for.
 
@@ -225,6 +244,8 @@ class OutgoingCalls(CallSender):
         task = self._tasks.get(entry.number)
         if task is not None and entry.number not in self._sent:
             task.cancel()
+            if is_open and self.is_unresolved(entry):
+                self.settle(entry, Failure(WITHDRAWN, ""))
 
     def close(self) -> None:
         """Cancel all calls in flight, because the run is over."""
@@ -290,7 +311,7 @@ class OutgoingCalls(CallSender):
         """
         self._move(entry, STEP)
         outcome = await work()
-        await self._gate.until(lambda: not self._gate.drained)
+        await self._gate.until(lambda: not self._gate.holds_replies)
         self.settle(entry, outcome)
         return outcome
 
@@ -336,10 +357,10 @@ class OutgoingCalls(CallSender):
             async with self._server_lock(entry, request):
                 if entry.server in self._gate.stateless:
                     return await self._stateless_call(entry, request)
-                await self._wait_at_gate(entry, lambda: not self._gate.drained)
+                await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
                 self._sent.add(entry.number)
                 outcome = await self._send_to_session(entry, request)
-                await self._wait_at_gate(entry, lambda: not self._gate.drained)
+                await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
                 await self._check_refusal(outcome)
                 self.settle(entry, outcome, revision=revision_of(outcome))
                 return outcome

@@ -29,7 +29,7 @@ from quiesce.participants.rollouts.resume import ResumePlan
 
 ALIGNING = -1  # a pseudo call number, in flight until a branch's sessions match its journal
 PARKED_AT = (GATE, STATELESS)
-IDLE_POLL_PAUSES_S = (0.0, *[0.01] * 100, *[1.0] * 30)
+STEP_POLL_PAUSES_S = (0.0, *[0.01] * 100, *[1.0] * 30)
 
 
 class LoopRun(ServerRun):
@@ -57,7 +57,6 @@ class LoopRun(ServerRun):
         )
         self._gate, self.write_ahead = gate, write_ahead
         self._since_s: dict[int, float] = {}  # when each call in flight left the gate
-        self.left_out = False  # a straggler that is left out of the current snapshot
         self.lacked_files = False  # whether its loop ran while descriptors were used up
         self.go_back: Callable[[LoopRun, str], object] | None = None
         if not self.aligned:
@@ -109,18 +108,13 @@ class LoopRun(ServerRun):
         self._since_s.pop(number, None)
         super().leave(number)
 
-    async def _wait_until_idle(self) -> bool:
-        """Wait a limited time for the run to be idle with no step running; return if it is idle.
-
-        Only an idle run's journal is complete, and a step that is still running would run twice.
-        """
-        if not self.aligned:
-            return False
-        for pause_s in IDLE_POLL_PAUSES_S:  # poll, because threads send no notification
-            if self.over or (self.scheduler.is_idle and STEP not in self.in_flight.values()):
+    async def _wait_until_savable(self) -> bool:
+        """Wait a limited time for the run's steps, which the next run would repeat beside them."""
+        for pause_s in STEP_POLL_PAUSES_S if self.aligned else ():
+            if self.over or STEP not in self.in_flight.values():
                 break
             await asyncio.sleep(pause_s)
-        return self.scheduler.is_idle
+        return self.aligned
 
     @property
     def repeatable(self) -> bool:
@@ -147,25 +141,19 @@ class LoopRun(ServerRun):
         return self.scheduler.is_idle and bool(self.in_flight or self.scheduler.clock.timers)
 
     @property
-    def is_replaying(self) -> bool:
-        return not self.over and self.journal.next_event() is not None
+    def is_draining(self) -> bool:
+        """Whether a hold with drain="calls" waits for a call of this run, or for its sequel."""
+        for place in self.in_flight.values():  # no generator: a drain checks thousands of runs
+            if place not in PARKED_AT:
+                return self.repeatable and not self.over
+        return self.scheduler.has_ready_callbacks and self.repeatable
 
-    @property
-    def waits_for_stateless_call(self) -> bool:
-        """Whether a call to a server that keeps no state is in flight."""
-        return STATELESS in self.in_flight.values()
-
-    def longest_call(self, *, replies_held: bool) -> tuple[Entry, str, float] | None:
-        """Return the oldest call that blocks a save, what it waits for, and its age in seconds.
-
-        Return None if there is no such call, which means that the loop itself is busy. If
-        `replies_held`, the pause delays model replies, so model calls do not block a save.
-        """
+    def longest_call(self) -> tuple[Entry, str, float] | None:
+        """Return the oldest call that a drain waits for, its place, and its age in seconds."""
         unparked = [
             (since_s, number)
             for number, since_s in self._since_s.items()
-            if (place := self.in_flight[number]) not in PARKED_AT
-            and not (replies_held and place == MODEL)
+            if self.in_flight[number] not in PARKED_AT
         ]
         if not unparked:
             return None
@@ -202,9 +190,7 @@ class LoopRun(ServerRun):
         """Return the code for why the run cannot be saved, or None if it can."""
         if reason := super().start_over_reason():
             return reason
-        if not self.repeatable:
-            return wire.RESTART_ONLY
-        return wire.NOT_PARKED if self.left_out else None
+        return None if self.repeatable else wire.RESTART_ONLY
 
 
 def rebuild_transport_error(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Set
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import copy_context
 from copy import deepcopy
 from pathlib import Path
@@ -16,14 +16,13 @@ from starlette.requests import Request
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
-from quiesce.fsm.running.timing import now_s
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import branching, weights, wire
 from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.calls import pause_clocks
-from quiesce.participants.gym.servers.agent.runs import PARKED_AT, LoopRun
+from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
-from quiesce.participants.gym.servers.hold.part import PartExport, Read
+from quiesce.participants.gym.servers.hold.part import Read
 from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.http.asgi import (
     App,
@@ -32,7 +31,8 @@ from quiesce.participants.gym.servers.http.asgi import (
 )
 from quiesce.participants.gym.servers.runs import outages
 from quiesce.participants.gym.servers.runs.rollout_states import (
-    MODEL,
+    RESOURCE,
+    STATELESS,
     STEP,
     RetainedResult,
     SavedRun,
@@ -49,7 +49,6 @@ log = logger("quiesce.gym.agent")
 
 
 Loop = Callable[[dict[str, Any], httpx.AsyncClient], Awaitable[Any]]
-REPLAY_POLL_S = 0.02
 
 
 class AgentServer(RunServer[LoopRun]):
@@ -107,18 +106,9 @@ class AgentServer(RunServer[LoopRun]):
         router = ServiceRouter(servers, inner, policy, itself)
         super().__init__(name, router, root, token, run_token)
         self.mode = mode
-        # The runs that may have become active since they were found parked. A pause checks only
-        # these, not the thousands that are still parked.
-        self._maybe_active = self._rollouts.changes()
-        self._parked_on_held_replies = (
-            False  # some runs may count as parked only because replies are held
-        )
-        self._left_out: dict[LoopRun, Set[int]] = {}  # with the calls that made each a straggler
         self._part = AgentPart(self._rollouts, saves_runs=mode == "export")
         self.app.routes[weights.STOP_CLOCKS] = Route(wire.Control, self._stop_clocks)
         self.app.routes[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, self._drain)
-        precopy = f"{wire.CHECKPOINT}/precopy"
-        self.app.routes[precopy] = evolve(self.app.routes[precopy], work=self._precopy)
         self.isolation, self._loop, self._sources, self._app = isolation, loop, sources, app
         self._records_requests = record_requests
         if write_ahead and mode == "export":
@@ -138,7 +128,7 @@ class AgentServer(RunServer[LoopRun]):
         run = self._rollouts.entries.get(blocker)
         if not isinstance(run, LoopRun):
             return blocker
-        longest = run.longest_call(replies_held=self.gate.holds_replies)
+        longest = run.longest_call()
         if longest is None:
             return f"the loop of {blocker} is still running its own code"
         call, place, took_s = longest
@@ -205,7 +195,6 @@ class AgentServer(RunServer[LoopRun]):
         successor.journal.note_going_back(journal)
         successor.reply, run.reply = run.reply, successor.reply
         run.scheduler.superseded = True
-        self._inherit_left_out(run, successor)
         self._launch(successor, run)
         turns = len(journal.committed()), len(successor.journal.committed())
         log.info(
@@ -255,19 +244,6 @@ class AgentServer(RunServer[LoopRun]):
 
     # -- holds and saves -------------------------------------------------------------------------
 
-    async def _precopy(self, message: wire.Precopy) -> wire.Report:
-        """Write changed state ahead of a save, after waiting a while for replays to finish.
-
-        A replay that is still running would lengthen the save's pause.
-        """
-        runs = map(self._rollouts.entries.get, self._maybe_active)
-        replaying = [run for run in runs if isinstance(run, LoopRun) and run.is_replaying]
-        end_s = now_s() + message.timeout_s / 3
-        while replaying and not self.gate.closed and now_s() < end_s:
-            await asyncio.sleep(REPLAY_POLL_S)
-            replaying = [run for run in replaying if run.is_replaying]
-        return await self.gate.precopy(message)
-
     async def _stop_clocks(self, message: wire.Control) -> wire.Report:
         """Stop the clocks of the runs that the current pause has blocked, until it ends."""
         if self.gate.closed and self.gate.fence == message.fence:
@@ -276,96 +252,31 @@ class AgentServer(RunServer[LoopRun]):
         return self.gate.status()
 
     def begin(self) -> None:
-        """At the start of a pause, work out again which runs the pause must wait for.
-
-        Runs that an earlier save skipped as too slow are included again, unless the same call still
-        hangs and this pause may skip runs too.
-        """
-        for run, calls in list(self._left_out.items()):
-            # A run stays left out while the same call hangs, so only one save waits for it (H8).
-            if not self.gate.skips_stragglers or calls.isdisjoint(run.in_flight):
-                del self._left_out[run]
-                self._leave_out(run, left_out=False)
-        if self._parked_on_held_replies and not self.gate.holds_replies:
-            self._maybe_active.update(dict.fromkeys(self._rollouts.entries))
-            self._parked_on_held_replies = False
+        """Do nothing when a pause starts, because each run stops at its own next call or event."""
 
     def blockers(self) -> list[str]:
-        """Return the ids of the rollouts that a save still has to wait for."""
-        if self.mode == "restart_only":
-            return []  # no runs are saved, so none can block a save
-        return self._unparked_rollouts()
+        """Return the ids of the rollouts whose calls a hold with drain="calls" still waits for."""
+        if self.gate.holds_replies or self.mode == "restart_only":
+            return []
+        return sorted(
+            run.rollout_id
+            for run in self._rollouts.entries.values()
+            if isinstance(run, LoopRun) and run.is_draining
+        )
 
     async def _drain(self, message: wire.Drain) -> wire.Report:
         """Wait until the runs have paused, and return a report.
 
-        The report counts the runs that are still calling a stateless tool. Such a tool may be using
-        the model, so a weight update may have to wait for it.
+        For a weight update, the report counts the runs that are still calling a tool, which may be
+        using the model.
         """
-        report, entries = await self.gate.drain(message), self._rollouts.entries
-        runs = (entries.get(name) for name in self._maybe_active)
-        calls = sum(isinstance(run, LoopRun) and run.waits_for_stateless_call for run in runs)
+        report = await self.gate.drain(message)
+        if self.gate.weights is None or not self.gate.weights.paused:
+            return report
+        calls = sum(
+            not {STATELESS, RESOURCE}.isdisjoint(run.in_flight.values()) for run in self._runs()
+        )
         return evolve(report, counts={weights.STATELESS_CALLS: calls}) if calls else report
-
-    def _unparked_rollouts(self) -> list[str]:
-        """Return the ids of the rollouts that a save must wait for, as they have not paused yet.
-
-        Those that have paused are removed from `_maybe_active`, so that the next check is faster.
-        """
-        unparked, replies_held = list[LoopRun](), self.gate.holds_replies
-        for name in list(self._maybe_active):
-            run = self._rollouts.entries.get(name)
-            threaded = isinstance(run, LoopRun) and run.scheduler.jobs.any
-            if threaded and self.gate.drained:
-                continue  # the drain found it parked, and its journal cannot change now (H5)
-            if isinstance(run, LoopRun) and not run.parked(replies_held=replies_held):
-                unparked.append(run)
-            elif isinstance(run, LoopRun) and run.waits_for_stateless_call:
-                run.pause_clock_if_parked()  # it stays listed, since every hold must stop its clock
-            elif not threaded:  # threads send no notification, so their runs stay listed
-                del self._maybe_active[name]
-                self._parked_on_held_replies = self._parked_on_held_replies or replies_held
-        return sorted(run.rollout_id for run in unparked if run.start_over_reason() is None)
-
-    def give_up(self) -> None:
-        """Stop waiting: hold back model replies, and leave busy runs out of the snapshot."""
-        self.gate.hold_replies()  # this parks the runs that only wait for a model reply
-        for rollout_id in self.blockers():
-            state = self._rollouts.entries[rollout_id]
-            if isinstance(state, LoopRun):
-                self._leave_out(state, left_out=True)
-                # A model call can be parked, so it is no reason to leave the run out again.
-                places = state.in_flight.items()
-                self._left_out[state] = {n for n, at in places if at not in (*PARKED_AT, MODEL)}
-
-    def _inherit_left_out(self, run: LoopRun, successor: LoopRun) -> None:
-        """Leave the successor out of the snapshot if the run that it replaces was left out."""
-        if self._left_out.pop(run, None) is not None:
-            successor.left_out, self._left_out[successor] = True, frozenset()
-
-    def _leave_out(self, run: LoopRun, *, left_out: bool) -> None:
-        """Set whether the run is left out of the snapshot that is being taken."""
-        run.left_out = left_out
-        self._rollouts.mark_dirty(run.rollout_id)
-
-    def export(self, _: wire.Commit) -> PartExport:
-        """Return the runs and results to save. Raises Refused if a run is still active."""
-        if self.mode != "restart_only" and (unparked := self._unparked_rollouts()):
-            raise Refused(
-                wire.BUSY,
-                "Cannot save yet, because these rollouts have not paused: "
-                f"{', '.join(unparked[:100])}",
-            )
-        self._part.refresh_changed()
-        return self._part.export()
-
-    def _is_idle(self, rollout_id: str) -> bool:
-        """Return whether the rollout is here and is not executing, so its state can be copied.
-
-        An idle run changes nothing until it receives an event, which changes its journal's version.
-        """
-        state = self._rollouts.entries.get(rollout_id)
-        return state is not None and (not isinstance(state, LoopRun) or state.scheduler.is_idle)
 
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
         """Read and validate this server's snapshot files, and return rollouts and a report."""

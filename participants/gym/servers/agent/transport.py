@@ -319,7 +319,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         reply = self._run.scheduler.wait_for(
             entry.number, None if entry.abandoned else entry.outcome
         )
-        if entry.outcome is None and not entry.abandoned:
+        if (entry.outcome is None and not entry.abandoned) or self.calls.is_unresolved(entry):
             begin()
         if job is not None:
             job.calls += 1

@@ -25,7 +25,7 @@ from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.ends import MODEL_SERVER, SANDBOX, Outage
 from quiesce.participants.gym.protocol.weights import pause_id
-from quiesce.participants.gym.servers.hold.part import PartExport, Read
+from quiesce.participants.gym.servers.hold.part import Read
 from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.http.asgi import LOOPBACK, address_of, log_raised
 from quiesce.participants.gym.servers.http.limits import LISTS_BYTES
@@ -577,12 +577,7 @@ class ProgramServer(RunServer[ProgramRun]):
     def give_up(self) -> None:
         """Stop making the save wait for model calls, and hold back their replies instead."""
         self._end_late_saves()
-        self.gate.hold_replies()
-
-    def export(self, _: wire.Commit) -> PartExport:
-        """Return each program's last save point and the finished results, for a snapshot."""
-        self._part.refresh_changed()
-        return self._part.export()
+        super().give_up()
 
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
         """Read and validate this server's snapshot files, and return rollouts and a report."""

@@ -217,7 +217,8 @@ class CallSender:
         """Record the call's outcome in the journal."""
         run = self._run
         run.journal.settle(entry, outcome, run.run.attempt_index, **fields)
-        self._gate.touch()
+        # Other outcomes, such as a blocking step's, concern no other part of a snapshot.
+        self._gate.touch(included=bool(fields))
 
     async def _check_refusal(self, outcome: Outcome) -> None:
         """Suspend or cancel the run, and raise Refused, if the response says it cannot continue.

@@ -93,11 +93,11 @@ class ServerRun:
         Args:
             before: If given, rewind the journal to just before the response to this call.
         """
-        if await self._wait_until_idle() and not self.over:
+        if await self._wait_until_savable() and not self.over:
             self.suspended_state = self._saved(before)
         return self.cancel(code, detail)
 
-    async def _wait_until_idle(self) -> bool:
+    async def _wait_until_savable(self) -> bool:
         """Wait until the journal can be saved for a later run, and return False if it cannot.
 
         The base class has nothing to wait for.

@@ -66,7 +66,9 @@ class AgentPart(ExportCache):
         self._rollouts, self._saves_runs = rollouts, saves_runs
         self._runs: dict[str, ServerRun | SavedRun] = {}
         self._lines: dict[str, bytes] = {}  # the serialized continuation of each run
-        self._journals = GrowingRecords[Record](self._journal, self._journal_line)
+        # A copy of each journal with its version, because a run may move on while it is written.
+        self._records: dict[str, tuple[Any, Record]] = {}
+        self._journals = GrowingRecords[Record](self._records.__getitem__, self._journal_line)
         self._aligning = set[str]()
         self._results = TrackedDict[wire.RunReply]()
         self._lists = {name: TrackedDict[Any]() for name in ("continuations", "finished", "rows")}
@@ -101,6 +103,7 @@ class AgentPart(ExportCache):
         """Remove the rollout from what is saved."""
         self._runs.pop(name, None)
         self._lines.pop(name, None)
+        self._records.pop(name, None)
         self._journals.drop(name)
         for table in (self._results, *self._lists.values()):
             table.drop(name)
@@ -122,6 +125,7 @@ class AgentPart(ExportCache):
             self._lists["finished"].drop(name)
             continuation = continuation_of(run)
             self._runs[name], self._lines[name] = run, trusted_json_line(continuation)
+            self._records[name] = version, run.record()
             self._journals.put(name, version)
             self._lists["continuations"].put(name, continuation)
             self._lists["rows"].put(name, run.journal.rows())
@@ -135,14 +139,9 @@ class AgentPart(ExportCache):
         for name, run in restored.items() if file == "journals" else ():
             if isinstance(run, SavedRun) and run.lines is not None:
                 self._runs[name] = run
+                self._records[name] = _version(run), run.record()
                 versions |= self._journals.restore(name, run.lines, object())
         return versions
-
-    def _journal(self, name: str) -> tuple[Any, Record]:
-        """Return the version and the contents of a rollout's journal."""
-        run = self._runs[name]
-        record = run.record()
-        return _version(run), record
 
     def _journal_line(self, name: str, journal: Record, number: int) -> bytes:
         """Serialize piece `number` of a rollout's journal as one JSON line."""

@@ -60,7 +60,7 @@ CLOSE_TIMEOUT_S = 30.0  # for a cancelled run to end before the next run of its 
 class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     """Serves POST /run and the control routes, as the ASGI app `app`.
 
-    A subclass defines what a run does, and when it counts as parked.
+    A subclass defines what a run does, and which calls a hold waits for.
     """
 
     kind: wire.Kind = "agent"
@@ -395,23 +395,24 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         """Do nothing, because runs stop making calls by themselves once the server is paused."""
 
     def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
-        """Prepare the idle rollouts' state for `ahead`, which exports it before the pause.
+        """Prepare the rollouts' state for `ahead`, which exports it before the pause.
 
         Yield after each rollout, so that the caller can let other tasks run.
         """
-        yield from self._part.refresh_all(self._is_idle)
+        yield from self._part.refresh_all()
 
-    def ahead(self, _: wire.Precopy) -> PartExport:
-        """Return the state to write before the pause, which skips busy rollouts."""
-        self._part.refresh_changed(self._is_idle)
-        return evolve(self._part.export(), is_idle=self._is_idle)
+    def ahead(self, message: wire.Precopy) -> PartExport:
+        """Return the state to write before the pause."""
+        return evolve(self.export(message), is_idle=lambda name: name in self._rollouts.entries)
 
-    def _is_idle(self, rollout_id: str) -> bool:
-        """Return whether the rollout's state can be copied without a pause.
+    def export(self, _: wire.Precopy) -> PartExport:
+        """Return each run as of its last boundary, and the results (H5)."""
+        self._part.refresh_changed()
+        return self._part.export()
 
-        By default that holds for every rollout that this server has.
-        """
-        return rollout_id in self._rollouts.entries
+    def give_up(self) -> None:
+        """Stop making the save wait for calls, and hold back their replies instead."""
+        self.gate.hold_replies()
 
     def activate(self, incarnation: int) -> None:
         """Cancel all runs, and replace the live rollouts with the restored ones."""
