@@ -1,7 +1,7 @@
 """The RUN table: the states of one run of an agent loop, from start to result (specs/run.md).
 
 A run of a saved rollout begins as `replaying`, and receives the saved run's events again. A fresh
-run has nothing to replay and becomes `busy` at once. Only a run at rest can be in a snapshot.
+run has nothing to replay and becomes `busy` at once.
 """
 
 from __future__ import annotations

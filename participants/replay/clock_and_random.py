@@ -70,6 +70,10 @@ class ClockAndRandom:
             return self._saved
         return Reads(self._read_count, tuple(self._ticks))
 
+    def forget_saved_reads(self) -> None:
+        """Follow the run's clock from now on, instead of repeating the saved run's jumps."""
+        self._saved = Reads()
+
     @property
     def at_us(self) -> int:
         """The monotonic time. Reading this property does not advance the clock."""

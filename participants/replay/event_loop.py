@@ -143,7 +143,10 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         scheduler = CURRENT.get() if context is None else context.get(CURRENT)
         if scheduler is None or self.get_task_factory() is not None:
             return super().create_task(coro, **options)
-        return RunTask(scheduler.next_number(), coro, loop=self, **options)
+        task = RunTask(scheduler.next_number(), coro, loop=self, **options)
+        if not scheduler.replayed.is_set():
+            scheduler.replay_tasks += (task,)
+        return task
 
     def call_at(  # type: ignore[override]  # the callback arguments are untyped
         self, when: float, callback: Any, *args: Any, context: Context | None = None

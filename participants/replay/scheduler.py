@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import Context
 from typing import Any, Protocol
 
@@ -31,10 +31,12 @@ from quiesce.fsm.tables.run import (
 )
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.collector import GC_SCHEDULER
-from quiesce.participants.replay.context import CURRENT
+from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.run_clock import RunClock
 from quiesce.participants.replay.seeding import SeededGenerators
 from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
+from quiesce.participants.replay.unordered import UnorderedReplay, is_due
+from quiesce.participants.rollouts.credentials import recorded_route
 from quiesce.participants.rollouts.journal import (
     JOB_EVENT,
     REPLY,
@@ -50,8 +52,12 @@ from quiesce.participants.rollouts.reply import Reply
 log = logger("quiesce.gym.agent")
 MAX_BUSY_ROUNDS = 10_000  # event loop iterations without going idle that count as busy-waiting
 _OVER = RUN.terminal
-# How long a replay waits for a recorded wake-up from outside the run, which may never recur.
-WAKE_UP_WAIT_S = 60.0
+# How long a replay waits without progress: if no other run could help it, and at the most.
+STALL_S = 60.0
+MAX_STALL_S = 3600.0
+STALL_CHECK_S = 0.25
+PEER = -1  # the number of a wake-up that another run has caused
+_UNFINISHED: weakref.WeakSet[Scheduler] = weakref.WeakSet()
 MAIN = "main"
 Outcome = Reply | Failure | BaseException
 
@@ -219,16 +225,24 @@ class Scheduler(RunState):
         self.transport: Any = None  # the run's transport, also used by the loop's own clients
         self.replayed = asyncio.Event()
         self._waiting = False  # for the gate to be released
-        self._awaited: Event | None = None  # the recorded wake-up that the replay is waiting for
+        is_fresh = journal.next_event() is None and not journal.unreplayed
+        # This is set after the replay, or as soon as the replay needs a new reply.
+        self.may_send = self.replayed if is_fresh else asyncio.Event()
+        self.replay_tasks: tuple[asyncio.Task[Any], ...] = ()
+        self._unordered: UnorderedReplay | None = None
+        self._progress: tuple[object, float] = None, 0.0  # the replay's position, and since when
+        self._next_check: asyncio.TimerHandle | None = None
         self._root: asyncio.Task[Any] | None = None
         self._pending: list[PendingEvent] = []
         self._replies: dict[int, asyncio.Future[Any]] = {}
         self.clock: RunClock = loop.run_clock(journal.beginning)
         self._numbers = itertools.count(1)
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
+        self._saved_reads = dict(journal.reads)
         self._main = self.new_clock_and_random(MAIN)
         self.jobs = ThreadJobs(self)
-        if journal.next_event() is None and not journal.unreplayed:
+        _UNFINISHED.add(self)
+        if is_fresh:
             self._finish_replay()
 
     def adopt_this_task(self) -> None:
@@ -256,7 +270,7 @@ class Scheduler(RunState):
 
     def new_clock_and_random(self, name: str) -> ClockAndRandom:
         """Create and register the clock and randomness of the main thread or of a named job."""
-        reads = self.journal.reads.get(name, Reads())
+        reads = self._saved_reads.get(name, Reads())
         sources = ClockAndRandom(self.journal.beginning, name, self.clock.now, reads, self.seeded)
         sources.seed(self.journal.seed)
         self._clocks_and_random[name] = sources
@@ -286,17 +300,13 @@ class Scheduler(RunState):
 
     def _deliver_next(self) -> None:
         """Deliver the next saved event or, after the replay, record and deliver a new one."""
-        event = self.journal.next_event()
-        if event is not None:
-            self._deliver_saved(event)
-            return
-        if self.state == AWAITING:
-            if self.journal.unreplayed and self._deliver_unsaved_job():
-                return
-            self._finish_replay()
         if self._gate.holds_replies:
             self._wait_for_release()
             return
+        if self.state == AWAITING:
+            self._replay_next()
+            if self.state not in AT_REST:
+                return
         self._pending = [
             pending_event for pending_event in self._pending if not pending_event.is_obsolete()
         ]
@@ -311,27 +321,49 @@ class Scheduler(RunState):
             self.journal.record_event(event)
             self._deliver(pending_event, event)
 
+    def _replay_next(self) -> None:
+        """Deliver the replay's next event, wait for it, or end the replay."""
+        if self._unordered is not None:
+            self._replay_unordered(self._unordered)
+        elif (event := self.journal.next_event()) is not None:
+            self._deliver_saved(event)
+        elif not self.journal.unreplayed:
+            self._finish_replay()
+        elif not self._deliver_unsaved_job():
+            self._leave_order(self._missing_calls())
+
+    def _missing_calls(self) -> str:
+        count = len(self.journal.unclaimed())
+        return f"the loop is idle, but has not repeated {count} recorded calls"
+
     def _deliver_saved(self, event: Event) -> None:
-        """Deliver a saved event, wait if it may still arrive, or else report a mismatch."""
+        """Deliver a saved event, wait if it may still arrive, or else leave the saved order."""
         at_same_call = event.issued == self.journal.issued
-        pending_event = self._take(event.key) if at_same_call else None
+        pending_event = self._take(event.key) if at_same_call and self._fits(event) else None
         if pending_event is not None:
             self.journal.replay_event()
             self.clock.set_to(event)
             self._deliver(pending_event, event)
-        elif (at_same_call and self._may_still_arrive(event)) or self._deliver_unsaved_job():
+        elif at_same_call and self._may_still_arrive(event):
+            self._await_saved(event)
+        elif self._deliver_unsaved_job():
             return
         elif self.skip_missing_jobs():
             self.mark_active()
         elif at_same_call:
-            self._on_mismatch(
+            self._leave_order(
                 f"the loop does not wait for {event.kind} {event.number}, the next recorded event"
             )
         else:
-            self._on_mismatch(
+            self._leave_order(
                 f"the loop waits after {self.journal.issued} calls, but the saved run had made "
                 f"{event.issued}"
             )
+
+    def _fits(self, event: Event) -> bool:
+        """Return False if the event's number now belongs to a timer that is not due yet."""
+        timer = self.clock.timers.get(event.number) if event.kind == TIMER else None
+        return timer is None or is_due(timer, event.at_us)
 
     def skip_missing_jobs(self) -> bool:
         """Skip the next saved events if they are from thread work that the replay did not start.
@@ -379,26 +411,135 @@ class Scheduler(RunState):
         return None
 
     def _may_still_arrive(self, event: Event) -> bool:
-        """Return whether the replay should keep waiting for this saved event.
-
-        For a wake-up (a callback scheduled from outside the run), also start a timeout.
-        """
+        """Return whether the replay should keep waiting for this saved event."""
         if event.kind == JOB_EVENT:
             return self.jobs.may_still_send(event.number)
-        if event.kind == WAKE_UP and self._awaited is not event:
-            self._awaited = event
-            self.loop.real_call_at(
-                self.loop.real_time() + WAKE_UP_WAIT_S, self._wake_up_timed_out, event
-            )
-        return event.kind == WAKE_UP
+        return event.kind == WAKE_UP and event.number != PEER
 
-    def _wake_up_timed_out(self, event: Event) -> None:
-        """Report a replay mismatch if this saved wake-up is still awaited at its timeout."""
-        if self.journal.next_event() is event and not self.over:
-            self._on_mismatch(
+    def _await_saved(self, event: Event) -> None:
+        """Wait for a thread or a wake-up, unless it may itself be waiting for a withheld event."""
+        stalled_s = self._stalled_s()
+        is_locked = (
+            event.kind == JOB_EVENT
+            and stalled_s >= STALL_CHECK_S
+            and self._pending
+            and not self.jobs.are_busy
+        )
+        is_woken = any(pending.key == (WAKE_UP, PEER) for pending in self._pending)
+        if is_locked or is_woken or (self._pending and stalled_s >= STALL_S):
+            self._replay_unordered(self._begin_unordered())
+        elif event.kind == WAKE_UP and stalled_s >= STALL_S:
+            self._leave_order(
                 f"task {event.number} was woken at this point of the saved run, but was not woken "
-                f"within {WAKE_UP_WAIT_S:g} s in the replay"
+                f"within {STALL_S:g} s in the replay"
             )
+        elif self._pending or event.kind == WAKE_UP:
+            self._check_again(max(STALL_CHECK_S, stalled_s / 4))
+
+    def _stalled_s(self) -> float:
+        """Return for how long the replay has been where it is."""
+        now_s: float = self.loop.real_time()
+        position = self.journal.issued, self.journal.delivered
+        if position != self._progress[0]:
+            self._progress = position, now_s
+        return now_s - self._progress[1]
+
+    def _check_again(self, delay_s: float) -> None:
+        if self._next_check is not None:
+            self._next_check.cancel()
+        self._next_check = self.loop.real_call_at(self.loop.real_time() + delay_s, self.mark_active)
+
+    # -- replays of runs that wait for each other (H25) ----------------------------------------
+
+    def _peers(self) -> Iterator[Scheduler]:
+        return (run for run in _UNFINISHED if run is not self and run.loop is self.loop)
+
+    def _leave_order(self, mismatch: str) -> None:
+        """Replay the rest in any order if the loop may be waiting for another run, or else fail."""
+        events = self.journal.record().events
+        polls = any(e.kind == TIMER for e in events[: self.journal.delivered][-1:])
+        if polls or any(self._peers()) or any(e.key == (WAKE_UP, PEER) for e in events):
+            self._replay_unordered(self._begin_unordered())
+        else:
+            self._on_mismatch(mismatch)
+
+    def _begin_unordered(self) -> UnorderedReplay:
+        self._saved_reads = {}
+        for sources in list(self._clocks_and_random.values()):
+            sources.forget_saved_reads()
+        self._unordered = UnorderedReplay(self.journal, self.clock, self._replies.keys())
+        return self._unordered
+
+    def number_for(self, server: str, method: str, route: str, digest: str) -> int | None:
+        """Return the number of a call that the loop makes, or None if it has to be the next one.
+
+        Raises:
+            ReplayMismatch: The call cannot be identified.
+        """
+        if self.replayed.is_set() or self.over:
+            return None
+        journal = self.journal
+        kind = server, method, recorded_route(route), digest
+        if self._unordered is None:
+            self.skip_missing_jobs()
+            event = journal.next_event()
+            is_early = event is not None and event.issued <= journal.issued
+            is_next = not journal.unreplayed or journal.entry(journal.issued + 1).is_kind(*kind)
+            if is_next and not is_early:
+                return None
+            later = journal.record().events[journal.delivered :]
+            skips_wait = is_early and later[0].kind in (TIMER, WAKE_UP)
+            was_woken = any(e.key == (WAKE_UP, PEER) for e in later)
+            may_poll = is_early and any(e.kind == TIMER for e in later)
+            overtakes = any(entry.is_kind(*kind) for entry in journal.unclaimed())
+            if not (skips_wait or was_woken or (overtakes and (may_poll or any(self._peers())))):
+                return None
+        current = asyncio.current_task()
+        has_tasks = any(task is not current and not task.done() for task in self.replay_tasks)
+        has_threads = any(job is not JOB.get() for job in self.jobs.working_jobs())
+        unordered = self._unordered or self._begin_unordered()
+        return unordered.number_for(kind, is_concurrent=has_tasks or has_threads)
+
+    def _replay_unordered(self, replay: UnorderedReplay) -> None:
+        """Deliver any event that can come next, wait for one, or end the replay."""
+        now_s = self.loop.real_time()
+        stalled_s = self._stalled_s()
+        is_busy = stalled_s < STALL_S and self.jobs.are_busy
+        arrived = [pending.key for pending in self._pending if not pending.is_obsolete()]
+        event = replay.next_event(arrived, has_busy_threads=is_busy)
+        if event is None and replay.is_complete:
+            replay.finish()
+            self._unordered = None
+            self._finish_replay()
+            return
+        delay_s = max(STALL_CHECK_S, stalled_s / 4) if self.jobs.working_jobs() else STALL_S
+        if event is None:
+            if replay.awaits_open_call and not is_busy:
+                self.may_send.set()  # That call may occupy what the missing ones are waiting for.
+            if self._is_hopeless(replay, stalled_s):
+                self._on_mismatch(self._missing_calls())
+                return
+            if (sleep := replay.next_sleep(now_s)) is not None:
+                delay_s = min(delay_s, sleep[0] - now_s)
+                event = sleep[1] if delay_s <= 1e-6 else None
+        if event is not None and (pending_event := self._take(event.key)) is not None:
+            self.clock.set_to(event)
+            self._deliver(pending_event, event)
+        else:
+            self._check_again(delay_s)
+
+    def _is_hopeless(self, replay: UnorderedReplay, stalled_s: float) -> bool:
+        """Return whether a replay has stalled, and nothing that still runs can change that."""
+        if stalled_s < STALL_S:
+            return False
+        runs = itertools.chain([self], self._peers())
+        may_be_helped = any(
+            run.replayed.is_set() or run._is_calling() or run.jobs.are_busy for run in runs
+        )
+        return stalled_s >= MAX_STALL_S or replay.awaits_abandoned_call or not may_be_helped
+
+    def _is_calling(self) -> bool:
+        return self.transport is not None and bool(self.transport.has_calls_in_flight)
 
     def _deliver(self, pending_event: PendingEvent, event: Event | None) -> None:
         """Deliver a pending event to the run, setting its clock to the time in `event`."""
@@ -417,11 +558,6 @@ class Scheduler(RunState):
 
     def _finish_replay(self) -> None:
         """End the replay and go live, or report a mismatch if the run is not in the saved state."""
-        if self.journal.unreplayed:
-            self._on_mismatch(
-                f"the loop is idle, but has not repeated {self.journal.unreplayed} recorded calls"
-            )
-            return
         for number, reply in list(self._replies.items()):
             entry = self.journal.entry(number)
             if entry.abandoned and not reply.done():
@@ -433,11 +569,13 @@ class Scheduler(RunState):
         for timer in self.clock.timers.values():  # timeouts keep their remaining time (H6)
             timer.recompute_time_left()
         self.clock.start()
+        self.replay_tasks = ()
         self.replayed.set()
+        self.may_send.set()
 
     def _wait_for_release(self) -> None:
         """Defer the pending events until the pause for a snapshot ends."""
-        if self._pending and not self._waiting:
+        if (self._pending or self.state == AWAITING) and not self._waiting:
             self._waiting = True
             self.loop.create_task(self._after_release(), context=Context())
 
@@ -453,6 +591,7 @@ class Scheduler(RunState):
         From now on, events are delivered immediately and are not recorded.
         """
         self.fire(event)
+        _UNFINISHED.discard(self)
         self.clock.start()
         for pending_event in self._pending:
             pending_event.deliver()
@@ -487,6 +626,12 @@ class Scheduler(RunState):
         if saved_outcome is not None:
             self.enqueue_outcome(number, saved_outcome)
         return reply
+
+    def stop_waiting(self, number: int) -> None:
+        """Note that the loop has abandoned a call. An unordered replay must not cause that."""
+        self._replies.pop(number, None)
+        if self._unordered is not None and not (self.over or self.journal.entry(number).abandoned):
+            self._on_mismatch(f"the loop abandons call {number}, which the saved run did not")
 
     def enqueue_outcome(self, number: int, outcome: Outcome) -> None:
         """Queue a call's outcome for delivery, unless the loop has already seen it time out."""
@@ -531,8 +676,10 @@ class Scheduler(RunState):
         """Queue a callback that was scheduled from outside the run as a wake-up event."""
         task = getattr(callback, "__self__", None)
         number = 0 if task is self._root else getattr(task, "number", None)
-        if number is None:
-            number = -1
+        if CURRENT.get() is not None:
+            number = PEER
+        elif number is None:
+            number = PEER
             self.mark_unreplayable(f"receives a callback from outside its run: {callback!r}")
 
         def deliver() -> None:

@@ -9,11 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dis
 import functools
 import hashlib
+import sys
+import threading
 from collections import Counter
 from collections.abc import Callable
 from contextvars import Context, copy_context
+from types import FrameType
 from typing import Any, Protocol
 
 from attrs import define, field
@@ -34,6 +38,7 @@ class ThreadJob:
         number: A hash of the name.
         calls: How many of its calls are in flight.
         children: The jobs that it started.
+        thread: The id of its thread, once it has one.
     """
 
     name: str
@@ -42,6 +47,7 @@ class ThreadJob:
     done: bool = False
     calls: int = 0
     children: list[ThreadJob] = field(factory=list)
+    thread: int = 0
 
     @property
     def working(self) -> bool:
@@ -93,9 +99,11 @@ class ThreadJobs:
         return [job for job in list(self._open.values()) if job.working]
 
     @property
-    def any(self) -> bool:
-        """Whether the run has ever started a job."""
-        return bool(self._jobs)
+    def are_busy(self) -> bool:
+        """Whether a job is working, and waits neither for a lock nor for a thread of its pool."""
+        working = self.working_jobs()
+        frames = sys._current_frames() if working else {}
+        return any(job.thread in frames and not _is_locked(frames[job.thread]) for job in working)
 
     def new(self) -> list[ThreadJob]:
         """Return the jobs that the saved run did not have."""
@@ -211,6 +219,12 @@ class ThreadJobs:
         self._run.enqueue(JOB_EVENT, number, lambda: run_now(handle), handle.cancelled)
 
 
+def _is_locked(frame: FrameType) -> bool:
+    """Return whether a thread whose innermost frame this is seems to wait for another thread."""
+    instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    return frame.f_globals is vars(threading) or instruction == "BEFORE_WITH"
+
+
 def _job_number(name: str) -> int:
     """Return a job's number, which is a stable hash of its name."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:6])
@@ -219,6 +233,7 @@ def _job_number(name: str) -> int:
 def run_as_job(job: ThreadJob, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Call `work` with `job` set as this thread's current job."""
     before, THIS_THREAD.job = THIS_THREAD.job, job
+    job.thread = threading.get_ident()
     token = STARTING_JOB.set(job)
     try:
         if (context := _context_of(work)) is not None:

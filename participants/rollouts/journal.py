@@ -140,7 +140,7 @@ class Event:
     Attributes:
         kind: A call's reply, a timer firing, a message or result from a thread job, or a wake-up of
             one of the loop's tasks from outside the run.
-        number: The number of that call, timer, job or task.
+        number: The number of that call, timer, job or task, or -1 if another run woke the loop.
         issued: How many calls the loop had made before the event.
         at_us: The run's monotonic time at delivery.
         wall_us: The run's wall-clock time at delivery.
@@ -377,7 +377,8 @@ class Journal:
         self.revisions: dict[str, int] = {
             entry.server: entry.revision for entry in self._entries if entry.revision is not None
         }
-        self.unreplayed = len(self._entries)  # saved entries that the loop has not yet reissued
+        self.unreplayed = len(self._entries)  # entries from the first that is yet to be reissued
+        self._early = set[int]()  # those among them that were issued out of order
         last = next((entry.call for entry in reversed(self._entries) if entry.call), "call-0")
         self._calls = call_number(last)
         self._patchers: dict[str, ReplyPatcher] = {}  # by server
@@ -387,32 +388,49 @@ class Journal:
 
     @property
     def issued(self) -> int:
-        """The number of calls that this run has made."""
+        """The number of calls that this run has made, up to the first that it has yet to repeat."""
         return len(self._entries) - self.unreplayed
 
+    def unclaimed(self) -> list[Entry]:
+        """Return the saved calls that this run has yet to repeat."""
+        return [entry for entry in self._entries[self.issued :] if entry.number not in self._early]
+
     def issue(
-        self, server: str, method: str, route: str, digest: str, *, model: bool, request: Patch = ()
+        self,
+        server: str,
+        method: str,
+        route: str,
+        digest: str,
+        *,
+        model: bool,
+        request: Patch = (),
+        number: int | None = None,
     ) -> Entry:
         """Return the entry for the loop's next call, which is a saved one while any are left.
+
+        An unordered replay passes the `number` that it has chosen for the call.
 
         Raises:
             ReplayMismatch: The call differs from the next saved one, or comes before an event that
                 preceded it in the saved run.
         """
+        event = None if number else self.next_event()
+        number = number or self.issued + 1
         if "=" in route:
-            self.keys.note(self.issued + 1, route, self._has_received, model=model)
+            self.keys.note(number, route, self._has_received, model=model)
         route = recorded_route(route)
-        event = self.next_event()
         if event is not None and self.issued >= event.issued:
             raise ReplayMismatch(
-                f"{method} {server}{route} is call {self.issued + 1}, but this run has not yet "
+                f"{method} {server}{route} is call {number}, but this run has not yet "
                 f"received {event.kind} {event.number}. The saved run received that after "
                 f"{event.issued} calls"
             )
+        if number <= len(self._entries):
+            return self._claim(self.entry(number), server, method, route, digest)
         if self.unreplayed:
-            return self._claim(server, method, route, digest)
+            self.unreplayed += 1
+            self._early.add(number)
         self._calls += model
-        number = len(self._entries) + 1
         call = call_id(self._calls) if model else None
         patch = with_excerpts(request, _replies_of(self._since_last_turn()))
         entry = Entry(number, server, method, route, digest, call, request=patch)
@@ -460,12 +478,11 @@ class Journal:
             if entry.committed:
                 return
 
-    def _claim(self, *kind: str) -> Entry:
-        """Consume the next saved entry, or raise `ReplayMismatch` if the new call differs from it.
+    def _claim(self, entry: Entry, *kind: str) -> Entry:
+        """Consume a saved entry, or raise `ReplayMismatch` if the new call differs from it.
 
         `kind` is the new call's server, method, route and body digest.
         """
-        entry = self._entries[self.issued]
         if not entry.is_kind(*kind):
             server, method, route, digest = kind
             raise ReplayMismatch(
@@ -473,7 +490,10 @@ class Journal:
                 f"call {entry.number}: {entry.method} {entry.server}{entry.route} with body "
                 f"{entry.digest[:8]}"
             )
-        self.unreplayed -= 1
+        self._early.add(entry.number)
+        while self.issued + 1 in self._early:
+            self._early.remove(self.issued + 1)
+            self.unreplayed -= 1
         self.replayed_turns += entry.committed
         return entry
 

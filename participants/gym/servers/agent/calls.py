@@ -178,7 +178,7 @@ class OutgoingCalls(CallSender):
         self._stateless: set[int] = set()  # calls in flight to stateless servers
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by resource server
         self._rebuilder = SessionRebuilder(run, self._send_with_retries) if run.recovering else None
-        self._live = run.scheduler.replayed  # calls are sent once this is set
+        self._live = run.scheduler.may_send  # calls are sent once this is set
         if not run.aligned:
             self._live = asyncio.Event()
             aligning = run.scheduler.loop.create_task(self._align(), context=Context())
@@ -353,6 +353,8 @@ class OutgoingCalls(CallSender):
         if subscribes(request):
             self.settle(entry, NO_SUBSCRIPTION)
             return NO_SUBSCRIPTION
+        if self._rebuilder is not None:
+            await self._run.scheduler.replayed.wait()  # A rebuild needs all earlier requests.
         try:
             async with self._server_lock(entry, request):
                 if entry.server in self._gate.stateless:

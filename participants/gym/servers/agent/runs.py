@@ -88,7 +88,7 @@ class LoopRun(ServerRun):
 
         If configured, a new run first takes over from the last call that matched.
         """
-        if self.go_back is not None and not self.over:
+        if self.go_back is not None and not (self.over or self.scheduler.may_send.is_set()):
             self.go_back(self, detail)
         return self.cancel(self.divergence_code, detail)
 
@@ -140,11 +140,10 @@ class LoopRun(ServerRun):
                 return False
         return self.scheduler.is_idle and bool(self.in_flight or self.scheduler.clock.timers)
 
-    @property
-    def is_draining(self) -> bool:
-        """Whether a hold with drain="calls" waits for a call of this run, or for its sequel."""
-        for place in self.in_flight.values():  # no generator: a drain checks thousands of runs
-            if place not in PARKED_AT:
+    def is_draining(self, since_s: float) -> bool:
+        """Return whether a call that was sent after this time is in flight, or is being handled."""
+        for number, place in self.in_flight.items():  # no generator: there are thousands of runs
+            if place not in PARKED_AT and self._since_s.get(number, since_s) > since_s:
                 return self.repeatable and not self.over
         return self.scheduler.has_ready_callbacks and self.repeatable
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import copy_context
 from copy import deepcopy
@@ -106,6 +107,7 @@ class AgentServer(RunServer[LoopRun]):
         router = ServiceRouter(servers, inner, policy, itself)
         super().__init__(name, router, root, token, run_token)
         self.mode = mode
+        self._gave_up_s = -math.inf
         self._part = AgentPart(self._rollouts, saves_runs=mode == "export")
         self.app.routes[weights.STOP_CLOCKS] = Route(wire.Control, self._stop_clocks)
         self.app.routes[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, self._drain)
@@ -258,11 +260,18 @@ class AgentServer(RunServer[LoopRun]):
         """Return the ids of the rollouts whose calls a hold with drain="calls" still waits for."""
         if self.gate.holds_replies or self.mode == "restart_only":
             return []
+        # A call that one save stopped waiting for does not delay the next (H8).
+        since_s = self._gave_up_s if self.gate.skips_stragglers else -math.inf
         return sorted(
             run.rollout_id
             for run in self._rollouts.entries.values()
-            if isinstance(run, LoopRun) and run.is_draining
+            if isinstance(run, LoopRun) and run.is_draining(since_s)
         )
+
+    def give_up(self) -> None:
+        """Stop waiting for the calls in flight, in this hold and in later ones."""
+        self._gave_up_s = asyncio.get_running_loop().time()
+        super().give_up()
 
     async def _drain(self, message: wire.Drain) -> wire.Report:
         """Wait until the runs have paused, and return a report.

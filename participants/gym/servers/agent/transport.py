@@ -164,7 +164,12 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self._run, self._router = run, router
         self._addresses = AddressResolver(run, router)
         self._bodies, self._digests = Patcher(), BodyDigests()
+        self._known_bodies = 0  # `_bodies` has seen the requests up to this call
         self.calls = OutgoingCalls(run, gate, router)
+
+    @property
+    def has_calls_in_flight(self) -> bool:
+        return any(number > 0 for number in self._run.in_flight)
 
     def knows(self, url: httpx.URL) -> bool:
         """Return whether the URL belongs to a configured service."""
@@ -243,32 +248,33 @@ class JournalTransport(httpx.AsyncBaseTransport):
             self._run.scheduler.mark_unreplayable(
                 "makes a call from a task or thread that it did not start"
             )
-        self._run.scheduler.skip_missing_jobs()
         model, path = server == self._router.policy, route.decode("ascii")
         journal = self._run.journal
         expected = journal.entry(journal.issued + 1).digest if journal.unreplayed else ""
-        digest, patch = self._digests.digest(body, expected), self._patch_of(body)
+        kind = server, request.method, path, self._digests.digest(body, expected)
         try:
-            return journal.issue(server, request.method, path, digest, model=model, request=patch)
+            number = self._run.scheduler.number_for(*kind)
+            patch = self._patch_of(body, number or journal.issued + 1)
+            return journal.issue(*kind, model=model, request=patch, number=number)
         except ReplayMismatch as mismatch:
             refusal = self._run.diverge(str(mismatch))
             raise httpx.TransportError(str(refusal), request=request) from None
 
-    def _patch_of(self, body: bytes) -> Patch:
+    def _patch_of(self, body: bytes, number: int) -> Patch:
         """Encode a request body for the journal, as its difference from an earlier request.
 
         Return () if requests are not recorded, or if the call is being replayed. During a replay,
-        the recorded body is also decoded, because later requests are encoded relative to it.
+        the recorded bodies are also decoded, because later requests are encoded relative to them.
         """
         journal = self._run.journal
-        number = journal.issued + 1
-        if not journal.unreplayed:
-            if not self.records_requests:
-                return ()
-            return self._bodies.patch(number, journal.keys.mask(recorded_body(body)))
-        if patch := journal.entry(number).request:
-            self._bodies.text(number, without_excerpts(patch))
-        return ()
+        saved = journal.issued + journal.unreplayed
+        for earlier in range(self._known_bodies + 1, min(number, saved) + 1):
+            if patch := journal.entry(earlier).request:
+                self._bodies.text(earlier, without_excerpts(patch))
+        self._known_bodies = max(self._known_bodies, number)
+        if number <= saved or not self.records_requests:
+            return ()
+        return self._bodies.patch(number, journal.keys.mask(recorded_body(body)))
 
     # -- steps ---------------------------------------------------------------------------------
 
@@ -307,9 +313,10 @@ class JournalTransport(httpx.AsyncBaseTransport):
 
     def _issue_step(self, name: str, digest: str) -> Entry:
         """Return the step's journal entry, saved or new. A replay mismatch ends the run."""
-        self._run.scheduler.skip_missing_jobs()
+        kind = STEP, "DO", name, digest
         try:
-            return self._run.journal.issue(STEP, "DO", name, digest, model=False)
+            number = self._run.scheduler.number_for(*kind)
+            return self._run.journal.issue(*kind, model=False, number=number)
         except ReplayMismatch as mismatch:
             raise self._run.diverge(str(mismatch)) from None
 
@@ -326,6 +333,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         try:
             outcome: Reply | Failure = await reply
         except asyncio.CancelledError:
+            self._run.scheduler.stop_waiting(entry.number)
             self.calls.give_up(entry)
             raise
         finally:

@@ -195,7 +195,7 @@ class CallSender:
         journal = self._run.journal
         if server not in journal.revisions:
             return ""
-        entries = map(journal.entry, range(journal.issued, 0, -1))
+        entries = map(journal.entry, range(journal.issued + journal.unreplayed, 0, -1))
         last = next((e for e in entries if e.server == server and e.revision is not None), None)
         return chain_of(last.outcome if last else None)
 

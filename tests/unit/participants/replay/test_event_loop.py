@@ -29,7 +29,7 @@ def run(main: Coroutine[Any, Any, Any]) -> Any:
 class Opened:
     """A gate that is open."""
 
-    drained = False
+    holds_replies = False
 
 
 def scheduler() -> Scheduler:

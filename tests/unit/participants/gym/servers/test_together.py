@@ -131,16 +131,15 @@ async def test_a_server_started_after_the_restore_began_refuses_to_activate(tmp_
         assert code(answer) == (409, wire.INVALID_PHASE), kind
 
 
-async def test_a_slow_call_to_a_stateless_server_leaves_out_its_rollout(tmp_path):
-    """A stateless server has no session to leave out, and does not need to leave one out (H8)."""
+async def test_a_slow_call_to_a_stateless_server_does_not_leave_out_its_rollout(tmp_path):
     world, by = GymHarness(tmp_path, codec=None, mode="stateless"), fence(1)
     world.counter.open.clear()
     slow = world.start()
-    await until(lambda: world.upstream.asked and not world.agent.gate.part._is_idle("p7_g2"))
+    await until(lambda: any(2 in run.in_flight for run in world.agent._runs()))
     await world.prepare(by, straggler="start_over", timeout_s=0.0)
     await world.drain(by)
     saved = await world.commit(by)
-    assert saved["agent"].restarts == (wire.Restart("p7_g2", wire.NOT_PARKED),)
+    assert saved["agent"].continuations[0].last_committed_model_call_id == "call-1"
     await world.release(by)
     world.counter.open.set()
     assert (await slow).status_code == 200

@@ -120,7 +120,7 @@ CHANGES: list[tuple[dict[str, Any], str, int | None, int | None]] = [
         1,
     ),
     ({"act": in_sequence}, "waits where the saved run continued with POST tools/add", 1, 1),
-    ({"rest": no_sleep}, f"step {loops.__name__}.note without waiting for a timer", 1, 1),
+    ({"rest": no_sleep}, "", None, None),
     ({"rest": no_note}, f"a missing call: step {loops.__name__}.note", 1, 1),
     ({"rest": other_note}, f"other arguments for step {loops.__name__}.note", 1, 1),
     ({"turns": lambda _: 2, "end": just_return}, f"ends early, before {CHAT}", 3, 2),

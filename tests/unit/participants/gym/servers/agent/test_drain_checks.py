@@ -1,4 +1,4 @@
-"""A drain checks only the runs that may have changed, and still misses none (H5)."""
+"""What a drain waits for (H5)."""
 
 from __future__ import annotations
 
@@ -8,38 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 
-from quiesce.participants.gym.protocol import wire
 from tests.gym_world import (
-    TIMED,
     GymHarness,
-    code,
     drain,
     fence,
-    folder_of,
     prepare,
-    send,
     until,
 )
-
-
-async def test_commit_is_refused_if_the_drain_missed_a_busy_run(tmp_path, monkeypatch):
-    """Every run is checked again before anything is saved."""
-
-    world, by = GymHarness(tmp_path), fence(1)
-    world.counter.open.clear()
-    task = world.start()
-    await until(lambda: world.servers["resource"].live_runs())  # The run is waiting for a tool.
-    monkeypatch.setattr(world.agent, "blockers", list)
-    await world.ask("agent", "prepare", prepare(by))
-    assert (await world.ask("agent", "drain", drain(by))).quiet
-    (world.root / folder_of(by)).mkdir()
-    commit = wire.Commit(fence=by, folder=folder_of(by), **TIMED)
-    answer = await send(world.clients["agent"], "commit", commit)
-    assert code(answer) == (409, wire.BUSY)
-    assert "p7_g2" in answer.text
-    await world.release(by)
-    world.counter.open.set()
-    assert (await task).status_code == 200
 
 
 async def test_the_next_hold_waits_for_a_run_that_was_saved_during_a_model_call(tmp_path):

@@ -248,10 +248,7 @@ ASK = {"messages": [{"role": "user", "content": "hello"}]}
 
 
 @pytest.mark.parametrize("stuck", ["model", "tool", "code"])
-async def test_a_straggler_is_left_out_or_saved_at_its_last_turn(tmp_path, stuck):
-    """With straggler="start_over", a run that waits for the model is saved where it is. Any other
-    straggler is left out, and continues unharmed after the release (H5).
-    """
+async def test_a_straggler_is_saved_at_its_last_boundary(tmp_path, stuck):
     go = asyncio.Event()
 
     async def loop(task, http):
@@ -278,15 +275,8 @@ async def test_a_straggler_is_left_out_or_saved_at_its_last_turn(tmp_path, stuck
     for kind in ("policy", "agent", "resource"):
         assert (await world.ask(kind, "drain", drain(by))).quiet, kind
     saved = await world.commit(by)
-    if stuck == "model":
-        assert [line.rollout_id for line in saved["agent"].continuations] == ["p7_g2"]
-        assert saved["agent"].restarts == ()
-    else:
-        assert saved["agent"].continuations == ()
-        assert saved["agent"].restarts == (wire.Restart("p7_g2", wire.NOT_PARKED),)
-    if stuck == "tool":
-        assert saved["resource"].restarts == (wire.Restart("p7_g2", wire.NOT_PARKED),)
-        assert saved["resource"].revisions == {}
+    assert [line.rollout_id for line in saved["agent"].continuations] == ["p7_g2"]
+    assert saved["agent"].restarts == saved["resource"].restarts == ()
     for event in (go, world.upstream.open, world.counter.open):
         event.set()
     await asyncio.sleep(0)
@@ -320,29 +310,11 @@ async def test_later_saves_do_not_wait_again_for_the_same_hung_call(tmp_path):
     task = world.start()
     await until(lambda: "resource" in _places(world))
     assert await _save(world, 1, timeout_s=60.0) == ({"agent", "resource"}, [])
-    assert await _save(world, 2, timeout_s=0.0) == (set(), ["p7_g2"])
-    assert await _save(world, 3, timeout_s=60.0) == (set(), ["p7_g2"])
+    assert await _save(world, 2, timeout_s=0.0) == (set(), [])
+    assert await _save(world, 3, timeout_s=60.0) == (set(), [])
     world.counter.open.set()
     assert (await task).status_code == 200
     assert await _save(world, 4, timeout_s=60.0) == (set(), [])
-
-
-async def test_a_run_waiting_for_the_model_is_saved_once_its_tool_has_responded(tmp_path):
-    async def loop(task, http):
-        model = http.post("http://policy/v1/chat/completions", json=ASK)
-        await asyncio.gather(model, http.post("http://tools/add", json={"n": 1}))
-
-    world = GymHarness(tmp_path, loop)
-    world.upstream.open.clear()
-    world.counter.open.clear()
-    task = world.start()
-    await until(lambda: world.upstream.asked and {"model", "resource"} <= set(_places(world)))
-    assert await _save(world, 1, timeout_s=0.0) == (set(), ["p7_g2"])
-    world.counter.open.set()
-    await until(lambda: "resource" not in _places(world))
-    assert await _save(world, 2, timeout_s=0.0) == (set(), [])
-    world.upstream.open.set()
-    assert (await task).status_code == 200
 
 
 # -- calls with an unknown outcome ------------------------------------------------------------

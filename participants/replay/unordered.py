@@ -1,0 +1,182 @@
+"""Replays a run whose events cannot recur in order, because it waits for other runs (H25).
+
+Rollouts that share a semaphore, a pool or a polled flag wait at other points after a restore than
+before it. Such a replay is one more valid execution of the loop: each call gets the recorded reply
+to the same request, and seems to take no longer than it did.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Sequence
+
+from quiesce.participants.replay.run_clock import RunClock, Timer
+from quiesce.participants.rollouts.journal import (
+    REPLY,
+    TIMER,
+    Entry,
+    Event,
+    Journal,
+    ReplayMismatch,
+)
+
+Key = tuple[str, int]  # as `Event.key`
+SLACK_US = 10_000  # Each read advances a run's clock, so a timer may be due just after its event.
+
+
+class UnorderedReplay:
+    """Matches the rest of a journal to a run's calls by content, and chooses the run's events.
+
+    Args:
+        awaited: A live view of the numbers of the calls that the loop waits for.
+    """
+
+    def __init__(self, journal: Journal, clock: RunClock, awaited: Collection[int]) -> None:
+        self._journal = journal
+        self._clock = clock
+        self._awaited = awaited
+        self._events = journal.record().events
+        # The saved events that may still recur, by their position in the journal.
+        self._left = dict(list(enumerate(self._events))[journal.delivered :])
+        self._new_replies: list[Event] = []
+        self._is_reordered = False
+        self._took_us: dict[int, int] = {}
+        self._due_us = dict.fromkeys(
+            awaited, clock.elapsed_us()
+        )  # when each call ends at the latest
+        self._real_deadlines_s: dict[int, float] = {}  # by timer
+        began_us: list[int] = []
+        for position, event in enumerate(self._events):
+            began_us += [self._before_us(position)] * (event.issued - len(began_us))
+            if event.kind == REPLY:
+                self._took_us[event.number] = event.at_us - began_us[event.number - 1]
+                self._due_us[event.number] = event.at_us
+
+    def _before_us(self, position: int) -> int:
+        """Return the saved run's time when it began to wait for this event."""
+        return (self._events[position - 1] if position else self._journal.beginning).at_us
+
+    # -- calls ---------------------------------------------------------------------------------
+
+    def number_for(self, kind: Sequence[str], *, is_concurrent: bool) -> int | None:
+        """Return the number of a call, or None if it has to be the next one in the journal.
+
+        Only a run with several tasks or threads can reorder its calls, or make a new one early.
+
+        Raises:
+            ReplayMismatch: It is unclear which of several saved tool calls this one repeats.
+        """
+        journal = self._journal
+        equal = [entry for entry in journal.unclaimed() if entry.is_kind(*kind)]
+        number = equal[0].number if equal else journal.issued + journal.unreplayed + 1
+        if number != journal.issued + 1:
+            if not is_concurrent:
+                return None
+            self._is_reordered = True
+        if self._is_reordered and len(equal) > 1 and equal[0].call is None:
+            raise ReplayMismatch(
+                f"the loop makes its calls in another order, and call {number} cannot be told "
+                f"from call {equal[1].number}"
+            )
+        self._due_us[number] = self._clock.elapsed_us() + self._took_us.get(number, 0)
+        return number
+
+    def _awaited_calls(self) -> list[Entry]:
+        return [self._journal.entry(number) for number in self._awaited]
+
+    @property
+    def awaits_abandoned_call(self) -> bool:
+        return any(entry.abandoned for entry in self._awaited_calls())
+
+    @property
+    def awaits_open_call(self) -> bool:
+        return any(not (entry.outcome or entry.abandoned) for entry in self._awaited_calls())
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the loop has repeated every saved call, and seen it end as it did."""
+        owes_reply = any(event.kind == REPLY for event in self._left.values())
+        return not (self._journal.unreplayed or owes_reply or self.awaits_abandoned_call)
+
+    def finish(self) -> None:
+        """Bring the journal's events up to date, so that the run can record new ones."""
+        self._journal.delivered = len(self._events)
+        for event in self._new_replies:
+            self._journal.record_event(event)
+
+    # -- events --------------------------------------------------------------------------------
+
+    def next_event(self, arrived: Sequence[Key], *, has_busy_threads: bool) -> Event | None:
+        """Return the oldest saved event that can recur now, or else one that has `arrived`."""
+        issued = self._journal.issued
+        for position, saved in list(self._left.items()):
+            if saved.kind != REPLY and saved.issued < issued:
+                del self._left[position]  # The loop got past this point without waiting.
+            elif saved.issued > issued and has_busy_threads:
+                break  # A thread may be about to make the missing call.
+            elif (event := self._recurrence(position, arrived)) is not None:
+                del self._left[position]
+                self._journal.delivered = next(iter(self._left), len(self._events))
+                return event
+        for kind, number in arrived if not self.is_complete else ():
+            if kind != REPLY:
+                return self._event(kind, number, 0)
+            if number not in self._took_us:
+                self._new_replies.append(event := self._event(kind, number, 0))
+                return event
+        return None
+
+    def _recurrence(self, position: int, arrived: Sequence[Key]) -> Event | None:
+        """Return this run's counterpart of a saved event, or None if it has none yet."""
+        saved = self._events[position]
+        if saved.kind == REPLY:
+            due_us = self._due_us[saved.number]
+            return self._event(*saved.key, due_us) if saved.key in arrived else None
+        if saved.issued > self._journal.issued:
+            return None
+        at_us = self._clock.elapsed_us() + saved.at_us - self._before_us(position)
+        if saved.kind != TIMER:
+            return self._event(*saved.key, at_us) if saved.key in arrived else None
+        timer = min(self._clock.timers.values(), key=Timer.when, default=None)
+        if timer is not None and (is_due(timer, at_us) or self.awaits_abandoned_call):
+            return self._event(TIMER, timer.number, at_us)
+        return None
+
+    def next_sleep(self, real_s: float) -> tuple[float, Event] | None:
+        """Return when, in real time, a timer that the saved run lacked should fire, and its event.
+
+        A loop that polls needs those. Its time limits do not run, and its clock stays within the
+        saved run's, because it is waiting only in order to catch up.
+        """
+        now_us = self._clock.elapsed_us()
+        timers = {
+            number: timer
+            for number, timer in self._clock.timers.items()
+            if self.awaits_abandoned_call or not _is_time_limit(timer)
+        }
+        self._real_deadlines_s = deadlines_s = {
+            number: self._real_deadlines_s.get(number, real_s + timer.when() - now_us / 1e6)
+            for number, timer in timers.items()
+        }
+        if not timers:
+            return None
+        number = min(timers, key=deadlines_s.__getitem__)
+        at_us = min(int(timers[number].when() * 1e6), self._before_us(len(self._events)))
+        return deadlines_s[number], self._event(TIMER, number, at_us)
+
+    def _event(self, kind: str, number: int, at_us: int) -> Event:
+        """Return an event as close to this time as the calls in flight allow."""
+        now_us, wall_us = self._clock.now()
+        limits_us = [self._due_us[e.number] for e in self._awaited_calls() if not e.abandoned]
+        at_us = max(now_us, min([at_us, *limits_us]))
+        calls = self._journal.issued + self._journal.unreplayed
+        return Event(kind, number, calls, at_us, wall_us + at_us - now_us)
+
+
+def is_due(timer: Timer, at_us: int) -> bool:
+    return timer.when() * 1e6 <= at_us + SLACK_US
+
+
+def _is_time_limit(timer: Timer) -> bool:
+    callback = timer._callback  # type: ignore[attr-defined]
+    return isinstance(getattr(callback, "__self__", None), asyncio.Timeout)
