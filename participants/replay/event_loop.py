@@ -145,7 +145,8 @@ class RunAwareMixin(asyncio.BaseEventLoop):
             return super().create_task(coro, **options)
         task = RunTask(scheduler.next_number(), coro, loop=self, **options)
         if not scheduler.replayed.is_set():
-            scheduler.replay_tasks += (task,)
+            running = (other for other in scheduler.replay_tasks if not other.done())
+            scheduler.replay_tasks = (*running, task)
         return task
 
     def call_at(  # type: ignore[override]  # the callback arguments are untyped

@@ -238,7 +238,6 @@ class Scheduler(RunState):
         self.clock: RunClock = loop.run_clock(journal.beginning)
         self._numbers = itertools.count(1)
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
-        self._saved_reads = dict(journal.reads)
         self._main = self.new_clock_and_random(MAIN)
         self.jobs = ThreadJobs(self)
         _UNFINISHED.add(self)
@@ -270,7 +269,7 @@ class Scheduler(RunState):
 
     def new_clock_and_random(self, name: str) -> ClockAndRandom:
         """Create and register the clock and randomness of the main thread or of a named job."""
-        reads = self._saved_reads.get(name, Reads())
+        reads = Reads() if self._unordered else self.journal.reads.get(name, Reads())
         sources = ClockAndRandom(self.journal.beginning, name, self.clock.now, reads, self.seeded)
         sources.seed(self.journal.seed)
         self._clocks_and_random[name] = sources
@@ -278,6 +277,8 @@ class Scheduler(RunState):
 
     def save_reads(self) -> None:
         """Write the clock reads to the journal. Call this before the journal is copied."""
+        if self._unordered is not None:
+            return  # Until that replay ends, the journal's events are on the saved run's clock.
         for name, sources in list(self._clocks_and_random.items()):
             self.journal.reads[name] = sources.reads()
 
@@ -464,7 +465,6 @@ class Scheduler(RunState):
             self._on_mismatch(mismatch)
 
     def _begin_unordered(self) -> UnorderedReplay:
-        self._saved_reads = {}
         for sources in list(self._clocks_and_random.values()):
             sources.forget_saved_reads()
         self._unordered = UnorderedReplay(self.journal, self.clock, self._replies.keys())
@@ -523,6 +523,7 @@ class Scheduler(RunState):
                 delay_s = min(delay_s, sleep[0] - now_s)
                 event = sleep[1] if delay_s <= 1e-6 else None
         if event is not None and (pending_event := self._take(event.key)) is not None:
+            replay.record(event)
             self.clock.set_to(event)
             self._deliver(pending_event, event)
         else:

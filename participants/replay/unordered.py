@@ -8,6 +8,7 @@ to the same request, and seems to take no longer than it did.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import Collection, Sequence
 
 from quiesce.participants.replay.run_clock import RunClock, Timer
@@ -17,6 +18,7 @@ from quiesce.participants.rollouts.journal import (
     Entry,
     Event,
     Journal,
+    Reads,
     ReplayMismatch,
 )
 
@@ -38,7 +40,10 @@ class UnorderedReplay:
         self._events = journal.record().events
         # The saved events that may still recur, by their position in the journal.
         self._left = dict(list(enumerate(self._events))[journal.delivered :])
-        self._new_replies: list[Event] = []
+        # This run's events, and for each how many saved events were behind it by then.
+        self._delivered = list(self._events[: journal.delivered])
+        self._passed = list(range(1, journal.delivered + 1))
+        self._last_call = journal.issued
         self._is_reordered = False
         self._took_us: dict[int, int] = {}
         self._due_us = dict.fromkeys(
@@ -78,6 +83,7 @@ class UnorderedReplay:
                 f"the loop makes its calls in another order, and call {number} cannot be told "
                 f"from call {equal[1].number}"
             )
+        self._last_call = max(self._last_call, number)
         self._due_us[number] = self._clock.elapsed_us() + self._took_us.get(number, 0)
         return number
 
@@ -98,11 +104,20 @@ class UnorderedReplay:
         owes_reply = any(event.kind == REPLY for event in self._left.values())
         return not (self._journal.unreplayed or owes_reply or self.awaits_abandoned_call)
 
+    def record(self, event: Event) -> None:
+        self._delivered.append(event)
+        self._passed.append(self._journal.delivered)
+
     def finish(self) -> None:
-        """Bring the journal's events up to date, so that the run can record new ones."""
-        self._journal.delivered = len(self._events)
-        for event in self._new_replies:
-            self._journal.record_event(event)
+        """Replace the journal's events with this run's, so that all its times are on one clock."""
+
+        def renumber(old: int) -> int:
+            if old > len(self._events):
+                return old - len(self._events) + len(self._delivered)
+            return min(bisect_left([0, *self._passed], old), len(self._delivered))
+
+        self._journal.reads = dict.fromkeys(self._journal.reads, Reads())
+        self._journal.replace_events(self._delivered, renumber)
 
     # -- events --------------------------------------------------------------------------------
 
@@ -119,11 +134,8 @@ class UnorderedReplay:
                 self._journal.delivered = next(iter(self._left), len(self._events))
                 return event
         for kind, number in arrived if not self.is_complete else ():
-            if kind != REPLY:
+            if kind != REPLY or number not in self._took_us:
                 return self._event(kind, number, 0)
-            if number not in self._took_us:
-                self._new_replies.append(event := self._event(kind, number, 0))
-                return event
         return None
 
     def _recurrence(self, position: int, arrived: Sequence[Key]) -> Event | None:
@@ -168,9 +180,10 @@ class UnorderedReplay:
         """Return an event as close to this time as the calls in flight allow."""
         now_us, wall_us = self._clock.now()
         limits_us = [self._due_us[e.number] for e in self._awaited_calls() if not e.abandoned]
+        if self._last_call > self._journal.issued:
+            limits_us.append(now_us)  # A journal cannot say that a call began after a later one.
         at_us = max(now_us, min([at_us, *limits_us]))
-        calls = self._journal.issued + self._journal.unreplayed
-        return Event(kind, number, calls, at_us, wall_us + at_us - now_us)
+        return Event(kind, number, self._last_call, at_us, wall_us + at_us - now_us)
 
 
 def is_due(timer: Timer, at_us: int) -> bool:

@@ -602,6 +602,16 @@ class Journal:
         self.delivered += 1
         self.version = next(_VERSIONS)
 
+    def replace_events(self, events: list[Event], renumber: Callable[[int], int]) -> None:
+        """Replace all events with delivered ones. `renumber` converts a count of the old ones."""
+        untrack(*events)
+        self._events = events
+        self.delivered = len(events)
+        self.forks = tuple(fork._replace(event=renumber(fork.event)) for fork in self.forks)
+        for at, handover in enumerate(self.handovers[:]):  # Threads may be appending.
+            self.handovers[at] = handover._replace(delivered=renumber(handover.delivered))
+        self.version = next(_VERSIONS)
+
     # -- views ---------------------------------------------------------------------------------
 
     def record(self) -> Record:
