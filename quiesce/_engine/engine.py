@@ -12,6 +12,7 @@ from attrs import evolve
 from quiesce._engine.estimate import Estimate, Estimator
 from quiesce._engine.failures import FailureCounter, warn_if_skipped
 from quiesce._engine.preemption import Notice, NoticePoller, Preemption
+from quiesce._monitoring.overdue import OverdueWarning
 from quiesce._monitoring.watch import StatusReporter
 from quiesce.fsm.ports import config as durations
 from quiesce.fsm.ports.config import Duration, EngineConfig
@@ -65,6 +66,8 @@ class Engine(SnapshotEngine):
         self._failures = FailureCounter(config.max_consecutive_failures)
         self.observer = self._watch = StatusReporter(self)
         self._estimator = Estimator(getattr(store, "root", None))
+        self._overdue = OverdueWarning(self, self._watch)
+        self.listen(self._overdue.note)
         self.listen(self._failures.note)
         self.listen(self._estimator.note)
         self._timer_runs = False
@@ -92,11 +95,14 @@ class Engine(SnapshotEngine):
         self._timer_runs = True
         try:
             async with asyncio.TaskGroup() as group:
-                timer = group.create_task(self._save_periodically())
+                timers = [group.create_task(self._save_periodically())]
+                if self.config.snapshot_attempt_interval_s is not None:
+                    timers.append(group.create_task(self._overdue.watch()))
                 try:
                     yield
                 finally:
-                    timer.cancel()
+                    for timer in timers:
+                        timer.cancel()
         finally:
             self._timer_runs = False
 

@@ -58,6 +58,7 @@ class CostTracker:
         self._write = write
         self._progress_task: asyncio.Task[None] | None = None
         self._snapshot: str | None = None  # the last snapshot that was saved or restored
+        self._saved_ended_turns = 0
         # The previous process's note, until this process has restored or saved.
         self._inherited: LocalProgress | None = None
         # The trace of a save that still holds its rollouts, and the seconds counted for it so far.
@@ -76,6 +77,17 @@ class CostTracker:
     def waiting(self) -> Waiting:
         """Return the rollouts that cannot continue because a server is down or unreachable."""
         return Waiting() if self._controller is None else self._controller.waiting()
+
+    def unsaved_work(self) -> str:
+        """Describe the work that the last snapshot may lack, or return "" if there is none."""
+        counts = {
+            "running rollout": len(self._controller.ledger.sent()) if self._controller else 0,
+            "finished rollout turn": self.costs.ended_turns - self._saved_ended_turns,
+            "recorded call": sum(each.unsaved_calls() for each in self._local),
+        }
+        return " and ".join(
+            f"{count} {noun}{'s' * (count > 1)}" for noun, count in counts.items() if count > 0
+        )
 
     def take_over(self, note: CostRecord, local: LocalProgress) -> None:
         """Continue from the costs and unsaved progress that the previous trainer recorded."""
@@ -96,6 +108,7 @@ class CostTracker:
             self._count_local_loss(outcome.snapshot)
         if isinstance(outcome, Saved | Restored):
             self._snapshot, self._inherited = outcome.snapshot, None
+            self._saved_ended_turns = self.costs.ended_turns
         has_rollouts = self._controller is not None or self._local
         if has_rollouts and (self._progress_task is None or self._progress_task.done()):
             self._progress_task = asyncio.create_task(self._write_progress_periodically())

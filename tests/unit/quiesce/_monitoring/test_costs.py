@@ -234,3 +234,18 @@ def test_a_scrape_does_not_need_the_engines_thread(tmp_path: Path) -> None:
     engine.close()
     held_s = registry.get_sample_value("quiesce_run_held_seconds_total", {"cause": "save"})
     assert held_s == round(saved.pause_s, 6)
+
+
+def test_work_is_at_risk_until_it_has_finished_and_been_saved(tmp_path: Path) -> None:
+    async def main() -> None:
+        trainer = await Counted(tmp_path).begin()
+        unsaved_work = trainer.engine.observer.accounts.unsaved_work
+        await asyncio.sleep(MODEL_S / 2)
+        await save(trainer)
+        assert unsaved_work().startswith(f"{GROUP} running")
+        await trainer.working
+        assert unsaved_work().startswith(f"{GROUP * TURNS} finished")
+        await save(trainer)
+        assert not unsaved_work()
+
+    run(main(), seed=1)
