@@ -17,7 +17,9 @@ PREEMPTED = "save_before() needed the time"
 
 MIN_INTERVAL_S = 1.0
 CREDIT_S = 60.0  # the longest stretch of cheap saves that pays for a later, expensive one
-GROWTH = 8.0  # relative to the longest recent interval
+GROWTH = 2.0  # relative to the longest recent interval
+RECENT_SAVES = 30
+OUTLIERS = 2  # A stalled process can delay the save that meets it, and the next one.
 
 
 def now_s() -> float:
@@ -88,6 +90,18 @@ class SaveBudget:
         return now_s() + shares_s[step] if step in shares_s else self.deadline_s(step)
 
 
+class _OutlierFilter:
+    """Limits a measurement to what recurs, since a single accident predicts nothing."""
+
+    def __init__(self) -> None:
+        self._recent = deque([0.0] * OUTLIERS, maxlen=RECENT_SAVES)
+
+    def limit(self, value: float) -> float:
+        """Record the value, and cap it at the largest recent one that is not an outlier."""
+        self._recent.append(value)
+        return min(value, sorted(self._recent, reverse=True)[OUTLIERS])
+
+
 class AutoInterval:
     """Chooses the time from the end of one periodic save to the start of the next.
 
@@ -102,15 +116,19 @@ class AutoInterval:
         self._share, self._max_s = config.max_lost_share, config.max_backoff_s
         self.interval_s = min(MIN_INTERVAL_S, self._max_s)
         self._paid_at_s = now_s
+        self._costs = _OutlierFilter()
+        self._durations = _OutlierFilter()
         self._recent = deque([(now_s, self.interval_s)])  # when each interval began, and its length
 
     def update(self, outcome: SaveOutcome, now_s: float) -> None:
         """Choose the next interval, after a save that has just ended."""
+        took_s = 0.0
+        owed_s = max(self._paid_at_s - now_s, -CREDIT_S)
+        if not isinstance(outcome, Skipped):
+            took_s = self._durations.limit(sum(outcome.phases.values()))
+            owed_s += self._costs.limit(lost_s(outcome)) / self._share
         # A slow store costs released rollouts nothing, but it still needs idle time between saves.
-        took_s = 0.0 if isinstance(outcome, Skipped) else sum(outcome.phases.values())
-        owed_s = max(self._paid_at_s - now_s, -CREDIT_S) + lost_s(outcome) / self._share
-        # It shrinks slowly, because the next save may meet the same slow tool.
-        wanted_s = max(MIN_INTERVAL_S, owed_s, took_s, self.interval_s / 2)
+        wanted_s = max(MIN_INTERVAL_S, owed_s, took_s)
         self.interval_s = min(wanted_s, self._max_s, GROWTH * self._longest_recent_s(now_s))
         self._paid_at_s = now_s + min(owed_s, self.interval_s)  # what the limits cut off is waived
         self._recent.append((now_s, self.interval_s))

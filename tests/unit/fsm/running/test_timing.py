@@ -9,9 +9,19 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from quiesce import Attempt, Config, Engine, MemoryStore, Participant, Restore, Saved
+from quiesce import (
+    Attempt,
+    Config,
+    Engine,
+    Fault,
+    MemoryParticipant,
+    MemoryStore,
+    Participant,
+    Restore,
+    Saved,
+)
 from quiesce._monitoring.status import status_lines
-from quiesce.fsm.running.timing import now_s
+from quiesce.fsm.running.timing import AutoInterval, now_s
 from quiesce.metrics import Metrics
 from quiesce.participants.testing.virtual_time import run
 
@@ -103,26 +113,32 @@ def test_precopy_time_is_weighted_by_the_same_waiting_share_as_the_pause():
     run(main())
 
 
-def test_one_slow_save_delays_the_next_ones_by_seconds():
+@pytest.mark.parametrize(
+    ("slow_saves", "intervals_s"), [(1, [1, 1]), (2, [1, 1, 1]), (4, [1, 1, 2, 4, 1])]
+)
+@pytest.mark.parametrize("fault", [Fault.late(10), Fault.hang()], ids=["slow", "failed"])
+def test_the_interval_grows_only_while_saves_stay_slow(fault, slow_saves, intervals_s):
     async def main():
-        job = IntervalHarness(fleet := Fleet(0.001))
-        async with job.engine.running():
-            await job.gaps_s(5.5)
-            fleet.pause_s = 60
-            await job.gaps_s(1)
-            fleet.pause_s = 0.001
-            assert await job.gaps_s(76) == pytest.approx([61, 8, 4, 2, 1, 1], abs=0.01)
+        participant = MemoryParticipant()
+        engine = Engine(Config(), MemoryStore(), [participant])
+        auto = AutoInterval(engine.config, now_s())
+        for number, interval_s in enumerate(intervals_s):
+            participant.work("a turn")
+            participant.fault("drain", fault if number < slow_saves else None)
+            auto.update(await engine.save(), now_s())
+            assert auto.interval_s == interval_s
+            await asyncio.sleep(interval_s)
 
     run(main())
 
 
-def test_cheap_saves_offset_one_slightly_expensive_save():
+def test_cheap_saves_offset_a_few_slightly_expensive_saves():
     async def main():
         job = IntervalHarness(fleet := Fleet(0.1, 0.0))
         async with job.engine.running():
-            await job.gaps_s(30)
+            await job.gaps_s(60)
             fleet.waiting = 1.0
-            await job.gaps_s(1.1)
+            await job.gaps_s(3.3)
             fleet.waiting = 0.0
             assert max(await job.gaps_s(10)) == pytest.approx(1.1)
 
@@ -141,14 +157,16 @@ def test_lost_time_stays_within_the_share_when_some_saves_wait_for_a_slow_tool()
     async def main():
         job = IntervalHarness(fleet := Unlucky(0))
         async with job.engine.running():
+            await job.gaps_s(HOUR_S / 4)
+            fleet.lost_s = 0.0
             await job.gaps_s(HOUR_S)
-        assert 0.004 < fleet.lost_s / HOUR_S < 0.01
+        assert fleet.lost_s / HOUR_S == pytest.approx(0.01, rel=0.06)
 
     run(main())
 
 
 @pytest.mark.parametrize(
-    ("release_at", "slow_gap_s", "back_s"), [("cut", 40, 80), ("publish", 320, 480)]
+    ("release_at", "slow_gap_s", "back_s"), [("cut", 40, 80), ("publish", 320, 340)]
 )
 def test_the_interval_grows_on_a_slow_store_and_shrinks_when_the_store_recovers(
     release_at, slow_gap_s, back_s
@@ -158,7 +176,7 @@ def test_the_interval_grows_on_a_slow_store_and_shrinks_when_the_store_recovers(
         async with job.engine.running():
             await job.gaps_s(10)
             job.store.upload_s = 20
-            assert (await job.gaps_s(5 * slow_gap_s))[-1] == pytest.approx(slow_gap_s, rel=0.01)
+            assert (await job.gaps_s(8 * slow_gap_s))[-1] == pytest.approx(slow_gap_s, rel=0.01)
             job.store.upload_s = 0
             assert (await job.gaps_s(back_s))[-1] == pytest.approx(1, rel=0.01)
 
