@@ -71,6 +71,8 @@ class Engine(SnapshotEngine):
         self.listen(self._failures.note)
         self.listen(self._estimator.note)
         self._timer_runs = False
+        # Inside `until_preempted`: its state, and an event that is set once its block is cancelled.
+        self._preemption: tuple[Preemption, asyncio.Event] | None = None
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -197,16 +199,37 @@ class Engine(SnapshotEngine):
                 left, or None if there is no notice. The default is SIGTERM with 30 s of grace.
         """
         poller = NoticePoller(notices, self.save_before, self.participants)
+        cancelled = asyncio.Event()
+
+        def cancel_block() -> None:
+            block.reschedule(0)
+            # The timeout fires in the loop's next iteration, and the block must learn of it first.
+            asyncio.get_running_loop().call_soon(cancelled.set)
+
         with poller.catching():
+            outer = self._preemption
+            self._preemption = poller.preemption, cancelled
             try:
-                async with (
-                    asyncio.timeout(None) as block,
-                    poller.watching(lambda: block.reschedule(0)),
-                ):
+                async with asyncio.timeout(None) as block, poller.watching(cancel_block):
                     yield poller.preemption
             except TimeoutError:
                 if not block.expired():
                     raise
+            finally:
+                self._preemption = outer
+                cancelled.set()
+
+    async def _end_background_hold(self) -> None:
+        """Cancel an operation that follows a preemption's last save, along with the block.
+
+        It would otherwise be refused as a misuse, because that save keeps rollouts paused.
+        """
+        if self._preemption is not None and self._held is not None:
+            preemption, cancelled = self._preemption
+            if preemption.outcome is not None:
+                await cancelled.wait()
+                raise asyncio.CancelledError
+        await super()._end_background_hold()
 
     def listen(self, listener: Callable[[Outcome], None]) -> None:
         """Call `listener` on the event loop with the outcome of each save, pause and restore."""

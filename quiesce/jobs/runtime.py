@@ -13,7 +13,7 @@ from quiesce._engine.engine import Engine
 from quiesce._engine.preemption import Notice, Signal
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.importing import missing_extra
-from quiesce.fsm.ports.outcome import Anchor
+from quiesce.fsm.ports.outcome import Anchor, PauseFailed, Unavailable
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import Store
 from quiesce.jobs.cluster.parts import ClusterDataPlanePart
@@ -159,4 +159,7 @@ async def _saving(engine: Engine, notices: Sequence[Notice]) -> AsyncIterator[No
         if not finished:
             raise Preempted(preemption.outcome)
         return
+    if isinstance(error, PauseFailed | Unavailable) and preemption.noticed:
+        # The last save interrupts a pause, and servers may have got the same signal.
+        raise Preempted(preemption.outcome) from error
     raise error

@@ -35,6 +35,9 @@ async def paused_for_weights(
                 active = await stack.enter_async_context(pause)
                 break
             except PauseFailed as failed:
+                if failed.outcome.cause.detail == PREEMPTED:
+                    # Giving way to an urgent save does not use up the time that rollouts get.
+                    end_s = now_s() + left_s + RETRY_DELAY_S
                 left_s = end_s - now_s() - RETRY_DELAY_S
                 if left_s <= 0 or not _is_temporary(failed.outcome.cause):
                     raise
