@@ -28,6 +28,7 @@ from benchmarks.report import Report, Section, machine
 from benchmarks.rows import cuts, top_logprobs
 from benchmarks.saves import growth
 from benchmarks.scale_out import scale_out
+from benchmarks.slow_tools import slow_tools
 from benchmarks.tables import Table
 from benchmarks.trainer import MEMORY, TRANSFER_QUEUE
 from benchmarks.waits import waits
@@ -36,19 +37,23 @@ from benchmarks.workload import Shape
 from quiesce.demo import local_ray
 from quiesce.demo.processes import raise_on_first_signal
 
-DEFAULT_SECTIONS = ("job", "long-turn", "peers", "job-on-ray")
+DEFAULT_SECTIONS = ("job", "slow-tools", "long-turn", "peers", "job-on-ray")
 NEEDED = ("transfer_queue", "dbos", "langgraph")
-SIZES = {"rollouts": 256, "turns": 50, "tokens": 100_000, "call_s": 1.0}
+SIZES = {"rollouts": 256, "turns": 50, "tokens": 100_000, "call_s": 1.0, "time_scale": 1.0}
+SLOW_TURNS = 30  # enough that no rollout with slow tools ends before the last kill
 PEER_ROLLOUTS, GROUP_SIZE = 32, 8
 
 Sections = Mapping[str, Callable[[], Awaitable[list[Table]]]]
 
 
-def sections_of(*, rollouts: int, turns: int, tokens: int, call_s: float) -> Sections:
+def sections_of(
+    *, rollouts: int, turns: int, tokens: int, call_s: float, time_scale: float
+) -> Sections:
     shape = Shape(rollouts, turns, GROUP_SIZE, waiting_groups=max(1, rollouts // GROUP_SIZE // 8))
     few = evolve(shape, rollouts=min(rollouts, PEER_ROLLOUTS), waiting_groups=0)
     return {
         "job": lambda: reference_job(shape, MEMORY),
+        "slow-tools": lambda: slow_tools(evolve(few, turns=SLOW_TURNS), time_scale),
         "long-turn": lambda: long_turn(tokens),
         "peers": lambda: compare(few, CONTENDERS, call_s, repeats=5),
         "job-on-ray": lambda: reference_job(shape, TRANSFER_QUEUE),
@@ -86,6 +91,7 @@ def parsed(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Section
     add("--turns", type=int, metavar="N", help="their turns, of 600 tokens each")
     add("--tokens", type=int, metavar="N", help="the length of the rollout of long-turn")
     add("--call-s", type=float, metavar="S", help="the peers' model calls in the runs with kills")
+    add("--time-scale", type=float, metavar="X", help="multiplies the durations of slow-tools")
     add("--json", type=Path, metavar="FILE", help="also write the results here")
     add("--record", action="store_true", help="replace these sections' figures in the manual")
     parser.set_defaults(**SIZES)
@@ -97,6 +103,8 @@ def parsed(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Section
         parser.error(f"--rollouts must be a multiple of the group size, {GROUP_SIZE}.")
     if given.turns < 5 or given.tokens <= 500 * (MEASURED_TURNS + 1):
         parser.error("--turns must be at least 5, and --tokens at least 6000.")
+    if not 0 < given.time_scale <= 100:
+        parser.error("--time-scale must be above 0, and at most 100.")
     chosen = given.only or (names if given.full else DEFAULT_SECTIONS)
     return given, {name: run for name, run in sections_of(**sizes).items() if name in chosen}
 

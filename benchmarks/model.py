@@ -99,10 +99,14 @@ class Model:
         if turn >= self._held_from:
             self._held.append((turn, released := asyncio.Event()))
             await released.wait()
-        if self.call_s:
-            await asyncio.sleep(self.call_s * random.Random(f"{rollout} {turn}").uniform(0.5, 1.5))
+        await self.generate(rollout, turn)
         body = self.reply(rollout, turn, with_ids=request.get("return_token_ids", False))
         await Response(body, media_type="application/json")(scope, receive, send)
+
+    async def generate(self, rollout: int, turn: int) -> None:
+        """Wait for as long as this call takes."""
+        if self.call_s:
+            await asyncio.sleep(self.call_s * random.Random(f"{rollout} {turn}").uniform(0.5, 1.5))
 
     def reply(self, rollout: int, turn: int, *, with_ids: bool) -> bytes:
         script = Script(self._shape, rollout)

@@ -15,7 +15,11 @@ from benchmarks.report import Report
 
 REFERENCE = Path(__file__).with_name("reference.json")
 DOCS = Path(__file__).parents[1] / "docs"
-PAGES = [DOCS / "reference" / "performance.md", DOCS / "contributing" / "benchmarks.md"]
+PAGES = [
+    DOCS / "reference" / "performance.md",
+    DOCS / "contributing" / "benchmarks.md",
+    DOCS.parent / "README.md",
+]
 _BLOCK = re.compile(r"(<!-- benchmarks:(\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 

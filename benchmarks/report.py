@@ -15,7 +15,14 @@ from attrs import frozen
 
 from benchmarks.goals import GOALS, HEADLINES
 from benchmarks.tables import Table, cell
-from benchmarks.targets import RATIO_COLUMNS, TARGET_COLUMNS, ratios, targets
+from benchmarks.targets import (
+    RATIO_COLUMNS,
+    SUMMARY_COLUMNS,
+    TARGET_COLUMNS,
+    ratios,
+    summary,
+    targets,
+)
 
 PAGE_COLUMNS = 100
 SIZE = "{rollouts} live rollouts of {turns} turns and {tokens:,} tokens, and {waiting} finished:"
@@ -76,7 +83,7 @@ class Report:
     def text(self) -> str:
         """Return what a run prints."""
         blocks = self.markdown()
-        names = ("size", "targets", "ratios", "goals", "tables", "machines")
+        names = ("summary", "size", "targets", "ratios", "goals", "tables", "machines")
         return "\n\n".join(blocks[name] for name in names if blocks[name])
 
     def markdown(self) -> dict[str, str]:
@@ -98,7 +105,10 @@ class Report:
         ]
         machines = [(f"`{name}`", section.machine) for name, section in self.sections.items()]
         peers = [table for table in self.tables if table.kind.startswith("peer ")]
+        slow = [table for table in self.tables if table.kind.startswith("slow ")]
         return {
+            "summary": _grid(SUMMARY_COLUMNS, summary(self.tables)),
+            "slow": "\n\n".join(map(_body, slow)),
             "machine": f"Machine: {machines[0][1]}.",
             "machines": _grid(("Section", "Machine"), machines),
             "size": next(

@@ -22,6 +22,25 @@ class Layout:
 
 
 LAYOUTS = {
+    "slow costs": Layout(
+        "Slow tools: cost of saving",
+        "{rollouts} rollouts play for {seconds:g} s. Model calls take {model_s:g} s on average. "
+        "Tool calls take {min_s:g} to {max_s:g} s, with a median of {median_s:g} s. `new_weights` "
+        "is the longest wait of {updates} later updates, which let model calls in flight finish.",
+        (
+            *("tool", "throughput lost %", "saves", "median pause ms", "longest pause ms"),
+            "new_weights s",
+        ),
+    ),
+    "slow kills": Layout(
+        "Slow tools: cost of a kill",
+        "The calls that run again after SIGKILL, and the seconds that they had run before it. "
+        "Means per rollout, over {kills} kills.",
+        (
+            *("tool", "finished model calls", "model s", "finished tool calls", "tool s"),
+            *("calls in flight", "in flight s"),
+        ),
+    ),
     "job saves": Layout(
         "Reference job: saves",
         "{rollouts} live rollouts of {turns} turns and {tokens:,} tokens, and {waiting} finished "

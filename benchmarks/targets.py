@@ -19,8 +19,37 @@ COMPARED = (  # heading, table, column
     ("Recovery CPU", "peer kills", "recovery CPU s"),
 )
 RATIO_COLUMNS = ("quiesce / peer", *(heading for heading, *_ in COMPARED))
+SUMMARY_COLUMNS = ("`Job` with slow tools", "Target", "Tool with a codec", "Replayed tool")
+MAX_LOST_PERCENT = 1
+MAX_REDONE_S = 2
 
 Row = tuple[str, ...]
+
+
+def summary(tables: Sequence[Table]) -> list[Row]:
+    """Return the headline figures, with a column for each kind of tool, if they were measured."""
+    records = {table.kind: table.records() for table in tables}
+    if "slow costs" not in records:
+        return []
+    kills = records["slow kills"]
+
+    def row(name: str, values: list[float], unit: str, limit: float | None = None) -> Row:
+        cells = [
+            cell(round(value, 2))
+            + unit
+            + ("" if limit is None or value <= limit else ", **missed**")
+            for value in values
+        ]
+        return name, "" if limit is None else f"{limit}{unit}", *cells
+
+    lost = [each["throughput lost %"] for each in records["slow costs"]]
+    finished_s = [each["model s"] + each["tool s"] for each in kills]
+    return [
+        row("Throughput lost, against no quiesce", lost, "%", MAX_LOST_PERCENT),
+        row("Finished work redone after SIGKILL, per rollout", finished_s, " s", MAX_REDONE_S),
+        row("The model's part of that", [each["model s"] for each in kills], " s"),
+        row("Also redone: the call in flight", [each["in flight s"] for each in kills], " s"),
+    ]
 
 
 def targets(tables: Sequence[Table]) -> list[Row]:

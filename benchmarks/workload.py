@@ -182,10 +182,14 @@ class Shells:
             return
         request = Request(scope, receive)
         body, rollout = await request.json(), request.headers[wire.ROLLOUT]
+        await self.work_on(body["command"])
         shell = Shell(body["tokens"], self._files.get(rollout))
         output = shell.run(body["command"])
         self._files[rollout] = shell.files
         await JSONResponse(output)(scope, receive, send)
+
+    async def work_on(self, command: str) -> None:
+        """Wait for as long as the command takes, which by default is no time."""
 
     def export_session(self, rollout_id: str) -> dict[str, str]:
         return self._files.get(rollout_id, {})

@@ -20,7 +20,8 @@ from tests.docs.snippets import commands, prints_as_said, snippets
 @pytest.mark.parametrize("page", pages.PAGES, ids=lambda page: page.name)
 def test_a_page_matches_the_reference_run(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
-    assert pages.reference().sections["job"].machine in text
+    assert "<!-- benchmarks:" in text
+    assert page.name == "README.md" or pages.reference().sections["job"].machine in text
     assert text == pages.rendered(page), "run `python -m benchmarks.pages`"
 
 
@@ -59,7 +60,7 @@ def test_recording_a_section_keeps_the_others(
     assert "| 4.25 ms | met |" in pages.PAGES[0].read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("options", ["--rollouts 16", "--only job --turns 10"])
+@pytest.mark.parametrize("options", ["--rollouts 16", "--only job --turns 10", "--time-scale 0.1"])
 def test_a_smaller_run_cannot_be_recorded(options: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         runner.parsed(["--record", *options.split()])

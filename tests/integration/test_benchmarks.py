@@ -14,7 +14,16 @@ from benchmarks.peers.compare import JOB, LOCAL, Contender, compare, redone
 from benchmarks.reference_job import long_turn, reference_job
 from benchmarks.saves import growth
 from benchmarks.scale_out import scale_out
-from benchmarks.targets import targets
+from benchmarks.slow_tools import (
+    MODEL,
+    TOOL,
+    CallId,
+    Span,
+    slow_tools,
+    throughput_lost,
+    work_redone,
+)
+from benchmarks.targets import summary, targets
 from benchmarks.trainer import MEMORY
 from benchmarks.weights import weight_updates
 from benchmarks.workload import Script, Shape, check_rows
@@ -27,6 +36,10 @@ class TestSections:
         tables = [*await reference_job(shape, MEMORY), *await long_turn(6000)]
         assert len(targets(tables)) == 9
         assert all(save["MB"] > shape.floor_bytes / 2e6 for save in tables[0].records())
+
+    async def test_slow_tools_give_the_right_rows_and_fill_the_summary(self) -> None:
+        shape = Shape(rollouts=2, turns=30, group_size=2, waiting_groups=0)
+        assert [len(row) for row in summary(await slow_tools(shape, scale=0.01))] == [4] * 4
 
     @pytest.mark.parametrize("ours", [LOCAL, JOB], ids=lambda ours: ours.module)
     async def test_a_contender_gives_the_right_rows_after_kills(self, ours: Contender) -> None:
@@ -59,6 +72,19 @@ def test_a_turn_counts_as_redone_only_if_it_was_finished() -> None:
     before = [Call(rollout, turn, 1.5 * turn) for turn in range(5) for rollout in (0, 1)]
     after = [Call(0, 4, 10.0), Call(1, 2, 10.0), Call(1, 3, 11.0), Call(0, 5, 11.0)]
     assert redone(before, after) == ((0 + 2) / 2, (0 + 3.0) / 2)
+
+
+def test_throughput_is_compared_on_the_calls_that_both_runs_made() -> None:
+    plain = {CallId(MODEL, 0, turn): Span(99 * turn, 0) for turn in range(5)}
+    job = {CallId(MODEL, 0, turn): Span(7 + 100 * turn, 0) for turn in range(3)}
+    assert throughput_lost(plain, job) == pytest.approx(0.01)
+
+
+def test_redone_work_separates_the_model_the_tool_and_calls_in_flight() -> None:
+    calls = [CallId(kind, 0, turn) for turn in range(3) for kind in (MODEL, TOOL)]
+    before = dict(zip(calls, [Span(0, 5), Span(5, 13), Span(13, 17), Span(17, 60)], strict=False))
+    after = dict.fromkeys(calls[1:], Span(30, 30))
+    assert work_redone(before, 20, after) == (1, 4, 1, 8, 1, 3)
 
 
 def test_check_rows_requires_exactly_one_row_for_each_rollout() -> None:
