@@ -17,7 +17,7 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import left_out
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.participants.gym.protocol import branching, placement, wire
-from quiesce.participants.gym.protocol.recovery import Outlook
+from quiesce.participants.gym.protocol.recovery import LAGGING, Outlook
 
 _NAME = attrgetter("rollout_id")
 _RECOVERABLE = (wire.REVISION_MISMATCH, wire.LINEAGE_LOST)
@@ -225,8 +225,10 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     for code, rollouts in _contradictions(reports, out, ledgers=ledgers).items():
         out |= dict.fromkeys(rollouts, code)
     losses = any(outlook.losses for outlook in outlooks)
-    # A branch that is not aligned yet is saved as a run to be recovered (B3).
-    recover = _recoverable(reports, out) if losses or _is_aligning(reports) else []
+    # A branch that is not aligned yet is saved as a run to be recovered (B3), and so is a rollout
+    # whose session is saved without its last calls (H24).
+    lags = any(report.counts.get(LAGGING) for report in reports.values())
+    recover = _recoverable(reports, out) if losses or lags or _is_aligning(reports) else []
     for name in recover:
         del out[name]
     displaced = sorted(set[str]().union(*(outlook.displaced for outlook in outlooks)))

@@ -21,8 +21,10 @@ from starlette.responses import Response
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
+from quiesce.fsm.tables import hold
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
+from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.servers.hold.gate import GateView, ServerGate
 from quiesce.participants.gym.servers.hold.part import Part, PartExport, Read
 from quiesce.participants.gym.servers.hold.recovery_cache import RecoveryCache
@@ -89,8 +91,8 @@ class ResourceServer(Part[ResourceSession]):
             no effects elsewhere. "stateless" is for apps that keep nothing between calls.
             "restart_only", the default without a codec, makes rollouts that used the server start
             over after a restore.
-        isolation: Pass "shared" if sessions influence each other. Then no session can be left out
-            of a snapshot or moved to another replica.
+        isolation: Pass "shared" if sessions influence each other. Then a save waits for the
+            running calls, and no session can be left out of it or moved to another replica.
         format_version: The version of the saved sessions. A snapshot of another one is refused.
         reads: The paths whose requests change nothing.
         forkable: Declares that the app finds a session by the header `x-quiesce-rollout` alone, not
@@ -139,7 +141,7 @@ class ResourceServer(Part[ResourceSession]):
         self._sessions = TrackedDict[ResourceSession]()
         shared = self.isolation == "shared"
         self._part = saved.SessionsPart(self._sessions, self._protocols, self.mode, shared=shared)
-        self._left_out: dict[str, object] = {}  # the call that each left-out rollout is stuck in
+        self._overdue: dict[str, object] = {}  # by rollout, the call that a hold gave up on
         self._staged = {}
         self._calls, self._reply_cache = CallTracker(), ReplyCache()
         self._calls_without_rollout = 0  # number of calls in flight that belong to no rollout
@@ -296,18 +298,36 @@ class ResourceServer(Part[ResourceSession]):
             # A recovered run gets the cached response (L4).
             if cached := self._reply_cache.get(rollout_id, identity.request_id, str(identity)):
                 return to_response(cached)
+            if answer := self._saved_response(rollout_id, session, identity):
+                return to_response(at_revision(answer.reply, answer.revision))
             session.check_state(identity.revision, identity.chain)
             session.answers.pop(identity.request_id, None)  # the lost run may have used this id
         scope = self._scope(rollout_id, session, request)
-        await self._replay_requests(rollout_id, session, scope)
-        if request.scope["path"] in self._reads:
+        with self._part.pinning(rollout_id, session):
+            await self._replay_requests(rollout_id, session, scope)
+            if request.scope["path"] not in self._reads:
+                return to_response(await self._mutate(rollout_id, session, identity, scope, body))
             # A restarted server must not respond from an empty session.
             session.check_state(identity.revision, identity.chain)
             reply, _ = await call_buffered(self._app(rollout_id), scope, body)
-            reply = at_revision(with_chain(reply, session.chain), session.revision)
-            self._reply_cache.put(rollout_id, identity.request_id, str(identity.on(session)), reply)
-            return to_response(reply)
-        return to_response(await self._mutate(rollout_id, session, identity, scope, body))
+        reply = at_revision(with_chain(reply, session.chain), session.revision)
+        self._reply_cache.put(rollout_id, identity.request_id, str(identity.on(session)), reply)
+        return to_response(reply)
+
+    def _saved_response(
+        self, rollout_id: str, session: ResourceSession, identity: RequestIdentity
+    ) -> RecordedResponse | None:
+        """Return the response to the call by which a saved session is ahead of its journal (H24).
+
+        If the session was lost, its copy from the snapshot answers. The next call installs that.
+        """
+        if not session.revision and self._recovery_cache.has_received_recall:
+            recalled = self._recovery_cache.by_rollout.get(rollout_id)
+            if recalled is not None and recalled.lineage == session.lineage:
+                session = recalled
+        return session.response_to(
+            identity.request_id, identity.digest, identity.revision, identity.chain
+        )
 
     def _rewind(
         self, rollout_id: str, session: ResourceSession, limit: int, *, branch: bool
@@ -329,7 +349,8 @@ class ResourceServer(Part[ResourceSession]):
                 wire.REVISION_MISMATCH, "Send the calls after the session's current revision again."
             )
         )
-        if self._recovery_cache.has_received_recall or branch:
+        # A restored session may be ahead by a call that changed code does not repeat (H24).
+        if self._recovery_cache.has_received_recall or branch or session.revision == limit + 1:
             saved_session = self._recovery_cache.by_rollout.get(rollout_id)
             # Reuse the seed, because responses contain random draws and must come out the same.
             seed = (saved_session or session).log.seed if branch or self.mode == "replay" else ""
@@ -399,7 +420,7 @@ class ResourceServer(Part[ResourceSession]):
         session.revision += 1
         self._part.global_changes += self.isolation == "shared"
         session.record(request_id, RecordedResponse(digest, session.revision, reply))
-        self.gate.touch(included=session.start_over_reason(self.mode) is None)
+        self.gate.touch(included=self._shared)
         reply = at_revision(reply, session.revision)
         self._reply_cache.put(rollout_id, request_id, str(identity), reply)
         return reply
@@ -474,7 +495,6 @@ class ResourceServer(Part[ResourceSession]):
         with contextlib.suppress(TimeoutError, Refused):
             async with asyncio.timeout(LOOKUP_TIMEOUT_S), self._calls.lock_for(rollout_id):
                 session = self._sessions.entries.get(rollout_id)
-                # A session that the last hold left out is consistent again, as its call has ended.
                 is_intact = session is not None and not session.uncertain and session.state is None
                 if is_intact and self._forkable and not self._shared:
                     return branching.Copy(session=self._part.record(rollout_id))
@@ -512,27 +532,35 @@ class ResourceServer(Part[ResourceSession]):
         self._states.try_drop(rollout_id)
 
     def begin(self) -> None:
-        """At the start of a pause, include the sessions that the last save omitted as busy.
-
-        If this save skips slow calls, a session whose same call is still running stays omitted.
-        """
+        """Admit calls until the drain. A hold that may give up skips the overdue ones (H8)."""
         self._frozen = False
-        for rollout_id, call in list(self._left_out.items()):
-            # A call that one save stopped waiting for does not delay the next (H8).
-            if not self.gate.skips_stragglers or self._calls.in_flight.get(rollout_id) is not call:
-                del self._left_out[rollout_id]
-                self._leave_out(rollout_id, left_out=False)
+        if not self.gate.skips_stragglers:
+            self._overdue = {}
 
     def freeze(self) -> None:
         """Let no more calls begin until the pause ends."""
         self._frozen = True
 
     def blockers(self) -> list[str]:
-        """Return the rollouts whose calls in flight may change what is saved."""
+        """Return the rollouts whose calls in flight this hold waits for (H7)."""
+        if not self._waits_for_calls():
+            return []
         if self._shared:
             others = ["calls without a rollout"] * bool(self._calls_without_rollout)
             return [*sorted(self._calls.in_flight), *others]
-        return sorted(filter(self._is_saved, self._calls.in_flight))
+        return sorted(
+            name
+            for name, call in self._calls.in_flight.items()
+            if self._is_saved(name) and self._overdue.get(name) is not call
+        )
+
+    def _waits_for_calls(self) -> bool:
+        gate = self.gate
+        if gate.drain_mode == "calls" or gate.phase in hold.RESTORING:
+            return True
+        # Shared state has a boundary only while no call runs, but a pause writes nothing.
+        is_pause = gate.fence is not None and gate.is_held_by(pause_id(gate.fence))
+        return self._shared and not is_pause
 
     def _is_saved(self, rollout_id: str) -> bool:
         """Return whether the rollout has a session that the next snapshot will include."""
@@ -540,21 +568,8 @@ class ResourceServer(Part[ResourceSession]):
         return session is not None and session.start_over_reason(self.mode) is None
 
     def give_up(self) -> None:
-        """Let the save proceed without the sessions that still have a call in flight.
-
-        If the sessions share their state, none can be omitted, so the save keeps waiting.
-        """
-        if self._shared:
-            return  # a call affects the shared state, so no session can be left out
-        for rollout_id in self._calls.in_flight:
-            self._leave_out(rollout_id, left_out=True)
-        self._left_out.update(self._calls.in_flight)
-
-    def _leave_out(self, rollout_id: str, *, left_out: bool) -> None:
-        """Set whether the rollout's session is left out of the snapshot that is being taken."""
-        if session := self._sessions.entries.get(rollout_id):
-            session.left_out = left_out
-            self._sessions.mark_dirty(rollout_id)
+        """Stop waiting for the calls in flight, unless the sessions share their state (H8)."""
+        self._overdue = dict(self._calls.in_flight)
 
     def export(self, _: wire.Commit) -> PartExport:
         """Return the sessions to save.
@@ -575,18 +590,18 @@ class ResourceServer(Part[ResourceSession]):
         return self._part.export()
 
     def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
-        """Refresh what is saved of each idle session before a pause, yielding after each one."""
+        """Refresh what is saved of each session before a pause, yielding after each one."""
         yield from self._part.refresh_all(self._is_idle)
 
     def ahead(self, _: wire.Precopy) -> PartExport:
-        """Export the idle sessions, or none if a call might change any session."""
+        """Export the sessions, or none if a call might change any session."""
         self._part.refresh_changed(self._is_idle)
         return evolve(self._part.export(), is_idle=self._is_idle)
 
     def _is_idle(self, name: str) -> bool:
-        """Return whether this rollout has a session that no call can be changing right now."""
+        """Return whether this rollout has a session that can be written without a pause."""
         alone = self.isolation != "shared" and not self._calls_without_rollout
-        return alone and name in self._sessions.entries and name not in self._calls.in_flight
+        return alone and name in self._sessions.entries
 
     def check(self, read: Read) -> tuple[dict[str, ResourceSession], wire.Report]:
         """Read and validate this server's snapshot files, and return sessions and a report."""
@@ -613,11 +628,12 @@ class ResourceServer(Part[ResourceSession]):
         }
         for name, session in restored.items():
             session.run = wire.RunId(incarnation, session.run.attempt_index + 1)
-            session.left_out = name in running
-            if not session.left_out:
+            if name in running:
+                self._part.pin_restored(session)
+            else:
                 session.state = None
         self._sessions.replace_all(restored)
-        self._staged, self._left_out = {}, {}
+        self._staged = {}
         self._calls.end_runs()
 
     def share(self, _: str, restored: Mapping[str, ResourceSession]) -> Mapping[str, Any]:
@@ -629,7 +645,8 @@ class ResourceServer(Part[ResourceSession]):
         self._states.try_drop(rollout_id)
         session = self._sessions.entries.get(rollout_id)
         if session is not None and self._states.try_import(rollout_id, session.state):
-            session.left_out, session.state = False, None
+            session.pinned = None
+            session.state = None
         else:
             self._sessions.drop(rollout_id)
 

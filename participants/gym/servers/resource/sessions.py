@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import copy
 import hashlib
 import itertools
 import json
+import math
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any, Literal, Protocol
@@ -17,6 +19,7 @@ from attrs import define, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.chunked_records import (
@@ -45,6 +48,8 @@ from quiesce.participants.rollouts.reply import Reply
 log = logger("quiesce.gym.resource")
 
 MAX_ANSWERS = 1024  # recorded responses per session
+EXPORT_SHARE = 0.02  # of a server's time, for exports that no save has asked for
+EXPORT_BURST_S = 0.05  # how much of that time can be saved up
 _REWINDS = itertools.count(1)
 
 Mode = Literal["export", "replay", "stateless", "restart_only"]
@@ -83,13 +88,32 @@ class RecordedResponse:
     reply: Reply
 
 
+@frozen
+class Boundary:
+    """A copy of a session as it was between two calls (H24).
+
+    Attributes:
+        state: The codec's export, as JSON text.
+    """
+
+    version: Any
+    attempt_index: int
+    lineage: int
+    revision: int
+    answers: tuple[tuple[str, RecordedResponse], ...]
+    requests: LoggedRequests
+    state: str
+
+
 @define(eq=False)
 class ResourceSession:
     """A rollout's session in a tool, since the rollout last started from its prompt.
 
     Attributes:
         uncertain: Whether a mutation raised or was interrupted, which leaves the state unknown.
-        left_out: Whether the session is missing from the current snapshot.
+        pinned: What a snapshot holds of it while a call runs, or None between calls.
+        exported: The last boundary at which its codec exported it.
+        is_export_due: Whether a save has found it in a call since then.
         log: The requests that rebuild it.
         state: What its codec exported, until a restore has imported it.
         chain: A digest of its mutations and their responses, or "" before the first.
@@ -102,7 +126,9 @@ class ResourceSession:
     revision: int = 0
     answers: OrderedDict[str, RecordedResponse] = field(factory=OrderedDict)
     uncertain: bool = False
-    left_out: bool = False
+    pinned: Boundary | None = None
+    exported: Boundary | None = None
+    is_export_due: bool = False
     log: RequestLog = field(factory=RequestLog)
     state: Any = None
     chain: str = ""
@@ -124,6 +150,16 @@ class ResourceSession:
         self.chain = dict(response.reply.headers).get(recovery.CHAIN, "")
         if len(self.answers) > MAX_ANSWERS:
             self.answers.popitem(last=False)
+
+    def response_to(
+        self, request_id: str, digest: str, revision: int | None, chain: str
+    ) -> RecordedResponse | None:
+        """Return the recorded response to this request, if it was applied to the same state."""
+        response = self.answers.get(request_id)
+        if response is None or (response.digest, response.revision - 1) != (digest, revision):
+            return None
+        is_same_history = not chain or chained(chain, digest, response.reply) == response.reply
+        return response if is_same_history else None
 
     def forget_responses(self, revision: int) -> None:
         """Drop the responses up to change number `revision`, which will not be requested again."""
@@ -149,6 +185,7 @@ class ResourceSession:
         """
         self.run, self.lineage, self.revision = run, lineage, 0
         self.answers.clear()
+        self.exported = None
         self.uncertain, self.log, self.chain = False, RequestLog(), ""
 
     def note_rewind(self) -> None:
@@ -163,9 +200,7 @@ class ResourceSession:
         """Return the code for why the session cannot be saved, or None if it can."""
         if mode == "restart_only":
             return wire.RESTART_ONLY
-        if self.uncertain:
-            return wire.UNCERTAIN
-        return wire.NOT_PARKED if self.left_out else None
+        return wire.UNCERTAIN if self.uncertain else None
 
 
 @frozen
@@ -202,7 +237,7 @@ class SessionsPart(ExportCache):
     def __init__(
         self,
         sessions: TrackedDict[ResourceSession],
-        codec: SessionCodec | None,
+        codec: SessionCodec,
         mode: Mode,
         *,
         shared: bool = False,
@@ -212,6 +247,70 @@ class SessionsPart(ExportCache):
         self.global_changes = self._seen_global_changes = 0
         self._revisions = TrackedDict[int]()
         self._lines = GrowingRecords(self._logged_requests, self._line, grows=mode == "replay")
+        # The sessions that were in a call at their last refresh. It may end while they are written.
+        self._pinned: dict[str, Boundary] = {}
+        self._lagging = set[str]()
+        self._next_export_s = -math.inf
+
+    @contextlib.contextmanager
+    def pinning(self, name: str, session: ResourceSession) -> Iterator[None]:
+        """Keep what the block does to a session out of snapshots, until the block ends (H24)."""
+        if not self._shared and session.start_over_reason(self._mode) is None:
+            session.pinned = self._boundary_before_call(name, session)
+        try:
+            yield
+        finally:
+            session.pinned = None
+
+    def pin_restored(self, session: ResourceSession) -> None:
+        """Let snapshots hold a restored session as it was read, until the app can import it."""
+        session.pinned = self._boundary(session, json.dumps(session.state))
+
+    def _boundary_before_call(self, name: str, session: ResourceSession) -> Boundary:
+        """Return the session as it is now, or its last export if a new one would cost too much.
+
+        Beyond `EXPORT_SHARE`, a session is exported only after a save has had to skip it. So the
+        result lacks at most the calls that began between two saves.
+        """
+        if self._mode != "export":
+            return self._boundary(session)
+        if not session.revision:  # The app may not know the session yet.
+            session.exported = self._boundary(session)
+        last = session.exported
+        if last is not None and last.version == self._version(session):
+            return last
+        began_s = now_s()
+        if last is None or session.is_export_due or began_s >= self._next_export_s:
+            with contextlib.suppress(Refused):  # The next save between two calls reports it.
+                last = self._export(name, session)
+            if began_s >= self._next_export_s:
+                since_s = max(self._next_export_s, began_s - EXPORT_BURST_S / EXPORT_SHARE)
+                self._next_export_s = since_s + (now_s() - began_s) / EXPORT_SHARE
+        return last or self._boundary(ResourceSession(session.run, session.lineage))
+
+    def _export(self, name: str, session: ResourceSession) -> Boundary:
+        """Return a session that is between two calls. Raises Refused if its codec fails."""
+        if self._mode != "export":
+            return self._boundary(session)
+        session.is_export_due = False
+        boundary = self._boundary(session, _exported(self._codec, name))
+        if not self._shared:
+            session.exported = boundary
+        return boundary
+
+    def _boundary(self, session: ResourceSession, state: str = "null") -> Boundary:
+        return Boundary(
+            self._version(session),
+            session.run.attempt_index,
+            session.lineage,
+            session.revision,
+            tuple(session.answers.items()),
+            session.log.record(),
+            state,
+        )
+
+    def _version(self, session: ResourceSession) -> Any:
+        return session.version, self.global_changes
 
     def refresh_changed(self, is_idle: IsIdle = lambda _: True) -> None:
         """Update what the next snapshot saves of each session that has changed and is idle.
@@ -232,12 +331,24 @@ class SessionsPart(ExportCache):
             self._restarts[name], session = wire.Restart(name, reason), None
         if session is None:
             self._forget(name)
-        elif self._lines.version(name) != (version := (session.version, self.global_changes)):
+            return
+        self._pinned.pop(name, None)
+        self._lagging.discard(name)
+        version = self._version(session)
+        if (pinned := session.pinned) is not None:
+            self._pinned[name] = pinned
+            session.is_export_due = True
+            version = pinned.version
+            if pinned.revision < session.revision:
+                self._lagging.add(name)
+        if self._lines.version(name) != version:
             self._lines.put(name, version)
-            self._revisions.put(name, session.revision)
+            self._revisions.put(name, (pinned or session).revision)
 
     def _forget(self, name: str) -> None:
         """Remove the rollout's session from what is saved."""
+        self._pinned.pop(name, None)
+        self._lagging.discard(name)
         self._lines.drop(name)
         self._revisions.drop(name)
 
@@ -251,13 +362,15 @@ class SessionsPart(ExportCache):
         for name, session in restored.items():
             lines, session.lines = session.lines, None
             if lines is not None and self._sessions.entries.get(name) is session:
-                versions |= self._lines.restore(name, lines, (session.version, self.global_changes))
+                versions |= self._lines.restore(name, lines, self._version(session))
                 self._revisions.put(name, session.revision)
         return versions
 
     def export(self) -> PartExport:
         """Return the sessions' records and revisions for a snapshot."""
         counts = _counts(self._revisions.entries, self._restarts)
+        if self._lagging:
+            counts[recovery.LAGGING] = len(self._lagging)
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
         records = {"sessions": KeyedRecords(self._lines.versions, self._lines.line)}
         without = None if self._shared else self.without
@@ -265,24 +378,31 @@ class SessionsPart(ExportCache):
 
     def record(self, rollout_id: str) -> dict[str, Any]:
         """Return one session's record, as a snapshot would contain it."""
-        record: dict[str, Any] = json.loads(
-            self._line(rollout_id, self._logged_requests(rollout_id)[1], 0)
-        )
+        session = self._sessions.entries[rollout_id]
+        boundary = session.pinned or self._export(rollout_id, session)
+        record: dict[str, Any] = json.loads(_line(rollout_id, boundary, boundary.requests, 0))
         return record
+
+    def _pinned_boundary(self, rollout_id: str) -> Boundary | None:
+        """Return what to write in place of the live session. A call may begin during a precopy."""
+        return self._pinned.get(rollout_id) or self._sessions.entries[rollout_id].pinned
 
     def _logged_requests(self, rollout_id: str) -> tuple[Any, LoggedRequests]:
         """Return the version and the logged requests of a rollout's session."""
+        if pinned := self._pinned_boundary(rollout_id):
+            return pinned.version, pinned.requests
         session = self._sessions.entries[rollout_id]
-        return (session.version, self.global_changes), session.log.record()
+        return self._version(session), session.log.record()
 
     def _line(self, rollout_id: str, requests: LoggedRequests, number: int) -> bytes:
         """Export a rollout's session through the codec, and encode it for sessions.jsonl.
 
         A long request log is split over several lines, and `number` counts them from 0.
         """
-        session = self._sessions.entries[rollout_id]
-        state = "null" if self._codec is None else _exported(self._codec, rollout_id)
-        return _line(rollout_id, session, requests, number, state)
+        boundary = self._pinned_boundary(rollout_id)
+        if boundary is None:
+            boundary = self._export(rollout_id, self._sessions.entries[rollout_id])
+        return _line(rollout_id, boundary, requests, number)
 
 
 def _exported(codec: SessionCodec, rollout_id: str) -> str:
@@ -294,26 +414,23 @@ def _exported(codec: SessionCodec, rollout_id: str) -> str:
         raise Refused(wire.BAD_STATE, detail) from error
 
 
-def _line(
-    rollout_id: str, session: ResourceSession, requests: LoggedRequests, number: int, state: str
-) -> bytes:
+def _line(rollout_id: str, session: Boundary, requests: LoggedRequests, number: int) -> bytes:
     """Encode a tool session as a line of sessions.jsonl.
 
-    A long request log is split over several lines, and `number` counts them from 0. `state` is the
-    codec's export as JSON text, and goes last.
+    A long request log is split over several lines, and `number` counts them from 0.
     """
     record = {
         "rollout_id": rollout_id,
-        "attempt_index": session.run.attempt_index,
+        "attempt_index": session.attempt_index,
         "lineage": session.lineage,
         "revision": session.revision,
-        "answers": [_encode_response(*response) for response in session.answers.items()],
+        "answers": [_encode_response(*response) for response in session.answers],
         "requests": requests.record(),
     }
     if number:
         record |= increment_key(number, requests)
     unfinished = memoryview(trusted_json_line(record))[: -len(b"}\n")]
-    return b"".join((unfinished, b',"state":', state.encode(), b"}\n"))
+    return b"".join((unfinished, b',"state":', session.state.encode(), b"}\n"))
 
 
 def _encode_response(request_id: str, response: RecordedResponse) -> dict[str, Any]:

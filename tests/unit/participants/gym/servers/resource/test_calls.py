@@ -142,8 +142,8 @@ async def test_a_hung_call_blocks_only_its_own_rollout(
     assert not again.done()
 
     meanwhile = await tools.save(fence(2, incarnation))
-    assert meanwhile.restarts == (wire.Restart(HUNG, wire.NOT_PARKED),)
-    assert meanwhile.revisions == {OTHER: 2}
+    assert meanwhile.restarts == ()
+    assert meanwhile.revisions == {HUNG: 1, OTHER: 2}
 
     tools.let_go.set()
     assert (await again).json() == {"count": 2}  # The old call's effect has been undone.

@@ -268,7 +268,7 @@ def test_with_shared_state_a_straggler_cannot_be_left_out(tmp_path, isolation, q
         tools.counter.open.set()
         assert (await call).status_code == 200
         assert (await tools.control("drain", drain(by))).quiet
-        assert bool((await tools.commit(by)).restarts) == quiet
+        assert (await tools.commit(by)).revisions == {"p7_g2": 1}
 
     run(tmp_path, main, isolation=isolation)
 
