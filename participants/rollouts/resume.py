@@ -53,6 +53,9 @@ class ResumePlan:
         matched = truncated(diverged.record(), diverged.issued, diverged.delivered)
         revisions = _revisions(Journal(matched))
         ahead = {name for name, last in _revisions(diverged).items() if last != revisions.get(name)}
+        # A session may have applied a call whose response the journal lacks (H24).
+        dropped = diverged.record().entries[len(matched.entries) :]
+        ahead |= {entry.server for entry in dropped if entry.revision is None} & revisions.keys()
         return evolve(
             self, journal=matched, sessions="rebuild_first",
             stale_sessions=self.stale_sessions | ahead, go_backs_left=self.go_backs_left - 1,

@@ -18,6 +18,7 @@ RECOVERING = "x-quiesce-recovering"  # on a call: an earlier run may have made i
 CHAIN = "x-quiesce-chain"  # on a resource reply: a digest of the session's calls and responses
 EXPECT_CHAIN = "x-quiesce-expect-chain"
 REWIND = "x-quiesce-rewind"  # skip this call, and rewind the session to at most this revision
+REBUILD = "x-quiesce-rebuild"  # skip this call, and begin to rebuild the restored session
 LAST_CALL = "x-quiesce-last-call"  # on a refusal: the effects of later journal entries are lost
 # On a resource call. "yes": refuse it with `checkpoint_parked` if it cannot begin now. "wait": do
 # not apply it, and refuse it in that way once it could begin.

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from attrs import evolve
 from starlette.requests import Request
@@ -22,7 +22,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.tables import hold
-from quiesce.participants.gym.protocol import branching, recovery, wire
+from quiesce.participants.gym.protocol import branching, ends, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.servers.hold.gate import GateView, ServerGate
@@ -55,6 +55,7 @@ from quiesce.participants.gym.servers.resource.calls import (
 )
 from quiesce.participants.gym.servers.resource.mcp import is_handshake
 from quiesce.participants.gym.servers.resource.protocol_state import ProtocolState
+from quiesce.participants.gym.servers.resource.rebuilds import Rebuilds
 from quiesce.participants.gym.servers.resource.request_log import RequestLog, RequestLogDiverged
 from quiesce.participants.gym.servers.resource.sessions import (
     CodecAdapter,
@@ -71,8 +72,11 @@ from quiesce.participants.rollouts.reply import Reply
 
 log = logger("quiesce.gym.resource")
 
+T = TypeVar("T")
 
 LOOKUP_TIMEOUT_S = 5.0
+DEFER_TIMEOUT_S = 30.0
+_MAY_DEFER = recovery.MAY_DEFER.encode()
 
 
 class ResourceServer(Part[ResourceSession]):
@@ -146,6 +150,7 @@ class ResourceServer(Part[ResourceSession]):
         self._calls, self._reply_cache = CallTracker(), ReplyCache()
         self._calls_without_rollout = 0  # number of calls in flight that belong to no rollout
         self._retiring: dict[str, asyncio.Task[None]] = {}
+        self._rebuilds = Rebuilds()
         self._frozen = False
         self._oldest_incarnation = 0
         self._used, self._generation = False, next(self._generations)
@@ -184,6 +189,8 @@ class ResourceServer(Part[ResourceSession]):
             return
         request, headers = Request(scope, receive), headers_in(scope)
         marked = wire.ROLLOUT in headers
+        if recovery.MAY_DEFER in headers:  # An app may pass its headers on to another tool.
+            scope["headers"] = [pair for pair in scope["headers"] if pair[0] != _MAY_DEFER]
         if self.mode == "stateless" or (not marked and subscribes(request)):
             await self.inner(scope, receive, send)  # it changes nothing, and may never end
         elif not marked:
@@ -199,7 +206,13 @@ class ResourceServer(Part[ResourceSession]):
         if the sessions share their state, which any call could change (H7).
         """
         if self._shared:
-            await self.gate.until(partial(self._admits_calls, self.gate))
+            # The drain may be waiting for a rollout's call that needs this response.
+            await self.gate.until(
+                lambda: (
+                    self._admits_calls(self.gate)
+                    or (bool(self._calls.in_flight) and not self.gate.drained)
+                )
+            )
         self._calls_without_rollout += 1
         try:
             await self.inner(scope, receive, send)
@@ -222,9 +235,16 @@ class ResourceServer(Part[ResourceSession]):
         caller, body = parse_caller(headers), await read_body(request, limits.CALL_BYTES)
         if branching.FORK in headers:
             self._check_forkable()
+        call = ToolRequest(request.scope, headers, body)
+        if recovery.REBUILD in headers:
+            self._start_rebuild(caller, call)
+            return Response(status_code=202)
+        if recovery.MAY_DEFER in headers:
+            await self._defer_unless_ready(caller, call)
+        respond = partial(self._respond, caller, call)
         # Use a separate task, so that a disconnecting caller cannot interrupt a mutation.
         task = asyncio.create_task(
-            self._serve_when_free(caller, ToolRequest(request.scope, headers, body))
+            self._serve_when_free(caller, respond, may_defer=recovery.MAY_DEFER in headers)
         )
         self._tasks.add(task)
         task.add_done_callback(self._on_call_ended)
@@ -236,27 +256,81 @@ class ResourceServer(Part[ResourceSession]):
         if not task.cancelled():
             task.exception()  # Its caller may be gone, and asyncio would log it.
 
-    async def _serve_when_free(self, caller: CallingRun, request: ToolRequest) -> Response:
+    async def _defer_unless_ready(self, caller: CallingRun, request: ToolRequest) -> None:
+        """Raise Refused(checkpoint_parked) during a rebuild, or once a waiting caller may retry."""
+        choice = request.headers[recovery.MAY_DEFER]
+        if choice not in ("yes", "wait"):
+            raise Refused(wire.BAD_REQUEST, f"header {recovery.MAY_DEFER} must be yes or wait")
+        if recovery.REWIND not in request.headers:
+            self._start_rebuild(caller, request)
+        rebuild = self._rebuilds.tasks.get(caller.rollout_id)
+        if choice == "wait":
+            gate = self.gate.seen_by(caller.during_pause)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(DEFER_TIMEOUT_S):
+                    if rebuild is not None:
+                        await asyncio.wait([rebuild])
+                    await gate.until(partial(self._admits_calls, gate))
+        if choice == "wait" or rebuild is not None:
+            raise _deferred()
+
+    def _start_rebuild(self, caller: CallingRun, request: ToolRequest) -> None:
+        """Rebuild the caller's session in the background, if the app does not have it yet."""
+        rollout_id = caller.rollout_id
+        session = self._sessions.entries.get(rollout_id)
+        if self.mode != "replay" or session is None or not session.log.needs_replay:
+            return
+        history = session.run, session.lineage
+        if caller.is_stale(*history) or caller.has_newer_history(*history):
+            return
+
+        async def rebuild() -> None:
+            if self._sessions.entries.get(rollout_id) is not session:
+                return
+            scope = self._scope(rollout_id, session, request)
+            with self._part.pinning(rollout_id, session):
+                if recovery.REBUILD not in request.headers:
+                    await self._replay_requests(rollout_id, session, scope)
+                    return
+                try:
+                    await session.log.replay(self._app(rollout_id), scope)
+                except RequestLogDiverged:  # The next live call may have newer credentials.
+                    self._states.drop(rollout_id)
+                    session.note_rewind()
+
+        self._rebuilds.start(rollout_id, partial(self._serve_when_free, caller, rebuild))
+
+    async def _serve_when_free(
+        self,
+        caller: CallingRun,
+        work: Callable[[], Coroutine[Any, Any, T]],
+        *,
+        may_defer: bool = False,
+    ) -> T:
         """Wait until no pause or other call of the rollout blocks this call, then serve it."""
         lock = self._calls.lock_for(caller.rollout_id)
         may_pass = partial(self._admits_calls, self.gate.seen_by(caller.during_pause))
         while True:
+            if may_defer and not may_pass():
+                raise _deferred()
             await self.gate.until(may_pass)
             async with lock:
                 if may_pass():  # the server may have frozen while this call waited for the lock
-                    return await self._serve_exclusively(caller, request)
+                    return await self._serve_exclusively(caller, work)
 
-    async def _serve_exclusively(self, caller: CallingRun, request: ToolRequest) -> Response:
+    async def _serve_exclusively(
+        self, caller: CallingRun, work: Callable[[], Coroutine[Any, Any, T]]
+    ) -> T:
         """Serve a tool call while the caller holds the rollout's lock.
 
         If a restore happens during the call, reset the session to its saved state and raise
         Refused.
         """
-        rollout_id, session = caller.rollout_id, self._session_for(caller)
+        rollout_id = caller.rollout_id
         with self._recovery_cache.serving_call():
             try:
                 self._sessions.mark_dirty(rollout_id)
-                return await self._calls.run(rollout_id, self._respond(caller, session, request))
+                return await self._calls.run(rollout_id, work())
             except RunEnded:
                 self._undo(rollout_id)
                 detail = f"{rollout_id}: run {caller.run} is over"
@@ -281,11 +355,10 @@ class ResourceServer(Part[ResourceSession]):
             self._sessions.put(caller.rollout_id, session)
         return session
 
-    async def _respond(
-        self, caller: CallingRun, session: ResourceSession, request: ToolRequest
-    ) -> Response:
+    async def _respond(self, caller: CallingRun, request: ToolRequest) -> Response:
         """Answer a call by rewinding the session, from the cache, or by calling the app."""
         rollout_id, identity, body = caller.rollout_id, RequestIdentity.of(request), request.body
+        session = self._session_for(caller)
         if caller.has_newer_history(session.run, session.lineage):
             self._states.drop(rollout_id)
             self._reply_cache.drop(rollout_id)
@@ -415,7 +488,9 @@ class ResourceServer(Part[ResourceSession]):
         recorded = self.mode == "replay" or is_handshake(body)
         handle = session.log.call_and_log if recorded else call_buffered
         reply, succeeded = await handle(self._app(rollout_id), scope, body)
-        session.uncertain = session.uncertain or not succeeded
+        # An app's own error is a response like any other, and the rollout continues from it.
+        if not succeeded and ends.HEADER in dict(reply.headers):
+            session.uncertain = True
         identity, reply = identity.on(session), chained(session.chain, digest, reply)
         session.revision += 1
         self._part.global_changes += self.isolation == "shared"
@@ -492,6 +567,8 @@ class ResourceServer(Part[ResourceSession]):
         A fork can do without one, so a long call or a failing codec gives an empty copy.
         """
         rollout_id = message.rollout_id
+        if self._forkable and rollout_id in self._rebuilds.tasks and self._is_saved(rollout_id):
+            return branching.Copy(session=self._part.record(rollout_id))
         with contextlib.suppress(TimeoutError, Refused):
             async with asyncio.timeout(LOOKUP_TIMEOUT_S), self._calls.lock_for(rollout_id):
                 session = self._sessions.entries.get(rollout_id)
@@ -551,7 +628,9 @@ class ResourceServer(Part[ResourceSession]):
         return sorted(
             name
             for name, call in self._calls.in_flight.items()
-            if self._is_saved(name) and self._overdue.get(name) is not call
+            if self._is_saved(name)
+            and self._overdue.get(name) is not call
+            and name not in self._rebuilds.tasks
         )
 
     def _waits_for_calls(self) -> bool:
@@ -653,3 +732,7 @@ class ResourceServer(Part[ResourceSession]):
     def live_runs(self) -> int:
         """Return the number of rollouts that have a session here."""
         return len(self._sessions.entries)
+
+
+def _deferred() -> Refused:
+    return Refused(wire.PARKED, "The call had to wait, and was not applied. Send it again.")

@@ -10,7 +10,7 @@ import httpx
 import pytest
 from starlette.responses import Response
 
-from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.gym.servers.resource.sessions import MAX_ANSWERS
 from quiesce.storage.parts.log import SMALL_BYTES
@@ -228,13 +228,17 @@ def test_a_new_session_drops_state_left_by_an_earlier_process(tmp_path):
     run(tmp_path, main)
 
 
-def test_a_mutation_that_raised_is_never_exported(tmp_path):
+OUTAGE = Response(status_code=500, headers={ends.HEADER: ends.TOOL_SERVER})
+
+
+def test_a_mutation_that_an_outage_interrupted_is_never_exported(tmp_path):
     async def main(tools):
+        await tools.call("r1", 0, rollout="p8")
+        tools.server.inner = OUTAGE
         broken = await tools.call("r1", 0, path="/break")
         assert broken.status_code == 500
         # The repeated request is not applied again.
         assert (await tools.call("r1", 0, path="/break")).status_code == 500
-        await tools.call("r1", 0, rollout="p8")
         by = fence(1)
         await tools.held(by)
         report = await tools.commit(by)
@@ -246,6 +250,7 @@ def test_a_mutation_that_raised_is_never_exported(tmp_path):
 
 def test_with_shared_state_a_failed_mutation_makes_the_commit_fail(tmp_path):
     async def main(tools):
+        tools.server.inner = OUTAGE
         await tools.call("r1", 0, path="/break")
         by = fence(1)
         await tools.held(by)
