@@ -23,6 +23,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.servers.agent.rebuilding import (
+    REBUILD_HEADERS,
     CannotAlign,
     SessionDiverged,
     SessionRebuilder,
@@ -178,6 +179,7 @@ class OutgoingCalls(CallSender):
         self._stateless: set[int] = set()  # calls in flight to stateless servers
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by resource server
         self._rebuilder = SessionRebuilder(run, self._send_with_retries) if run.recovering else None
+        self._restored = dict(run.journal.revisions)  # the sessions that may need a rebuild
         self._live = run.scheduler.may_send  # calls are sent once this is set
         if not run.aligned:
             self._live = asyncio.Event()
@@ -188,11 +190,21 @@ class OutgoingCalls(CallSender):
         self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes
     ) -> None:
         """Store a tool request, even a replayed one, as a recovered run may have to resend it."""
+        if entry.revision and entry.revision == self._restored.get(entry.server):
+            self._request_rebuild(entry, _outgoing_request(url, request, body))
         if self._rebuilder is not None and entry.call is None:
             self._rebuilder.requests[entry.number] = outgoing = _outgoing_request(
                 url, request, body
             )
             outgoing.extensions.pop("timeout", None)
+
+    def _request_rebuild(self, entry: Entry, request: httpx.Request) -> None:
+        """Have a restored session rebuilt now, with the credentials of its last call (W23)."""
+        del self._restored[entry.server]
+        if entry.server not in self._run.plan.stale_sessions:
+            request.headers.update(self._identity_headers(entry) | REBUILD_HEADERS)
+            server = self._router.server_for(entry.server, self._run.rollout_id)
+            self._router.notify(server, request)
 
     def begin(self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes) -> None:
         """Start a model or tool call in the background, and queue its outcome for the loop."""
