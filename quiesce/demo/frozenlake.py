@@ -172,7 +172,6 @@ class Lake:
         if session.turn >= session.turns:
             raise HTTPException(409, f"{_rollout(request)} has played its {session.turns} turns")
         seen = session.step(action)
-        # If this fails, the session's state is uncertain, which the 500 response signals.
         session.token = self.log.record("step", request.headers, session.turn, session.token)
         return JSONResponse(seen)
 

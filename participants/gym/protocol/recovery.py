@@ -5,7 +5,7 @@ from __future__ import annotations
 from attrs import frozen
 
 from quiesce.fsm.ports.store import FileEntry
-from quiesce.participants.gym.protocol.wire import PREFIX
+from quiesce.participants.gym.protocol.wire import EXPECT_REVISION, PREFIX, REQUEST
 
 RECALL = f"{PREFIX}/recall"  # optional: without it, rollouts start over
 LINKS = f"{PREFIX}/links"  # optional: without it, a broken link looks like a slow call
@@ -23,6 +23,8 @@ LAST_CALL = "x-quiesce-last-call"  # on a refusal: the effects of later journal 
 # On a resource call. "yes": refuse it with `checkpoint_parked` if it cannot begin now. "wait": do
 # not apply it, and refuse it in that way once it could begin.
 MAY_DEFER = "x-quiesce-may-defer"
+# A server that does not know the first header refuses the request, because of the others (W23).
+REBUILD_HEADERS = {REBUILD: "yes", REQUEST: "rebuild", EXPECT_REVISION: "999999999"}
 
 # In a resource server's `Report.counts`: the sessions that are saved without their last calls.
 LAGGING = "lagging"

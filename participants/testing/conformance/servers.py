@@ -21,7 +21,7 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.hold import HOLD
-from quiesce.participants.gym.protocol import placement, wire
+from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.participants.testing.conformance.rules import ConformanceRule
 
 TIMEOUT_S = 30.0
@@ -89,6 +89,11 @@ STAGED = ConformanceRule(
     "an operation other than `resume` activated a restore, or a damaged part was staged",
     "check every digest while you read, stage all of it, and activate in resume only",
 )
+REBUILDS = ConformanceRule(
+    "W23",
+    "a request to rebuild a session was applied as a call",
+    "check x-quiesce-expect-revision before you apply a call",
+)
 PATHS = ConformanceRule(
     "W2", "a folder or snapshot id was treated as a path", "match ids in full (specs/folder.md)"
 )
@@ -126,6 +131,7 @@ class Served:
     files: tuple[FileEntry, ...] = ()
     snapshot: str = ""
     said: dict[str, httpx.Response] = field(factory=dict)  # the last response by operation
+    _calls: list[httpx.Request] = field(factory=list, init=False)  # to sessions, by `work`
 
     def phase(self) -> str:
         """Fetch the current phase of the server's pause state machine, such as open or held."""
@@ -261,8 +267,12 @@ class ServerConformance:
             self.serve(root) as url,
             httpx.Client(base_url=url, headers=headers, timeout=TIMEOUT_S, trust_env=False) as http,
         ):
+            sent = list[httpx.Request]()
+            http.event_hooks["request"].append(sent.append)
             self.work(http)
-            yield Served(http, root)
+            served = Served(http, root)
+            served._calls = [call for call in sent if wire.REQUEST in call.headers]
+            yield served
 
     @pytest.fixture
     def served(self, tmp_path: Path) -> Iterator[Served]:
@@ -409,6 +419,17 @@ class ServerConformance:
             data = found[file.path].read_bytes()
             reported = (len(data), hashlib.sha256(data).hexdigest())
             PARTS.must(reported == (file.size_bytes, file.sha256), f"{file}: {reported}")
+
+    def test_a_request_to_rebuild_changes_no_session(self, served: Served) -> None:
+        """Check that the calls of `work` have no effect if they only ask for a rebuild (W23)."""
+        served.save()
+        before = served.said["commit"].json().get("revisions")
+        for call in served._calls:
+            call.headers.update(recovery.REBUILD_HEADERS)
+            served.http.send(call)
+        served.save()
+        after = served.said["commit"].json().get("revisions")
+        REBUILDS.must(after == before, f"revisions {after}, expected {before}")
 
     def test_a_restore_is_activated_by_resume(self, served: Served) -> None:
         """Check that `resume` completes a restore, and that the next save has the same files."""

@@ -95,8 +95,8 @@ class ComparingTransport(httpx.AsyncBaseTransport):
             raise SessionCheckFailed(f"before {what} {problem}") from None
         if reply.status >= httpx.codes.INTERNAL_SERVER_ERROR:
             raise SessionCheckFailed(
-                f"{what} is answered with {reply.status}. A server error leaves the session in an "
-                "unknown state, so it is not saved"
+                f"{what} is answered with {reply.status}. Fix the app or the request, because "
+                "a server error shows nothing about the session"
             )
         self._revision = dict(reply.headers).get(wire.REVISION, self._revision)
         self.exchanges.append(Exchange(line, reply.status, _parse_response(reply)))

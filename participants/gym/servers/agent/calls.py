@@ -23,7 +23,6 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.servers.agent.rebuilding import (
-    REBUILD_HEADERS,
     CannotAlign,
     SessionDiverged,
     SessionRebuilder,
@@ -202,7 +201,7 @@ class OutgoingCalls(CallSender):
         """Have a restored session rebuilt now, with the credentials of its last call (W23)."""
         del self._restored[entry.server]
         if entry.server not in self._run.plan.stale_sessions:
-            request.headers.update(self._identity_headers(entry) | REBUILD_HEADERS)
+            request.headers.update(self._identity_headers(entry) | recovery.REBUILD_HEADERS)
             server = self._router.server_for(entry.server, self._run.rollout_id)
             self._router.notify(server, request)
 

@@ -26,13 +26,6 @@ from quiesce.participants.rollouts.reply import Reply, parse_unsigned
 # Sends a call with extra headers, which override its own, and retries until its outcome is known.
 Send = Callable[[Entry, httpx.Request, Mapping[str, str]], Awaitable[Outcome]]
 
-# A server that does not know the first header refuses the request, because of the others (W23).
-REBUILD_HEADERS = {
-    recovery.REBUILD: "yes",
-    wire.REQUEST: "rebuild",
-    wire.EXPECT_REVISION: "999999999",
-}
-
 
 class SessionDiverged(Exception):
     """A resent call got a different response from the one that the loop received."""

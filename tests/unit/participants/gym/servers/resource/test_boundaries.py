@@ -15,8 +15,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 
 from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.protocol.recovery import REBUILD_HEADERS
 from quiesce.participants.gym.protocol.weights import WeightsState
-from quiesce.participants.gym.servers.agent.rebuilding import REBUILD_HEADERS
 from quiesce.participants.gym.servers.resource import sessions
 from quiesce.participants.gym.servers.resource.rebuilds import DEFAULT_THREADS
 from quiesce.participants.gym.servers.resource.server import ResourceServer
