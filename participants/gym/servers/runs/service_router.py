@@ -120,7 +120,8 @@ class ServiceRouter:
 
         # Wait a moment first. Every call is cancelled when the process ends, and no task should be
         # started then.
-        Context().run(asyncio.get_running_loop().call_later, NOTIFY_DELAY_S, start)
+        loop = asyncio.get_running_loop()
+        loop.call_soon(loop.call_later, NOTIFY_DELAY_S, start, context=Context())
 
     async def check_links(self, message: recovery.CheckLinks) -> recovery.Links:
         """Probe the servers that are being called or have failed, and list the silent ones."""
