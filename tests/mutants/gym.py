@@ -267,7 +267,7 @@ ROWS = (
     Safeguard(RESOURCE, "if may_pass():", "if True:",
               "H7: a call that waited behind another does not begin under a hold",
               f"{OF_RESOURCE}::test_a_queued_call_does_not_start_during_a_hold"),
-    Safeguard(RESOURCE, "if self._shared:\n            await", "if False:\n            await",
+    Safeguard(RESOURCE, "if self._shared:\n            # The drain", "if False:\n            # The drain",
               "H7: where state is shared, callers without a rollout wait",
               f"{OF_RESOURCE}::test_callers_without_a_rollout_wait_only_where_state_is_shared"),
     Safeguard(RESOURCE, "self._part.global_changes += bool(self._calls_without_rollout)", "pass",

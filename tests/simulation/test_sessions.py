@@ -28,5 +28,5 @@ def save_old_exports():
 )
 def test_a_job_continues_after_crashes_in_mid_call(simulator, tool, plant):
     setup = JobSetup(tool=tool, has_slow_tools=True, tool_error=500)
-    case = Case(setup, (Event(25, "crash"), Event(34, "crash")))
+    case = Case(setup, (Event(13, "crash"), Event(19, "crash")))
     assert simulator(play, case, is_strict=True, plant=plant).failures == {}

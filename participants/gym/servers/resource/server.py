@@ -409,7 +409,7 @@ class ResourceServer(Part[ResourceSession]):
 
         The response gives the number of changes kept, so that the caller can resend the later
         calls. `branch` marks a fork or a truncated journal, which is rewound at once. A crash
-        recovery rewinds nothing until the trainer has named the snapshot to recover from.
+        recovery rewinds no lost session until the trainer has named the snapshot to recover from.
         """
         if self.mode == "restart_only" or self.isolation == "shared":
             raise Refused(
@@ -422,8 +422,9 @@ class ResourceServer(Part[ResourceSession]):
                 wire.REVISION_MISMATCH, "Send the calls after the session's current revision again."
             )
         )
-        # A restored session may be ahead by a call that changed code does not repeat (H24).
-        if self._recovery_cache.has_received_recall or branch or session.revision == limit + 1:
+        # A restored session may lag, or be ahead by a call that changed code does not repeat (H24).
+        is_near = 0 < session.revision <= limit + 1
+        if self._recovery_cache.has_received_recall or branch or is_near:
             saved_session = self._recovery_cache.by_rollout.get(rollout_id)
             # Reuse the seed, because responses contain random draws and must come out the same.
             seed = (saved_session or session).log.seed if branch or self.mode == "replay" else ""
