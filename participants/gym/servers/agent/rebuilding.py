@@ -83,7 +83,11 @@ class SessionRebuilder:
             if revision is None or code_of(outcome) != wire.REVISION_MISMATCH:
                 break
             if await self._resend_mutations(entry, revision):
-                outcome = await self._send(entry, request, {})
+                self._clock.start()  # The call itself is on the loop's time.
+                try:
+                    outcome = await self._send(entry, request, {})
+                finally:
+                    self._clock.stop()
             limit = min(limit, revision) - 1  # that state belonged to a different history
         return outcome
 
