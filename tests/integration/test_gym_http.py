@@ -344,7 +344,7 @@ def test_drain_none_does_not_wait_for_the_model(tmp_path: Path) -> None:
     run(main)
 
 
-def test_a_straggler_in_a_tool_is_left_out_and_named(
+def test_a_straggler_in_a_tool_is_saved_as_before_its_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gate, "STRAGGLER_SHARE", 0.01)  # The remaining time is for messages.
@@ -359,8 +359,8 @@ def test_a_straggler_in_a_tool_is_left_out_and_named(
             await world.counter.waits.wait()
             outcome = await world.engine.save()
             assert isinstance(outcome, Saved), outcome
-            assert outcome.facts["gym"]["continuations"] == 0
-            assert outcome.facts["gym"]["restarts"].keys() == {"p7_g2"}
+            assert outcome.facts["gym"]["continuations"] == 1
+            assert outcome.facts["gym"]["restarts"] == {}
             world.counter.go_on.set()
             (reply,) = await asyncio.gather(*runs)
             assert reply.result == expected("p7_g2")

@@ -203,7 +203,7 @@ class OutgoingCalls(CallSender):
         if entry.server not in self._run.plan.stale_sessions:
             request.headers.update(self._identity_headers(entry) | recovery.REBUILD_HEADERS)
             server = self._router.server_for(entry.server, self._run.rollout_id)
-            self._router.notify(server, request)
+            self._router.notify(server, request, unless=lambda: self._run.over)
 
     def begin(self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes) -> None:
         """Start a model or tool call in the background, and queue its outcome for the loop."""

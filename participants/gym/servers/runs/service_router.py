@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextvars import Context
 
 import httpx
@@ -104,8 +104,10 @@ class ServiceRouter:
             request.url = join_url(self.urls[server], found[1])
             request.headers["host"] = request.url.netloc.decode("ascii")
 
-    def notify(self, server: str, request: httpx.Request) -> None:
-        """Send a request once in the background, and ignore its outcome."""
+    def notify(
+        self, server: str, request: httpx.Request, *, unless: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Send a request once in the background, `unless` it is obsolete. Ignore its outcome."""
 
         async def send() -> None:
             with contextlib.suppress(httpx.TransportError, TimeoutError):
@@ -114,6 +116,8 @@ class ServiceRouter:
                     await response.aread()
 
         def start() -> None:
+            if unless():
+                return
             task = asyncio.create_task(send())
             self._notifying.add(task)
             task.add_done_callback(self._notifying.discard)
