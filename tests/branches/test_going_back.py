@@ -76,7 +76,7 @@ async def test_a_loop_changed_to_end_sooner_keeps_the_turns_up_to_its_new_end(ro
 
 
 @simulated
-async def test_a_loop_changed_to_wait_for_something_else_goes_back(root):
+async def test_a_loop_that_only_waits_at_another_point_keeps_its_turns(root):
     job = Fixed(root)
     saved = await job.saved()
     loop = job.loop
@@ -94,7 +94,7 @@ async def test_a_loop_changed_to_wait_for_something_else_goes_back(root):
 
     job.loop = slower
     await job.restart(if_diverged="go_back")
-    assert await job.kept_turns(saved) == {2}
+    assert await job.kept_turns(saved) == {4}
 
 
 @pytest.mark.sampled(2)
