@@ -211,6 +211,7 @@ class Attempt(HookContext):
     last_saved: Fence | None = None
     releases_at_cut: bool = field(default=False, kw_only=True)
     answer_timeout_s: float | None = field(default=None, kw_only=True)
+    _is_periodic: bool = field(default=False, kw_only=True)
 
     @property
     def folder(self) -> str:
@@ -324,6 +325,7 @@ class Restore(HookContext):
     root: Path | None = None
     if_diverged: IfDiverged = "start_over"
     log_access: Callable[[], LogAccess] | None = None
+    _drain: Literal["calls", "none"] = field(default="calls", kw_only=True)
 
     @property
     def snapshot(self) -> SavedSnapshot | None:

@@ -160,6 +160,7 @@ class SnapshotEngine:
         self._handed_over = False
         self._deadline_budget: SaveBudget | None = None  # of the deadline save that holds the locks
         self._anchor, self._kept_anchors = anchor, kept_anchors
+        self._timer_task: asyncio.Task[object] | None = None
         self._last_saved: Fence | None = None  # of the newest snapshot known to be published
 
     # -- public --------------------------------------------------------------------------------
@@ -337,6 +338,7 @@ class SnapshotEngine:
 
         Otherwise frequent pauses would prevent all snapshots (U5).
         """
+        self._timer_task = asyncio.current_task()
         if self._lock.locked() or not self._holds.pauses:
             return await self.save()
         async with self._lock.take("save"), self._holds.lock:
@@ -395,6 +397,7 @@ class SnapshotEngine:
         operation.fence = await self.store.fence()
         operation.label = f"save-{operation.fence.incarnation}-{operation.fence.sequence}"
         saving = SaveSteps(self._context, operation, anchor, self._last_saved)
+        saving.is_periodic = asyncio.current_task() is self._timer_task
         await saving.preflight()
         return saving
 

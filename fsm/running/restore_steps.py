@@ -108,9 +108,16 @@ class RestoreSteps(OperationSteps, tables=RESTORES):
         going_back = self.options.wanted.chosen
         root = getattr(self.engine_context.store, "root", None)
         return Restore(
-            participant.name, self.operation, self.snapshot, foreign, going_back, root,
-            self.options.if_diverged, getattr(self.engine_context.store, "log_access", None),
-        )  # fmt: skip
+            participant.name,
+            self.operation,
+            self.snapshot,
+            foreign,
+            going_back,
+            root,
+            self.options.if_diverged,
+            getattr(self.engine_context.store, "log_access", None),
+            drain=self.engine_context.config.drain,
+        )
 
     async def discover(self) -> None:
         """Find and verify the snapshot to restore, or raise `SnapshotRejected`."""

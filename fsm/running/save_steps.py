@@ -68,6 +68,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
     ) -> None:
         super().__init__(engine_context, operation)
         self.anchor, self.last_saved = anchor, last_saved
+        self.is_periodic = False
         self.draft: Draft | None = None
         self.publication: Publication | None = None
         self.releasing = ParticipantRelease(self, "resume")
@@ -85,6 +86,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
             self.last_saved,
             releases_at_cut=config.release_at == "cut" and budget is None,
             answer_timeout_s=None if budget is None else budget.response_timeout_s,
+            is_periodic=self.is_periodic,
         )
 
     async def preflight(self) -> None:

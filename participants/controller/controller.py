@@ -294,7 +294,11 @@ class RlController:
         return any(map(self._is_unfinished, self.adrift))
 
     async def unsaved(
-        self, runs: Mapping[str, tuple[str, int] | None], *, after_loss: bool
+        self,
+        runs: Mapping[str, tuple[str, int] | None],
+        *,
+        after_loss: bool,
+        _carried: Collection[str] = (),
     ) -> dict[str, str]:
         """Return the started rollouts that are missing from the snapshot, with reasons (S20).
 
@@ -309,6 +313,8 @@ class RlController:
         for entry in self.ledger.entries():
             if not entry.unfinished or entry.starts_fresh:
                 continue
+            if entry.server in _carried:
+                continue  # It is saved as of that part, even if it had not started then (L17).
             if entry.rollout_id in runs:
                 if (run := runs[entry.rollout_id]) and (reason := mismatch_reason(entry, *run)):
                     reasons[entry.rollout_id] = reason

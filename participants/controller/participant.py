@@ -97,7 +97,8 @@ class Controller(Participant):
         if (runs := gym.get("_runs")) is None:
             return {}
         if isinstance(self.rl, RlController):
-            unsaved = await self.rl.unsaved(runs, after_loss=gym["_losses"])
+            carried = gym.get("carried", ())
+            unsaved = await self.rl.unsaved(runs, after_loss=gym["_losses"], _carried=carried)
         # After an abort, the next save includes them. A save with a deadline may be the last one,
         # so it never aborts here.
         may_abort = attempt.answer_timeout_s is None and self._gave_up_waiting != attempt.fence
@@ -119,6 +120,8 @@ class Controller(Participant):
         async with attempt.until_seal(_part_ending_with(attempt, later)) as part:
             await attempt.in_thread(partial(_write, part, now, {INDEX: index}))
         self._saved = (attempt.fence, seen, attempt.anchor)
+        if "carried" in attempt.facts.get("gym", {}):
+            self._saved = None  # An absent server may have changes that no snapshot has yet.
         facts = {**index, "_settled": list(cut.settled), "_train": list(cut.train)}
         if isinstance(self.rl, RlController):
             facts["_open"] = self.rl.ledger.unfinished().keys()

@@ -60,6 +60,7 @@ class GymPart:
         restarts: The reason for each rollout that Gym left out.
         rows: The keys of the capture rows that each history refers to.
         recover: The continuations whose sessions have to be rebuilt (L13).
+        carried: The servers whose parts are older than the ledger (L17).
     """
 
     continuations: Mapping[str, Mapping[str, Any]] = field(factory=dict)
@@ -67,11 +68,12 @@ class GymPart:
     restarts: Mapping[str, str] = field(factory=dict)
     rows: Mapping[str, Sequence[str]] = field(factory=dict)
     recover: frozenset[str] = field(factory=frozenset, converter=frozenset)
+    carried: frozenset[str] = field(factory=frozenset, converter=frozenset)
 
     @classmethod
     def read(cls, facts: Mapping[str, Any]) -> GymPart:
         """Build it from the dict that the Gym participant's `restore` returned."""
-        names = ("_continuations", "_finished", "_restarts", "_rows", "_recover")
+        names = ("_continuations", "_finished", "_restarts", "_rows", "_recover", "_carried")
         return cls(*(facts.get(name, {}) for name in names))
 
     def saved_run(self, rollout_id: str) -> Mapping[str, Any] | None:
@@ -103,9 +105,14 @@ def _entry_after_restore(
         return entry.restarted(BEGAN_AFTER, counted=False)
     if name in gym.restarts:
         return entry.restarted(gym.restarts[name])
+    is_carried = entry.server in gym.carried
+    if is_carried and (part is None or part["attempt_index"] < entry.lineage):
+        return entry.restarted(BEGAN_AFTER, counted=False)
     if part is None:
         return entry.restarted(NOT_IN_GYM)
-    if reason := mismatch_reason(entry, part["server"], part["attempt_index"]):
+    # Any run of the same history will do, because a carried journal is restored for a recovery.
+    run = max(part["attempt_index"], entry.attempt_index) if is_carried else part["attempt_index"]
+    if reason := mismatch_reason(entry, part["server"], run):
         return entry.restarted(reason)
     if any(key not in capture for key in gym.rows.get(name, ())):
         return entry.restarted(CAPTURE_MISSING)

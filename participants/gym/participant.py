@@ -20,6 +20,7 @@ from collections.abc import (
     Sequence,
 )
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeVar
 
 from attrs import asdict, evolve
@@ -38,6 +39,7 @@ from quiesce.fsm.tables import hold
 from quiesce.participants.data_plane.participant import CAPTURE_ROW, INSPECTED
 from quiesce.participants.gym.client import topology
 from quiesce.participants.gym.client.actor import GymCoordinator
+from quiesce.participants.gym.client.attendance import Occasion
 from quiesce.participants.gym.client.client import (
     Timing,
     gather_all,
@@ -56,6 +58,7 @@ from quiesce.participants.gym.servers.runs.saved import read_part as checked_age
 from quiesce.participants.gym.shutdowns import ServerShutdowns
 from quiesce.participants.gym.versions import VersionHistory, WeightsLog
 from quiesce.storage.format import names
+from quiesce.storage.parts.part import carry_files
 
 log = logger("quiesce.gym")
 T = TypeVar("T")
@@ -111,6 +114,9 @@ class Gym(Participant):
         self._versions, self._weights = VersionHistory(), WeightsLog()
         self._updating: Fence | None = None  # the pause whose block has been allowed to run
         self._cache_problems: set[str] = set()  # the problems that the last update reported
+        self._root: Path | None = None  # known from a restore, if saves may carry parts (L17)
+        self._previous: str | None = None  # the snapshot to carry parts from, or "" at the start
+        self._shares_state = False
 
     async def describe(self) -> Mapping[str, Any]:
         """Return the properties of each service that must be the same at a restore.
@@ -122,7 +128,27 @@ class Gym(Participant):
         found = await self._call_and_merge(
             None, lambda actor: actor.discover_checkpoint_capabilities(limit_s, held)
         )
+        self._shares_state = any(server.isolation == "shared" for server in found.values())
         return topology.restore_requirements(found)
+
+    @property
+    def _carries(self) -> bool:
+        """Whether a save may carry parts. Shared state cannot be rewound to fit an older one."""
+        offered = all(hasattr(actor, "_allow_absence") for actor in self._actors.values())
+        has_source = self._root is not None and self._previous is not None
+        return offered and has_source and not self._shares_state
+
+    async def _allow_absence(self, attempt: Attempt) -> None:
+        """Let this save or pause continue without servers that are blocked, if it can (L17)."""
+        if not self._carries:
+            return
+        occasion: Occasion = "periodic" if attempt._is_periodic else "requested"
+        if isinstance(attempt, Pause):
+            occasion = "pause"
+        elif attempt.answer_timeout_s is not None:
+            occasion = "deadline"
+        limit_s = attempt.answer_timeout_s or attempt.remaining_s() / 4
+        await self._call_actors(lambda at: at._allow_absence(attempt.fence, occasion, limit_s))
 
     # -- save ----------------------------------------------------------------------------------
 
@@ -131,6 +157,7 @@ class Gym(Participant):
 
         A long round is repeated, because many rollouts have taken another turn meanwhile.
         """
+        await self._allow_absence(attempt)
         before_s, took_s = math.inf, await self._precopy_round(attempt)
         while SHORT_ROUND_S < took_s < min(before_s, attempt.remaining_s()) / 2:
             before_s, took_s = took_s, await self._precopy_round(attempt)
@@ -144,6 +171,7 @@ class Gym(Participant):
     async def prepare(self, attempt: Attempt) -> None:
         """Have all servers stop accepting new work."""
         self._phases, self._saving = CLOSED, attempt.fence
+        await self._allow_absence(attempt)
         message = wire.Prepare(
             **_control(attempt),
             lease_s=attempt.lease_s,
@@ -206,7 +234,28 @@ class Gym(Participant):
         self._phases, self._files = frozenset({hold.COMMITTED}), ()
         with _refusing_foreign_files():
             self._note_files(attempt, reports)
+        if files := [file for name in merge.carried(reports) for file in reports[name].files]:
+            await attempt.after_release(partial(self._carry, attempt, files))
         return {**await self._merge(attempt, reports, outlooks), **self._versions.facts()}
+
+    async def _carry(self, attempt: Attempt, files: Sequence[FileEntry]) -> Facts:
+        """Add these files of the previous snapshot to the new one."""
+        previous = self._previous
+        assert previous is not None
+        assert self._root is not None
+        try:
+            await self._call_actors(lambda actor: actor._fetch_saved(previous, files))
+            await attempt.in_thread(
+                partial(carry_files, self._root, previous, attempt.folder, files)
+            )
+        except SnapshotRejected as error:
+            self._previous = None
+            raise Refused(
+                wire.IO_ERROR,
+                f"Could not carry {error.what} forward from {previous} ({error.why}). "
+                "The next save waits for all servers.",
+            ) from error
+        return {}
 
     async def _merge(
         self, _: Attempt, reports: merge.Reports, outlooks: Sequence[Outlook], /
@@ -235,7 +284,9 @@ class Gym(Participant):
         """Tell the coordinators to recover lost servers from the new snapshot from now on."""
         incarnation = attempt.fence.incarnation
         newest = Recall(incarnation=incarnation, snapshot=attempt.snapshot_id, files=self._files)
+        self._previous = None  # If the call fails, it is unknown which parts the actors remember.
         await self._call_actors(lambda actor: actor.remember(newest), offers="remember")
+        self._previous = newest.snapshot
 
     # -- pause ---------------------------------------------------------------------------------
 
@@ -452,9 +503,10 @@ class Gym(Participant):
             without=tuple(saved_facts.restarts),
             among=saved_facts.displaced,
         )
+        carried = {"_carried": tuple(saved_facts.carried)} if saved_facts.carried else {}
         try:
             reports = await self._call_and_merge(
-                restore, lambda actor: actor.restore_checkpoint(message)
+                restore, lambda actor: actor.restore_checkpoint(message, **carried)
             )
         except Refused as refusal:
             if refusal.code != wire.BAD_STATE:
@@ -466,11 +518,17 @@ class Gym(Participant):
     # -- lost servers --------------------------------------------------------------------------
 
     async def leave_out_silent(self, timeout_s: float) -> Sequence[str]:
-        """Declare lost the replicas that do not respond in time, and return their names."""
-        found = list[tuple[str, ...]]()
+        """Name the servers that do not respond in time. They are carried or declared lost."""
+        found = list[Sequence[str]]()
+        carried = list[str]()
 
         async def check(limit_s: float) -> None:
             """Declare unresponsive replicas lost, then check that the other servers respond."""
+            if self._carries:
+                for blocked, lost in await self._call_actors(lambda at: at._find_silent(limit_s)):
+                    carried.extend(blocked)
+                    found.append(lost)
+                return
             found.extend(await self._call_actors(lambda actor: actor.look(limit_s), offers="look"))
             # This raises Unavailable for an unreachable server that no replica can replace (S16).
             await self._call_actors(lambda actor: actor.discover_checkpoint_capabilities(limit_s))
@@ -483,7 +541,7 @@ class Gym(Participant):
             with contextlib.suppress(TimeoutError):  # The affected rollouts request it too.
                 async with asyncio.timeout(timeout_s / 2):
                     await self._call_actors(lambda actor: actor.recover(), offers="recover")
-        return [name for names in found for name in names]
+        return [name for names in found for name in names] + carried
 
     async def check_stand_ins(self, names: Sequence[str], timeout_s: float) -> None:
         """Check that other replicas can take the rollouts of these servers now.
@@ -581,6 +639,8 @@ class Gym(Participant):
             if attempt.snapshot is not None:
                 newest = evolve(newest, snapshot=attempt.snapshot.id, files=attempt.saved().files())
             unsettled = bool(attempt.facts.get(self.name, {}).get("_recover"))
+            self._root = attempt.root if attempt._drain == "none" else None
+            self._previous = newest.snapshot
             await self._call_actors(
                 lambda actor: actor.remember(newest, restored=True, unsettled=unsettled),
                 offers="remember",

@@ -26,6 +26,7 @@ WITHOUT = {  # For each removed guard: the number of faults needed, and the resu
     RecoveryGuard.PRESENT_RUN: (1, "L6: training rows of runs (0,), and the ledger has 1"),
     RecoveryGuard.ONE_WRITER: (1, "L6: a sealed capture row is not what the loop received"),
     RecoveryGuard.FORGETTING: (2, "L7: a snapshot has the rollout on two agent servers"),
+    RecoveryGuard.CARRIED_RECOVERS: (2, "L5: a sealed response comes from another history"),
 }
 
 

@@ -6,7 +6,8 @@ is nondeterminism: a loop that sends a different request than last time, a tool 
 differently, or a snapshot that cannot be read.
 
 A resource server that is declared lost is modelled as a restarted one, because the rollout finds no
-session either way. Restores are modelled in `rollout.py`.
+session either way. Restores are modelled in `rollout.py`, except those of a snapshot with a carried
+part, which are recoveries.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ class RecoveryGuard(Enum):
     PRESENT_RUN = "L6: only the ledger's current run is sealed"
     ONE_WRITER = "L6: only the next run repeats a call that a lost policy server may have"
     FORGETTING = "L7: a returning server drops all of its state"
+    CARRIED_RECOVERS = "L17: a rollout with a carried part is restored as a recovered run"
 
 
 ALL_GUARDS = frozenset(RecoveryGuard)
@@ -418,6 +420,37 @@ class RecoveryModel(RowCoverage):
         yield from self._outages(world)
         if world.saves and world.faults and not (world.unreachable or world.declared_lost):
             yield from _saves(world)
+        if world.faults and step == self._play:
+            yield from self._carried_restores(world)
+
+    def _carried_restores(self, world: RecoveryWorld) -> Iterator[Move]:
+        """Yield the restores of a new snapshot that has one part of the previous one (L17)."""
+        run = world.run
+        if run is None or not run.lineage == world.snapshot.lineage == world.lineage:
+            return
+        snapshots = {
+            AGENT: world.snapshot._replace(session=world.tools.session),
+            TOOLS: world.snapshot._replace(journal=run.journal),
+        }
+        number = world.number + 1
+        recovers = RecoveryGuard.CARRIED_RECOVERS in self._guards
+        for server, snapshot in snapshots.items():
+            restored = RecoveryWorld(
+                self.table.initial,
+                world.faults - 1,
+                world.divergences,
+                world.saves,
+                number,
+                world.lineage,
+                sent=True,
+                start_overs=world.start_overs,
+                run=AgentRun(number, world.lineage, recovers, snapshot.journal),
+                tools=CalleeState(lineage=world.lineage, session=snapshot.session),
+                rows=world.rows,
+                snapshot=snapshot,
+                work=None,
+            )
+            yield f"a save carries the part of {server}, and is restored", restored
 
     # -- RECOVER -------------------------------------------------------------------------------
 

@@ -20,8 +20,9 @@ from attrs import evolve
 from quiesce.fsm.ports.outcome import NotReleased, Refused, Unavailable
 from quiesce.fsm.ports.participant import IfDiverged
 from quiesce.fsm.ports.secrets import bearer
-from quiesce.fsm.ports.store import Fence
+from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.participants.gym.client import topology
+from quiesce.participants.gym.client.attendance import LATE_TIMEOUT_S, Attendance, Occasion
 from quiesce.participants.gym.client.client import (
     FileTransfer,
     GymClient,
@@ -134,6 +135,7 @@ class GymCoordinator:
         self._retire_queue = RetireQueue(client, self._liveness)
         self._health = HealthChecker(client, self._liveness)
         self._failover = Failover(client, self._liveness, self._health)
+        self._attendance = Attendance(client, self._liveness)
         self._releasing: dict[str, tuple[Fence, asyncio.Task[None]]] = {}  # by server
         self._goes_back = False
         self._shutdowns = ShutdownWatcher(client, self._liveness)
@@ -173,6 +175,7 @@ class GymCoordinator:
             for name, capabilities in self._capabilities.items()
             if capabilities.instance and capabilities.instance == holders.get(name)
         }
+        absent = {name: self._capabilities[name] for name in self._attendance.absent(held)}
         by_name |= await gather_or_cancel(
             {
                 name: self._client.capabilities(server, timeout_s)
@@ -180,7 +183,7 @@ class GymCoordinator:
                 if name not in by_name
             }
         )
-        self._capabilities = found = {name: by_name[name] for name in servers}
+        self._capabilities = found = {name: by_name[name] for name in servers} | absent
         modes = {placement.service_of(name): server.mode for name, server in found.items()}
         if stateless := sorted(name for name, mode in modes.items() if mode == "stateless"):
             self._client.context[wire.STATELESS] = ",".join(stateless)
@@ -209,9 +212,20 @@ class GymCoordinator:
 
     # -- save ----------------------------------------------------------------------------------
 
+    async def _allow_absence(self, fence: Fence, occasion: Occasion, limit_s: float) -> None:
+        """Let this save or pause continue without agent and resource servers that are late."""
+        self._attendance.begin(fence, occasion, limit_s)
+
+    async def _fetch_saved(self, snapshot: str, files: Sequence[FileEntry]) -> None:
+        """Ensure that these files of a published snapshot are in the trainer's root (C7)."""
+        if fetch := getattr(self._client.transfer, "fetch_saved", None):
+            await fetch(snapshot, files)
+
     async def precopy(self, message: wire.Precopy) -> Reports:
         """Have the servers write their changed state early, so that a save pauses less (H11)."""
-        reports = await self._collect(lambda _: "precopy", message)
+        reports = await self._attendance.run(
+            message.fence, partial(self._collect, lambda _: "precopy", message)
+        )
         self._settled = message.fence, frozenset(self._liveness.without_state)
         await self._failover.catch_up()
         return reports
@@ -224,13 +238,22 @@ class GymCoordinator:
             **for_policies: Fields of the message to override for policy servers.
         """
         self._health.before_hold()
+        await self._attendance.run(message.fence, partial(self._await_suspects, message))
         if not all(map(self._liveness.is_healthy, self._liveness.members(message.fence))):
             # Do not hold the others while one server is known to be unhealthy (L15).
             await self.check_members(message.fence, min(RECHECK_S, message.timeout_s / 4))
-        reports = await self._hold("prepare", message, **for_policies)
+        self._attendance.hurry()
+        hold = partial(self._hold, "prepare", message, **for_policies)
+        reports = await self._attendance.run(message.fence, hold)
+        await self._attendance.excuse_restarted(message.fence)
+        self._attendance.after_prepare(message)
+        if self._attendance.absent(message.fence):
+            self._failover.watch()
         self._captures = {
             name for name, report in reports.items() if report.counts.get(wire.CAPTURES)
         }
+        # A server that blocks again at its release could not finish writing in the background.
+        self._captures -= {*filter(self._attendance.is_suspect, reports)}
         fence, emptied = self._settled
         agents = {agent.name for agent in self._liveness.of("agent", message.fence)}
         if fence == message.fence and (
@@ -243,6 +266,24 @@ class GymCoordinator:
             raise Unavailable(why)  # The snapshot would lack those rollouts (L13).
         return reports
 
+    async def _await_suspects(self, message: wire.Prepare) -> None:
+        """Wait for the servers that are likely to be blocked, before the others are held.
+
+        Agent servers among them are held at once, which keeps them responsive (H5).
+        """
+        calls: dict[str, Coroutine[Any, Any, object]] = {}
+        for name in sorted(self._attendance.optional(message.fence)):
+            server = self._client.servers[name]
+            if not (self._attendance.is_suspect(name) or self._liveness.is_silent(name)):
+                continue
+            if server.kind == "agent":
+                self._held_servers.add(message.fence, name)
+                self._attendance.cancel_late_hold(name)
+                calls[name] = self._client.operate("prepare", server, message)
+            else:
+                calls[name] = self._client.capabilities(server, message.timeout_s)
+        await gather_or_cancel(calls)
+
     async def drain(self, message: wire.Drain) -> Reports:
         """Wait for the work in flight on policy and agent servers, then on resource servers.
 
@@ -250,7 +291,9 @@ class GymCoordinator:
             Refused: Work is still in flight at the deadline. The code is `not_parked`, and the
                 message names at most 100 rollouts of each server.
         """
-        return await self._drain(message, "not_parked")
+        return await self._attendance.run(
+            message.fence, partial(self._drain, message, "not_parked")
+        )
 
     async def renew(self, message: wire.Renew, *, past_losses: bool = False) -> Reports:
         """Extend the time for which each paused server may stay paused.
@@ -260,6 +303,7 @@ class GymCoordinator:
             past_losses: Whether to complete the other requests after one has failed.
         """
         held = self._held_servers.confirmed(message.fence).keys() - self._liveness.leaving
+        held -= self._attendance.absent(message.fence)
         gather = gather_all if past_losses else gather_or_cancel
         return await self._operate_all("renew", held, message, gather)
 
@@ -283,6 +327,8 @@ class GymCoordinator:
             lambda name: "capture" if name in self._captures else "commit", message
         )
         self._captured = {message.fence: self._captures & reports.keys()}
+        reports |= self._attendance.carried(self._attendance.absent(message.fence))
+        self._attendance.stage(reports)
         self._failover.writers = {name: report.instance for name, report in reports.items()}
         self._draft = message.folder
         return await self._fetch_files(reports)
@@ -290,7 +336,11 @@ class GymCoordinator:
     async def _fetch_files(self, reports: Reports) -> Reports:
         """Return the reports, once the files that they list are in the trainer's root."""
         if self._client.transfer is not None:
-            files = {name: report.files for name, report in reports.items()}
+            files = {
+                name: report.files
+                for name, report in reports.items()
+                if wire.CARRIED_MS not in report.counts
+            }
             await self._client.transfer.fetch(self._draft, files)
         return reports
 
@@ -299,7 +349,8 @@ class GymCoordinator:
 
         Call this after `capture_checkpoint`. Each report lists the server's files.
         """
-        reports = await self._operate_all("sync", self._captured[message.fence], message)
+        sync = partial(self._operate_all, "sync", self._captured[message.fence], message)
+        reports = await self._attendance.run(message.fence, sync, excuses=False)
         return await self._fetch_files(reports)
 
     async def resume_checkpoint(self, message: wire.Release) -> tuple[Timing, ...]:
@@ -356,7 +407,9 @@ class GymCoordinator:
         drain = wire.Drain(fence=message.fence, label=message.label, timeout_s=left_s())
         return await self._drain(drain, wire.BUSY, "; if this persists, restart that server")
 
-    async def restore_checkpoint(self, message: wire.Stage) -> Reports:
+    async def restore_checkpoint(
+        self, message: wire.Stage, *, _carried: Sequence[str] = ()
+    ) -> Reports:
         """Have the policy, agent and resource servers load the snapshot, in that order.
 
         They do not use the loaded state until they are resumed. Each server gets the files that it
@@ -367,9 +420,20 @@ class GymCoordinator:
             """Have one server load its share of the snapshot's files."""
             members = self._liveness.members(unnarrowed.fence)
             own = placement.narrow_stage(server.kind, server.name, members, unnarrowed)
-            return await self._client.operate("restore", server, own)
+            if not own.files and placement.service_of(server.name) in carried:
+                own = evolve(own, snapshot="")  # It was absent from every save since the start.
+            report = await self._client.operate("restore", server, own)
+            if not own.among:  # Otherwise its rollouts are spread over the files of others.
+                parts[server.name] = evolve(report, restarts=report.restarts + left_out)
+            return report
 
-        return await self._call_in_order(message, stage)
+        carried = {*map(placement.service_of, _carried)}
+        # The files may still have records of these rollouts, which the reports do not list.
+        left_out = tuple(wire.Restart(name, wire.STALE_ATTEMPT) for name in message.without)
+        parts = Reports()
+        reports = await self._call_in_order(message, stage)
+        self._attendance.stage(parts)
+        return reports
 
     async def take_over(self, fence: Fence) -> tuple[str, ...]:
         """Adopt a restore that another coordinator began, and return the servers' names.
@@ -406,6 +470,7 @@ class GymCoordinator:
             wait_s = wait_s / 2 if operation in UNPAUSED else min(wait_s / 2, RELAY_WAIT_S)
         # A silent server may be on a dead node, whose relay would hold up its whole branch.
         responsive = {name: m for name, m in messages.items() if not self._liveness.is_silent(name)}
+        responsive = {n: m for n, m in responsive.items() if not self._attendance.is_suspect(n)}
         return await self._client.relay(f"{wire.CHECKPOINT}/{operation}", responsive, wait_s)
 
     async def _operate_all(
@@ -430,12 +495,14 @@ class GymCoordinator:
 
         async def collect(kind: wire.Kind) -> Reports:
             names = [server.name for server in self._liveness.of(kind, message.fence)]
+            names = [name for name in names if not self._attendance.is_held(name)]
             timed = evolve(message, timeout_s=left_s())
             return await self._request_reports({name: operation_for(name) for name in names}, timed)
 
         left_s = _countdown(message.timeout_s)
         both = await gather_or_cancel({"agent": collect("agent"), "resource": collect("resource")})
-        self._index.update(merge.continuations(both["agent"]), self._liveness.were_lost)
+        agents = both["agent"] | self._attendance.carried(self._attendance.absent(message.fence))
+        self._index.update(merge.continuations(agents), self._liveness.were_lost)
         policies = merge.drop_false_lineage_lost(await collect("policy"))
         return both["agent"] | policies | both["resource"]
 
@@ -514,6 +581,7 @@ class GymCoordinator:
             own = evolve(timed, **for_policies) if servers[0].kind == "policy" else timed
             for server in servers:  # This comes before sending, so no release misses one (S6).
                 self._held_servers.add(message.fence, server.name)
+                self._attendance.cancel_late_hold(server.name)
             relayed = await self._relay(operation, {server.name: own for server in servers})
             for name, report in relayed.items():
                 confirm(name, report)
@@ -573,8 +641,17 @@ class GymCoordinator:
                     raise
                 self._held_servers.remove(message.fence, server.name)
 
+        async def release_promptly(server: GymServer, timed: wire.Release) -> None:
+            if server.name in self._attendance.optional(message.fence):
+                request = release_one(server, evolve(timed, timeout_s=LATE_TIMEOUT_S))
+                await self._attendance.release(server.name, request)
+            else:
+                await self._while_responsive(release_one, server, timed)
+
         targets = self._held_servers.to_release(message.fence, self._client.servers)
         targets -= self._liveness.lost  # their holds end when their leases expire
+        self._attendance.release_absent(message, targets)
+        targets -= self._attendance.absent(message.fence)
         left_s, failures = _countdown(message.timeout_s), dict[str, Refused]()
         self._waits = {}
         for kinds_left, kind in zip((3, 2, 1), wire.OPEN_ORDER, strict=True):
@@ -583,7 +660,7 @@ class GymCoordinator:
             timed = evolve(message, timeout_s=left_s() / kinds_left)
             servers = [server for server in self._client.of(kind) if server.name in targets]
             is_restore = operation == "rollback" or message.activate
-            wait = release_one if is_restore else partial(self._while_responsive, release_one)
+            wait = release_one if is_restore else release_promptly
             with contextlib.suppress(Refused):  # The direct request reports it.
                 relayed = await self._relay(operation, {server.name: timed for server in servers})
                 for name, report in relayed.items():
@@ -644,16 +721,21 @@ class GymCoordinator:
         """
         message = wire.Acknowledge(incarnation=incarnation, results=tuple(results))
 
+        unclaimed = {result.rollout_id for result in results}
+
         def retire_finished(report: wire.Report) -> None:
+            unclaimed.difference_update(result.rollout_id for result in report.finished)
             self._retire_queue.enqueue(
                 {result.rollout_id for result in report.finished}, incarnation
             )
 
-        async def acknowledge_on(agent: GymServer) -> None:
+        async def acknowledge_on(agent: GymServer, timeout_s: float = timeout_s) -> None:
             post = self._client.post_for_report
             retire_finished(await post(agent, wire.ACKNOWLEDGE, message, timeout_s))
 
         agents, wait_s = self._liveness.of("agent"), min(timeout_s / 2, RELAY_WAIT_S)
+        suspects = [agent for agent in agents if self._attendance.is_suspect(agent.name)]
+        agents = [agent for agent in agents if not self._attendance.is_suspect(agent.name)]
         messages = {agent.name: message for agent in agents}
         relayed = await self._client.relay(wire.ACKNOWLEDGE, messages, wait_s)
         for report in relayed.values():
@@ -661,6 +743,9 @@ class GymCoordinator:
         await gather_or_cancel(
             {agent.name: acknowledge_on(agent) for agent in agents if agent.name not in relayed}
         )
+        # A save waits for this method, so it must not wait for a server that may be blocked (L17).
+        for agent in suspects if unclaimed else ():
+            self._attendance.detach(acknowledge_on(agent, LATE_TIMEOUT_S))
 
     async def retire(self, rollouts: Sequence[str], timeout_s: float, incarnation: int) -> None:
         """Cancel and close the runs of these rollouts, because their group was dropped.
@@ -778,6 +863,7 @@ class GymCoordinator:
     async def close(self) -> None:
         """Stop the background work, and close the connections to the servers."""
         await cancel_all(task for _, task in self._releasing.values())
+        await self._attendance.aclose()
         await self._shutdowns.aclose()
         await self._failover.aclose()
         await self._retire_queue.aclose()
@@ -797,6 +883,7 @@ class GymCoordinator:
                 which must be rebuilt as if their server had been lost.
         """
         self._health.published()
+        self._attendance.remember(newest.files, restored=restored)
         await self._failover.remember(newest, restored=restored, unsettled=unsettled)
 
     async def recover(self) -> Outlook:
@@ -814,6 +901,25 @@ class GymCoordinator:
         """
         return tuple(await self._liveness.declare_unreachable_lost(timeout_s, 0.0))
 
+    async def _find_silent(self, timeout_s: float) -> tuple[list[str], list[str]]:
+        """Return the silent servers whose parts can be carried, and those now declared lost.
+
+        Raises:
+            Unavailable: Another server is silent, and no replica can replace it (S16).
+        """
+        spared = self._attendance.with_part()
+        found = await gather_or_cancel(
+            {
+                "blocked": self._attendance.find_blocked(sorted(spared), timeout_s),
+                "lost": self._liveness.declare_unreachable_lost(timeout_s, 0.0, spared),
+            }
+        )
+        present = self._liveness.present().items()
+        await gather_or_cancel(
+            {n: self._client.capabilities(at, timeout_s) for n, at in present if n not in spared}
+        )
+        return found["blocked"], found["lost"]
+
     async def check_members(self, fence: Fence, timeout_s: float | None = None) -> None:
         """Check the health of the servers in a pause, and of the links between them.
 
@@ -824,11 +930,13 @@ class GymCoordinator:
         Raises:
             Unresponsive: A server is lost, unreachable, or cut off from another.
         """
+        members = self._liveness.members(fence)
         try:
-            await self._health.check(list(self._liveness.members(fence)), timeout_s)
+            await self._health.check(list(members), timeout_s)
         except Refused:
             self._failover.watch()  # Without runs in flight, nothing else would declare it lost.
-            raise
+            if self._attendance.absent(fence).isdisjoint(members):
+                raise
 
     async def stand_ins(self, names: Sequence[str], timeout_s: float) -> dict[str, list[str]]:
         """Return, for each server about to leave, the healthy replicas that can take its work.

@@ -86,6 +86,15 @@ class Liveness:
             self._members = fence, self.present()
         return self._members[1]
 
+    def exclude(self, fence: Fence, names: Collection[str]) -> None:
+        """Continue this save or pause without these servers (L17)."""
+        members = self.members(fence).items()
+        self._members = fence, {name: server for name, server in members if name not in names}
+
+    def has_responded(self, name: str, since_s: float) -> bool:
+        """Return whether the server has answered a control request since this time."""
+        return self._responded_at_s.get(name, -math.inf) >= since_s
+
     def of(self, kind: wire.Kind, fence: Fence | None = None) -> list[GymServer]:
         """Return the servers of this kind that have not been declared lost.
 
@@ -154,16 +163,20 @@ class Liveness:
                 self.mark_unreachable(name, began_s)
         return [name for name in probes if self.is_silent(name) and name not in self.lost]
 
-    async def declare_unreachable_lost(self, timeout_s: float, grace_s: float) -> list[str]:
+    async def declare_unreachable_lost(
+        self, timeout_s: float, grace_s: float, spared: Collection[str] = ()
+    ) -> list[str]:
         """Ping all servers, and return the names of those that are now declared lost.
 
         A server is declared lost if it has been unresponsive, or had a broken link to another
         server, for at least `grace_s` seconds. A healthy replica must exist to take its rollouts.
-        Each ping waits up to `timeout_s`.
+        Each ping waits up to `timeout_s`. The `spared` servers need not respond.
         """
         due_s, declared_lost = now_s() - grace_s, []
-        await self.ping(list(self.instances), timeout_s)
+        await self.ping([name for name in self.instances if name not in spared], timeout_s)
         for name, since_s in list(self._silent_since_s.items()):
+            if name in spared:
+                continue
             if since_s <= due_s and self._replace(name, "does not answer"):
                 declared_lost.append(name)
                 for probe in [probe for probe, target in self._probes.items() if target == name]:

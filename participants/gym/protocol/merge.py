@@ -17,7 +17,7 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import left_out
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.participants.gym.protocol import branching, placement, wire
-from quiesce.participants.gym.protocol.recovery import LAGGING, Outlook
+from quiesce.participants.gym.protocol.recovery import Outlook
 
 _NAME = attrgetter("rollout_id")
 _RECOVERABLE = (wire.REVISION_MISMATCH, wire.LINEAGE_LOST)
@@ -35,18 +35,22 @@ class SavedFacts:
         ledgers: Whether its policy servers saved a ledger of their calls.
         recover: The rollouts that continue as recovered runs.
         displaced: The services whose rollouts may be saved on a replica other than their home (L8).
+        carried: The age in seconds of each part that comes from an earlier snapshot (L17).
     """
 
     restarts: dict[str, str] = field(factory=dict)
     ledgers: bool = False
     recover: tuple[str, ...] = ()
     displaced: tuple[str, ...] = ()
+    carried: dict[str, float] = field(factory=dict)
 
     @classmethod
     def read(cls, facts: Mapping[str, Mapping[str, Any]], files: Iterable[FileEntry]) -> SavedFacts:
         """Parse the manifest's facts, by participant. Raises ValueError if they are malformed."""
         ours = facts.get("gym", {})
-        fields = {key: ours[key] for key in ("restarts", "recover", "displaced") if key in ours}
+        fields = {
+            key: ours[key] for key in ("restarts", "recover", "displaced", "carried") if key in ours
+        }
         fields["ledgers"] = placement.has_ledger(files)
         read = strict.read(cls, fields, "manifest.json, facts of gym")
         return evolve(read, restarts=left_out(facts))
@@ -224,13 +228,10 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     ledgers = ledgers or any(report.counts.get(wire.LEDGERS) for report in reports.values())
     for code, rollouts in _contradictions(reports, out, ledgers=ledgers).items():
         out |= dict.fromkeys(rollouts, code)
-    losses = any(outlook.losses for outlook in outlooks)
-    # A branch that is not aligned yet is saved as a run to be recovered (B3), and so is a rollout
-    # whose session is saved without its last calls (H24).
-    lags = any(report.counts.get(LAGGING) for report in reports.values())
-    recover = _recoverable(reports, out) if losses or lags or _is_aligning(reports) else []
+    recover = _recoverable(reports, out)
     for name in recover:
         del out[name]
+    recover = sorted(_partly_carried(reports).union(recover) - out.keys())
     displaced = sorted(set[str]().union(*(outlook.displaced for outlook in outlooks)))
     token_counts = {
         name: sum(report.counts.get(name, 0) for report in reports.values())
@@ -252,7 +253,28 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
 
 def facts_for_controller(reports: Reports, outlooks: Sequence[Outlook]) -> dict[str, Any]:
     """Return the facts of a save that the controller needs for its cut."""
-    return {"_losses": any(outlook.losses for outlook in outlooks), "_runs": _runs(reports)}
+    facts = {"_losses": any(outlook.losses for outlook in outlooks), "_runs": _runs(reports)}
+    return facts | ({"carried": ages} if (ages := carried(reports)) else {})
+
+
+def carried(reports: Reports) -> dict[str, float]:
+    """Return the age in seconds of each part that comes from an earlier snapshot (L17)."""
+    return {
+        name: report.counts[wire.CARRIED_MS] / 1000
+        for name, report in reports.items()
+        if wire.CARRIED_MS in report.counts
+    }
+
+
+def _partly_carried(reports: Reports) -> set[str]:
+    """Return the unfinished rollouts whose journal or session is older than the rest of them.
+
+    Equal revisions do not prove that the two belong to one history. A recovered run checks that.
+    """
+    names = set[str]()
+    for server in carried(reports):
+        names.update(map(_NAME, reports[server].continuations), reports[server].revisions)
+    return names.intersection(map(_NAME, continuations(reports))) if names else names
 
 
 def _runs(reports: Reports) -> dict[str, tuple[str, int] | None]:
@@ -320,6 +342,7 @@ def restore_facts(reports: Reports, saved: SavedFacts) -> dict[str, Any]:
         "_rows": rows(reports, out),
         "_restarts": out,
         **({"_recover": saved.recover} if saved.recover else {}),
+        **({"_carried": tuple(saved.carried)} if saved.carried else {}),
     }
 
 

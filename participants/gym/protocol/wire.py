@@ -44,6 +44,7 @@ ABANDON = "/x-quiesce/abandon"
 # Counts that let a server write its part after the release (H23).
 CAPTURES = "captures"  # in the response to prepare: the server supports `capture` and `sync`
 LEDGERS = "ledgers"  # in the response to capture: its files will include a ledger
+CARRIED_MS = "carried_ms"  # added by the coordinator to the report of a carried part: its age (L17)
 # What policy servers have counted in token mode since they started.
 TOKEN_COUNTS = (
     "token_mode_calls", "token_mode_fallbacks", "calls_continued", "tokens_continued",

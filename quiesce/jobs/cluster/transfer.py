@@ -144,12 +144,16 @@ class RelayTransfer:
         if self._bucket is not None:
             await self._bucket.download_missing()
 
+    async def fetch_saved(self, snapshot: str, files: Sequence[FileEntry]) -> None:
+        """Download those of these files of a published snapshot that only the bucket has."""
+        if self._bucket is not None and any(file.size_bytes >= LARGE_BYTES for file in files):
+            await self._bucket.download_missing(snapshot, files)
+
     async def send(self, server: str, snapshot: str, files: Sequence[FileEntry]) -> None:
         """Copy files of a published snapshot to the server's node, unless it has them."""
         target = self._connection_to(server)
         async with self._transferring(target):
-            if self._bucket is not None and any(file.size_bytes >= LARGE_BYTES for file in files):
-                await self._bucket.download_missing(snapshot, files)
+            await self.fetch_saved(snapshot, files)
             await to_daemon(target.cache.add_from, snapshot, files)
             ranges = await target.relay.receive(snapshot, files, [], [])
             while ranges:

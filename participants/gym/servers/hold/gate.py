@@ -437,6 +437,8 @@ class ServerGate:
         failed = task.cancelled() or task.exception() is not None
         if failed and recorded is not None and recorded.task is task:
             del self._responses[event]
+        if failed:
+            self._notify_waiters()  # A prepare may have ended the older hold without waking them.
 
     # -- which messages are accepted -----------------------------------------------------------
 
@@ -464,6 +466,9 @@ class ServerGate:
                 )
             self._adopt(fence)
         elif current is None or fence > current:
+            if name == "prepare" and self.phase == hold.CLOSING:
+                # It was held ahead of this save, and its rollouts might block it again (L18).
+                self._reopen(hold.NEWER, wakes=False)
             self._adopt(fence)
         elif fence < current:
             raise Refused(
@@ -513,7 +518,7 @@ class ServerGate:
         self.part.begin()
         self._notify_waiters()
 
-    def _reopen(self, event: str) -> None:
+    def _reopen(self, event: str, *, wakes: bool = True) -> None:
         """End the pause, because of a resume, a rollback, its expiry or a newer pause."""
         self._ended_by, self._ended_restore = event, self.phase in hold.RESTORING
         if self._ended_restore and event != hold.RESUME:
@@ -521,7 +526,8 @@ class ServerGate:
         self._machine.fire(event)
         self._hold_ended.set()
         gc_control.resume_collections(self)
-        self._notify_waiters()
+        if wakes:
+            self._notify_waiters()
 
     def _waits(self) -> dict[str, int]:
         """Return the total microseconds that calls have waited in this pause, and a run count.

@@ -112,8 +112,9 @@ def test_rows_of_an_earlier_run_belong_to_the_same_history() -> None:
 
 def test_a_session_is_found_on_whichever_replica_has_it() -> None:
     assert merge.revision_mismatches(reports(P7, b=3), {}) == {}
-    said = {"p7_g2": "needs revision 3 of its session in 'tools', but the saved revision is 4"}
-    assert merge.revision_mismatches(reports(P7, b=4), {}) == said
+    said = {"p7_g2": "needs revision 3 of its session in 'tools', but the saved revision is 5"}
+    assert merge.revision_mismatches(reports(P7, b=4), {}) == {}
+    assert merge.revision_mismatches(reports(P7, b=5), {}) == said
 
 
 def test_the_participant_can_be_imported_without_the_server_extra() -> None:
