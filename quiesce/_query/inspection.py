@@ -212,6 +212,9 @@ def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
         check_root(manifest, read_identity(snapshot.parent))
     strays = strays_in(snapshot, manifest)
     parts = dict(_inspected(snapshot, manifest, strays, verified=True))
+    if "gym" in parts and manifest.facts.get("gym", {}).get("carried"):
+        # A carried part names rows of rollouts that have ended since. `_predicted` checks the rest.
+        parts["gym"] = {**parts["gym"], "_needs": {}}
     counts = references(manifest.id, parts, without=left_out(manifest.facts))
     _predicted(manifest, parts)
     return {
