@@ -147,17 +147,20 @@ class Gym(Participant):
             occasion = "pause"
         elif attempt.answer_timeout_s is not None:
             occasion = "deadline"
-        limit_s = attempt.answer_timeout_s or attempt.remaining_s() / 4
+        limit_s = attempt.answer_timeout_s or attempt.lease_s / 4
         await self._call_actors(lambda at: at._allow_absence(attempt.fence, occasion, limit_s))
 
     # -- save ----------------------------------------------------------------------------------
+
+    async def preflight(self, attempt: Attempt) -> None:
+        """Find out whether the servers that were blocked recently can take part in this save."""
+        await self._allow_absence(attempt)
 
     async def precopy(self, attempt: Attempt) -> None:
         """Have the servers write their changed state before a save pauses them.
 
         A long round is repeated, because many rollouts have taken another turn meanwhile.
         """
-        await self._allow_absence(attempt)
         before_s, took_s = math.inf, await self._precopy_round(attempt)
         while SHORT_ROUND_S < took_s < min(before_s, attempt.remaining_s()) / 2:
             before_s, took_s = took_s, await self._precopy_round(attempt)

@@ -31,7 +31,9 @@ WITHOUT = {  # For each removed guard: the number of faults needed, and the resu
 
 
 @pytest.mark.parametrize("guard", RecoveryGuard, ids=lambda guard: guard.name)
-def test_each_guard_is_needed(guard: RecoveryGuard) -> None:
+def test_each_guard_is_needed(guard: RecoveryGuard, monkeypatch: pytest.MonkeyPatch) -> None:
+    if guard is RecoveryGuard.CARRIED_RECOVERS:  # The run must first depart from its snapshot.
+        monkeypatch.setattr("quiesce.fsm.checking.model.recovery.DIVERGENCES", 2)
     faults, problem = WITHOUT[guard]
     assert explore(RecoveryModel(faults, guards=ALL_GUARDS - {guard})).problem.startswith(problem)
 

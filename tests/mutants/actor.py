@@ -44,7 +44,7 @@ ROWS = (
               f"{OF_ACTOR}::test_a_history_that_one_policy_server_has_is_not_lost"),
     Safeguard(MERGE, "wire.REVISION_MISMATCH: revision_mismatches(reports, out),", "",
               "A8: a rollout whose session has the wrong revision is left out",
-              f"{OF_ACTOR}::test_a_mismatched_session_leaves_out_only_its_own_rollout"),
+              f"{OF_ACTOR}::test_a_mismatched_session_marks_its_rollout_for_recovery"),
     Safeguard(PARTICIPANT, 'await self._stage(restore, "", (), merge.SavedFacts())', "pass",
               "A9: a start from nothing closes older runs",
               f"{OF_PARTICIPANT}::test_a_start_from_nothing_closes_older_runs_and_leaves_servers_open"),

@@ -37,7 +37,7 @@ ROWS = (
 
     Safeguard(MERGE, "out |= dict.fromkeys(rollouts, code)", "pass",
               "S13: nothing is published that a restore would refuse as a contradiction",
-              f"{OF_ACTOR}::test_a_last_call_that_no_policy_server_has_leaves_out_only_its_rollout"),
+              f"{OF_ACTOR}::test_a_last_call_that_no_policy_server_has_marks_its_rollout_for_recovery"),
     Safeguard(DATA_PLANE, "not listing.capture.keys() >= set(rows)", "False",
               "S13: a rollout without all of its rows is left out",
               "tests/unit/participants/data_plane/test_participant.py::test_a_parked_rollout_without_one_of_its_rows_is_left_out"),

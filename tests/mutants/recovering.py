@@ -14,6 +14,7 @@ REPLACED = f"{LOST}::test_replacing_a_server_redoes_only_the_work_that_it_alone_
 OUTAGES = "tests/recovery/test_outages.py"
 HISTORIES = "tests/recovery/test_histories.py"
 SAVES = "tests/recovery/test_saves_after_a_loss.py"
+BLOCKED = "tests/recovery/test_blocked_servers.py"
 
 # fmt: off
 ROWS = (
@@ -119,8 +120,14 @@ ROWS = (
     Safeguard("participants/controller/controller.py", "self._missed - before", "self._missed",
               "L13: a missing run does not abort two saves in a row",
               f"{SAVES}::test_runs_that_never_arrive_abort_only_one_save"),
-    Safeguard(MERGE, "_recoverable(reports, out) if losses", "_recoverable(reports, out) if False",
+    Safeguard(MERGE, "recover = _recoverable(reports, out)", "recover = []",
               "L13: a rollout that lacks only its session is saved",
               f"{SAVES}::test_a_run_that_has_ended_for_a_recovery_is_saved_with_its_journal"),
+    Safeguard("participants/gym/participant.py", " and not self._shares_state", "",
+              "L17: no part is carried beside shared state",
+              f"{BLOCKED}::test_nothing_is_carried_beside_shared_state"),
+    Safeguard(f"{CLIENT}/attendance.py", "self._parts[name].carries >= MAX_CARRIES", "False",
+              "L18: a worker that is nearly always blocked is still saved",
+              f"{BLOCKED}::test_a_server_that_is_nearly_always_blocked_is_saved_regularly"),
 )
 # fmt: on

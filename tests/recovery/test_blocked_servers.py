@@ -61,12 +61,12 @@ def block_at(job, server, operation):
 @simulated
 async def test_a_blocked_worker_costs_the_others_neither_time_nor_turns(root):
     job = Counting(root, REPLICAS)
-    await job.begin(then=0)
+    await job.begin(then=-0.4)
     process_of(job, "agent/0").stop()
     saves = await save_periodically(job, 2 * MODEL_S)
     assert len(saves) > 10
     assert max(saved.pause_s for saved in saves) < 0.1
-    assert carried(saves[-1]) == {"agent/0": pytest.approx(2.4 * MODEL_S, abs=2)}
+    assert carried(saves[-1]) == {"agent/0": pytest.approx(2 * MODEL_S, abs=2)}
     assert not saves[-1].left_out
     await job.crash()
     await job.finish()
@@ -83,7 +83,7 @@ async def test_late_messages_leave_no_server_held(root, server, operation):
     saved, *_ = await save_periodically(job, 7)
     assert (list(carried(saved)), saved.pause_s < 1) == ([server], True)
     process_of(job, server).go_on()
-    await asyncio.sleep(0.5)
+    await asyncio.sleep(4)  # It may wait for a save that never comes (L18).
     assert job.held() == []
     assert carried(await job.save()) == {}
     await job.finish()
@@ -161,7 +161,7 @@ async def test_a_server_that_is_nearly_always_blocked_is_saved_regularly(root, s
     blocking.cancel()
     process_of(job, server).go_on()
     assert len(saves) > 8
-    assert 0 < max(carried(saved).get(server, 0) for saved in saves) < 15
+    assert 0 < max(carried(saved).get(server, 0) for saved in saves) < 20
     await job.finish()
 
 

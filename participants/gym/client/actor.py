@@ -214,7 +214,7 @@ class GymCoordinator:
 
     async def _allow_absence(self, fence: Fence, occasion: Occasion, limit_s: float) -> None:
         """Let this save or pause continue without agent and resource servers that are late."""
-        self._attendance.begin(fence, occasion, limit_s)
+        await self._attendance.begin(fence, occasion, limit_s)
 
     async def _fetch_saved(self, snapshot: str, files: Sequence[FileEntry]) -> None:
         """Ensure that these files of a published snapshot are in the trainer's root (C7)."""

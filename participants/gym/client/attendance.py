@@ -84,7 +84,7 @@ class Attendance:
 
     # -- who takes part ------------------------------------------------------------------------
 
-    def begin(self, fence: Fence, occasion: Occasion, limit_s: float) -> None:
+    async def begin(self, fence: Fence, occasion: Occasion, limit_s: float) -> None:
         """Let this operation continue without servers that take longer than `limit_s`."""
         if fence == self._fence:
             return
@@ -109,6 +109,10 @@ class Attendance:
             self._optional -= {
                 name for name in self._optional if self._servers[name].patience_s > CHECK_TIMEOUT_S
             }
+            suspects = sorted(filter(self.is_suspect, self._optional))
+            self.excuse(await self._roll_call(suspects))
+            if suspects:  # Further waits would count as the save's cost, and make saves rarer.
+                self.hurry()
 
     def optional(self, fence: Fence) -> set[str]:
         """Return the servers that take part in this operation, but that it can do without."""
@@ -153,7 +157,9 @@ class Attendance:
                 await asyncio.wait([task, watcher], return_when=asyncio.FIRST_COMPLETED)
                 if not excuses or (task.done() and not isinstance(task.exception(), Unavailable)):
                     return await task
-                blocked = await (self._roll_call(self._optional) if task.done() else watcher)
+                blocked = await (
+                    self._roll_call(sorted(self._optional)) if task.done() else watcher
+                )
                 if not blocked:
                     return task.result()
                 self.excuse(blocked)
@@ -162,7 +168,7 @@ class Attendance:
         return await step()
 
     def hurry(self) -> None:
-        """Wait only briefly from now on, because other servers are about to be held."""
+        """Wait only briefly for the rest of a periodic save."""
         if self._occasion == "periodic":
             self._limit_s = min(self._limit_s, PROMPT_S)
 
@@ -172,7 +178,9 @@ class Attendance:
         while True:
             since_s = now_s()
             await asyncio.sleep(pause_s)
-            quiet = [n for n in self._optional if not self._liveness.has_responded(n, since_s)]
+            quiet = [
+                n for n in sorted(self._optional) if not self._liveness.has_responded(n, since_s)
+            ]
             if blocked := await self._roll_call(quiet):
                 return blocked
             pause_s = self._limit_s
@@ -214,7 +222,7 @@ class Attendance:
         In a pause, their model calls would otherwise be refused. A server that is nearly always
         blocked would otherwise miss every save.
         """
-        for name in self.absent(message.fence):
+        for name in sorted(self.absent(message.fence)):
             server = self._servers[name]
             if self._occasion == "pause":
                 self.cancel_late_hold(name)
@@ -269,7 +277,7 @@ class Attendance:
         self._released.set()
         if self._occasion != "pause":
             self._released_at_s = now_s()
-        for name in self._absent.intersection(notified):
+        for name in sorted(self._absent.intersection(notified)):
             server = self._servers[name]
             if not _is_running(server.late_hold):
                 self.detach(self._send(name, f"{wire.CHECKPOINT}/resume", message))

@@ -207,8 +207,8 @@ async def test_commit_passes_the_agents_continuations_to_the_policy_servers() ->
     assert gym["tools"].received[-1].continuations == ()
 
 
-@pytest.mark.parametrize("saved", [{"p7_g2": 4}, {}], ids=["another revision", "no session"])
-async def test_a_mismatched_session_leaves_out_only_its_own_rollout(
+@pytest.mark.parametrize("saved", [{"p7_g2": 2}, {}], ids=["another revision", "no session"])
+async def test_a_mismatched_session_marks_its_rollout_for_recovery(
     saved: dict[str, int],
 ) -> None:
     """This happens, for example, when the rollout's tool server has restarted (S13)."""
@@ -220,14 +220,12 @@ async def test_a_mismatched_session_leaves_out_only_its_own_rollout(
     gym["p0"].part.report = wire.Report("", rows={"p7_g2": ("p7_g2/call-2",)})
     actor = await held(gym)
     facts = merge.commit_facts(await actor.commit_checkpoint(commit()))
-    assert facts["restarts"] == {"p7_g2": wire.REVISION_MISMATCH}
-    assert (facts["continuations"], facts["_rows"]) == (1, {})
+    assert (facts["recover"], facts["restarts"]) == (["p7_g2"], {})
+    assert (facts["continuations"], list(facts["_rows"])) == (2, ["p7_g2"])
 
 
-async def test_a_last_call_that_no_policy_server_has_leaves_out_only_its_rollout() -> None:
-    """That rollout's position is unknown, so including it would make a restore refuse the entire
-    snapshot (R2).
-    """
+async def test_a_last_call_that_no_policy_server_has_marks_its_rollout_for_recovery() -> None:
+    """A restore would otherwise refuse the entire snapshot (R2)."""
     gym = five_servers()
     gym["a0"].part.report = wire.Report(
         "", continuations=(continuation("p7_g2"), continuation("p8_g0"))
@@ -239,8 +237,8 @@ async def test_a_last_call_that_no_policy_server_has_leaves_out_only_its_rollout
     actor = await held(gym)
     reports = await actor.commit_checkpoint(commit())
     facts = merge.commit_facts(reports)
-    assert facts["restarts"] == {"p7_g2": wire.LINEAGE_LOST}
-    merge.restore_facts(reports, merge.SavedFacts(facts["restarts"], ledgers=True))
+    assert (facts["recover"], facts["restarts"]) == (["p7_g2"], {})
+    merge.restore_facts(reports, merge.SavedFacts(recover=facts["recover"], ledgers=True))
 
 
 async def test_a_rollout_that_starts_over_needs_no_revision() -> None:
@@ -276,7 +274,7 @@ async def test_a_history_that_one_policy_server_has_is_not_lost() -> None:
     gym["p1"].part.report = wire.Report("", restarts=lost)
     actor = await held(gym)
     facts = merge.commit_facts(await actor.commit_checkpoint(commit()))
-    assert facts["restarts"] == {"p8_g0": wire.LINEAGE_LOST}
+    assert facts["recover"] == ["p8_g0"]
     assert list(facts["_rows"]) == ["p7_g2"]
 
 
