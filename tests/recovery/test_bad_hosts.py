@@ -37,8 +37,16 @@ class Patient(Long):
         return await self.trainer.does(work), this_loop().time() - began_s
 
 
-@pytest.mark.parametrize("route", ["precopy", "prepare", "drain", "commit"])
-@pytest.mark.parametrize("server", ["agent/0", "tools/0"])
+@pytest.mark.parametrize(
+    ("server", "route"),
+    [
+        ("policy/0", "precopy"),
+        ("policy/0", "prepare"),
+        ("policy/0", "drain"),
+        ("agent/0", "commit"),
+        ("tools/0", "commit"),
+    ],
+)
 @simulated
 async def test_a_server_that_stops_responding_aborts_the_save_early(root, server, route):
     await (job := Patient(root, REPLICAS)).begin()
@@ -101,7 +109,9 @@ async def test_saves_eventually_wait_for_a_server_that_is_always_slow(root):
 
 @simulated
 async def test_a_pause_lets_other_servers_run_until_a_hung_one_is_declared_lost(root):
-    await (job := Patient(root, REPLICAS)).begin()
+    job = Patient(root, REPLICAS)
+    job.config = Config()
+    await job.begin()
     job.freeze_at("agent/0", "prepare")
     before = job.generations.total()
 
@@ -119,6 +129,6 @@ async def test_a_last_save_succeeds_even_if_a_replica_hangs_during_it(root, rout
     await (job := Patient(root, REPLICAS)).begin()
     job.freeze_at("agent/0", route)
     saved = await job.trainer.does(job.trainer.engine.save_before(30.0, "stay_paused"))
-    assert (saved.silent, saved.left_out) == (("agent/0",), {})
+    assert (list(saved.facts["gym"]["carried"]), saved.left_out) == (["agent/0"], {})
     await job.crash()
     await job.finish()

@@ -724,10 +724,9 @@ class GymCoordinator:
         unclaimed = {result.rollout_id for result in results}
 
         def retire_finished(report: wire.Report) -> None:
-            unclaimed.difference_update(result.rollout_id for result in report.finished)
-            self._retire_queue.enqueue(
-                {result.rollout_id for result in report.finished}, incarnation
-            )
+            ended = {result.rollout_id for result in report.finished}
+            unclaimed.difference_update(ended)
+            self._retire_queue.enqueue(ended, incarnation)
 
         async def acknowledge_on(agent: GymServer, timeout_s: float = timeout_s) -> None:
             post = self._client.post_for_report
