@@ -180,9 +180,13 @@ async def test_a_weight_update_does_not_wait_for_a_blocked_server(root, server):
             process_of(job, server).go_on()
             await asyncio.sleep(3 * CONFIG.lease_s)
             assert job.generations.total() == generations
-            assert "agent/0" in job.held()
+            assert job.phase(server) == "held"
+            process_of(job, server).stop()
+            began_s = now_s()
+        assert now_s() - began_s < 1
 
     await job.trainer.does(update())
+    process_of(job, server).go_on()
     await asyncio.sleep(0.5)
     assert job.held() == []
     await job.finish()

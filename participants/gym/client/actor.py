@@ -303,9 +303,15 @@ class GymCoordinator:
             past_losses: Whether to complete the other requests after one has failed.
         """
         held = self._held_servers.confirmed(message.fence).keys() - self._liveness.leaving
-        held -= self._attendance.absent(message.fence)
         gather = gather_all if past_losses else gather_or_cancel
-        return await self._operate_all("renew", held, message, gather)
+
+        async def renew_present() -> Reports:
+            present = held - self._attendance.absent(message.fence)
+            return await self._operate_all("renew", present, message, gather)
+
+        if past_losses:  # A pause saves nothing, so a server may become absent at any time.
+            return await self._attendance.run(message.fence, renew_present)
+        return await renew_present()
 
     async def commit_checkpoint(self, message: wire.Commit) -> Reports:
         """Have each server write its state to the snapshot, and return the reports by name.

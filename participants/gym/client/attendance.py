@@ -80,6 +80,7 @@ class Attendance:
         self._limit_s = PROMPT_S
         self._optional = set[str]()
         self._absent = set[str]()
+        self._prepare: wire.Prepare | None = None  # set once the other servers are held
         self._released = asyncio.Event()
 
     # -- who takes part ------------------------------------------------------------------------
@@ -93,12 +94,12 @@ class Attendance:
         self._fence = fence
         self._occasion = occasion
         self._absent = set()
+        self._prepare = None
         self._interval_s = 0.0 if self._released_at_s is None else now_s() - self._released_at_s
         self._limit_s = min(limit_s, CHECK_TIMEOUT_S)
         if occasion == "pause":
-            # Nothing is saved, and a tool's model calls are held by the policy servers.
-            self._liveness.exclude(fence, [at.name for at in self._client.of("resource")])
-            self._optional = {at.name for at in self._liveness.of("agent", fence)}
+            members = self._liveness.members(fence).values()
+            self._optional = {server.name for server in members if server.kind != "policy"}
         else:
             self._optional = self._liveness.members(fence).keys() & self._parts.keys()
         if occasion in ("periodic", "pause"):
@@ -124,9 +125,12 @@ class Attendance:
     def excuse(self, names: Iterable[str]) -> None:
         """Continue the current operation without these servers."""
         assert self._fence is not None
-        self._absent |= {*names}
+        new = {*names} - self._absent
+        self._absent |= new
         self._optional -= self._absent
         self._liveness.exclude(self._fence, self._absent)
+        if self._prepare is not None and self._occasion == "pause":
+            self._start_late_holds(new, self._prepare)
 
     def is_blocked(self, name: str) -> bool:
         """Return whether the server was late, and has still not responded."""
@@ -175,9 +179,12 @@ class Attendance:
     async def _until_blocked(self) -> list[str]:
         """Wait until optional servers are blocked. A quick step causes no request here."""
         pause_s = PROMPT_S / 2
+        expected = set(self._optional)
         while True:
             since_s = now_s()
             await asyncio.sleep(pause_s)
+            if excused := expected & self._absent:  # A renewal may run beside the step.
+                return sorted(excused)
             quiet = [
                 n for n in sorted(self._optional) if not self._liveness.has_responded(n, since_s)
             ]
@@ -217,12 +224,17 @@ class Attendance:
     # -- holds of absent servers ---------------------------------------------------------------
 
     def after_prepare(self, message: wire.Prepare) -> None:
-        """Have absent agent servers held as soon as they respond, if that is needed.
+        """Have absent servers held as soon as they respond, if that is needed.
 
-        In a pause, their model calls would otherwise be refused. A server that is nearly always
+        In a pause, they would otherwise call the model. An agent server that is nearly always
         blocked would otherwise miss every save.
         """
-        for name in sorted(self.absent(message.fence)):
+        if message.fence == self._fence:
+            self._prepare = message
+            self._start_late_holds(self._absent, message)
+
+    def _start_late_holds(self, names: Iterable[str], message: wire.Prepare) -> None:
+        for name in sorted(names):
             server = self._servers[name]
             if self._occasion == "pause":
                 self.cancel_late_hold(name)
@@ -253,8 +265,11 @@ class Attendance:
                 await asyncio.sleep(min(limits_s))
                 server.is_held = False
             else:
-                with contextlib.suppress(Refused):  # The route is optional.
-                    await self._send(name, weights.STOP_CLOCKS, wire.Control(**control))
+                drain = evolve(wire.Drain(**control), timeout_s=0.0)
+                await self._send(name, f"{wire.CHECKPOINT}/drain", drain)
+                if self._client.servers[name].kind == "agent":
+                    with contextlib.suppress(Refused):  # The route is optional.
+                        await self._send(name, weights.STOP_CLOCKS, wire.Control(**control))
                 renewal = wire.Renew(**control, lease_s=message.lease_s)
                 while not released.is_set():
                     await self._send(name, f"{wire.CHECKPOINT}/renew", renewal)
