@@ -40,7 +40,7 @@ ROWS = (
     Safeguard(f"{SERVERS}/resource/server.py", "if branching.FORK in headers:", "if False:",
               "B4: a server that is not forkable refuses every call of a fork",
               f"{FORKS}::test_an_unforkable_server_refuses_a_fork_that_was_not_announced"),
-    Safeguard("participants/gym/protocol/merge.py", " or _is_aligning(reports) else", " else",
+    Safeguard("participants/gym/protocol/merge.py", "del out[name]", "pass",
               "B3: a snapshot keeps a branch that is not aligned yet",
               f"{BACK}::test_a_save_does_not_wait_for_a_long_rewind_and_loses_nothing"),
     Safeguard(FORKING, "delivered + (issued < len(entries))", "delivered + 1",

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
+from functools import partial
 
 import pytest
+from obstore.store import MemoryStore
 
 from quiesce import Aborted, Saved
 from quiesce.cli import main
 from quiesce.fsm.running.timing import now_s
 from quiesce.jobs.runtime import config_of
+from quiesce.storage.bucket.store import BucketStore
 from tests.harness.job import MODEL_S
 from tests.recovery.job import REPLICAS, SINGLE, RecoveryJob, Sampling, simulated
 
@@ -210,4 +214,18 @@ async def test_a_save_aborts_if_the_part_to_carry_is_gone(root):
     process_of(job, "agent").go_on()
     await job.save()
     await job.crash()
+    await job.finish()
+
+
+@simulated
+async def test_a_signed_snapshot_in_a_bucket_has_its_carried_part(root, monkeypatch):
+    store = partial(BucketStore, MemoryStore(), key=b"k" * 32)
+    monkeypatch.setattr("tests.harness.job.FolderStore", store)
+    job = Counting(root)
+    await job.begin()
+    for _ in range(2):
+        process_of(job, "agent").stop()
+        assert list(carried(await job.save())) == ["agent"]
+        shutil.rmtree(root)
+        await job.crash()
     await job.finish()
