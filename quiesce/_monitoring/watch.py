@@ -472,6 +472,8 @@ def outcome_to_json(outcome: Outcome) -> dict[str, Any]:
         entry["waited_s"] = round(outcome.waited_s, 6)
         entry["not_held"] = list(outcome.not_held)
         entry["left_out"] = dict(Counter(outcome.left_out.values()))  # by reason
+        if carried := outcome.facts.get("gym", {}).get("carried"):
+            entry["carried"] = carried
     return entry | pause
 
 
