@@ -16,7 +16,11 @@ from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.ledger import LazyRecords, references
 from quiesce.participants.controller.loader import OtherDataSet
-from quiesce.participants.controller.restoring import REQUIRED_RECORDS, ControllerState
+from quiesce.participants.controller.restoring import (
+    NEWER_THAN_PART,
+    REQUIRED_RECORDS,
+    ControllerState,
+)
 from quiesce.participants.controller.state import (
     AwaitsRecovery,
     ChecksAnchors,
@@ -26,7 +30,9 @@ from quiesce.participants.controller.state import (
     RlState,
     Watched,
 )
+from quiesce.participants.controller.training_rows import owner_of
 from quiesce.participants.data_plane.participant import INSPECTED
+from quiesce.participants.data_plane.plane import CAPTURE
 
 SETTLE_S = 5.0
 INDEX = "index"  # {"records": {name: how many}, "counts": {...}}
@@ -104,6 +110,8 @@ class Controller(Participant):
         may_abort = attempt.answer_timeout_s is None and self._gave_up_waiting != attempt.fence
         if may_abort and gym["_losses"] and isinstance(self.rl, AwaitsRecovery):
             self.rl.check_recovered(runs.keys() - unsaved.keys())
+        if "carried" in gym and isinstance(self.rl, RlController) and not attempt._is_periodic:
+            return unsaved | await _newer_than_their_part(self.rl, gym)
         return unsaved
 
     async def cut(self, attempt: Attempt) -> Facts:
@@ -211,6 +219,18 @@ class Controller(Participant):
             "_state": controller_state,
             **references(controller_state.ledger.entries()),
         }
+
+
+async def _newer_than_their_part(rl: RlController, gym: Facts) -> dict[str, str]:
+    """Return the rollouts with turns that began after their server's carried part (L17)."""
+    with_turns = set(map(owner_of, await rl.plane.keys(CAPTURE)))
+    reasons = {}
+    for entry in rl.ledger.entries():
+        if entry.server in gym["carried"] and entry.unfinished and not entry.starts_fresh:
+            run = gym["_runs"].get(entry.rollout_id, ("", -1))
+            if entry.rollout_id in with_turns and run is not None and run[1] < entry.lineage:
+                reasons[entry.rollout_id] = NEWER_THAN_PART
+    return reasons
 
 
 @frozen

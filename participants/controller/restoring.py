@@ -37,6 +37,7 @@ from quiesce.participants.gym.protocol.wire import capture_key
 BEGAN_AFTER = "began after the snapshot"
 # Human-readable reasons for starting over. Gym supplies further reasons as codes.
 NOT_IN_GYM = "Gym has no part of it"
+NEWER_THAN_PART = "it began after its unresponsive server was last saved"
 OTHER_RUN = "Gym's part is of another run"
 OTHER_SERVER = "Gym's part is on another server"
 CAPTURE_MISSING = "its token-capture rows are missing"
@@ -104,7 +105,7 @@ def _entry_after_restore(
         # Anything that Gym has belongs to a history that was already discarded and counted.
         return entry.restarted(BEGAN_AFTER, counted=False)
     if name in gym.restarts:
-        return entry.restarted(gym.restarts[name])
+        return entry.restarted(gym.restarts[name], counted=gym.restarts[name] != NEWER_THAN_PART)
     is_carried = entry.server in gym.carried
     if is_carried and (part is None or part["attempt_index"] < entry.lineage):
         return entry.restarted(BEGAN_AFTER, counted=False)

@@ -229,3 +229,15 @@ async def test_a_signed_snapshot_in_a_bucket_has_its_carried_part(root, monkeypa
         shutil.rmtree(root)
         await job.crash()
     await job.finish()
+
+
+@simulated
+async def test_a_part_that_lacks_the_rollouts_handed_to_its_server_is_not_carried(root):
+    job = Counting(root, REPLICAS)
+    await job.begin()
+    await job.trainer.does(job.trainer.engine.hand_over("agent/0"))
+    await asyncio.sleep(2)
+    process_of(job, "agent/1").stop()
+    assert isinstance(await job.trainer.does(job.trainer.engine.save()), Aborted)
+    await job.crash()
+    await job.finish()

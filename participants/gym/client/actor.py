@@ -430,7 +430,8 @@ class GymCoordinator:
                 own = evolve(own, snapshot="")  # It was absent from every save since the start.
             report = await self._client.operate("restore", server, own)
             if not own.among:  # Otherwise its rollouts are spread over the files of others.
-                parts[server.name] = evolve(report, restarts=report.restarts + left_out)
+                hidden = left_out if own.files else ()
+                parts[server.name] = evolve(report, restarts=report.restarts + hidden)
             return report
 
         carried = {*map(placement.service_of, _carried)}

@@ -101,7 +101,7 @@ class Attendance:
             members = self._liveness.members(fence).values()
             self._optional = {server.name for server in members if server.kind != "policy"}
         else:
-            self._optional = self._liveness.members(fence).keys() & self._parts.keys()
+            self._optional = self._liveness.members(fence).keys() & self.with_part()
         if occasion in ("periodic", "pause"):
             share_s = self._interval_s / 4 if occasion == "periodic" else 0.0
             self._limit_s = min(self._limit_s, max(PROMPT_S, share_s))
@@ -325,7 +325,15 @@ class Attendance:
 
     def with_part(self) -> set[str]:
         """Return the servers whose part of the newest snapshot can be carried."""
-        return self._parts.keys() - self._liveness.lost
+        liveness = self._liveness
+        # The rollouts in a lost replica's part have moved to servers whose parts lack them.
+        moved = {
+            placement.service_of(name)
+            for name in liveness.were_lost & liveness.without_state & self._parts.keys()
+            if self._parts[name].report.continuations or self._parts[name].report.finished
+        }
+        present = self._parts.keys() - liveness.lost
+        return {name for name in present if placement.service_of(name) not in moved}
 
     def carried(self, names: Iterable[str]) -> dict[str, wire.Report]:
         """Return the reports of these servers' parts in the newest snapshot, with their ages."""
