@@ -45,7 +45,7 @@ ROWS = (
     Safeguard("fsm/running/locks.py", "self._begun_in.set(self._block)", "pass",
               "U5: nothing waits for the block from inside of it",
               f"{OF_PAUSED}::test_calls_that_would_deadlock_are_refused_inside_the_block"),
-    Safeguard(GYM, '{"straggler": "abort"}', "{}",
+    Safeguard(GYM, '{"straggler": "abort", ', "{",
               "U6: a pause never leaves out an unfinished generation",
               f"{OF_WEIGHTS}::test_the_pause_fails_if_a_generation_does_not_finish_in_time"),
     Safeguard("participants/gym/servers/policy/updates.py", "await self._enqueue(partial(self._adjust, freeze))", "pass",
