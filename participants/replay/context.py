@@ -21,6 +21,8 @@ CURRENT: ContextVar[Any] = ContextVar("quiesce_current_run", default=None)
 GUARD: ContextVar[Any] = ContextVar("quiesce_guard_of_loops", default=None)
 # In a resource server, the RequestLog of the session whose request is being handled.
 SESSION: ContextVar[Any] = ContextVar("quiesce_current_session", default=None)
+# In a tool call or a recorded step, its ToolWork, which holds its calls to the model (U6).
+TOOL_WORK: ContextVar[Any] = ContextVar("quiesce_tool_work", default=None)
 # In a recorded step, the SeededGenerators of its run, and the name under which it uses them.
 STEP_GENERATORS: ContextVar[Any] = ContextVar("quiesce_step_generators", default=None)
 # Whether work that is submitted to a thread pool stays in that session. WebSocket handlers set it.

@@ -19,6 +19,7 @@ from quiesce.participants.replay.clock_and_random import wall_us
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
+from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.journal import Beginning
 
 MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
@@ -70,9 +71,9 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         """Return the seed and clock values for a run that starts now."""
         return Beginning.now(int(self.real_time() * 1e6), wall_us())
 
-    def run_clock(self, begin: Beginning) -> RunClock:
+    def run_clock(self, begin: Beginning, holds: HoldTimes) -> RunClock:
         """Create the pausable clock of a run that starts with these clock values."""
-        return RunClock(self, begin)
+        return RunClock(self, begin, holds)
 
     def choose_event(self, pending: Sequence[PendingEvent], _: Scheduler) -> PendingEvent | None:
         """Choose the event to deliver next from a non-empty list. An override may return None.

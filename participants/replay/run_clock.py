@@ -1,15 +1,22 @@
-"""The pausable clock of one run, and the timers that its agent loop has set."""
+"""The clock of an agent loop's run, which decides when its timers and replies are due (H6)."""
 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import itertools
+import math
 from collections.abc import Callable
 from contextvars import Context
 from typing import Any, Protocol
 
 from quiesce.participants.replay.thread_jobs import run_now
+from quiesce.participants.replay.work_time import EPSILON_S, HoldTimes, Stopwatch, WorkClock
 from quiesce.participants.rollouts.journal import TIMER, Beginning, Event
+
+# A timer this short is taken to be a poll. It may fire this far ahead of a server's last report,
+# so that it does not cost a request each time.
+SHORT_S = 0.25
 
 
 class TimerScheduler(Protocol):
@@ -30,8 +37,7 @@ class TimerScheduler(Protocol):
 class Timer(asyncio.TimerHandle):
     """The handle that `call_at` returns to an agent loop's code.
 
-    While the run's clock is running, a real timer signals when this one is due. The callback runs
-    only when the scheduler delivers that event.
+    The callback runs only when the scheduler delivers the timer's event.
     """
 
     def __init__(
@@ -44,36 +50,16 @@ class Timer(asyncio.TimerHandle):
         context: Context | None,
     ) -> None:
         super().__init__(when_s, callback, args, scheduler.loop, context)
-        self._scheduler, self._left_s = scheduler, when_s - scheduler.time()
-        self._real: asyncio.TimerHandle | None = None
-        self._due = False
+        self._scheduler = scheduler
+        self.delay_s = when_s - scheduler.time()
         self.number = scheduler.clock.add(self)
 
     def cancel(self) -> None:
         self._scheduler.clock.timers.pop(self.number, None)
-        self.stop()
         super().cancel()
 
-    def recompute_time_left(self) -> None:
-        """Recompute the time left, after a replay advanced the run's clock but not real time."""
-        self._left_s = self.when() - self._scheduler.time()
-
-    def stop(self) -> None:
-        """Pause the timer, remembering the time left."""
-        if self._real is not None:
-            self._left_s = self._real.when() - self._scheduler.loop.real_time()
-            self._real.cancel()
-            self._real = None
-
-    def resume(self) -> None:
-        """Resume the timer with the time left, unless it is already due."""
-        if not self._due:
-            loop = self._scheduler.loop
-            self._real = loop.real_call_at(loop.real_time() + self._left_s, self._on_due)
-
-    def _on_due(self) -> None:
+    def enqueue(self) -> None:
         """Queue the timer's callback with the scheduler, now that its time has elapsed."""
-        self._real, self._due = None, True
         self._scheduler.enqueue(TIMER, self.number, self.fire, self.cancelled)
 
     def fire(self) -> None:
@@ -82,21 +68,28 @@ class Timer(asyncio.TimerHandle):
         run_now(self)
 
 
-class RunClock:
-    """A run's monotonic and wall clocks, which stop during a replay and during a pause (H6)."""
+class RunClock(WorkClock):
+    """A run's monotonic and wall clocks, which are stopped during a replay.
 
-    def __init__(self, loop: Any, begin: Beginning) -> None:
+    After a hold, several timers and replies may be overdue. They are released in the order of their
+    times, and each only after the loop has reacted to the one before.
+    """
+
+    def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
+        super().__init__(holds, begin.at_us / 1e6)
         self.timers: dict[int, Timer] = {}
         self._numbers = itertools.count(1)
-        self._loop, self._at_us = loop, begin.at_us
+        self._loop = loop
         self._wall_offset_us = begin.wall_us - begin.at_us
-        self._started_us: int | None = None  # real time of the last start; None while stopped
+        self._deadlines: list[tuple[float, int]] = []  # a heap, with the numbers of their timers
+        self._early_replies: dict[int, asyncio.Future[None]] = {}
+        self._alarm: asyncio.TimerHandle | None = None
+        self._is_delivering = False
+        self._is_over = False
 
     def elapsed_us(self) -> int:
-        """Return the run's monotonic time, which excludes the time for which it was stopped."""
-        if self._started_us is None:
-            return self._at_us
-        return self._at_us + self._now_us() - self._started_us
+        """Return the run's monotonic time."""
+        return round(self.read_s() * 1e6)
 
     def now(self) -> tuple[int, int]:
         """Return the monotonic time and the wall-clock time, in microseconds."""
@@ -116,33 +109,111 @@ class RunClock:
 
     def set_to(self, event: Event) -> None:
         """Set the stopped clock to the time at which a saved event was delivered."""
-        self._at_us = event.at_us
+        self.reset(event.at_us / 1e6)
         self._wall_offset_us = event.wall_us - event.at_us
 
-    def stop(self) -> bool:
-        """Stop the clock and its timers, and return whether it was running."""
-        if self._started_us is None:
-            return False
-        self._at_us, self._started_us = self.elapsed_us(), None
-        for timer in self.timers.values():
-            timer.stop()
-        return True
+    def go_live(self, at_s: float) -> None:
+        """Start the clock after a replay, which has brought the loop to this time."""
+        self.reset(max(at_s, self._seen_s))
+        self._deadlines = sorted((timer.when(), number) for number, timer in self.timers.items())
+        self.start()
 
-    def start(self) -> None:
-        """Start the clock, and resume each timer with the time that it had left. Safe to repeat."""
-        if self._started_us is None:
-            self._started_us = self._now_us()
-            for timer in list(self.timers.values()):
-                timer.resume()
+    def end(self) -> None:
+        """Let the timers of a run that is over follow real time, so that its cleanup can end."""
+        for number in list(self.calls):
+            self.close_call(number, is_delivered=False)
+        self._is_over = True
+        self._is_delivering = False
+        self._watch = Stopwatch(self.holds.real_s, self.read_s())
+        self._cancel_alarm()
+        self.start()
 
     def add(self, timer: Timer) -> int:
         """Register a timer and return its number, which is the same in a replay."""
+        if len(self._deadlines) > 2 * len(self.timers):
+            self._deadlines = sorted(item for item in self._deadlines if item[1] in self.timers)
         number = next(self._numbers)
         self.timers[number] = timer
-        if self._started_us is not None:
-            timer.resume()
+        heapq.heappush(self._deadlines, (self.read_s() + timer.delay_s, number))
+        self._set_alarm(timer.delay_s)
         return number
 
-    def _now_us(self) -> int:
-        """Return the real monotonic time, in microseconds."""
-        return int(self._loop.real_time() * 1e6)
+    def is_due(self, number: int) -> bool:
+        """Return whether a finished call's outcome may be delivered now."""
+        if number not in self.calls or not self._watch.is_running:
+            return True
+        end_s = self.calls[number].at_s
+        is_first = all(call.at_s >= end_s for call in self.calls.values() if call.is_finished)
+        return is_first and not self._is_delivering and end_s <= self._next_deadline_s() + EPSILON_S
+
+    async def until_due(self, number: int) -> None:
+        """Wait until the loop has received the timers and replies that precede this call's end."""
+        while not self.is_due(number):
+            self._early_replies[number] = self._loop.create_future()
+            self._on_change()
+            try:
+                await self._early_replies[number]
+            finally:
+                del self._early_replies[number]
+
+    def close_call(self, number: int, *, is_delivered: bool) -> None:
+        self._is_delivering |= is_delivered and number in self.calls and not self._is_over
+        super().close_call(number, is_delivered=is_delivered)
+
+    def mark_delivered(self) -> None:
+        """Note that the loop has reacted to all timers and replies that were released."""
+        self._is_delivering = False
+        if self.timers or self._early_replies:
+            self._advance()
+
+    def _on_change(self) -> None:
+        if self.timers or self._early_replies:
+            self._set_alarm(0.0)
+
+    def _next_deadline_s(self) -> float:
+        while self._deadlines and self._deadlines[0][1] not in self.timers:
+            heapq.heappop(self._deadlines)
+        return self._deadlines[0][0] if self._deadlines else math.inf
+
+    def _advance(self) -> None:
+        """Release the next reply or timer if it is due, or else arrange to check again."""
+        for number, waiting in self._early_replies.items():
+            if not waiting.done() and self.is_due(number):
+                waiting.set_result(None)
+        deadline_s = self._next_deadline_s()
+        if self._is_delivering or not self._watch.is_running or deadline_s == math.inf:
+            return
+        if not (self.holds.open.is_running or self._is_over):
+            self.holds.waiting[self._on_change] = None
+            if not (self.calls and self.holds.delivering.is_running):
+                return
+        calls = self.calls.values()
+        left_s = deadline_s - min((call.at_s for call in calls), default=self._watch.read_s())
+        timer = self.timers[self._deadlines[0][1]]
+        if left_s > EPSILON_S:
+            if all(call.is_running or call.at_s >= deadline_s - EPSILON_S for call in calls):
+                self._set_alarm(left_s)
+        elif self.is_confirmed(deadline_s - (SHORT_S if timer.delay_s < SHORT_S else 0.0)):
+            heapq.heappop(self._deadlines)
+            if not 0 <= self.peek_s() - deadline_s < SHORT_S:
+                self.reset(max(self._seen_s, deadline_s))
+            self._is_delivering = not self._is_over
+            timer.enqueue()
+            if self._is_over:
+                self._on_change()
+
+    def _set_alarm(self, delay_s: float) -> None:
+        """Make sure that `_advance` is called within this time."""
+        at_s = self._loop.real_time() + max(0.0, delay_s)
+        if self._alarm is None or at_s < self._alarm.when() - EPSILON_S:
+            self._cancel_alarm()
+            self._alarm = self._loop.real_call_at(at_s, self._on_alarm)
+
+    def _cancel_alarm(self) -> None:
+        if self._alarm is not None:
+            self._alarm.cancel()
+            self._alarm = None
+
+    def _on_alarm(self) -> None:
+        self._alarm = None
+        self._advance()

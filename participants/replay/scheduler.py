@@ -36,6 +36,7 @@ from quiesce.participants.replay.run_clock import RunClock
 from quiesce.participants.replay.seeding import SeededGenerators
 from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
 from quiesce.participants.replay.unordered import UnorderedReplay, is_due
+from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.credentials import recorded_route
 from quiesce.participants.rollouts.journal import (
     JOB_EVENT,
@@ -202,6 +203,7 @@ class Scheduler(RunState):
         on_idle: Called whenever the run has become idle, after any pending event is delivered.
         on_mismatch: Called with a description when the replay diverges from the saved run.
         sources: Give the run its own replayable clocks and randomness.
+        holds: The holds that the run's clock leaves out.
     """
 
     superseded = False  # set when a successor run takes over this run's history
@@ -216,6 +218,7 @@ class Scheduler(RunState):
         on_idle: Callable[[], None],
         on_mismatch: Callable[[str], object],
         sources: bool = True,
+        holds: HoldTimes | None = None,
     ) -> None:
         super().__init__(loop, on_active=on_active, on_rest=self._handle_idle)
         self.journal, self._gate = journal, gate
@@ -235,7 +238,7 @@ class Scheduler(RunState):
         self._root: asyncio.Task[Any] | None = None
         self._pending: list[PendingEvent] = []
         self._replies: dict[int, asyncio.Future[Any]] = {}
-        self.clock: RunClock = loop.run_clock(journal.beginning)
+        self.clock: RunClock = loop.run_clock(journal.beginning, holds or HoldTimes(loop))
         self._numbers = itertools.count(1)
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
         self._main = self.new_clock_and_random(MAIN)
@@ -293,7 +296,12 @@ class Scheduler(RunState):
 
     def _handle_idle(self) -> None:
         """Handle the run becoming idle: deliver its next event, then call `on_idle`."""
+        is_delivered = not any(
+            event.key[0] in (TIMER, REPLY) and not event.is_obsolete() for event in self._pending
+        )
         self._deliver_next()
+        if is_delivered:
+            self.clock.mark_delivered()
         self._on_idle()
         GC_SCHEDULER.tick()
 
@@ -567,9 +575,7 @@ class Scheduler(RunState):
                 )
                 return
         self.fire(CATCH_UP)
-        for timer in self.clock.timers.values():  # timeouts keep their remaining time (H6)
-            timer.recompute_time_left()
-        self.clock.start()
+        self.clock.go_live(self.time())
         self.replay_tasks = ()
         self.replayed.set()
         self.may_send.set()
@@ -593,7 +599,7 @@ class Scheduler(RunState):
         """
         self.fire(event)
         _UNFINISHED.discard(self)
-        self.clock.start()
+        self.clock.end()
         for pending_event in self._pending:
             pending_event.deliver()
         self._pending = []

@@ -87,7 +87,8 @@ class Entry:
         request: The request body as a patch, or empty if it was not recorded or is in `asked`. It
             is stored for reading; replay compares `digest` instead.
         times_ms: When the call began and, if it has, when it ended, on the rollout's clock. It is
-            empty for an agent server's loops, whose events have the times.
+            empty for an agent server's loops, whose events have the times, unless the reply was
+            recorded before its time had come (H6).
     """
 
     number: int
@@ -547,6 +548,16 @@ class Journal:
     def abandon(self, entry: Entry) -> None:
         """Record that the loop stopped waiting for this call."""
         self._put(evolve(self.entry(entry.number), abandoned=True))
+
+    def discard_turn(self, entry: Entry) -> None:
+        """Keep a recorded model reply out of the sample, because the loop never receives it."""
+        self._put(evolve(self.entry(entry.number), no_turn=True, row=None))
+        self._before = [turn for turn in self._before if turn.number != entry.number]
+
+    def note_times(self, entry: Entry, *times_s: float) -> None:
+        """Record when a call began and ended, given on the run's monotonic clock."""
+        times_ms = tuple(round(at_s * 1e3 - self.beginning.at_us / 1e3) for at_s in times_s)
+        self._put(evolve(self.entry(entry.number), times_ms=times_ms))
 
     def note_address(self, address: Address) -> None:
         """Record a service's address, so that a replay recognises the calls to it."""

@@ -26,7 +26,7 @@ from starlette.responses import Response
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
-from quiesce.participants.gym.protocol import branching, ends, recovery, wire
+from quiesce.participants.gym.protocol import branching, ends, recovery, wire, work
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import ServerGate
 from quiesce.participants.gym.servers.hold.part import KeyedRecords, Part, PartExport, Read
@@ -486,4 +486,5 @@ def _response(command: LoggedCommand, result: ExecResult, *, binary: bool) -> Re
         result.timed_out, result.truncated or is_cut,
     )  # fmt: skip
     response = TerminalResponse(shown, command.id, command.took_s, command.restored_by)
-    return Response(msgspec.json.encode(response), media_type="application/json")
+    headers = {work.HEADER: work.encode(command.took_s, command.took_s)}
+    return Response(msgspec.json.encode(response), headers=headers, media_type="application/json")

@@ -32,8 +32,10 @@ from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.gym.servers.agent.server import AgentServer
+from quiesce.participants.gym.servers.hold.model_users import ModelUsers
 from quiesce.participants.gym.servers.hold.routes import ControlPlane
 from quiesce.participants.gym.servers.http.asgi import App, encoded
+from quiesce.participants.gym.servers.policy.model_time import uncharged
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.policy.sink import HttpSink
 from quiesce.participants.gym.servers.policy.tokens import generation
@@ -72,10 +74,14 @@ class HostedApi(httpx.AsyncBaseTransport):
         """Send a request with the API key, and retry rate-limited ones for up to MAX_WAIT_S."""
         self._add_key(request)
         deadline_s, backoff_s = time.monotonic() + MAX_WAIT_S, 1.0
+        wasted_s = 0.0
         while True:
-            while (left_s := self._not_before_s - time.monotonic()) > 0:  # noqa: ASYNC110
-                await asyncio.sleep(left_s + random.uniform(0, min(left_s, 1.0)))
+            with uncharged(wasted_s=wasted_s):
+                while (left_s := self._not_before_s - time.monotonic()) > 0:  # noqa: ASYNC110
+                    await asyncio.sleep(left_s + random.uniform(0, min(left_s, 1.0)))
+            sent_s = time.monotonic()
             response = await self._inner.handle_async_request(request)
+            wasted_s = time.monotonic() - sent_s
             if response.status_code < 400:
                 return response
             response = await _without_key(response, request)
@@ -264,7 +270,7 @@ def server_specs(
         specs.append(ServerSpec("policy", name, dumps(policy, "policy_options")))
     for name, tool in named.items():
         _check_codec(name, tool, serializer)
-        builder = dumps(_Resource(tool), f"the tool {name}", imports_state=True)
+        builder = dumps(_Resource(tool, models), f"the tool {name}", imports_state=True)
         for number in range(tool.replicas):
             specs.append(ServerSpec("resource", f"{name}/{number}", builder))
             urls[f"{name}/{number}"] = tool.url or f"http://{name}"
@@ -350,15 +356,20 @@ class _Resource:
     """Builds the app of a tool's resource server."""
 
     tool: Tool
+    models: Sequence[str]
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named resource server, which hosts the tool."""
         tool = self.tool
-        return ResourceServer(
+        app = ResourceServer(
             name, app_of(tool), tool.codec, root=context.root, token=context.token, mode=tool.mode,
             isolation=tool.isolation, format_version=tool.format_version, reads=tool.reads,
             forkable=tool.forkable,
         ).app  # fmt: skip
+        users = ModelUsers(app, map(httpx.URL, self.models))
+        # A tool that rollouts share may wait for one of them, so its time in a hold is not work.
+        users.serve_tool(app, reports_work=tool.isolation != "shared")
+        return app
 
 
 @frozen

@@ -30,6 +30,7 @@ from quiesce.participants.replay.event_loop import RunAwareMixin
 from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
 from quiesce.participants.replay.thread_jobs import ThreadJob
+from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.journal import JOB_EVENT, STEP, Beginning, Entry, Failure
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.testing.differences import difference, first_difference
@@ -213,8 +214,8 @@ class DeterministicClock(RunClock):
     """
 
     def elapsed_us(self) -> int:
-        """Return the run's stored time, which ignores the passing of real time."""
-        return self._at_us
+        """Return the time of the run's beginning, so that only events advance its clocks."""
+        return BEGINNING.at_us
 
     def stamp(self, timer: Timer | None, after_us: int) -> tuple[int, int]:
         """Return the next event's monotonic and wall times, in microseconds.
@@ -258,9 +259,9 @@ class DeterministicMixin(RunAwareMixin):
         """Return the fixed seed and clock values with which every run starts."""
         return BEGINNING
 
-    def run_clock(self, begin: Beginning) -> RunClock:
+    def run_clock(self, begin: Beginning, holds: HoldTimes) -> RunClock:
         """Create a clock for a run that advances in fixed steps."""
-        return DeterministicClock(self, begin)
+        return DeterministicClock(self, begin, holds)
 
 
 class DeterministicLoop(DeterministicMixin, asyncio.SelectorEventLoop):

@@ -21,6 +21,7 @@ from quiesce.participants.gym.servers.program.runs import ProgramRun
 from quiesce.participants.gym.servers.program.saved import SavedProgram, SavePoint
 from quiesce.participants.gym.servers.program.server import ProgramServer
 from quiesce.participants.histories.history import History
+from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.journal import Journal, Record, ReplayMismatch
 from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.sandbox.port import SandboxError, State
@@ -94,7 +95,8 @@ class _DryServer(ProgramServer):
             State(None), self._new_contents(), _last_calls(journal), self._resume_methods
         )
         saved = SavedProgram(history.rollout_id, request.run, 0, "", Journal(journal), point)
-        return ProgramRun(request, ResumePlan(journal=journal), saved, lambda _: None)
+        holds = HoldTimes(asyncio.get_running_loop())
+        return ProgramRun(request, ResumePlan(journal=journal), saved, lambda _: None, holds)
 
     def _new_attempt(self, *arguments: Any) -> ProgramAttempt:
         """Create and remember a start of the program that stops at its last saved call."""

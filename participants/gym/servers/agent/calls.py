@@ -12,9 +12,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextvars import Context
 from functools import partial
+from typing import Any, TypeVar
 
 import httpx
 
@@ -29,25 +30,35 @@ from quiesce.participants.gym.servers.agent.rebuilding import (
     revision_of,
 )
 from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
-from quiesce.participants.gym.servers.hold.gate import GateView, ServerGate
+from quiesce.participants.gym.servers.hold.gate import GateView
+from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
 from quiesce.participants.gym.servers.http.asgi import encoded
 from quiesce.participants.gym.servers.runs.calls import (
     DELAYED,
     UNSENDABLE,
     CallSender,
     Outcome,
+    code_of,
     detail_of,
     replace_headers,
 )
-from quiesce.participants.gym.servers.runs.rollout_states import RESOURCE, RETRY, STATELESS, STEP
+from quiesce.participants.gym.servers.runs.rollout_states import (
+    GATE,
+    RESOURCE,
+    RETRY,
+    STATELESS,
+    STEP,
+)
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.event_loop import yielding_chunks
-from quiesce.participants.rollouts.journal import Entry, Failure
+from quiesce.participants.replay.work_time import EPSILON_S, POLL_S, OpenCall
+from quiesce.participants.rollouts.journal import REPLY, Entry, Failure
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.sse import is_stream, subscribes
 from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, parse_unsigned
 
 log = logger("quiesce.gym.agent")
+T = TypeVar("T")
 
 _DECODING_HEADERS = frozenset({"content-encoding", "content-length", "transfer-encoding"})
 
@@ -57,8 +68,10 @@ NO_SUBSCRIPTION = Reply(
     b"Agent loops cannot subscribe to a server's event stream. Send messages in responses.",
 )
 
-ModelOutcome = tuple[Outcome, str | None]  # with the key of the call's row of captured tokens
-SLACK_S = 0.01  # tolerance, because the two clocks are not read at the same instant
+# How long a call may wait uncharged behind an earlier one to its session. That one may hang, and
+# then the loop's time limits still have to end the rollout.
+MAX_QUEUED_S = 600.0
+READ_TIMEOUT = Failure(httpx.ReadTimeout.__name__, "")
 
 WITHDRAWN = "Withdrawn"  # the failure of a tool call that the loop abandoned before it was sent
 # After one of these failures, a tool may still apply the call.
@@ -96,71 +109,38 @@ def response_of(reply: Reply) -> httpx.Response:
     return response
 
 
-# -- timeouts that exclude holds (U7, H21) ---------------------------------------------------------
+# -- the timeouts of HTTP clients (H6) -------------------------------------------------------------
 
 
-async def pause_clocks(gate: ServerGate, runs: Iterable[LoopRun]) -> None:
-    """Stop the clocks of the runs that a pause has blocked, until the pause ends.
-
-    Runs that are blocked later stop their own clocks. A save skips this, because it is too short to
-    justify visiting every run.
-    """
-    replies_held = gate.holds_replies
-    clocks = (run.scheduler.clock for run in runs if run.parked(replies_held=replies_held))
-    stopped = [clock for clock in clocks if clock.stop()]
-    await gate.until_open()
-    for clock in stopped:
-        clock.start()
-
-
-async def _retry_until_read_timeout(
-    run: LoopRun,
-    request: httpx.Request,
-    at_gate: Callable[[], Awaitable[None]],
-    send: Callable[[], Awaitable[ModelOutcome]],
-) -> ModelOutcome:
-    """Call `send`, and retry after a read timeout that expired only because the run was paused.
-
-    `at_gate` waits until any pause is over, and is awaited before each try. A retry does not
-    generate again: the policy server answers it from the generation that is already in flight.
-    """
-    limit_s = request.extensions.get("timeout", {}).get("read")
-    if limit_s is None:
-        return await send()
-    clock = run.scheduler.clock
-    now_s: Callable[[], float] = run.scheduler.loop.real_time
-
-    def paused_s() -> float:
-        """Return a total that grows by the seconds for which the run's clock is stopped."""
-        return now_s() - clock.elapsed_us() / 1e6
-
-    silent_s = 0.0
-    while True:
-        await at_gate()  # no timeout runs at the gate, so that wait must not extend one
-        before_s = paused_s()
-        outcome, row = await send()
-        silent_s += max(0.0, limit_s - (paused_s() - before_s))
-        timed_out = isinstance(outcome, Failure) and outcome.kind == httpx.ReadTimeout.__name__
-        if not timed_out or silent_s >= limit_s - SLACK_S:
-            return outcome, row
-
-
-async def _send_with_read_timeout(
-    run: LoopRun, request: httpx.Request, send: Callable[[], Awaitable[Outcome]]
-) -> Outcome:
-    """Send a request once, with a read timeout that does not count time spent paused."""
+def _take_read_timeout(request: httpx.Request) -> float | None:
+    """Return the request's read timeout, and keep the network from applying it in real time."""
     timeouts = request.extensions.get("timeout", {})
-    if (limit_s := timeouts.get("read")) is None:
-        return await send()
-    request.extensions["timeout"] = {**timeouts, "read": None}
-    clock, sending = run.scheduler.clock, asyncio.ensure_future(send())
-    end_s = clock.elapsed_us() / 1e6 + limit_s
-    try:
-        while not sending.done() and (left_s := end_s - clock.elapsed_us() / 1e6) > 0:
-            await asyncio.wait([sending], timeout=max(left_s, SLACK_S))
-        return sending.result() if sending.done() else Failure(httpx.ReadTimeout.__name__, "")
-    finally:
-        sending.cancel()
+    request.extensions["timeout"] = {**timeouts, "read": None, "write": None}
+    limit_s: float | None = timeouts.get("read")
+    return limit_s
+
+
+async def _times_out(call: OpenCall, sending: asyncio.Future[Any], limit_s: float) -> bool:
+    """Finish a call when `sending` ends or its server has been silent for too long."""
+    while not (sending.done() or call.is_silent_for(limit_s)):
+        left_s = limit_s - call.estimate.silent_s
+        if left_s > EPSILON_S:
+            await asyncio.wait([sending], timeout=max(left_s, min(POLL_S, limit_s)))
+        else:
+            await asyncio.wait([sending, call.confirm()], return_when=asyncio.FIRST_COMPLETED)
+    if call.is_finished:  # The loop has abandoned it.
+        return False
+    worked_s, silent_s = call.last_try if sending.done() else call.estimate
+    is_late = not sending.done() or silent_s > limit_s
+    call.finish(worked_s - silent_s + limit_s if is_late else worked_s)
+    return is_late
+
+
+async def _cancel(task: asyncio.Task[Any]) -> None:
+    """Cancel a task, let it react, and ignore its outcome."""
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    if task.cancel():
+        await asyncio.wait([task])
 
 
 # -- sending calls ---------------------------------------------------------------------------------
@@ -170,9 +150,11 @@ class OutgoingCalls(CallSender):
     """The model calls, tool calls and steps of one agent loop."""
 
     _run: LoopRun
+    model_users: ModelUsers | None = None
 
     def __init__(self, run: LoopRun, gate: GateView, router: ServiceRouter) -> None:
         super().__init__(run, gate, router)
+        self._clock = run.scheduler.clock
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._sent: set[int] = set()  # steps and resource server calls that may have had an effect
         self._stateless: set[int] = set()  # calls in flight to stateless servers
@@ -224,10 +206,32 @@ class OutgoingCalls(CallSender):
     ) -> None:
         """Start a call's work in a task of its own, which runs in `context`."""
         scheduler = self._run.scheduler
+        if not entry.abandoned and (entry.outcome is None or self.is_postponed(entry)):
+            is_live = scheduler.replayed.is_set()
+            self._clock.open_call(entry.number, None if is_live else scheduler.time())
         delivery = self._run_and_deliver(entry, work, in_replay=not self._live.is_set())
         task = scheduler.loop.create_task(delivery, context=context)
         self._tasks[entry.number] = task
         task.add_done_callback(lambda _: self._tasks.pop(entry.number), context=Context())
+
+    def is_postponed(self, entry: Entry) -> bool:
+        """Return whether the saved run had this call's reply, but its time had not yet come."""
+        if not entry.times_ms or entry.abandoned or not isinstance(entry.outcome, Reply):
+            return False
+        events = self._run.journal.record().events
+        return all(event.key != (REPLY, entry.number) for event in events)
+
+    def begin_postponed(self, entry: Entry) -> None:
+        """Queue a postponed reply for the loop when its time has come."""
+
+        async def wait() -> Outcome:
+            assert entry.outcome is not None
+            began_ms, ended_ms = entry.times_ms
+            self._clock.call(entry.number).finish((ended_ms - began_ms) / 1000)
+            await self._until_due(entry)
+            return entry.outcome
+
+        self._detach(entry, wait, Context())
 
     def is_unresolved(self, entry: Entry) -> bool:
         """Return whether the saved run gave up on this call while it could still have an effect."""
@@ -249,9 +253,10 @@ class OutgoingCalls(CallSender):
         """
         journal = self._run.journal
         is_open = journal.entry(entry.number).outcome is None and not self._run.over
-        if is_open and entry.number in self._delayed:  # a server failure caused the timeout (W50)
-            self.settle(entry, Failure(DELAYED, ""))
+        if journal.entry(entry.number).committed and not self._run.over:
+            journal.discard_turn(entry)
         journal.abandon(entry)
+        self._clock.close_call(entry.number, is_delivered=False)
         task = self._tasks.get(entry.number)
         if task is not None and entry.number not in self._sent:
             task.cancel()
@@ -313,7 +318,33 @@ class OutgoingCalls(CallSender):
         finally:
             run.leave(entry.number)
             self._gate.wake_drain()
-        run.scheduler.enqueue_outcome(entry.number, outcome)
+        self._deliver(entry, outcome)
+
+    def _deliver(self, entry: Entry, outcome: OutcomeOrError) -> None:
+        self._clock.close_call(entry.number, is_delivered=True)
+        self._run.scheduler.enqueue_outcome(entry.number, outcome)
+
+    async def _until_due(self, entry: Entry) -> None:
+        """Wait until no hold, and no earlier timer or reply, precedes this call's outcome (H6)."""
+        self._clock.call(entry.number).finish()
+        await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
+        while not self._clock.is_due(entry.number):
+            self._move(entry, GATE)
+            await self._clock.until_due(entry.number)
+            await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
+
+    async def _within(
+        self, entry: Entry, limit_s: float | None, send: Coroutine[Any, Any, T]
+    ) -> T | None:
+        """Await `send`, or cancel it and return None when the client's read timeout expires."""
+        if limit_s is None:
+            return await send
+        sending = asyncio.create_task(send)
+        try:
+            is_late = await _times_out(self._clock.call(entry.number), sending, limit_s)
+            return None if is_late else await sending
+        finally:
+            await _cancel(sending)
 
     async def _step(self, entry: Entry, work: Callable[[], Awaitable[Outcome]]) -> Outcome:
         """Run a `@step` function (`work`), and record its outcome in the journal.
@@ -321,8 +352,12 @@ class OutgoingCalls(CallSender):
         If the server has fully paused meanwhile, the outcome is recorded after it resumes.
         """
         self._move(entry, STEP)
-        outcome = await work()
-        await self._gate.until(lambda: not self._gate.holds_replies)
+        call = self._clock.call(entry.number)
+        call.begin_try()
+        with tool_work(self.model_users, self._run.during_pause) as tool:
+            outcome = await work()
+        call.finish(tool.worked_s())
+        await self._until_due(entry)
         self.settle(entry, outcome)
         return outcome
 
@@ -348,41 +383,66 @@ class OutgoingCalls(CallSender):
         if self._run.write_ahead is not None:
             self._move(entry, RETRY)
             await self._run.write_ahead.wait_until_written(self._run)
-        at_gate = partial(self._wait_at_gate, entry, lambda: not self._gate.closed)
-        send = partial(self.call_model, entry, request)
-        outcome, row = await _retry_until_read_timeout(self._run, request, at_gate, send)
-        if isinstance(outcome, Failure) and outcome.kind == httpx.ReadTimeout.__name__:
-            self.abandon(entry)
-        await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
+        limit_s = _take_read_timeout(request)
+        answered = await self._within(entry, limit_s, self.call_model(entry, request))
+        outcome, row = answered or (READ_TIMEOUT, None)
+        await self._until_due(entry)
         self.settle(entry, outcome, row=row)
         return outcome
 
     # -- calls to other servers ----------------------------------------------------------------
 
     async def _resource_call(self, entry: Entry, request: httpx.Request) -> Outcome:
-        """Send a tool call after earlier ones to its server, and journal its outcome."""
+        """Send a tool call, after any earlier ones to its session, and journal its outcome."""
         if subscribes(request):
             self.settle(entry, NO_SUBSCRIPTION)
             return NO_SUBSCRIPTION
+        if entry.server in self._gate.stateless:
+            return await self._stateless_call(entry, request)
         if self._rebuilder is not None:
             await self._run.scheduler.replayed.wait()  # A rebuild needs all earlier requests.
         try:
             async with self._server_lock(entry, request):
-                if entry.server in self._gate.stateless:
-                    return await self._stateless_call(entry, request)
                 await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
                 self._sent.add(entry.number)
-                outcome = await self._send_to_session(entry, request)
-                await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
-                await self._check_refusal(outcome)
-                self.settle(entry, outcome, revision=revision_of(outcome))
-                return outcome
+                outcome = await self._session_call(entry, request)
         except TimeoutError:
-            failure = Failure(
+            outcome = Failure(
                 "PoolTimeout", f"An earlier call to {entry.server} is still in flight."
             )
-            self.settle(entry, failure)
-            return failure
+            self.settle(entry, outcome)
+        # The session's next call may end before this one on the run's clock, so it must not wait.
+        await self._until_due(entry)
+        return outcome
+
+    async def _session_call(self, entry: Entry, request: httpx.Request) -> Outcome:
+        """Send a call to a session, record it, and return the outcome for the loop.
+
+        After a read timeout, the loop continues. The request stays in flight, to find out whether
+        the server applies it (H5).
+        """
+        call = self._clock.call(entry.number)
+        limit_s = _take_read_timeout(request)
+        is_late = False
+        if limit_s is None:
+            outcome = await self._send_to_session(entry, request)
+        else:
+            sending = asyncio.create_task(self._send_to_session(entry, request))
+            try:
+                is_late = await _times_out(call, sending, limit_s)
+                if is_late and not sending.done():
+                    await self._deliver_timeout(entry, sending)
+                outcome = await sending
+            finally:
+                await _cancel(sending)
+        call.finish()
+        await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
+        await self._check_refusal(outcome)
+        received = READ_TIMEOUT if is_late else outcome
+        self.settle(entry, received, revision=revision_of(outcome))
+        if not self._clock.is_due(entry.number):
+            self._run.journal.note_times(entry, call.began_s, call.at_s)
+        return received
 
     async def _stateless_call(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Call a server that keeps no state, and record the outcome in the journal.
@@ -394,12 +454,14 @@ class OutgoingCalls(CallSender):
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         self._stateless.add(entry.number)
         try:
-            send = partial(self._send_with_retries, entry, request, {})
-            outcome = await _send_with_read_timeout(self._run, request, send)
+            limit_s = _take_read_timeout(request)
+            send = self._send_with_retries(entry, request, {})
+            outcome = await self._within(entry, limit_s, send) or READ_TIMEOUT
         finally:
             self._stateless.discard(entry.number)
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         await self._go_back_if_told(entry, outcome)
+        await self._until_due(entry)
         self.settle(entry, outcome)
         return outcome
 
@@ -439,18 +501,23 @@ class OutgoingCalls(CallSender):
     async def _server_lock(self, entry: Entry, request: httpx.Request) -> AsyncIterator[None]:
         """Hold a lock so that this run sends one call at a time to a tool server.
 
-        Each call expects the session state that the previous call left. If a call that the loop
-        abandoned is still in flight, the request's httpx pool timeout limits the wait.
+        Each call expects the session state that the previous call left. The wait is charged only
+        after MAX_QUEUED_S. If a call that the loop abandoned is still in flight then, the request's
+        httpx pool timeout limits the rest.
 
         Raises:
             TimeoutError: The pool timeout expired.
         """
         lock = self._locks[entry.server]
-        limits = (
-            request.extensions.get("timeout", {}) if self._has_abandoned_call(entry.server) else {}
-        )
-        async with asyncio.timeout(limits.get("pool")):
-            await lock.acquire()
+        try:
+            async with asyncio.timeout(MAX_QUEUED_S if len(self._tasks) > 1 else None):
+                await lock.acquire()
+        except TimeoutError:
+            self._clock.call(entry.number).begin_try()
+            is_limited = self._has_abandoned_call(entry.server)
+            limits = request.extensions.get("timeout", {}) if is_limited else {}
+            async with asyncio.timeout(limits.get("pool")):
+                await lock.acquire()
         try:
             yield
         finally:
@@ -475,14 +542,11 @@ class OutgoingCalls(CallSender):
         if entry.number == ALIGNING:  # park here, so a hold does not wait for hundreds of these
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
         for pause_s in RETRY_PAUSES_S:
-            outcome, _, never_sent = await self._send(entry, RESOURCE, request, extra_headers)
+            outcome, never_sent = await self._send_when_ready(entry, request, extra_headers)
             if isinstance(outcome, Reply) or outcome.kind == UNSENDABLE:
                 return outcome
             maybe_applied, kind = maybe_applied or not never_sent, outcome.kind
-            if kind.endswith("Timeout") and not never_sent:
-                self._deliver_timeout(entry, request, outcome)
             if pause_s is not None:
-                self._delayed.add(entry.number)
                 self._move(entry, RETRY)
                 await asyncio.sleep(pause_s)
         await self._suspend_if_unreachable(entry)
@@ -494,15 +558,35 @@ class OutgoingCalls(CallSender):
             raise self._run.cancel(wire.UNCERTAIN, detail)
         return outcome
 
-    def _deliver_timeout(self, entry: Entry, request: httpx.Request, failure: Failure) -> None:
-        """Report to the agent loop that its tool call has timed out.
+    async def _send_when_ready(
+        self, entry: Entry, request: httpx.Request, extra_headers: Mapping[str, str]
+    ) -> tuple[Outcome, bool]:
+        """Send a call once its server can begin it. Also return whether it was never sent.
 
-        The loop continues. The request is retried in the background, now without a timeout, to find
-        out whether the server applied it (H5).
+        That wait is not charged, and neither is a rebuild, whose requests have extra headers.
         """
-        request.extensions.pop("timeout", None)
-        self.settle(entry, failure)
-        self._run.scheduler.enqueue_outcome(entry.number, failure)
+        send = partial(self._send, entry, RESOURCE, request)
+        if extra_headers or entry.number in self._stateless:
+            outcome, _, never_sent = await send(extra_headers, is_charged=not extra_headers)
+            return outcome, never_sent
+        while True:
+            for mode in ("yes", "wait"):
+                headers = {recovery.MAY_DEFER: mode}
+                outcome, _, never_sent = await send(headers, is_charged=mode == "yes")
+                if code_of(outcome) != wire.PARKED or revision_of(outcome) is not None:
+                    return outcome, never_sent
+
+    async def _deliver_timeout(self, entry: Entry, sending: asyncio.Task[Outcome]) -> None:
+        """Give the loop its read timeout when that is due, unless the request ends first."""
+        due = asyncio.create_task(self._clock.until_due(entry.number))
+        try:
+            await asyncio.wait([due, sending], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await _cancel(due)
+        await self._gate.until(lambda: not self._gate.holds_replies)
+        if not sending.done():
+            self.settle(entry, READ_TIMEOUT)
+            self._deliver(entry, READ_TIMEOUT)
 
 
 def _outgoing_request(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Request:

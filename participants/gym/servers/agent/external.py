@@ -102,7 +102,7 @@ class ExternalEpisode:
 
     def clocks_s(self) -> tuple[float, float]:
         """Return the real time, and the rollout's own time, which stops during pauses."""
-        return self._run.loop.real_time(), self._run.clock.elapsed_us() / 1e6
+        return self._run.loop.real_time(), self._run.clock.peek_s()
 
     async def call_model(self, request: EpisodeRequest) -> Reply:
         """Return the saved reply to this request, or else the model's."""
@@ -174,7 +174,7 @@ class ExternalEpisode:
     async def result(self) -> Any:
         """Make the episode's model calls until it ends, and return its result."""
         turns: dict[int, asyncio.Task[bool]] = {}
-        # A run counts as parked only while it waits for a call or a timer.
+        # Journals identify timers by their numbers, and saved ones have counted this timer.
         timer = self._run.loop.call_later(NEVER_S, ignore)
         try:
             for number in itertools.count(1):
@@ -210,9 +210,7 @@ class ExternalEpisode:
         """Cancel a call whose reply the episode will never see. Raise Outage if it is too late."""
         turn.cancel()
         await asyncio.wait([turn])
-        was_answered = not turn.cancelled() and turn.result()
-        # The journal gets a reply before the task does.
-        if was_answered or any(entry.abandoned for entry in self._run.journal.committed()):
+        if not turn.cancelled() and turn.result():
             raise ends.Outage(ends.SANDBOX, UNSEEN_TURN)
 
     async def _next_event(self, number: int) -> dict[str, Any]:

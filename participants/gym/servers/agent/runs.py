@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextvars import Context
 
 import httpx
 
@@ -15,7 +14,6 @@ from quiesce.participants.gym.protocol import branching, wire
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs.rollout_states import (
     GATE,
-    MODEL,
     RESOURCE,
     STATELESS,
     STEP,
@@ -24,6 +22,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.event_loop import make_run_aware
 from quiesce.participants.replay.scheduler import Scheduler
+from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.journal import Entry, Journal, Record
 from quiesce.participants.rollouts.resume import ResumePlan
 
@@ -50,6 +49,7 @@ class LoopRun(ServerRun):
         *,
         sources: bool = True,
         write_ahead: WriteAhead | None = None,
+        holds: HoldTimes | None = None,
     ) -> None:
         loop = make_run_aware(asyncio.get_running_loop())
         super().__init__(
@@ -69,7 +69,9 @@ class LoopRun(ServerRun):
             on_idle=self._on_idle,
             on_mismatch=self.diverge,
             sources=sources,
+            holds=holds,
         )
+        self.clock = self.scheduler.clock
         self._mark_dirty()
 
     def finish(self, reply: wire.RunReply) -> None:
@@ -126,20 +128,6 @@ class LoopRun(ServerRun):
         self.scheduler.save_reads()
         return super().record()
 
-    def parked(self, *, replies_held: bool) -> bool:
-        """Return whether the run can be saved now: its loop is idle, and no call blocks a save.
-
-        Args:
-            replies_held: Whether the pause delays model replies. If so, a model call in flight
-                cannot change the run, and does not block a save (H5).
-        """
-        if self.suspended_state is not None:
-            return True
-        for place in self.in_flight.values():  # no generator: a pause checks thousands of runs
-            if place not in PARKED_AT and not (replies_held and place == MODEL):
-                return False
-        return self.scheduler.is_idle and bool(self.in_flight or self.scheduler.clock.timers)
-
     def is_draining(self, since_s: float) -> bool:
         """Return whether a call that was sent after this time is in flight, or is being handled."""
         for number, place in self.in_flight.items():  # no generator: there are thousands of runs
@@ -160,18 +148,6 @@ class LoopRun(ServerRun):
         took_s = self.scheduler.loop.real_time() - since_s
         return self.journal.entry(number), self.in_flight[number], took_s
 
-    def pause_clock_if_parked(self) -> None:
-        """If a pause has blocked the run, stop the run's clock until the pause ends (H6)."""
-        gate = self._gate
-        parked = gate.closed and self.parked(replies_held=gate.holds_replies)
-        if parked and self.scheduler.clock.stop():
-            self.scheduler.loop.create_task(self._resume_clock(), context=Context())
-
-    async def _resume_clock(self) -> None:
-        """Restart the run's clock once the pause ends."""
-        await self._gate.until_open()
-        self.scheduler.clock.start()
-
     def _on_idle(self) -> None:
         """React to the loop going idle: queue its journal for disk, and wake a waiting save."""
         self.lacked_files = self.lacked_files or open_files.are_used_up()
@@ -182,7 +158,6 @@ class LoopRun(ServerRun):
             and self.scheduler.is_idle
         ):
             self.write_ahead.enqueue(self)
-        self.pause_clock_if_parked()
         self._gate.wake_drain()
 
     def start_over_reason(self) -> str | None:

@@ -20,9 +20,9 @@ from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import branching, weights, wire
 from quiesce.participants.gym.servers.agent import control_messages
-from quiesce.participants.gym.servers.agent.calls import pause_clocks
 from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
+from quiesce.participants.gym.servers.hold.model_users import ModelUsers
 from quiesce.participants.gym.servers.hold.part import Read
 from quiesce.participants.gym.servers.hold.routes import Route
 from quiesce.participants.gym.servers.http.asgi import (
@@ -115,6 +115,8 @@ class AgentServer(RunServer[LoopRun]):
         self._records_requests = record_requests
         if write_ahead and mode == "export":
             self._write_ahead = WriteAhead(self.gate.root)
+        models = [router.urls[server] for server in router.services[policy]]
+        self._model_users = ModelUsers(self.app, models)
         thread_pools.install()
         sockets.install()
 
@@ -174,9 +176,14 @@ class AgentServer(RunServer[LoopRun]):
         if self._sources:
             clocks.install(plan.journal.beginning.seed if plan.journal else "")
         run = LoopRun(
-            request, plan, self.gate.seen_by(request.during_pause), self._rollouts.mark_dirty,
-            sources=self._sources, write_ahead=self._write_ahead,
-        )  # fmt: skip
+            request,
+            plan,
+            self.gate.seen_by(request.during_pause),
+            self._rollouts.mark_dirty,
+            sources=self._sources,
+            write_ahead=self._write_ahead,
+            holds=self._holds_of(request),
+        )
         if plan.go_backs_left:
             # The successor must not inherit this run's context, or its loop's changes to the task.
             again = evolve(request, task=deepcopy(request.task))
@@ -225,6 +232,7 @@ class AgentServer(RunServer[LoopRun]):
         """
         transport = self._new_transport(run, self._router)
         transport.records_requests = self._records_requests
+        transport.calls.model_users = self._model_users
         run.scheduler.transport = transport
         run.scheduler.adopt_this_task()
         GUARD.set(control_messages)
@@ -246,11 +254,8 @@ class AgentServer(RunServer[LoopRun]):
 
     # -- holds and saves -------------------------------------------------------------------------
 
-    async def _stop_clocks(self, message: wire.Control) -> wire.Report:
-        """Stop the clocks of the runs that the current pause has blocked, until it ends."""
-        if self.gate.closed and self.gate.fence == message.fence:
-            runs = (run for run in self._rollouts.entries.values() if isinstance(run, LoopRun))
-            self._detach(pause_clocks(self.gate, runs))
+    async def _stop_clocks(self, _: wire.Control) -> wire.Report:
+        """Accept the message, which has nothing to do because every hold stops the clocks (H6)."""
         return self.gate.status()
 
     def begin(self) -> None:

@@ -323,10 +323,13 @@ class JournalTransport(httpx.AsyncBaseTransport):
     async def _outcome_of(self, entry: Entry, begin: Callable[[], None]) -> Reply | Failure:
         """Wait for a call's outcome, first calling `begin` if the call has to be made."""
         job = JOB.get()
+        is_postponed = self.calls.is_postponed(entry)
         reply = self._run.scheduler.wait_for(
-            entry.number, None if entry.abandoned else entry.outcome
+            entry.number, None if entry.abandoned or is_postponed else entry.outcome
         )
-        if (entry.outcome is None and not entry.abandoned) or self.calls.is_unresolved(entry):
+        if is_postponed:
+            self.calls.begin_postponed(entry)
+        elif (entry.outcome is None and not entry.abandoned) or self.calls.is_unresolved(entry):
             begin()
         if job is not None:
             job.calls += 1

@@ -112,6 +112,7 @@ class ServerGate:
         weights: The newest state of the weights that this server has received.
         on_weights: Called with the previous and the new state when `weights` changes, and when
             `weights_confirmed` becomes true.
+        on_change: Called whenever `closed` or `holds_replies` may have changed.
         weights_confirmed: Whether the trainer itself has sent a state. Other servers may lag.
         stateless: The services that keep no state between calls.
     """
@@ -123,6 +124,7 @@ class ServerGate:
         self.moved = False
         self.weights: WeightsState | None = None
         self.on_weights: Callable[[WeightsState | None, WeightsState], None] = lambda _, __: None
+        self.on_change: Callable[[], None] = lambda: None
         self.weights_confirmed = False
         self.stateless = frozenset[str]()
         self._machine = Machine(HOLD)
@@ -562,6 +564,7 @@ class ServerGate:
 
     def _notify_waiters(self) -> None:
         """Wake everything that waits for the gate to change."""
+        self.on_change()
         self._changed.set()
         self._changed = asyncio.Event()
         self.wake_drain()

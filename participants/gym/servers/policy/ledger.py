@@ -14,7 +14,7 @@ from attrs import define, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.participants.data_plane.packed import GENERATED, PROMPT, PackedRow, SharedPrefix
 from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, shared_bytes
-from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol import wire, work
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
@@ -30,6 +30,7 @@ from quiesce.participants.gym.servers.hold.part import (
     Read,
     trusted_json_line,
 )
+from quiesce.participants.gym.servers.policy.model_time import CallTimer
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.gym.servers.policy.tokens.progress import RolloutTokens
@@ -90,6 +91,11 @@ class LedgerCall:
     stream: ReplyStream = field(factory=ReplyStream)
     image_ids: frozenset[str] = frozenset()
     last_version: int | None = None
+    timer: CallTimer | None = None
+
+    def work_report(self) -> str:
+        """Return how long the model has worked on the call, if this process has served it."""
+        return work.encode(0.0, 0.0) if self.timer is None else self.timer.report()
 
 
 @define(eq=False)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from quiesce.participants.gym.servers.http import correction
+from quiesce.participants.gym.servers.policy.model_time import TIMER
 from quiesce.participants.rollouts.reply import Reply
 
 
@@ -33,6 +34,8 @@ class ReplyStream:
         is retried, the new bytes are appended too, which keeps readers from timing out.
         """
         if piece:
+            if (timer := TIMER.get()) is not None:
+                timer.mark_sent()
             self.head = self.head or head
             self._pieces.append(piece)
             self._notify_readers()

@@ -5,7 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -20,6 +28,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.protocol import recovery, weights, wire
+from quiesce.participants.gym.protocol import work as work_reports
 from quiesce.participants.gym.protocol.deltas import DeltaReceiver, TrackedDict
 from quiesce.participants.gym.protocol.offload import offload_if
 from quiesce.participants.gym.servers.hold.gate import GateView, ServerGate
@@ -51,6 +60,7 @@ from quiesce.participants.gym.servers.policy.model_servers import (
     model_servers_at,
     routes_of,
 )
+from quiesce.participants.gym.servers.policy.model_time import TIMER, ModelTime, uncharged
 from quiesce.participants.gym.servers.policy.replicas import ModelReplicas
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.gym.servers.policy.request_rewrite import generates, suits_any_replica
@@ -139,6 +149,7 @@ class PolicyServer(Part[CallLedger]):
         self._staged = {}
         # Calls in flight, in order, so that a drain need not scan all ledgers.
         self._in_flight: dict[LedgerCall, None] = {}
+        self._model_time = ModelTime(lambda: bool(self._in_flight))
         self._oldest_incarnation = 0
         self._received = DeltaReceiver()
         self._part = ledgers.LedgerPart(
@@ -150,7 +161,11 @@ class PolicyServer(Part[CallLedger]):
         replicas = {one: model_servers_at((), one.client, routes)[0] for one in upstreams[1:]}
         # With `model_servers`, the upstreams are routers, which cannot be paused.
         self._freezer = Freezer(
-            self.gate, servers, routes, [] if model_servers else [*replicas.values()]
+            self.gate,
+            servers,
+            routes,
+            [] if model_servers else [*replicas.values()],
+            self._model_time.set_frozen,
         )
         self._updates = Updates(
             self.gate, servers, policy_version, versioned_fields or {}, reset_cache=reset_cache
@@ -214,6 +229,8 @@ class PolicyServer(Part[CallLedger]):
         numbered = request.method == "POST" or wire.CALL in request.headers
         if scope["path"] == wire.ABANDON:
             work = self._abandon(request)
+        elif scope["path"] == work_reports.ROUTE:
+            work = self._report_work(request)
         elif numbered and wire.ROLLOUT in request.headers:
             work = self._serve_rollout_call(request)
         else:
@@ -256,7 +273,7 @@ class PolicyServer(Part[CallLedger]):
             # A recovered run gets the cached reply (L4).
             if cached := self._reply_cache.get(caller.rollout_id, call.row, digest):
                 self._check_repeat(gate, call, number, digest)
-                return to_response(cached)
+                return _response_to(request, cached, call)
             call = None  # the history has diverged, or the reply is no longer cached
         if call is not None:
             self._check_repeat(gate, call, number, digest)
@@ -266,6 +283,7 @@ class PolicyServer(Part[CallLedger]):
             self._add_previous_turn(caller, ledger, after, request.headers.get(wire.ROW, ""))
             call = self._begin(caller, ledger, number, digest, after)
             call.stream.correctable = correction.HEADER in request.headers
+            call.timer = self._model_time.new_timer()
             work = self._run_call(caller, ledger, call, request, body)
             call.task = asyncio.create_task(work)
             self._in_flight[call] = None
@@ -279,8 +297,18 @@ class PolicyServer(Part[CallLedger]):
         with self._recovery_cache.serving_call():
             await call.stream.opened()
             if (head := call.stream.head) is None:  # not streamed
-                return to_response(await _await_reply(call.task))
-        return _StreamedResponse(call.stream, _with_row(head, call), _pieces(call.stream, gate))
+                return _response_to(request, await _await_reply(call.task), call)
+        report = call.work_report if work_reports.HEADER in request.headers else None
+        pieces = _pieces(call.stream, gate, report)
+        return _StreamedResponse(call.stream, _with_row(head, call), pieces)
+
+    async def _report_work(self, request: Request) -> Response:
+        """Report how long the model has worked on a call, before a time limit ends it (H6)."""
+        ledger = self._ledgers.entries.get(request.headers.get(wire.ROLLOUT, ""))
+        number = call_in(request.headers, work_reports.HEADER)
+        call = ledger.calls.get(number) if ledger and number else None
+        report = call.work_report() if call else work_reports.encode(0.0, 0.0)
+        return Response(status_code=httpx.codes.NO_CONTENT, headers={work_reports.HEADER: report})
 
     def _on_call_ended(self, call: LedgerCall, task: asyncio.Task[Reply]) -> None:
         """Stop counting a call as in flight, and wake a save that may be waiting for it."""
@@ -375,6 +403,7 @@ class PolicyServer(Part[CallLedger]):
         body: bytes,
     ) -> Reply:
         """Run one model call. Its tokens are stored before the caller sees the reply's end."""
+        TIMER.set(call.timer)
         try:
             reply = await self._reply_or_error(
                 call, self._generate_and_capture(caller, ledger, call, request, body)
@@ -510,7 +539,9 @@ class PolicyServer(Part[CallLedger]):
         update is in progress, raise Refused so that the caller sends the call again.
         """
         gate, number = self.gate.seen_by(caller.during_pause), call_in(request.headers, wire.CALL)
+        timer = call.timer
         assert number is not None
+        assert timer is not None
         evaluating = self.gate.is_held_by(caller.during_pause)
 
         def before_send() -> None:
@@ -518,9 +549,15 @@ class PolicyServer(Part[CallLedger]):
             updating = gate.drained and gate.weights is not None and gate.weights.paused
             if updating or self._updates.current() != version:
                 raise Refused(wire.PARKED, "the weights are being updated: send the call again")
+            timer.restart()
 
         def is_unfrozen() -> bool:
             return not (gate.closed and self._freezer.is_freezing())
+
+        async def until_unfrozen() -> None:
+            if not is_unfrozen():
+                with uncharged():
+                    await gate.until(is_unfrozen)
 
         def on_report(reported: int) -> None:
             if (current := self._updates.current()) != weights.UNKNOWN_VERSION:
@@ -531,12 +568,17 @@ class PolicyServer(Part[CallLedger]):
             stream=call.stream, tokens=ledger.tokens, number=number,
             incarnation=caller.run.incarnation, row=call.row, before_send=before_send,
             version=lambda: self._label(loop_request, replica, self._updates.current()),
-            on_report=on_report, until_unfrozen=partial(gate.until, is_unfrozen),
+            on_report=on_report, until_unfrozen=until_unfrozen, timer=timer,
             on_change=partial(self._ledgers.mark_dirty, caller.rollout_id),
         )  # fmt: skip
         try:
             async with self._freezer.thawed() if evaluating else contextlib.nullcontext():
-                return await self._generator.generate(attempt) or await self._forward(attempt, call)
+                timer.run_if(True)
+                try:
+                    reply = await self._generator.generate(attempt)
+                    return reply or await self._forward(attempt, call)
+                finally:
+                    timer.run_if(False)
         except Refused as refusal:
             if refusal.code != wire.UNREACHABLE:
                 raise
@@ -773,16 +815,28 @@ class _StreamedResponse(Response):
             await send({"type": body, "body": b"", "more_body": False})
 
 
-async def _pieces(stream: ReplyStream, gate: GateView) -> AsyncIterator[bytes]:
+async def _pieces(
+    stream: ReplyStream, gate: GateView, report: Callable[[], str] | None
+) -> AsyncIterator[bytes]:
     """Yield a streamed model reply's bytes, waiting while a pause holds back replies.
 
-    A stream that has already ended is not held back.
+    A stream that has already ended is not held back. `report` gives its trailer, if it gets one.
     """
     async for piece in stream.read():
         await gate.until(lambda: stream.ended or not gate.holds_replies)
         if stream.broken:
             return
         yield piece
+    if report is not None and not stream.broken:
+        yield work_reports.trailer(report())
+
+
+def _response_to(request: Request, reply: Reply, call: LedgerCall) -> Response:
+    """Return a reply as a response, with the model's time if the caller wants that."""
+    response = to_response(reply)
+    if work_reports.HEADER in request.headers:
+        response.raw_headers += encoded([(work_reports.HEADER, call.work_report())])
+    return response
 
 
 async def _await_reply(task: asyncio.Task[Reply]) -> Reply:

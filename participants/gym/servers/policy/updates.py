@@ -206,6 +206,7 @@ class Freezer:
     Args:
         replicas: The servers to which rollouts may move. One that does not respond is skipped,
             because it may be gone for good.
+        on_frozen: Called with the new value of `frozen`.
 
     Attributes:
         frozen: Whether this process has paused the model servers, or is about to.
@@ -217,7 +218,9 @@ class Freezer:
         servers: Sequence[ModelServer],
         routes: PauseRoutes | None,
         replicas: Sequence[ModelServer],
+        on_frozen: Callable[[bool], None],
     ) -> None:
+        self._on_frozen = on_frozen
         self._gate, self._servers, self._can_freeze = gate, servers, routes is not None
         self._replicas, self._used_replicas = replicas, list[ModelServer]()
         self._paused = servers  # those to which the last pause was sent
@@ -373,6 +376,7 @@ class Freezer:
         if self._is_held(freeze.fence) and not freeze.evaluations:
             if not self.frozen:
                 self.frozen = True  # set first, since a failed request may still pause them
+                self._on_frozen(True)
                 await self._mark(partial(durable.write_file, self._marker, b""))
                 self._paused = await self._own_servers_and(self._used_replicas)
                 # Another policy server may resume a shared model server for its own evaluation.
@@ -413,6 +417,7 @@ class Freezer:
         """Resume the paused model servers, and remove the file that marks them as paused."""
         await asyncio.gather(*map(self._resume_one, self._paused))
         self.frozen = False
+        self._on_frozen(False)
         await self._mark(partial(durable.remove_file, self._marker))
 
     async def _resume_one(self, server: ModelServer) -> None:

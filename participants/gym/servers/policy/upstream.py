@@ -32,7 +32,7 @@ from quiesce.participants.gym.client.connections import (
     with_login,
 )
 from quiesce.participants.gym.client.urls import base_url
-from quiesce.participants.gym.protocol import weights, wire
+from quiesce.participants.gym.protocol import weights, wire, work
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.servers.http import correction
@@ -76,7 +76,7 @@ _LOST = (httpx.ReadError, httpx.WriteError, httpx.RemoteProtocolError)
 _OURS = frozenset(
     {
         wire.ROLLOUT, wire.RUN, wire.LINEAGE, wire.CALL, wire.AFTER, correction.HEADER,
-        wire.DURING_PAUSE, weights.HEADER,
+        wire.DURING_PAUSE, weights.HEADER, work.HEADER,
         "x-quiesce-within",  # other releases send it
         "host", "content-length", "keep-alive", *UNCOMPRESSED,
         # The body is forwarded in one piece.

@@ -15,7 +15,7 @@ from quiesce.participants.gym.servers.program.budget import OwnLimits
 from quiesce.participants.gym.servers.program.commands import ShellCommands
 from quiesce.participants.gym.servers.program.history_guard import HistoryGuard
 from quiesce.participants.gym.servers.program.recorded_history import RecordedHistory, ResumeMethod
-from quiesce.participants.gym.servers.program.runs import STARTING, ProgramRun, log
+from quiesce.participants.gym.servers.program.runs import ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import ProgramContext, Saver
 from quiesce.participants.gym.servers.runs.calls import CallSender, Outcome
 from quiesce.participants.gym.servers.runs.outages import describe_failure, is_unsupported
@@ -29,6 +29,7 @@ from quiesce.participants.sandbox.port import Program, State
 PATIENCE_S = 120.0  # how long a replay waits for other conversations once one is at its open call
 NESTED_PATIENCE_S = 5.0  # the same, if shell commands may have made all remaining calls
 TIMEOUT_CODES = (124, 137, 143, -9)  # how `timeout` may end when its time is up
+NOTICEABLE_S = 0.1  # a delay of ours that may have made a program hang up
 
 
 class ProgramAttempt:
@@ -74,7 +75,8 @@ class ProgramAttempt:
         # The saved calls that the program hung up on, by `Request.end`.
         self._abandoned: dict[str, Entry] = {}
         self._finishing_replay: asyncio.Task[None] | None = None
-        run.stopwatch.reset(0.0 if self._point is None else self._point.active_s)
+        run.clock.stop()
+        run.clock.reset(0.0 if self._point is None else self._point.active_s)
         if method is None:
             self.live.set()
 
@@ -89,7 +91,8 @@ class ProgramAttempt:
         """Note that the program is running, and start its clock unless it is being resumed."""
         self._has_started.set()
         self.saver.replayable &= program.records_commands
-        self.run.stopwatch.set(STARTING, stopped=not self.live.is_set())
+        if self.live.is_set():
+            self.run.clock.start()
 
     def diverge(self, why: str) -> None:
         """Report that the program's replay differs from its saved run, so that it is stopped.
@@ -117,15 +120,18 @@ class ProgramAttempt:
             self.warn_of_bypass(
                 f"its history has {unknown} replies that did not come through quiesce"
             )
-        lost, stopwatch = self.lost_calls, self.run.stopwatch
-        sequence, began_s, stopped_s = lost.begin(request), now_s(), stopwatch.stopped_s
+        lost = self.lost_calls
+        sequence = lost.begin(request)
+        began_s = now_s()
+        active_s = self.run.clock.peek_s()
         try:
             outcome = lost.deferred(request) or await self._recorded_outcome(request)
             outcome = outcome or await self._generate(request, target, headers, body)
         except asyncio.CancelledError:
             if not self.budget.reached:  # after a limit, the rollout is over and needs no reply
-                held = stopwatch.stopped_s > stopped_s
-                lost.hung_up(request, sequence, now_s() - began_s, held=held)
+                waited_s = now_s() - began_s
+                held = waited_s - (self.run.clock.peek_s() - active_s) > NOTICEABLE_S
+                lost.hung_up(request, sequence, waited_s, held=held)
             raise
         if isinstance(outcome, Reply):
             self.saver.conversations.record_reply(request, outcome)
@@ -151,7 +157,7 @@ class ProgramAttempt:
                 "the program's `timeout` command has counted the downtime before the restore. Set "
                 "the server's max_active_s instead"
             )
-        if self._method is not None and self.run.stopwatch.active_s > own.timeout_s:
+        if self._method is not None and self.run.clock.peek_s() > own.timeout_s:
             raise ReplayMismatch(
                 f"the program exceeds `timeout {own.timeout_s:g}`, {advice} max_active_s"
             )
@@ -273,7 +279,7 @@ class ProgramAttempt:
             journal.replayed_turns,
             self._method,
         )
-        self.run.stopwatch.set(STARTING, stopped=False)
+        self.run.clock.start()
         self.live.set()
 
     # -- the model -----------------------------------------------------------------------------
@@ -308,16 +314,22 @@ class ProgramAttempt:
         saver.calls.add(entry.number)
         if self.live.is_set():
             saver.begin()
+        run.clock.open_call(entry.number)
         try:
             outcome, row = await self._calls.call_model(entry, outgoing)
+            run.clock.call(entry.number).finish()
             run.move(entry.number, GATE)  # count as parked, so that no save waits for a copy (P1)
             gate.wake_drain()
             await run.until_copied()  # the program must wait until the copy is complete (P2)
             while gate.holds_replies:
                 await gate.until(lambda: not gate.holds_replies)
                 await run.until_copied()
+            run.clock.close_call(entry.number, is_delivered=True)
             self._calls.settle(entry, outcome, row=row)
         except BaseException:
+            # A program that hangs up has waited in real time, so the unfinished try counts.
+            run.clock.call(entry.number).finish()
+            run.clock.close_call(entry.number, is_delivered=False)
             run.journal.abandon(entry)
             raise
         finally:

@@ -131,7 +131,7 @@ class Budget:
             self._reach("max_turns")
         elif self._tokens >= (self._limits.max_tokens or math.inf):
             self._reach("max_tokens")
-        elif self.time_left_s <= 0:
+        elif self._is_time_up():
             self._reach("max_active_s")
         if self.reached is not None:
             raise LimitReached(f"the rollout has reached its {self.reached}")
@@ -159,11 +159,14 @@ class Budget:
     def _reach(self, limit: Limit) -> None:
         """Record that this limit ends the rollout, unless another already has."""
         if self.reached is None:
-            self.reached, self._busy_at_s = limit, self._run.stopwatch.active_s
+            self.reached, self._busy_at_s = limit, self._run.clock.peek_s()
 
     @property
     def time_left_s(self) -> float:
-        return self._max_active_s - self._run.stopwatch.active_s
+        return self._max_active_s - self._run.clock.peek_s()
+
+    def _is_time_up(self) -> bool:
+        return self.time_left_s <= 0 and self._run.clock.is_confirmed(self._max_active_s)
 
     def is_overdue(self, *, runs_commands: bool) -> bool:
         """Return whether the program has used up its grace period after reaching a limit.
@@ -171,8 +174,8 @@ class Budget:
         The period begins once no model call or shell command (`runs_commands`) is running. For the
         time limit `max_active_s`, the period runs even while the program is busy.
         """
-        active_s = self._run.stopwatch.active_s
-        if self.time_left_s <= 0:
+        active_s = self._run.clock.peek_s()
+        if self._is_time_up():
             self._reach("max_active_s")
         elif runs_commands or self._open_calls:
             self._busy_at_s = active_s

@@ -8,47 +8,16 @@ from collections.abc import Callable
 from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.program.saved import SavedProgram, SavePoint
-from quiesce.participants.gym.servers.runs.rollout_states import RETRY, SavedRun, ServerRun
+from quiesce.participants.gym.servers.runs.rollout_states import SavedRun, ServerRun
+from quiesce.participants.replay.work_time import HoldTimes, WorkClock
 from quiesce.participants.rollouts.journal import Journal, Record, new_record
 from quiesce.participants.rollouts.program_journal import ProgramJournal
 from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.sandbox.port import State
 
 log = logger("quiesce.gym.program")
-
-# The reasons for which a stopwatch can be stopped.
-STARTING, HELD, RETRYING = "starting", "held", "retrying"
-
-
-class Stopwatch:
-    """Measures active time, which passes only while no reason to stop is set (P16)."""
-
-    def __init__(self) -> None:
-        self._reasons, self._since_s = {STARTING}, now_s()
-        self._active_s = self._stopped_s = 0.0
-
-    @property
-    def active_s(self) -> float:
-        """The seconds for which the program has run, without the time the clock was stopped."""
-        return self._active_s + (0.0 if self._reasons else now_s() - self._since_s)
-
-    @property
-    def stopped_s(self) -> float:
-        """The total seconds for which the clock has been stopped."""
-        return self._stopped_s + (now_s() - self._since_s if self._reasons else 0.0)
-
-    def reset(self, active_s: float) -> None:
-        """Stop the clock for a new start of the program, and set it to `active_s`."""
-        self.set(STARTING, stopped=True)
-        self._active_s = active_s
-
-    def set(self, reason: str, *, stopped: bool) -> None:
-        """Add or remove one reason to be stopped. The clock runs while there is none."""
-        self._active_s, self._stopped_s, self._since_s = self.active_s, self.stopped_s, now_s()
-        (self._reasons.add if stopped else self._reasons.discard)(reason)
 
 
 class ProgramRun(ServerRun):
@@ -71,8 +40,10 @@ class ProgramRun(ServerRun):
         plan: ResumePlan,
         saved: SavedRun | None,
         mark_dirty: Callable[[str], None],
+        holds: HoldTimes,
     ) -> None:
-        record, self.stopwatch = plan.journal or new_record("program"), Stopwatch()
+        record = plan.journal or new_record("program")
+        self.clock = WorkClock(holds, 0.0)
         super().__init__(request, plan, self._timed_journal(record), mark_dirty)
         self.restored = self.journal
         self.newest: State | None = None
@@ -83,22 +54,11 @@ class ProgramRun(ServerRun):
 
     def _timed_journal(self, record: Record) -> ProgramJournal:
         """Return a journal that dates its calls by the program's active time."""
-        stopwatch = self.stopwatch
-        return ProgramJournal(record, lambda: stopwatch.active_s)
+        return ProgramJournal(record, self.clock.peek_s)
 
     def state_to_save(self) -> SavedRun:
         """Return what a snapshot saves, which is the run as of its last save point."""
         return self.saved
-
-    def move(self, number: int, place: str) -> None:
-        """Record where call `number` is waiting. Active time stops while any awaits a retry."""
-        super().move(number, place)
-        self.stopwatch.set(RETRYING, stopped=RETRY in self.in_flight.values())
-
-    def leave(self, number: int) -> None:
-        """Record that call `number` has ended, and resume active time if none awaits a retry."""
-        super().leave(number)
-        self.stopwatch.set(RETRYING, stopped=RETRY in self.in_flight.values())
 
     async def until_copied(self) -> None:
         """Wait until no copy of the sandbox's files is in progress."""
@@ -118,7 +78,7 @@ class ProgramRun(ServerRun):
         if point is not None and number in point.open_calls and entry.committed:
             record = self.saved.record()
             entries = (*record.entries[: number - 1], entry, *record.entries[number:])
-            point = evolve(point, active_s=self.stopwatch.active_s)
+            point = evolve(point, active_s=self.clock.peek_s())
             self._set_saved(evolve(record, entries=entries), point)
 
     def fall_back(self, fallback: SavePoint) -> None:

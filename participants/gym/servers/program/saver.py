@@ -260,7 +260,7 @@ class Saver:
     async def _take_save_point(self) -> SavePoint:
         """Copy the sandbox's files into a new save point. The caller sets its resume methods."""
         open_calls, entries = tuple(sorted(self.calls)), self._run.journal.issued
-        active_s, state = self._run.stopwatch.active_s, await self._save_sandbox()
+        active_s, state = self._run.clock.peek_s(), await self._save_sandbox()
         earlier = await self._turn_files(open_calls[-1])
         return SavePoint(state, self.contents, open_calls, (), entries, active_s, earlier)
 

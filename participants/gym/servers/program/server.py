@@ -42,7 +42,7 @@ from quiesce.participants.gym.servers.program.command_line import (
 from quiesce.participants.gym.servers.program.forks import SavePointArchive
 from quiesce.participants.gym.servers.program.gateway import SandboxGateway
 from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
-from quiesce.participants.gym.servers.program.runs import HELD, ProgramRun, log
+from quiesce.participants.gym.servers.program.runs import ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import ProgramContext
 from quiesce.participants.gym.servers.program.state_gc import StateCollector
 from quiesce.participants.gym.servers.runs import outages
@@ -221,7 +221,6 @@ class ProgramServer(RunServer[ProgramRun]):
         self._unsaved: list[ProgramAttempt] = []  # due, because this hold had no precopy
         self._late_saves: list[asyncio.Task[Any]] = []
         self._warned = set[str]()
-        self._holding: asyncio.Task[None] | None = None
         self._warn_of_arguments()
 
     def _warn_of_arguments(self) -> None:
@@ -255,8 +254,6 @@ class ProgramServer(RunServer[ProgramRun]):
             run.cancel(wire.STALE_ATTEMPT, "its server was stopped")
         while self._busy:
             await asyncio.wait(self._busy)
-        if self._holding is not None:
-            self._holding.cancel()
         await self._listening.aclose()
         await self._state_collector.aclose()
         await super().aclose()
@@ -306,7 +303,7 @@ class ProgramServer(RunServer[ProgramRun]):
         if request.go_back:
             instead = "One that diverges tries the next method in resume, and then starts over."
             self._warn(f"{recorder.explain('go_back')} {instead}")
-        return ProgramRun(request, plan, saved, self._rollouts.mark_dirty)
+        return ProgramRun(request, plan, saved, self._rollouts.mark_dirty, self._holds_of(request))
 
     async def _play(self, run: ProgramRun) -> tuple[Any, str | None]:
         """Start or resume the program, and return its result and its error message."""
@@ -538,19 +535,6 @@ class ProgramServer(RunServer[ProgramRun]):
         self._unsaved = self._attempts_due(self.gate.fence)
         for attempt in self._unsaved:
             attempt.saver.is_due = True
-        self._hold_stopwatches(held=True)
-        if self._holding is None or self._holding.done():
-            self._holding = asyncio.create_task(self._release_stopwatches())
-
-    async def _release_stopwatches(self) -> None:
-        """Wait until the pause ends, and count the programs' active time again."""
-        await self.gate.until_open()
-        self._hold_stopwatches(held=False)
-
-    def _hold_stopwatches(self, *, held: bool) -> None:
-        """Stop or restart counting each running program's active time for a pause."""
-        for run in self._running():
-            run.stopwatch.set(HELD, stopped=held)
 
     def blockers(self) -> list[str]:
         """Return the rollouts with a model call in flight.

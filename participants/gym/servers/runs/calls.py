@@ -6,17 +6,19 @@ import asyncio
 import contextlib
 import re
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 import httpx
 
 from quiesce.participants.gym.client.client import NEVER_SENT
-from quiesce.participants.gym.protocol import branching, recovery, weights, wire
+from quiesce.participants.gym.protocol import branching, recovery, weights, wire, work
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.http import correction
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, ServerRun
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
+from quiesce.participants.replay.work_time import OpenCall, Work
 from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.json_values import json_of, mapping
 from quiesce.participants.rollouts.model_apis.sse import is_stream
@@ -24,7 +26,7 @@ from quiesce.participants.rollouts.reply import Reply, reply_headers
 
 FAILED_GENERATIONS = 3  # the attempts of one call, before its agent gets the error
 UNSENDABLE = httpx.LocalProtocolError.__name__  # such as a line break in a header; no retry helps
-DELAYED = "DelayedByOutage"  # the failure of a call that the loop abandoned while we retried it
+DELAYED = "DelayedByOutage"  # in older journals: the loop abandoned a call during its retries
 _FINAL = ("Timeout", UNSENDABLE)
 _NOT_GENERATED = frozenset({wire.PARKED, wire.GENERATION_ABORTED, wire.GENERATION_FAILED})
 # It may quote an API key, which must not be journaled.
@@ -37,7 +39,6 @@ class CallSender:
 
     def __init__(self, run: ServerRun, gate: GateView, router: ServiceRouter) -> None:
         self._run, self._gate, self._router = run, gate, router
-        self._delayed = set[int]()  # the calls that were retried because their server failed
 
     async def call_model(self, entry: Entry, request: httpx.Request) -> tuple[Outcome, str | None]:
         """Send a model call, and return its outcome and the key under which its tokens are stored.
@@ -85,8 +86,6 @@ class CallSender:
                 pauses_s = iter(RETRY_PAUSES_S)  # A long reply may span any number of updates.
             if (pause_s := next(pauses_s)) is None or not (repeats or lost):
                 break
-            if code != wire.PARKED:
-                self._delayed.add(entry.number)
             # Between attempts the run is not parked, but it parks at once if our own gate closes
             # (H5).
             await self._sleep_before_retry(entry, pause_s)
@@ -125,25 +124,31 @@ class CallSender:
         place: str,
         request: httpx.Request,
         extra_headers: Mapping[str, str] = {},
+        *,
+        is_charged: bool = True,
     ) -> tuple[Outcome, dict[str, str], bool]:
         """Send a call once, and return (outcome, response headers, whether it was never sent).
 
-        `place` says what the run waits for meanwhile, such as the model.
+        `place` says what the run waits for meanwhile, such as the model. `is_charged` says whether
+        the request is the agent's own, so that its time counts on the run's clock (H6).
         """
         self._move(entry, place)
         router = self._router
         ours, stale = (
             {**self._identity_headers(entry), **extra_headers},
-            (recovery.REWIND.encode(),),
+            (recovery.REWIND.encode(), recovery.MAY_DEFER.encode()),
         )
         request.headers = httpx.Headers(replace_headers(request.headers.raw, ours, without=stale))
         server = router.server_for(entry.server, self._run.rollout_id)
         router.send_to(server, request)
+        call = self._run.clock.call(entry.number)
+        if is_charged:
+            call.begin_try(partial(self._query_work, entry) if entry.call else None)
+        report = ""
         try:
             async with router.canceller.calling(server):
                 response = await router.transports[server].handle_async_request(request)
-                content = await response.aread()
-                await response.aclose()
+                content, report = await _read(response, call)
         except TimeoutError:
             return (
                 Failure(httpx.ReadError.__name__, f"The server {server} was declared lost."),
@@ -157,11 +162,29 @@ class CallSender:
             if isinstance(error, httpx.NetworkError | httpx.ConnectTimeout):
                 router.failing.add(server)
             return failure, {}, isinstance(error, NEVER_SENT)
+        finally:
+            call.end_try(_work_in(report))
         router.reached.add(entry.server)
         reply = Reply(response.status_code, reply_headers(response.headers.raw), content)
         if entry.call is not None and is_stream(response.headers):
             reply = correction.apply(reply)
         return reply, dict(reply.headers), False
+
+    async def _query_work(self, entry: Entry) -> Work | None:
+        """Return the model's time for a call in flight, or None if its server does not say."""
+        router = self._router
+        url = router.url_for(entry.server, self._run.rollout_id, work.ROUTE.encode())
+        # Without the header `wire.CALL`, no server takes this for the call itself.
+        headers = {wire.ROLLOUT: self._run.rollout_id, work.HEADER: entry.call or ""}
+        transport = router.transports[router.server_for(entry.server, self._run.rollout_id)]
+        try:
+            response = await transport.handle_async_request(
+                httpx.Request("GET", url, headers=headers)
+            )
+            await response.aread()
+        except httpx.TransportError:
+            return Work(0.0, 0.0)  # The call will fail too, and its retry counts from the start.
+        return _work_in(response.headers.get(work.HEADER, ""))
 
     def _identity_headers(self, entry: Entry) -> dict[str, str]:
         """Return the headers that identify the run and this call."""
@@ -172,7 +195,7 @@ class CallSender:
             wire.LINEAGE: str(run.lineage),
         }
         if entry.call is not None:
-            headers |= {wire.CALL: entry.call, correction.HEADER: "yes"}
+            headers |= {wire.CALL: entry.call, correction.HEADER: "yes", work.HEADER: "yes"}
             if self._gate.weights is not None:
                 headers[weights.HEADER] = self._gate.weights.encoded()
             if (after := journal.after()) is not None:
@@ -210,7 +233,6 @@ class CallSender:
         """Wait until the condition holds. Meanwhile the call counts as paused, so saves proceed."""
         if not condition():
             self._move(entry, GATE)
-            self._run.pause_clock_if_parked()
             await self._gate.until(condition)
 
     def settle(self, entry: Entry, outcome: Outcome, **fields: Any) -> None:
@@ -234,6 +256,25 @@ class CallSender:
             raise self._run.cancel(
                 code, "A server refused to continue the rollout, so it has to start over."
             )
+
+
+async def _read(response: httpx.Response, call: OpenCall) -> tuple[bytes, str]:
+    """Return a response's body, and remove and return its server's report of the work."""
+    report = response.headers.pop(work.HEADER, "")
+    pieces = []
+    is_streamed = "content-length" not in response.headers
+    async with contextlib.aclosing(response):
+        async for piece in response.aiter_bytes():
+            pieces.append(piece)
+            if is_streamed:
+                call.mark_received()
+    body = b"".join(pieces)
+    return (body, report) if report else work.split_trailer(body)
+
+
+def _work_in(report: str) -> Work | None:
+    times_s = work.decode(report)
+    return None if times_s is None else Work(*times_s)
 
 
 def replace_headers(

@@ -14,6 +14,7 @@ from attrs import define, field, frozen
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.hold.chunked_records import SavedIncrements
+from quiesce.participants.replay.work_time import WorkClock
 from quiesce.participants.rollouts.journal import Journal, Record, rewound
 from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.records import encode_journal
@@ -32,6 +33,8 @@ class ServerRun:
     Args:
         mark_dirty: Called with the rollout id whenever the run's state may have changed.
     """
+
+    clock: WorkClock
 
     def __init__(
         self,
@@ -134,9 +137,6 @@ class ServerRun:
         """Record that a call has ended."""
         self.in_flight.pop(number, None)
         self._mark_dirty()
-
-    def pause_clock_if_parked(self) -> None:
-        """Stop the run's clock if a pause has blocked the run. The base class has no clock."""
 
     def start_over_reason(self) -> str | None:
         """Return the reason why the run cannot be saved, or None if it can."""

@@ -9,6 +9,7 @@ from collections import OrderedDict
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Generic, Literal, TypeVar
+from weakref import WeakValueDictionary
 
 from attrs import evolve
 from starlette.requests import Request
@@ -44,6 +45,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
 from quiesce.participants.gym.servers.runs.saved import AgentPart
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
+from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.records import encode_journal
 from quiesce.participants.rollouts.resume import ResumePlan
 
@@ -87,6 +89,8 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self._staged = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self.gate = ServerGate(self, root)
+        self.gate.on_change = self._follow_gate
+        self._holds = WeakValueDictionary[str, HoldTimes]()  # by `during_pause`
         self._recovery_cache = RecoveryCache[SavedRun | RetainedResult](self.gate, self._on_recall)
         extra = {
             recovery.RECALL: self._recovery_cache.route,
@@ -114,6 +118,20 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         By default such a call fails in the agent, because the server's URL may be wrong.
         """
         self._router.reached.update(self._router.services)
+
+    def _holds_of(self, request: wire.RunRequest) -> HoldTimes:
+        """Return the holds that the clock of this request's run leaves out (H6)."""
+        holds = self._holds.get(request.during_pause)
+        if holds is None:
+            holds = HoldTimes(asyncio.get_running_loop())
+            self._holds[request.during_pause] = holds
+            self._follow_gate()
+        return holds
+
+    def _follow_gate(self) -> None:
+        for during_pause, holds in self._holds.items():
+            gate = self.gate.seen_by(during_pause)
+            holds.follow(closed=gate.closed, holds_replies=gate.holds_replies)
 
     @abstractmethod
     def _new_run(self, request: wire.RunRequest, plan: ResumePlan, saved: SavedRun | None) -> R:

@@ -31,6 +31,7 @@ from quiesce.participants.gym.servers.policy.capture import (
     version_spans,
 )
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
+from quiesce.participants.gym.servers.policy.model_time import CallTimer, uncharged
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.gym.servers.policy.request_rewrite import generates
 from quiesce.participants.gym.servers.policy.response_parser import ABORTED, LINGER_S
@@ -88,6 +89,7 @@ class CallAttempt:
     number: int
     incarnation: int
     row: str
+    timer: CallTimer
     version: Callable[[], int]
     on_report: Callable[[int], None]
     before_send: Callable[[], None]
@@ -155,7 +157,9 @@ class TokenGenerator:
             Refused: The generation was interrupted.
         """
         try:
-            if generates(call.request.scope) and (api := await self._detected(call)) is not None:
+            with uncharged():
+                api = await self._detected(call) if generates(call.request.scope) else None
+            if api is not None:
                 return await self._generate(api, call)
         except Unsupported as reason:
             self._counts[FALLBACKS] += 1
@@ -223,6 +227,9 @@ class TokenGenerator:
         rendered = await api.render(call.send, path, call.loop_request, previous)
         call.before_send()
         progress = self._progress_of(call, rendered)
+        request = call.loop_request
+        streams = request.format.streams(request.options or {})
+        call.timer.restart(progress.worked_s, was_streamed=streams)
         prefix_length, routed_experts = len(progress.ids), None
         if prefix_length >= rendered.max_tokens:
             progress.finish_reason = progress.finish_reason or "length"
@@ -280,6 +287,7 @@ async def _generate_rest(call: CallAttempt, rendered: RenderedCall, progress: Ca
         async for chunk in chunks:
             await call.until_unfrozen()
             progress.extend(chunk)
+            progress.worked_s = call.timer.read_s()
             length, reported = len(progress.ids) - start, chunk.versions or reported
             if chunk.versions and (latest := parse_unsigned(chunk.versions[-1][0])) is not None:
                 call.on_report(latest)

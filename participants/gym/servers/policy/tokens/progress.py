@@ -25,6 +25,7 @@ class CallProgress:
         spans: The weights version and the length of each run of tokens.
         finish_reason: "" while the generation is unfinished.
         details: As in `TokenChunk`.
+        worked_s: How long the model took for these tokens. Snapshots do not store it.
     """
 
     digest: str
@@ -35,6 +36,7 @@ class CallProgress:
     details: dict[str, Any] = field(factory=dict)
     ids: array[int] = field(factory=lambda: array(TOKEN_TYPE))
     logprobs: array[float] = field(factory=lambda: array("d"))
+    worked_s: float = 0.0
 
     def extend(self, chunk: TokenChunk) -> None:
         """Append a chunk's tokens. The caller updates `spans`."""

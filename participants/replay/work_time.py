@@ -1,0 +1,251 @@
+"""Measures a rollout's time as it would have passed without quiesce (H6).
+
+A call that begins at time t, and on which its server works for d seconds, ends at t + d, however
+long quiesce has delayed it. A rollout's clock never runs ahead of any of its open calls. While it
+has none, the clock follows real time, except during holds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from contextvars import Context
+from typing import NamedTuple
+
+EPSILON_S = 1e-6
+POLL_S = 0.25  # between two checks of a call that makes no progress
+
+
+class Work(NamedTuple):
+    """For how long a server has worked on a call, and for how much of that it has sent nothing."""
+
+    worked_s: float
+    silent_s: float
+
+
+class Stopwatch:
+    """Follows the clock `source` while it is running."""
+
+    __slots__ = ("_source", "_state")
+
+    def __init__(self, source: Callable[[], float], at_s: float = 0.0) -> None:
+        self._source = source
+        # Threads read this, so the reading and the time of the last start change together.
+        self._state: tuple[float, float | None] = (at_s, None)
+
+    @property
+    def is_running(self) -> bool:
+        return self._state[1] is not None
+
+    def read_s(self) -> float:
+        at_s, since_s = self._state
+        return at_s if since_s is None else at_s + (self._source() - since_s)
+
+    def set(self, at_s: float) -> None:
+        self._state = (at_s, self._source() if self.is_running else None)
+
+    def run_if(self, runs: bool) -> None:
+        if runs != self.is_running:
+            self._state = (self.read_s(), self._source() if runs else None)
+
+
+class HoldTimes:
+    """A server's time outside its holds. All runs share it, so that a hold visits none of them.
+
+    Attributes:
+        open: Runs while the gate is open.
+        delivering: Runs while no replies are held, which includes a drain that waits for calls.
+        waiting: The functions to call once, when the hold ends.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.real_s: Callable[[], float] = lambda: Context().run(loop.time)
+        self.open = Stopwatch(self.real_s)
+        self.delivering = Stopwatch(self.real_s)
+        self.waiting: dict[Callable[[], None], None] = {}
+        self._held_since_s = 0.0
+        self.follow(closed=False, holds_replies=False)
+
+    def follow(self, *, closed: bool, holds_replies: bool) -> None:
+        """Adopt the gate's new state."""
+        if holds_replies and self.delivering.is_running:
+            self._held_since_s = self.real_s()
+        self.open.run_if(not closed)
+        self.delivering.run_if(not holds_replies)
+        if not closed:
+            for wake in self.waiting:
+                wake()
+            self.waiting.clear()
+
+    def held_s(self) -> float:
+        """Return for how long the current hold has held replies, or 0 if there is none."""
+        return 0.0 if self.delivering.is_running else self.real_s() - self._held_since_s
+
+
+class OpenCall:
+    """The time that a call has used, from when the agent makes it until it gets the outcome.
+
+    Only the last try counts. While that is in flight, its time is an estimate that leaves out
+    holds. If the server can report its work, nothing times out on that estimate alone.
+    """
+
+    def __init__(self, began_s: float, holds: HoldTimes, on_change: Callable[[], None]) -> None:
+        self.began_s = began_s
+        self.is_finished = False
+        self.last_try = Work(0.0, 0.0)
+        self._holds = holds
+        self._on_change = on_change
+        self._watch = Stopwatch(holds.delivering.read_s)
+        self._sent_s = 0.0
+        self._received_s = 0.0  # on `_watch`
+        self._reported = Work(0.0, 0.0)
+        self._query: Callable[[], Awaitable[Work | None]] | None = None
+        self._querying: asyncio.Task[None] | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self._watch.is_running and self._holds.delivering.is_running
+
+    @property
+    def at_s(self) -> float:
+        """The estimate of how far the call has come, on the rollout's clock."""
+        return self.began_s + self._watch.read_s()
+
+    @property
+    def confirmed_s(self) -> float:
+        """How far the call is known to have come."""
+        return self.at_s if self._query is None else self.began_s + self._reported.worked_s
+
+    @property
+    def estimate(self) -> Work:
+        worked_s = self._watch.read_s()
+        return Work(worked_s, worked_s - self._received_s)
+
+    def is_silent_for(self, limit_s: float) -> bool:
+        """Return whether the server is known to have worked this long without sending anything."""
+        work = self.estimate if self._query is None else self._reported
+        return work.silent_s >= limit_s - EPSILON_S
+
+    def begin_try(self, query: Callable[[], Awaitable[Work | None]] | None = None) -> None:
+        """Start counting. `query` returns the server's report, or None if it makes none."""
+        if not self.is_finished:
+            self._query = query
+            self._sent_s = self._holds.real_s()
+            self._adopt(Work(0.0, 0.0))
+            self._watch.run_if(True)
+            self._on_change()
+
+    def mark_received(self) -> None:
+        """Note that a part of the response has arrived."""
+        self._received_s = self._watch.read_s()
+
+    def end_try(self, reported: Work | None = None) -> None:
+        """Stop counting. The try's time is charged only if `finish` follows."""
+        if not self._watch.is_running:
+            return
+        # A call that ends during a hold has not waited for that hold.
+        held_s = min(self._holds.held_s(), self._holds.real_s() - self._sent_s)
+        worked_s, silent_s = self.estimate
+        silent_s += 0.0 if self._received_s else held_s
+        self.last_try = reported or Work(worked_s + held_s, silent_s)
+        self._watch.run_if(False)
+        self._adopt(Work(0.0, 0.0))
+        self._query = None
+        if self._querying is not None:
+            self._querying.cancel()
+            self._querying = None
+
+    def finish(self, took_s: float | None = None) -> None:
+        """Fix the call's duration, which by default is that of its last try. Safe to repeat."""
+        if not self.is_finished:
+            self.end_try()
+            self.is_finished = True
+            self._watch.set(self.last_try.worked_s if took_s is None else took_s)
+
+    def confirm(self) -> asyncio.Task[None]:
+        """Request the server's report in the background, unless a request is in flight."""
+        if self._querying is None or self._querying.done():
+            self._querying = asyncio.create_task(self._confirm(), context=Context())
+        return self._querying
+
+    async def _confirm(self) -> None:
+        work = await self._query() if self._query else None
+        if work is None:
+            self._query = None
+        else:
+            is_stalled = work.worked_s <= self._reported.worked_s
+            self._adopt(work)
+            if is_stalled:
+                await asyncio.sleep(POLL_S)
+        self._on_change()
+
+    def _adopt(self, work: Work) -> None:
+        self._reported = work
+        self._watch.set(work.worked_s)
+        self._received_s = work.worked_s - work.silent_s
+
+
+class WorkClock:
+    """The clock of one run. It is stopped at first.
+
+    Attributes:
+        calls: The open calls, by number.
+    """
+
+    def __init__(self, holds: HoldTimes, at_s: float) -> None:
+        self.holds = holds
+        self.calls: dict[int, OpenCall] = {}
+        self._watch = Stopwatch(holds.open.read_s, at_s)
+        self._seen_s = at_s  # the latest time that the agent may have read
+
+    def peek_s(self) -> float:
+        """Return the time. A server's report may still set it back."""
+        limit_s = min([call.at_s for call in list(self.calls.values())], default=math.inf)
+        return max(self._seen_s, min(self._watch.read_s(), limit_s))
+
+    def read_s(self) -> float:
+        """Return the time, and never go back behind it."""
+        self._seen_s = self.peek_s()
+        return self._seen_s
+
+    def reset(self, at_s: float) -> None:
+        self._seen_s = at_s
+        self._watch.set(at_s)
+
+    def stop(self) -> None:
+        self._watch.run_if(False)
+
+    def start(self) -> None:
+        self._watch.run_if(True)
+        self._on_change()
+
+    def open_call(self, number: int, began_s: float | None = None) -> None:
+        """Register a call that begins now, or that the saved run began at `began_s`."""
+        began_s = self.read_s() if began_s is None else began_s
+        self.calls[number] = OpenCall(began_s, self.holds, self._on_change)
+
+    def call(self, number: int) -> OpenCall:
+        """Return an open call, or a detached one if the agent does not wait for that number."""
+        return self.calls.get(number) or OpenCall(0.0, self.holds, lambda: None)
+
+    def close_call(self, number: int, *, is_delivered: bool) -> None:
+        """Remove a call. If the agent gets its outcome, continue from the time of its end."""
+        if (call := self.calls.get(number)) is not None:
+            at_s = max(self._seen_s, call.at_s) if is_delivered else self.peek_s()
+            del self.calls[number]
+            call.finish()
+            if self._watch.is_running:
+                self.reset(at_s)
+            self._on_change()
+
+    def is_confirmed(self, at_s: float) -> bool:
+        """Return whether every open call is known to have come this far, or else query it."""
+        behind = [call for call in self.calls.values() if call.confirmed_s < at_s - EPSILON_S]
+        for call in behind:
+            if call.at_s >= at_s - EPSILON_S:
+                call.confirm()
+        return not behind
+
+    def _on_change(self) -> None:
+        """React to a change of a call's progress."""
