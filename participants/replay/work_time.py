@@ -11,10 +11,16 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from contextvars import Context
+from functools import partial
 from typing import NamedTuple
 
 EPSILON_S = 1e-6
 POLL_S = 0.25  # between two checks of a call that makes no progress
+
+
+def real_time_s(loop: asyncio.AbstractEventLoop) -> float:
+    """Return the event loop's own time, even to the code of a run."""
+    return Context().run(loop.time)
 
 
 class Work(NamedTuple):
@@ -60,7 +66,7 @@ class HoldTimes:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.real_s: Callable[[], float] = lambda: Context().run(loop.time)
+        self.real_s = partial(real_time_s, loop)
         self.open = Stopwatch(self.real_s)
         self.delivering = Stopwatch(self.real_s)
         self.waiting: dict[Callable[[], None], None] = {}

@@ -21,6 +21,7 @@ import httpx
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.servers.agent.rebuilding import (
@@ -68,8 +69,8 @@ NO_SUBSCRIPTION = Reply(
     b"Agent loops cannot subscribe to a server's event stream. Send messages in responses.",
 )
 
-# How long a call may wait uncharged behind an earlier one to its session. That one may hang, and
-# then the loop's time limits still have to end the rollout.
+# A call to a session that takes this long may hang. Calls that wait behind it are charged from then
+# on, so that the loop's time limits can still end the rollout.
 MAX_QUEUED_S = 600.0
 READ_TIMEOUT = Failure(httpx.ReadTimeout.__name__, "")
 
@@ -159,6 +160,7 @@ class OutgoingCalls(CallSender):
         self._sent: set[int] = set()  # steps and resource server calls that may have had an effect
         self._stateless: set[int] = set()  # calls in flight to stateless servers
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by resource server
+        self._locked_at_s: dict[str, float] = {}
         self._rebuilder = SessionRebuilder(run, self._send_with_retries) if run.recovering else None
         self._restored = dict(run.journal.revisions)  # the sessions that may need a rebuild
         self._live = run.scheduler.may_send  # calls are sent once this is set
@@ -509,8 +511,9 @@ class OutgoingCalls(CallSender):
             TimeoutError: The pool timeout expired.
         """
         lock = self._locks[entry.server]
+        end_s = self._locked_at_s.get(entry.server, now_s()) + MAX_QUEUED_S
         try:
-            async with asyncio.timeout(MAX_QUEUED_S if len(self._tasks) > 1 else None):
+            async with asyncio.timeout_at(end_s if len(self._tasks) > 1 else None):
                 await lock.acquire()
         except TimeoutError:
             self._clock.call(entry.number).begin_try()
@@ -518,9 +521,11 @@ class OutgoingCalls(CallSender):
             limits = request.extensions.get("timeout", {}) if is_limited else {}
             async with asyncio.timeout(limits.get("pool")):
                 await lock.acquire()
+        self._locked_at_s[entry.server] = now_s()
         try:
             yield
         finally:
+            del self._locked_at_s[entry.server]
             lock.release()
 
     def _has_abandoned_call(self, server: str) -> bool:
@@ -546,6 +551,9 @@ class OutgoingCalls(CallSender):
             if isinstance(outcome, Reply) or outcome.kind == UNSENDABLE:
                 return outcome
             maybe_applied, kind = maybe_applied or not never_sent, outcome.kind
+            if kind in _OPEN_FAILURES and not extra_headers:  # The transport has its own timeout.
+                self.settle(entry, outcome)
+                self._deliver(entry, outcome)
             if pause_s is not None:
                 self._move(entry, RETRY)
                 await asyncio.sleep(pause_s)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
-from contextvars import Context
 from functools import partial
 from typing import Any
 
@@ -23,10 +23,12 @@ from quiesce.participants.gym.servers.hold.routes import ControlPlane
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.replay.context import TOOL_WORK, submit_to_loop
 from quiesce.participants.replay.patches import model_clients
-from quiesce.participants.replay.work_time import Stopwatch
+from quiesce.participants.replay.work_time import Stopwatch, real_time_s
 
 _DRAIN = f"{wire.CHECKPOINT}/drain"
 POLL_S = 0.02
+LONG_S = 1.0  # A shorter tool call cannot have lost much time in a hold.
+TOGETHER_S = 0.005  # Calls that end within this time of each other were answered together.
 
 
 class ModelUsers:
@@ -36,6 +38,8 @@ class ModelUsers:
         self.gate = app.gate
         self.addresses = {_address(url.scheme, url.host, url.port) for url in models}
         self.working = set[ToolWork]()  # those that have called the model
+        # When the last call ended and how long it took, by group and rollout.
+        self._answered = OrderedDict[str, dict[str, tuple[float, float]]]()
         self._drain_server = app.routes[_DRAIN].work
         app.routes[_DRAIN] = evolve(app.routes[_DRAIN], work=self._drain)
 
@@ -63,16 +67,40 @@ class ModelUsers:
         if scope["type"] != "http":
             await app(scope, receive, send)
             return
+        given = Headers(scope=scope)
 
         async def send_with_report(message: Any) -> None:
             headers = message.get("headers", ())
             if any(name == b"content-length" for name, _ in headers):  # A stream has only begun.
                 report = work.encode(tool.worked_s(), tool.worked_s()).encode()
-                message = {**message, "headers": [*headers, (work.HEADER.encode(), report)]}
+                if not await self._is_group_answer(given.get(wire.ROLLOUT, ""), tool):
+                    message = {**message, "headers": [*headers, (work.HEADER.encode(), report)]}
             await send(message)
 
-        with tool_work(self, Headers(scope=scope).get(wire.DURING_PAUSE, "")) as tool:
+        with tool_work(self, given.get(wire.DURING_PAUSE, "")) as tool:
             await app(scope, receive, send_with_report if reports_work else send)
+
+    async def _is_group_answer(self, rollout_id: str, tool: ToolWork) -> bool:
+        """Return whether a long call ends together with a much shorter one of its group.
+
+        That is how a judge of whole groups answers. It may have waited for a rollout that was held,
+        so its time in holds is not reported as work (H21).
+        """
+        ended_s = now_s()
+        took_s = tool.worked_s()
+        group = rollout_id.rpartition("_g")[0] or rollout_id
+        answers = self._answered.setdefault(group, {})
+        answers[rollout_id] = (ended_s, took_s)
+        self._answered.move_to_end(group)
+        while max(next(iter(self._answered.values())).values())[0] < ended_s - LONG_S:
+            self._answered.popitem(last=False)
+        if took_s < LONG_S:
+            return False
+        await asyncio.sleep(TOGETHER_S)
+        return any(
+            at_s > ended_s - TOGETHER_S and other_s < took_s - LONG_S
+            for at_s, other_s in answers.values()
+        )
 
 
 class ToolWork:
@@ -82,8 +110,8 @@ class ToolWork:
         self.users = users
         self.model_calls = set[object]()
         self._during_pause = during_pause
-        self._loop = loop = asyncio.get_running_loop()
-        self._watch = Stopwatch(lambda: Context().run(loop.time))
+        self._loop = asyncio.get_running_loop()
+        self._watch = Stopwatch(partial(real_time_s, self._loop))
         self._watch.run_if(True)
 
     def worked_s(self) -> float:

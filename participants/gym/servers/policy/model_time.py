@@ -45,7 +45,7 @@ class ModelTime:
 
     def _schedule_tick(self) -> None:
         self._tick_at_s = now_s() + TICK_S
-        asyncio.get_running_loop().call_at(self._tick_at_s, self._tick, context=Context())
+        asyncio.get_running_loop().call_later(TICK_S, self._tick, context=Context())
 
     def _tick(self) -> None:
         self._unblocked_s()

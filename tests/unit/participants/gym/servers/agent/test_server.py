@@ -405,15 +405,18 @@ async def test_the_outcome_of_a_timed_out_call_is_requested_without_the_timeout(
 ):
     """Otherwise a tool slower than the loop's timeout could never report the outcome (H5)."""
 
+    timed_out = asyncio.Event()
+
     class TakesLonger(httpx.AsyncBaseTransport):
         async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-            if request.extensions.get("timeout", {}).get("read") is not None:
-                raise httpx.ReadTimeout("too slow")
+            assert request.extensions["timeout"]["read"] is None
+            await timed_out.wait()
             return await tools.handle_async_request(request)
 
     async def loop(task, http):
         with pytest.raises(httpx.ReadTimeout):
-            await http.post("http://tools/add", json={"n": 1}, timeout=5.0)
+            await http.post("http://tools/add", json={"n": 1}, timeout=0.001)
+        timed_out.set()
         return (await http.post("http://tools/add", json={"n": 2})).json()["count"]
 
     world = GymHarness(tmp_path, loop)
@@ -715,9 +718,10 @@ async def test_lifespan_closes_the_connections(tmp_path):
 
 
 async def test_a_hung_tool_blocks_the_loop_no_longer_than_the_loops_own_timeout(
-    tmp_path, no_pauses
+    tmp_path, no_pauses, monkeypatch
 ):
     """The second call is queued behind a call that the loop has cancelled."""
+    monkeypatch.setattr("quiesce.participants.gym.servers.agent.calls.MAX_QUEUED_S", 0.0)
 
     async def loop(task, http):
         first = asyncio.create_task(http.post("http://tools/add", json={"n": 1}))

@@ -7,9 +7,10 @@ import math
 import httpx
 import pytest
 
-from quiesce.participants.gym.servers.program import budget, runs, server
+from quiesce.participants.gym.servers.policy import model_time
+from quiesce.participants.gym.servers.program import budget, server
 from quiesce.participants.gym.servers.program.command_line import CommandLine
-from quiesce.participants.gym.servers.runs.rollout_states import MODEL, RETRY
+from quiesce.participants.replay import work_time
 from tests.program_world import DictSandbox, ProgramServerHarness, saved_at, starts_over, until
 from tests.waiting import settle
 
@@ -18,7 +19,9 @@ from tests.waiting import settle
 def clock(monkeypatch):
     """Replace the stopwatches' clock with one that advances only when a test adds to `clock[0]`."""
     now_s = [0.0]
-    monkeypatch.setattr(runs, "now_s", lambda: now_s[0])
+    monkeypatch.setattr(work_time, "real_time_s", lambda _: now_s[0])
+    monkeypatch.setattr(model_time, "now_s", lambda: now_s[0])
+    monkeypatch.setattr(model_time, "BLOCKED_S", math.inf)
     monkeypatch.setattr(server, "CHECK_LIMITS_S", 0.002)
     return now_s
 
@@ -86,11 +89,13 @@ async def test_time_stops_during_a_pause_and_while_the_policy_server_is_unreacha
         await world.engine.let_go()
         await settle()
         clock[0] += 1
-        run.move(3, RETRY)
+        assert run.clock.peek_s() == 1
+        (call,) = run.clock.calls.values()
+        call.end_try()
         clock[0] += 1000
-        run.move(3, MODEL)
+        call.begin_try()
         clock[0] += 2
-        assert run.stopwatch.active_s == 3
+        assert run.clock.peek_s() == 2
 
 
 async def test_parallel_conversations_share_the_turns(root):

@@ -1,0 +1,267 @@
+"""A limit expires if and only if it would without quiesce (H6). The model takes 10 seconds."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import urllib.request
+from types import SimpleNamespace
+from typing import Any
+
+import aiohttp
+import httpx
+import pytest
+from attrs import evolve
+from starlette.requests import Request
+from starlette.responses import Response
+
+from quiesce import FolderStore
+from quiesce.fsm.running.engine import SnapshotEngine
+from quiesce.gym import Gym, step
+from quiesce.jobs.servers import HostedApi
+from quiesce.participants.gym.protocol import weights
+from quiesce.participants.gym.servers.agent.calls import MAX_QUEUED_S
+from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
+from quiesce.participants.testing.in_process import InProcess
+from quiesce.participants.testing.virtual_time import VirtualTimeLoop
+from tests.gym_protocol import reply_of
+from tests.gym_world import fence
+from tests.unit.participants.gym.test_weights import CONFIG, LONG_S, WeightUpdateHarness
+
+MODEL = "http://policy/v1/chat/completions"
+TOOL = "http://tools/sleep"
+KINDS = pytest.mark.parametrize("kind", ["own", "client", "budget"])
+LIMITS = pytest.mark.parametrize(("limit_s", "in_time"), [(11, True), (9, False)])
+
+
+@pytest.fixture
+def anyio_backend() -> Any:
+    return "asyncio", {"loop_factory": VirtualTimeLoop}
+
+
+async def limited(task: dict[str, Any], http: httpx.AsyncClient) -> bool:
+    """Make one call, and return whether it ended within the limit."""
+    limits = {task["kind"]: task["limit_s"]}
+    body = {"messages": [], "takes_s": task.get("takes_s", 10)}
+    began_s = time.monotonic()
+    try:
+        async with asyncio.timeout(limits.get("own")):
+            await http.post(task["url"], json=body, timeout=limits.get("client"))
+    except (TimeoutError, httpx.TimeoutException):
+        return False
+    return "budget" not in limits or time.monotonic() - began_s < task["limit_s"]
+
+
+async def with_heartbeat(task: dict[str, Any], http: httpx.AsyncClient) -> bool:
+    call = asyncio.create_task(limited(task, http))
+    while not call.done():
+        await asyncio.wait([call], timeout=1)
+    return call.result()
+
+
+async def sleeping_tool(scope: Any, receive: Any, send: Any) -> None:
+    await asyncio.sleep((await Request(scope, receive).json())["takes_s"])
+    await Response("done")(scope, receive, send)
+
+
+def job_with(root: Any, loop: Any, tool: Any = sleeping_tool) -> WeightUpdateHarness:
+    """Return servers whose tool is served as a Job serves it."""
+    job = WeightUpdateHarness(root, loop)
+    job.resource.inner = tool
+    ModelUsers(job.resource.app, [httpx.URL(MODEL)]).serve_tool(job.resource.app, reports_work=True)
+    return job
+
+
+async def hold(job: WeightUpdateHarness, for_s: float) -> None:
+    await job.close(fence(1), drain="none")
+    await asyncio.sleep(for_s)
+    await job.release(fence(1))
+
+
+@KINDS
+@LIMITS
+@pytest.mark.parametrize("delay", ["hold", "finish", "freeze", "abort", "trainer", "rate limit"])
+async def test_only_the_models_own_time_counts(
+    tmp_path, monkeypatch, delay, kind, limit_s, in_time
+) -> None:
+    job = job_with(tmp_path, with_heartbeat)
+    if delay == "rate limit":
+        virtual = SimpleNamespace(monotonic=asyncio.get_running_loop().time)
+        monkeypatch.setattr("quiesce.jobs.servers.time", virtual)
+        job.policy._upstream._transport = HostedApi(InProcess(job.model.app), None)
+        job.model.statuses["/v1/chat/completions"] = [429] * 5
+    run = job.start(task={"url": MODEL, "kind": kind, "limit_s": limit_s})
+    await asyncio.sleep(5.9)
+    if delay == "hold":
+        await hold(job, 20)
+    elif delay == "trainer":
+        job.sink.open.clear()
+        await asyncio.sleep(20)
+        job.sink.open.set()
+    elif delay != "rate limit":
+        async with job.engine.paused("weights", generations=delay):
+            await asyncio.sleep(20)
+    reply = reply_of(await run)
+    assert reply.result is in_time
+    assert len(reply.rows) == (in_time or kind == "budget")
+
+
+@KINDS
+@LIMITS
+@pytest.mark.parametrize("held_s", [4, 20])
+async def test_a_tools_work_during_a_hold_counts(tmp_path, held_s, kind, limit_s, in_time) -> None:
+    job = job_with(tmp_path, limited)
+    run = job.start(task={"url": TOOL, "kind": kind, "limit_s": limit_s})
+    await asyncio.sleep(3)
+    await hold(job, held_s)
+    assert reply_of(await run).result is in_time
+
+
+@LIMITS
+@pytest.mark.parametrize("url", [MODEL, TOOL])
+async def test_a_call_that_a_restore_repeats_counts_once(tmp_path, url, limit_s, in_time) -> None:
+    task = {"url": url, "kind": "own", "limit_s": limit_s}
+    assert await result_after_restore(tmp_path, with_heartbeat, task, saved_at_s=6.5) is in_time
+
+
+async def result_after_restore(root: Any, loop: Any, task: Any, saved_at_s: float) -> Any:
+    first = job_with(root, loop)
+    run = first.start(task=task)
+    await asyncio.sleep(saved_at_s)
+    saved = await first.save(fence(1), drain="none")
+    second = job_with(root, loop)
+    await first.release(fence(1))
+    await run
+    restore = fence(1, incarnation=2)
+    await second.stage(restore, *saved)
+    await second.release(restore)
+    reply = await second.run(task=task, incarnation=2, attempt_index=1, expect="continuation")
+    return reply.result
+
+
+async def two_calls(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
+    calls = [{**task, "url": TOOL, "takes_s": takes_s} for takes_s in task["each_s"]]
+    return await asyncio.gather(*(limited(call, http) for call in calls))
+
+
+@pytest.mark.parametrize("kind", ["own", "client"])
+@pytest.mark.parametrize(
+    ("each_s", "in_time"),
+    [([8, 8], [True, True]), ([20, 8], [False, True]), ([9 * MAX_QUEUED_S, 8], [False, False])],
+)
+async def test_a_call_is_not_charged_for_an_earlier_one_unless_that_hangs(
+    tmp_path, kind, each_s, in_time
+) -> None:
+    run = job_with(tmp_path, two_calls).start(task={"kind": kind, "limit_s": 9, "each_s": each_s})
+    assert reply_of(await run).result == in_time
+
+
+async def test_a_reply_that_is_saved_before_its_time_is_still_too_late(tmp_path) -> None:
+    task = {"kind": "own", "limit_s": 9, "each_s": [20, 8]}
+    assert await result_after_restore(tmp_path, two_calls, task, saved_at_s=23) == [False, True]
+
+
+def job_with_meeting(root: Any, loop: Any) -> WeightUpdateHarness:
+    """Return servers with a stateless tool that answers once it has two calls."""
+    both = asyncio.Barrier(2)
+
+    async def meeting(scope: Any, receive: Any, send: Any) -> None:
+        await both.wait()
+        await Response()(scope, receive, send)
+
+    job = job_with(root, loop, meeting)
+    job.resource.mode = "stateless"
+    job.agent.gate.stateless = frozenset({"tools"})
+    return job
+
+
+async def test_calls_to_a_stateless_tool_run_side_by_side(tmp_path) -> None:
+    job = job_with_meeting(tmp_path, two_calls)
+    run = job.start(task={"kind": "own", "limit_s": 9, "each_s": [0, 0]})
+    assert reply_of(await run).result == [True, True]
+
+
+async def test_a_judge_that_waits_for_a_held_rollout_is_not_charged_the_hold(tmp_path) -> None:
+    async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> bool:
+        await asyncio.sleep(task["after_s"])
+        return await limited({"url": TOOL, "kind": "own", "limit_s": 9}, http)
+
+    job = job_with_meeting(tmp_path, loop)
+    runs = [job.start(f"p1_g{number}", task={"after_s": 5 * number}) for number in range(2)]
+    await asyncio.sleep(3)
+    await hold(job, 20)
+    assert [reply_of(await run).result for run in runs] == [True, True]
+
+
+async def test_the_loser_of_a_race_is_not_a_turn(tmp_path) -> None:
+    async def race(_: Any, http: httpx.AsyncClient) -> None:
+        calls = [asyncio.create_task(http.post(MODEL, json={"messages": []})) for _ in range(2)]
+        _, (loser,) = await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
+        loser.cancel()
+        await http.post(MODEL, json={"messages": []})
+
+    assert len(reply_of(await job_with(tmp_path, race).start(task={})).rows) == 2
+
+
+@pytest.mark.parametrize("caller", ["tool", "step"])
+async def test_an_update_holds_the_model_calls_of_tools_uncharged(tmp_path, caller) -> None:
+    async def judge() -> None:
+        async with httpx.AsyncClient(transport=InProcess(job.model.app), timeout=11) as client:
+            for _ in range(2):
+                await client.post(MODEL, json={})
+
+    async def tool(scope: Any, receive: Any, send: Any) -> None:
+        await judge()
+        await Response()(scope, receive, send)
+
+    async def loop(_: Any, http: httpx.AsyncClient) -> None:
+        async with asyncio.timeout(21):
+            await (http.post(TOOL) if caller == "tool" else step(judge)())
+
+    job = job_with(tmp_path, loop, tool)
+    config = evolve(CONFIG, drain="none")
+    job.engine = SnapshotEngine(config, FolderStore(tmp_path), [Gym([job.actor])])
+    run = job.start(task={})
+    await asyncio.sleep(3)
+    async with job.engine.paused("weights"):
+        assert not job.model.generating
+        await asyncio.sleep(LONG_S)
+        assert job.model.generations == 1
+        pause = weights.pause_id(job.agent.gate.fence)
+        evaluation = job.start("p8_g0", task={}, during_pause=pause)
+        assert reply_of(await evaluation).error is None
+    assert (reply_of(await run).error, job.model.generations) == (None, 4)
+
+
+async def with_aiohttp(url: str) -> None:
+    async with aiohttp.ClientSession() as session, session.get(url) as response:
+        await response.read()
+
+
+def with_urllib(url: str) -> None:
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url) as response:
+        response.read()
+
+
+def with_httpx(url: str) -> None:
+    with httpx.stream("GET", url, trust_env=False, timeout=None) as response:
+        response.read()
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("call", [with_aiohttp, with_urllib, with_httpx])
+async def test_the_model_calls_of_other_clients_are_noticed(tmp_path, call, anyio_backend) -> None:
+    in_flight = []
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        in_flight.append(len(tool.model_calls))
+        writer.write(b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nstreamed")
+        writer.close()
+
+    async with await asyncio.start_server(answer, "127.0.0.1") as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        users = ModelUsers(WeightUpdateHarness(tmp_path).resource.app, [httpx.URL(url)])
+        with tool_work(users, "") as tool:
+            await (call(url) if call is with_aiohttp else asyncio.to_thread(call, url))
+    assert (in_flight, tool.model_calls) == ([1], set())
