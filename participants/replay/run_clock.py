@@ -25,6 +25,10 @@ class TimerScheduler(Protocol):
     loop: Any
     clock: RunClock
 
+    @property
+    def may_wait_for_peer(self) -> bool:
+        """Whether the run has no busy thread, and no I/O of its own."""
+
     def time(self) -> float:
         """Return the run's own monotonic time, in seconds."""
 
@@ -58,6 +62,13 @@ class Timer(asyncio.TimerHandle):
         self._scheduler.clock.timers.pop(self.number, None)
         super().cancel()
 
+    @property
+    def may_limit_wait_for_peer(self) -> bool:
+        """Whether this is one of asyncio's time limits, in a run that may wait for another."""
+        callback = self._callback  # type: ignore[attr-defined]
+        is_limit = getattr(callback, "__name__", "") in ("_on_timeout", "_release_waiter")
+        return is_limit and self._scheduler.may_wait_for_peer
+
     def enqueue(self) -> None:
         """Queue the timer's callback with the scheduler, now that its time has elapsed."""
         self._scheduler.enqueue(TIMER, self.number, self.fire, self.cancelled)
@@ -86,6 +97,8 @@ class RunClock(WorkClock):
         self._alarm: asyncio.TimerHandle | None = None
         self._is_delivering = False
         self._is_over = False
+        self._peers_delayed_s = holds.delayed_s  # at the last event
+        self._checking_peers: asyncio.Task[None] | None = None
 
     def elapsed_us(self) -> int:
         """Return the run's monotonic time."""
@@ -101,6 +114,7 @@ class RunClock(WorkClock):
         The monotonic time is at least `after_us`. The first argument is the timer, if the event is
         a timer's.
         """
+        self._peers_delayed_s = self.holds.delayed_s
         return self._with_wall_time(max(self.elapsed_us(), after_us))
 
     def _with_wall_time(self, at_us: int) -> tuple[int, int]:
@@ -193,7 +207,7 @@ class RunClock(WorkClock):
         if left_s > EPSILON_S:
             if all(call.is_running or call.at_s >= deadline_s - EPSILON_S for call in calls):
                 self._set_alarm(left_s)
-        elif self.is_confirmed(deadline_s - (SHORT_S if timer.delay_s < SHORT_S else 0.0)):
+        elif self._may_fire(timer, deadline_s):
             heapq.heappop(self._deadlines)
             if not 0 <= self.peek_s() - deadline_s < SHORT_S:
                 self.reset(max(self._seen_s, deadline_s))
@@ -201,6 +215,35 @@ class RunClock(WorkClock):
             timer.enqueue()
             if self._is_over:
                 self._on_change()
+
+    def _may_fire(self, timer: Timer, deadline_s: float) -> bool:
+        """Return whether a timer that seems due is known to be, or else begin to find out."""
+        is_short = timer.delay_s < SHORT_S
+        if self.calls or is_short:
+            return self.is_confirmed(deadline_s - (SHORT_S if is_short else 0.0))
+        if not all(other.may_limit_wait_for_peer for other in self.timers.values()):
+            return True
+        if self._checking_peers is None and self.holds.calls:
+            checking = self._loop.create_task(self.holds.find_delays(), context=Context())
+            checking.add_done_callback(self._on_peers_checked, context=Context())
+            self._checking_peers = checking
+        if self._checking_peers is not None and not self._checking_peers.done():
+            return False
+        self.skip_delays_of_peers()
+        self._on_change()
+        return self._watch.read_s() >= deadline_s - EPSILON_S
+
+    def _on_peers_checked(self, checking: asyncio.Task[None]) -> None:
+        if not checking.cancelled():
+            self._advance()
+        self._checking_peers = None
+
+    def skip_delays_of_peers(self) -> None:
+        """Take back the time by which other runs were delayed while this one waited for them."""
+        if not self.calls:
+            delay_s = self.holds.delayed_s - self._peers_delayed_s
+            self._watch.set(max(self._seen_s, self._watch.read_s() - delay_s))
+        self._peers_delayed_s = self.holds.delayed_s
 
     def _set_alarm(self, delay_s: float) -> None:
         """Make sure that `_advance` is called within this time."""

@@ -294,6 +294,11 @@ class Scheduler(RunState):
             len(self._clocks_and_random) == 1 or not self.jobs.working_jobs()
         )
 
+    @property
+    def may_wait_for_peer(self) -> bool:
+        """Whether the run has no busy thread, and no I/O of its own."""
+        return not (self.over or self.unrepeatable or self.jobs.are_busy)
+
     def _handle_idle(self) -> None:
         """Handle the run becoming idle: deliver its next event, then call `on_idle`."""
         is_delivered = not any(
@@ -323,6 +328,8 @@ class Scheduler(RunState):
         if pending_event is not None:
             self._pending.remove(pending_event)
             kind, number = pending_event.key
+            if (kind, number) == (WAKE_UP, PEER):
+                self.clock.skip_delays_of_peers()
             timer = self.clock.timers.get(number) if kind == TIMER else None
             event = Event(
                 kind, number, self.journal.issued, *self.clock.stamp(timer, self._main.at_us)

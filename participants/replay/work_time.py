@@ -8,6 +8,7 @@ has none, the clock follows real time, except during holds.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from collections.abc import Awaitable, Callable
 from contextvars import Context
@@ -16,6 +17,7 @@ from typing import NamedTuple
 
 EPSILON_S = 1e-6
 POLL_S = 0.25  # between two checks of a call that makes no progress
+SAMPLED_CALLS = 16
 
 
 def real_time_s(loop: asyncio.AbstractEventLoop) -> float:
@@ -63,6 +65,8 @@ class HoldTimes:
         open: Runs while the gate is open.
         delivering: Runs while no replies are held, which includes a drain that waits for calls.
         waiting: The functions to call once, when the hold ends.
+        calls: The open calls of all runs, oldest first.
+        delayed_s: For how long, outside holds, quiesce is known to have delayed any call.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -70,6 +74,9 @@ class HoldTimes:
         self.open = Stopwatch(self.real_s)
         self.delivering = Stopwatch(self.real_s)
         self.waiting: dict[Callable[[], None], None] = {}
+        self.calls: dict[OpenCall, None] = {}
+        self.delayed_s = 0.0
+        self._delayed_until_s = 0.0
         self._held_since_s = 0.0
         self.follow(closed=False, holds_replies=False)
 
@@ -83,6 +90,24 @@ class HoldTimes:
             for wake in self.waiting:
                 wake()
             self.waiting.clear()
+
+    def note_delay(self, call: OpenCall) -> None:
+        """Add a call's new delay to `delayed_s`, which never grows faster than time passes."""
+        now_s = self.open.read_s()
+        delay_s = now_s - call.opened_s - (call.confirmed_s - call.began_s)
+        if delay_s >= POLL_S:
+            call.opened_s += delay_s
+            self.delayed_s += min(delay_s, now_s - self._delayed_until_s)
+            self._delayed_until_s = now_s
+
+    async def find_delays(self) -> None:
+        """Note the delays of the oldest open calls, which are the likeliest to have any."""
+        oldest = list(itertools.islice(self.calls, SAMPLED_CALLS))
+        if oldest:
+            await asyncio.wait([call.confirm() for call in oldest])
+        for call in oldest:
+            if call in self.calls:
+                self.note_delay(call)
 
     def held_s(self) -> float:
         """Return for how long the current hold has held replies, or 0 if there is none."""
@@ -98,6 +123,7 @@ class OpenCall:
 
     def __init__(self, began_s: float, holds: HoldTimes, on_change: Callable[[], None]) -> None:
         self.began_s = began_s
+        self.opened_s = holds.open.read_s()  # plus the delays that `holds` has noted
         self.is_finished = False
         self.last_try = Work(0.0, 0.0)
         self._holds = holds
@@ -176,7 +202,9 @@ class OpenCall:
         return self._querying
 
     async def _confirm(self) -> None:
-        work = await self._query() if self._query else None
+        if self._query is None:
+            return
+        work = await self._query()
         if work is None:
             self._query = None
         else:
@@ -230,6 +258,7 @@ class WorkClock:
         """Register a call that begins now, or that the saved run began at `began_s`."""
         began_s = self.read_s() if began_s is None else began_s
         self.calls[number] = OpenCall(began_s, self.holds, self._on_change)
+        self.holds.calls[self.calls[number]] = None
 
     def call(self, number: int) -> OpenCall:
         """Return an open call, or a detached one if the agent does not wait for that number."""
@@ -240,7 +269,10 @@ class WorkClock:
         if (call := self.calls.get(number)) is not None:
             at_s = max(self._seen_s, call.at_s) if is_delivered else self.peek_s()
             del self.calls[number]
+            del self.holds.calls[call]
             call.finish()
+            if is_delivered:
+                self.holds.note_delay(call)
             if self._watch.is_running:
                 self.reset(at_s)
             self._on_change()

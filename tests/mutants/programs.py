@@ -111,7 +111,7 @@ ROWS = (
     Safeguard(f"{PROGRAM}/attempt.py", "else self._point.active_s",
               "else 0.0", "P16: time counts across restores",
               f"{BUDGET}::test_a_limit_ends_a_rollout_after_the_same_tools"),
-    Safeguard(f"{PROGRAM}/server.py", "self._hold_stopwatches(held=True)",
+    Safeguard("participants/gym/servers/hold/gate.py", "self.on_change()",
               "pass", "P16: a pause takes no time from a rollout",
               f"{BUDGET}::"
               "test_time_stops_during_a_pause_and_while_the_policy_server_is_unreachable"),

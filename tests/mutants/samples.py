@@ -38,9 +38,10 @@ ROWS = (
               "T4: a row has its images",
               f"tests/unit/{POLICY}/test_model_inputs.py"
               "::test_experts_images_and_finish_reasons_reach_the_training_row_unchanged"),
-    Safeguard(f"{AGENT}/calls.py", "if is_open and entry.number in self._delayed:", "if False:",
-              "W50: a timeout that a failure caused earns no reward",
-              f"{OF_UPDATES}::test_a_timeout_that_a_failure_caused_is_an_outage"),
+    Safeguard(f"{AGENT}/calls.py", "await self._clock.until_due(entry.number)", "break",
+              "H6: a reply that came too late is neither delivered nor trained on",
+              "tests/unit/participants/gym/test_time_limits.py"
+              "::test_only_the_models_own_time_counts"),
     Safeguard(f"{POLICY}/server.py", "model_reply.check_finished()", "pass",
               "W53: an aborted generation is not a turn",
               f"{OF_FAILURES}::test_a_generation_that_was_cut_short_is_retried_transparently"),

@@ -403,9 +403,9 @@ def refuses_tool_calls(app):
     return broken
 
 
-@pytest.mark.parametrize(("server", "end"), [("model", "model_server"), ("tools", "tool_server")])
+@pytest.mark.parametrize("server", ["model", "tools"])
 @simulated
-async def test_a_timeout_that_a_failure_caused_is_an_outage(root, server, end):
+async def test_retries_after_a_failure_cause_no_timeout(root, server):
     class Impatient(VersionedJob):
         async def loop(self, task, http):
             with contextlib.suppress(TimeoutError):
@@ -423,6 +423,10 @@ async def test_a_timeout_that_a_failure_caused_is_an_outage(root, server, end):
     if server == "model":
         job.model.abort()
     else:
-        job.network.hosts[server].app = refuses_tool_calls(job.network.hosts[server].app)
+        host = job.network.hosts[server]
+        app = host.app
+        host.app = refuses_tool_calls(app)
+        await asyncio.sleep(TURN_S)
+        host.app = app
     history = await playing
-    assert (history.result, history.end) == ({"reward": 0.0}, end)
+    assert (history.result, history.end) == ({"reward": 1.0}, "result")

@@ -68,7 +68,8 @@ def job_with(root: Any, loop: Any, tool: Any = sleeping_tool) -> WeightUpdateHar
     """Return servers whose tool is served as a Job serves it."""
     job = WeightUpdateHarness(root, loop)
     job.resource.inner = tool
-    ModelUsers(job.resource.app, [httpx.URL(MODEL)]).serve_tool(job.resource.app, reports_work=True)
+    users = ModelUsers(job.resource.app, [job.agent._router.urls["policy"]])
+    users.serve_tool(job.resource.app, reports_work=True)
     return job
 
 
@@ -82,7 +83,7 @@ async def hold(job: WeightUpdateHarness, for_s: float) -> None:
 @LIMITS
 @pytest.mark.parametrize("delay", ["hold", "finish", "freeze", "abort", "trainer", "rate limit"])
 async def test_only_the_models_own_time_counts(
-    tmp_path, monkeypatch, delay, kind, limit_s, in_time
+    tmp_path, monkeypatch, *, delay, kind, limit_s, in_time
 ) -> None:
     job = job_with(tmp_path, with_heartbeat)
     if delay == "rate limit":
@@ -137,6 +138,25 @@ async def result_after_restore(root: Any, loop: Any, task: Any, saved_at_s: floa
     await second.release(restore)
     reply = await second.run(task=task, incarnation=2, attempt_index=1, expect="continuation")
     return reply.result
+
+
+@LIMITS
+@pytest.mark.parametrize("delay_s", [5, 50])
+async def test_a_delay_of_a_locks_holder_costs_its_waiter_nothing(
+    tmp_path, delay_s, limit_s, in_time
+):
+    lock = asyncio.Lock()
+
+    async def loop(_: Any, http: httpx.AsyncClient) -> None:
+        async with asyncio.timeout(10 + limit_s), lock:
+            await http.post(MODEL, json={"messages": []})
+
+    job = job_with(tmp_path, loop)
+    job.sink.open.clear()
+    runs = [job.start(f"p1_g{number}", task={}) for number in range(2)]
+    await asyncio.sleep(10 + delay_s)
+    job.sink.open.set()
+    assert [reply_of(await run).error is None for run in runs] == [True, in_time]
 
 
 async def two_calls(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
@@ -208,7 +228,9 @@ async def test_an_update_holds_the_model_calls_of_tools_uncharged(tmp_path, call
     async def judge() -> None:
         async with httpx.AsyncClient(transport=InProcess(job.model.app), timeout=11) as client:
             for _ in range(2):
-                await client.post(MODEL, json={})
+                await client.post(
+                    f"{job.agent._router.urls['policy']}/v1/chat/completions", json={}
+                )
 
     async def tool(scope: Any, receive: Any, send: Any) -> None:
         await judge()
