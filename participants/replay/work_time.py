@@ -65,6 +65,7 @@ class HoldTimes:
         open: Runs while the gate is open.
         delivering: Runs while no replies are held, which includes a drain that waits for calls.
         waiting: The functions to call once, when the hold ends.
+        released_s: The real time at which the last hold ended.
         calls: The open calls of all runs, oldest first.
         delayed_s: For how long, outside holds, quiesce is known to have delayed any call.
     """
@@ -75,6 +76,7 @@ class HoldTimes:
         self.delivering = Stopwatch(self.real_s)
         self.waiting: dict[Callable[[], None], None] = {}
         self.calls: dict[OpenCall, None] = {}
+        self.released_s = -math.inf
         self.delayed_s = 0.0
         self._delayed_until_s = 0.0
         self._held_since_s = 0.0
@@ -84,6 +86,8 @@ class HoldTimes:
         """Adopt the gate's new state."""
         if holds_replies and self.delivering.is_running:
             self._held_since_s = self.real_s()
+        if not (closed or self.open.is_running):
+            self.released_s = self.real_s()
         self.open.run_if(not closed)
         self.delivering.run_if(not holds_replies)
         if not closed:

@@ -130,7 +130,10 @@ class ProgramAttempt:
         except asyncio.CancelledError:
             if not self.budget.reached:  # after a limit, the rollout is over and needs no reply
                 waited_s = now_s() - began_s
-                held = waited_s - (self.run.clock.peek_s() - active_s) > NOTICEABLE_S
+                delay_s = waited_s - (self.run.clock.peek_s() - active_s)
+                holds = self.run.clock.holds
+                met_hold = not holds.open.is_running or holds.released_s > began_s
+                held = met_hold or delay_s > NOTICEABLE_S
                 lost.hung_up(request, sequence, waited_s, held=held)
             raise
         if isinstance(outcome, Reply):
