@@ -62,11 +62,7 @@ class SessionRebuilder:
         outcome = await self._send(entry, request, {})
         if code_of(outcome) != wire.REVISION_MISMATCH:
             return outcome
-        self._clock.stop()  # the loop's timeouts allow for one call, not for a rebuild
-        try:
-            return await self._rebuild_and_send(entry, request, outcome)
-        finally:
-            self._clock.start()
+        return await self._rebuild_and_send(entry, request, outcome)
 
     async def _rebuild_and_send(
         self, entry: Entry, request: httpx.Request, outcome: Outcome
@@ -83,11 +79,7 @@ class SessionRebuilder:
             if revision is None or code_of(outcome) != wire.REVISION_MISMATCH:
                 break
             if await self._resend_mutations(entry, revision):
-                self._clock.start()  # The call itself is on the loop's time.
-                try:
-                    outcome = await self._send(entry, request, {})
-                finally:
-                    self._clock.stop()
+                outcome = await self._send(entry, request, {})
             limit = min(limit, revision) - 1  # that state belonged to a different history
         return outcome
 
