@@ -165,6 +165,9 @@ class ReplayRun(LoopRun):
 class NoCalls(OutgoingCalls):
     """Sends nothing. Calls and steps without a recorded outcome block until the run is over."""
 
+    def _request_rebuild(self, entry: Entry, request: httpx.Request) -> None:
+        """Do nothing, because there is no session."""
+
     def _detach(
         self, entry: Entry, _: Callable[[], Awaitable[OutcomeOrError]], context: Context
     ) -> None:
