@@ -584,9 +584,11 @@ class Journal:
     def _put(self, entry: Entry) -> None:
         """Replace the entry with the same number, and note its tool session's version, if any."""
         untrack(entry, entry.outcome)
+        before = self.entry(entry.number)
         self._entries[entry.number - 1] = entry
         self.version = next(_VERSIONS)
-        if entry.revision is not None:
+        # The loop may abandon a call after a later one has advanced the session.
+        if entry.revision is not None and entry.revision != before.revision:
             self.revisions[entry.server] = entry.revision
 
     # -- events --------------------------------------------------------------------------------

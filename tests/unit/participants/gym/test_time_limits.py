@@ -161,7 +161,10 @@ async def test_a_delay_of_a_locks_holder_costs_its_waiter_nothing(
 
 async def two_calls(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
     calls = [{**task, "url": TOOL, "takes_s": takes_s} for takes_s in task["each_s"]]
-    return await asyncio.gather(*(limited(call, http) for call in calls))
+    in_time = await asyncio.gather(*(limited(call, http) for call in calls))
+    if in_time == [False, True]:  # The session must still be usable.
+        await http.post(TOOL, json={"takes_s": 0})
+    return in_time
 
 
 @pytest.mark.parametrize("kind", ["own", "client"])
