@@ -148,7 +148,7 @@ class EngineConfig:
         max_lost_share: The share of their time that rollouts may lose to saves, if the interval is
             "auto".
         max_backoff_s: The longest interval that "auto" chooses, whatever saves cost.
-        prepare_timeout_s: The time for all rollouts to reach a turn boundary.
+        prepare_timeout_s: The time for the calls in flight to end, if a save waits for them.
         commit_timeout_s: The time for servers to write their parts.
         cut_timeout_s: The time to save the data plane and the controller.
         seal_timeout_s: The time to write the manifest and sync or upload the files. It also limits
@@ -161,10 +161,10 @@ class EngineConfig:
         lease_s: How long a server stays paused without a renewal. It must be at least three times
             `renew_every_s`.
         renew_every_s: The time between lease renewals.
-        drain: "calls" makes a save wait for the model calls in flight. "none" does not.
+        drain: "calls" makes a save wait for the calls and steps in flight. "none" does not.
         release_at: The step of a save after which rollouts resume, "publish" or the earlier "cut".
-        straggler: What to do with a rollout that does not pause in time. "start_over" leaves it out
-            of the snapshot, and "abort" aborts the save.
+        straggler: What to do about a call that does not end in time. "start_over" saves its rollout
+            as of before the call, and "abort" aborts the save.
         keep_latest: How many of the newest snapshots to keep.
         max_consecutive_failures: How many saves in a row may fail on the trainer's side, such as on
             its disk, before `Engine.running` raises.
