@@ -695,7 +695,9 @@ class ResourceServer(Part[ResourceSession]):
         and does not delay the others.
         """
         running = self._calls.running()
-        for rollout_id in self._sessions.entries.keys() - running:
+        # No import replaces the files that an earlier process wrote for these sessions.
+        empty = {name for name, session in self._staged.items() if not session.revision}
+        for rollout_id in (self._sessions.entries.keys() | empty) - running:
             self._states.try_drop(rollout_id)
         self._oldest_incarnation, self._reply_cache = incarnation, ReplyCache()
         self._recovery_cache.clear()

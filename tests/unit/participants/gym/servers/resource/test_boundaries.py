@@ -121,10 +121,11 @@ class Tool:
         draft.rename(self.root / self.snapshot)
         return self.saved
 
-    async def restored(self):
+    async def restored(self, leftovers=()):
         """Save, and return a new server that has restored the snapshot."""
         await self.save()
         new = Tool(self.root, self.server.mode, self.incarnation + 1)
+        new.counts.update(leftovers)
         by = next(new._fences)
         await new.control("fence", wire.FenceOff(fence=by, lease_s=60, **TIMED))
         await new.control("drain", drain(by))
@@ -149,6 +150,14 @@ async def test_a_session_is_saved_as_before_its_running_call(
     tool.open.set()
     again = await new.call(done, {recovery.EXPECT_CHAIN: chain}, path)
     assert again.json()["count"] == (await call).json()["count"]
+
+
+async def test_a_restore_deletes_what_a_sessions_first_call_left_on_disk(tmp_path):
+    tool = Tool(tmp_path, "export")
+    call = await tool.stuck_call(0)
+    new = await tool.restored(leftovers=tool.counts)
+    tool.open.set()
+    assert (await new.call(0)).json()["count"] == (await call).json()["count"] == 1
 
 
 @both_modes
