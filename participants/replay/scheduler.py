@@ -280,10 +280,16 @@ class Scheduler(RunState):
 
     def save_reads(self) -> None:
         """Write the clock reads to the journal. Call this before the journal is copied."""
+        if self.seeded is not None and self.journal.handovers:
+            self.seeded.save_states(self._is_working)
         if self._unordered is not None:
             return  # Until that replay ends, the journal's events are on the saved run's clock.
         for name, sources in list(self._clocks_and_random.items()):
             self.journal.reads[name] = sources.reads()
+
+    def _is_working(self, name: str) -> bool:
+        is_step = name not in self._clocks_and_random
+        return is_step or any(job.name == name for job in self.jobs.working_jobs())
 
     @property
     def is_idle(self) -> bool:

@@ -64,6 +64,14 @@ class SeededGenerators:
         for generator in list(self._generators.values()):
             generator.release(step)
 
+    def save_states(self, is_working: Callable[[str], bool]) -> None:
+        """Record the states that working threads and steps have reached.
+
+        After a restore they begin again, and another thread may draw before they have caught up.
+        """
+        for generator in list(self._generators.values()):
+            generator.save_state(is_working)
+
 
 class SharedGenerator:
     """One library's seeded generator, which belongs to the thread or step that used it last."""
@@ -127,6 +135,17 @@ class SharedGenerator:
             if self._owner == thread:
                 self._hand_over(_NO_THREAD)
             self._copies.pop(thread, None)
+        finally:
+            self._lock.release()
+
+    def save_state(self, is_working: Callable[[str], bool]) -> None:
+        """Record the generator's state, if its owner is working and has replayed its part."""
+        if not (self._owner and is_working(self._owner)):
+            return
+        self._acquire()
+        try:
+            if self._owner and self._uses[self._owner] >= self._recorded_uses[self._owner]:
+                self._hand_over(_NO_THREAD)
         finally:
             self._lock.release()
 

@@ -24,8 +24,10 @@ from quiesce.participants.replay.seeding import SeededGenerators
 from quiesce.participants.replay.steps import step
 from quiesce.participants.rollouts.journal import Beginning, Fork, Journal, Record, truncated
 from quiesce.participants.rollouts.json_values import json_of
+from quiesce.participants.testing import virtual_time
 from tests.gym_world import GymHarness, fence
 from tests.unit.participants.replay.test_steps import ASK, restored, saved_at_the_model
+from tests.unit.participants.replay.test_unordered import CHAT, ROLLOUTS, body, play, results
 
 
 def seed(value=7):
@@ -271,3 +273,25 @@ async def test_a_history_with_a_seed_of_32_bytes_draws_what_its_release_drew(tmp
     released = [[["2932", 762, 642], ["e652", 970, 454], 848], ["9e26", 404, 630]]
     live, replayed = await live_and_replayed(tmp_path, code, sample)
     assert live == replayed == released
+
+
+def test_what_a_running_step_has_drawn_is_not_drawn_again_after_a_restore(tmp_path):
+    @step
+    async def slow():
+        await asyncio.sleep(10)
+        number = random.random()
+        await asyncio.sleep(60)
+        return number
+
+    async def loop(task, http):
+        random.seed(7)
+        work = asyncio.ensure_future(slow())
+        await asyncio.sleep(11)
+        await http.post(CHAT, json=body(task["name"]))
+        await asyncio.sleep(3)
+        later = random.random()
+        return [await work, later]
+
+    responses, _ = virtual_time.run(play(tmp_path / "job", lambda: loop, [len(ROLLOUTS)]))
+    plain = random.Random(7)
+    assert results(responses) == [([plain.random(), plain.random()], 1)] * len(ROLLOUTS)
