@@ -17,7 +17,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable
 from contextvars import Context, copy_context
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, Protocol
 
 from attrs import define, field
@@ -221,8 +221,35 @@ class ThreadJobs:
 
 def _is_locked(frame: FrameType) -> bool:
     """Return whether a thread whose innermost frame this is seems to wait for another thread."""
-    instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-    return frame.f_globals is vars(threading) or instruction == "BEFORE_WITH"
+    return frame.f_globals is vars(threading) or _waits_at(frame.f_code, frame.f_lasti)
+
+
+@functools.lru_cache(maxsize=1024)
+def _waits_at(code: CodeType, offset: int) -> bool:
+    """Return whether this instruction takes a lock or a queue's item, or sleeps in a `while` loop.
+
+    Those functions are built in, so they have no frame of their own.
+    """
+    instructions = {each.offset: each for each in dis.get_instructions(code)}
+    earlier = [each for each in reversed(instructions.values()) if each.offset <= offset]
+    if not earlier or "CALL" not in earlier[0].opname:
+        return bool(earlier) and earlier[0].opname == "BEFORE_WITH"
+    # A call begins in the source where the name of its function does.
+    start = _start_of(earlier[0])
+    names = (each.argval for each in earlier if "LOAD" in each.opname and _start_of(each) == start)
+    function = next(names, None)
+    if function != "sleep":
+        return function in ("acquire", "get")
+    return any(
+        each.argval <= offset < each.offset and instructions[each.argval].opname != "FOR_ITER"
+        for each in instructions.values()
+        if "JUMP_BACKWARD" in each.opname
+    )
+
+
+def _start_of(instruction: dis.Instruction) -> object:
+    positions = instruction.positions
+    return positions and (positions.lineno, positions.col_offset)
 
 
 def _job_number(name: str) -> int:

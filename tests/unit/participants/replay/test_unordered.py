@@ -16,6 +16,7 @@ import pytest
 
 from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.replay import scheduler
 from quiesce.participants.testing import virtual_time
 from tests.gym_protocol import reply_of
 from tests.gym_world import GymHarness, Upstream, code, fence
@@ -223,11 +224,33 @@ def test_a_changed_request_is_still_a_mismatch(tmp_path):
     assert asked.total() == 6
 
 
+class Acquired:
+    def __init__(self):
+        self.lock = threading.Lock()
+
+    def __enter__(self):
+        self.lock.acquire()
+
+    def __exit__(self, *_):
+        self.lock.release()
+
+
+class PolledByThreads(Acquired):
+    def __enter__(self):
+        while not self.lock.acquire(blocking=False):
+            time.sleep(0.005)
+
+
+LOCKS = {"lock": threading.Lock, "acquire": Acquired, "polling": PolledByThreads}
+
+
 @pytest.mark.parametrize("threads", [1, 2])
-@pytest.mark.parametrize("way", ["semaphore", "lock", "pool"])
-async def test_threads_that_share_slots_continue_after_a_crash(tmp_path, way, threads):
+@pytest.mark.parametrize("way", ["semaphore", "pool", *LOCKS])
+async def test_threads_that_share_slots_continue_after_a_crash(tmp_path, monkeypatch, way, threads):
+    monkeypatch.setattr(scheduler, "STALL_S", scheduler.MAX_STALL_S)
+
     def new_loop():
-        slots = threading.Lock() if way == "lock" else threading.Semaphore(2)
+        slots = LOCKS[way]() if way in LOCKS else threading.Semaphore(2)
         pool = ThreadPoolExecutor(2)
 
         def chat(text):
