@@ -12,6 +12,7 @@ import contextlib
 import dis
 import functools
 import hashlib
+import pickle
 import sys
 import threading
 from collections import Counter
@@ -22,11 +23,14 @@ from typing import Any, Protocol
 
 from attrs import define, field
 
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import JOB, STARTING_JOB, THIS_THREAD
 from quiesce.participants.rollouts.journal import JOB_EVENT, Journal
+from quiesce.participants.rollouts.reply import Reply
 
 JOB_PREFIX, CHILD_SEPARATOR = "job ", " > "  # a job's name is like "job parent 1 > child 2"
+FUTURE = "concurrent.futures.Future"  # names the job, and the step, of a future that a run awaits
 
 
 @define(eq=False)
@@ -39,6 +43,7 @@ class ThreadJob:
         calls: How many of its calls are in flight.
         children: The jobs that it started.
         thread: The id of its thread, once it has one.
+        future: For work that the run only waits for, its future.
     """
 
     name: str
@@ -48,6 +53,7 @@ class ThreadJob:
     calls: int = 0
     children: list[ThreadJob] = field(factory=list)
     thread: int = 0
+    future: asyncio.Future[Any] | None = None
 
     @property
     def working(self) -> bool:
@@ -60,6 +66,11 @@ class JobScheduler(Protocol):
 
     loop: Any
     journal: Journal
+    transport: Any
+
+    @property
+    def over(self) -> bool:
+        """Whether the run has ended."""
 
     def mark_active(self) -> None:
         """Mark the run as active, so that it checks again whether it is idle."""
@@ -102,6 +113,9 @@ class ThreadJobs:
     def are_busy(self) -> bool:
         """Whether a job is working, and waits neither for a lock nor for a thread of its pool."""
         working = self.working_jobs()
+        if working and all(job.future for job in list(self._open.values())):
+            # None of the run's own threads can be behind these futures.
+            return any(job.future and not job.future.done() for job in working)
         frames = sys._current_frames() if working else {}
         return any(job.thread in frames and not _is_locked(frames[job.thread]) for job in working)
 
@@ -136,9 +150,30 @@ class ThreadJobs:
         `submit` passes a function to the real executor, and returns a future.
         """
         job = self._new(_function_name(work))
-        outer = self._loop.new_future(job.number)
         in_run_context = functools.partial(copy_context().run, run_as_job, job, work)
-        inner = Context().run(submit, in_run_context)
+        return self._result_of(job, Context().run(submit, in_run_context))
+
+    def follow(self, future: asyncio.Future[Any]) -> Any:
+        """Return the run's own future for one that belongs to no run, such as a process pool's."""
+        job = self._new(FUTURE)
+        job.future = future
+        return self._result_of(job, future)
+
+    def _check_outcome(self, future: asyncio.Future[Any]) -> None:
+        """Record or compare an outcome's digest, as other processes do not replay randomness."""
+        if self._run.over or future.cancelled():
+            return
+        try:
+            digest = hashlib.sha256(pickle.dumps(future.exception() or future.result())).hexdigest()
+        except Exception:  # noqa: BLE001  # pickling runs user code
+            self._run.mark_unreplayable("awaits a concurrent future whose result cannot be pickled")
+            return
+        with contextlib.suppress(Refused):  # The mismatch has ended the run.
+            self._run.transport.step_now(FUTURE, digest, lambda: Reply(200, (), b"null"))
+
+    def _result_of(self, job: ThreadJob, inner: Any) -> Any:
+        """Return a future that receives the outcome of `inner` as an event of the run."""
+        outer = self._loop.new_future(job.number)
         inner.add_done_callback(
             lambda _: self._enqueue_result(job, inner, outer), context=Context()
         )
@@ -181,6 +216,9 @@ class ThreadJobs:
         def deliver() -> None:
             """Mark the job done, and copy its result, error or cancellation to `outer`."""
             job.done = True
+            if job.future is not None:
+                self._check_outcome(job.future)
+                job.future = None
             if outer.done():
                 return
             if inner.cancelled():

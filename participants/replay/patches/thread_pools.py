@@ -7,8 +7,9 @@ continues when the call is cancelled.
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
+import asyncio
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import Context, copy_context
 from functools import partial
 from typing import Any
 
@@ -21,13 +22,27 @@ from quiesce.participants.replay.context import (
     SESSION_IN_POOLS,
     STEP_GENERATORS,
     calling_run,
+    current_run,
 )
 from quiesce.participants.replay.patches.replacing import replace
 
 
 def install() -> None:
-    """Patch `ThreadPoolExecutor` and anyio's thread pool. Safe to repeat."""
+    """Patch `ThreadPoolExecutor`, anyio's thread pool and `wrap_future`. Safe to repeat."""
     replace((ThreadPoolExecutor, "submit", _submit), (anyio.to_thread, "run_sync", _run_sync))
+    replace((asyncio, "wrap_future", _wrap_future), (asyncio.futures, "wrap_future", _wrap_future))
+
+
+def _wrap_future(real: Any) -> Any:
+    """Wrap `asyncio.wrap_future`, through which a run also waits for a process pool."""
+
+    def wrap_future(future: Any, *, loop: Any = None) -> Any:
+        run = current_run()
+        if run is None or not (isinstance(future, Future) and run.loop.is_this_thread()):
+            return real(future, loop=loop)
+        return run.jobs.follow(Context().run(real, future, loop=loop))
+
+    return wrap_future
 
 
 def _submit(real: Any) -> Any:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import multiprocessing
+import os
 import threading
 import time
+import uuid
 import zlib
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 
 import anyio
 import httpx
@@ -295,3 +298,27 @@ def test_a_step_that_was_running_at_the_save_runs_after_the_restore(tmp_path, is
     responses, asked = virtual_time.run(play(tmp_path / "job", lambda: loop, [len(ROLLOUTS)]))
     assert results(responses) == [(None, 1)] * len(ROLLOUTS)
     assert sorted(ended) == sorted(asked.elements()) == ROLLOUTS
+
+
+@pytest.mark.parametrize("is_repeatable", [True, False])
+async def test_work_in_a_process_pool_is_replayed_if_its_result_repeats(tmp_path, is_repeatable):
+    work = os.getcwd if is_repeatable else uuid.uuid4
+    lives = iter([asyncio.Event().wait, anyio.lowlevel.checkpoint])
+
+    def new_loop():
+        end = next(lives)
+
+        async def loop(task, http):
+            secret = await asyncio.get_running_loop().run_in_executor(pool, work)
+            await http.post(CHAT, json=body(task["name"]))
+            await end()
+            return str(secret)
+
+        return loop
+
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        responses, _ = await play(tmp_path / "job", new_loop, [len(ROLLOUTS)], unit_s=0.005)
+    if is_repeatable:
+        assert results(responses) == [(work(), 1)] * len(ROLLOUTS)
+    else:
+        assert set(map(code, responses)) == {(409, wire.REPLAY_MISMATCH)}
