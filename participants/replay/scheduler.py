@@ -259,7 +259,8 @@ class Scheduler(RunState):
 
     def time(self) -> float:
         """Return the event loop's time as the run sees it."""
-        return self._main.at_us / 1e6
+        # A shared rate limiter may go on setting its timers in a run that is over.
+        return (self.clock.elapsed_us() if self.over else self._main.at_us) / 1e6
 
     def current_clock_and_random(self) -> ClockAndRandom | None:
         """Return the calling thread's clock and randomness, or None if it gets the real ones."""
@@ -537,7 +538,7 @@ class Scheduler(RunState):
         if event is None:
             if replay.awaits_open_call and not is_busy:
                 self.may_send.set()  # That call may occupy what the missing ones are waiting for.
-            if self._is_hopeless(replay, stalled_s):
+            if self._is_hopeless(replay, stalled_s) or replay.is_out_of_time:
                 self._on_mismatch(self._missing_calls())
                 return
             if (sleep := replay.next_sleep(now_s)) is not None:

@@ -8,6 +8,7 @@ to the same request, and seems to take no longer than it did.
 from __future__ import annotations
 
 import asyncio
+import math
 from bisect import bisect_left
 from collections.abc import Collection, Sequence
 
@@ -24,6 +25,9 @@ from quiesce.participants.rollouts.journal import (
 
 Key = tuple[str, int]  # as `Event.key`
 SLACK_US = 10_000  # Each read advances a run's clock, so a timer may be due just after its event.
+NUDGE_US = 200  # how far a timer that fires early advances a clock that is held back
+MAX_NUDGES = 500
+_TIME_LIMITS = "_on_timeout", "_release_waiter", "_timeout"  # the callbacks of asyncio and anyio
 
 
 class UnorderedReplay:
@@ -50,6 +54,9 @@ class UnorderedReplay:
             awaited, clock.elapsed_us()
         )  # when each call ends at the latest
         self._real_deadlines_s: dict[int, float] = {}  # by timer
+        self._fired_early_s = -math.inf  # when the last such timer was set for
+        self._last_early_timer = 0  # the newest timer at that point
+        self._nudges = 0
         began_us: list[int] = []
         for position, event in enumerate(self._events):
             began_us += [self._before_us(position)] * (event.issued - len(began_us))
@@ -104,7 +111,28 @@ class UnorderedReplay:
         owes_reply = any(event.kind == REPLY for event in self._left.values())
         return not (self._journal.unreplayed or owes_reply or self.awaits_abandoned_call)
 
+    @property
+    def is_out_of_time(self) -> bool:
+        """Whether the loop waits for a later time, at the expense of one of its time limits."""
+        timers = self._clock.timers.values()
+        has_limit = any(_callback_name(timer) in _TIME_LIMITS for timer in timers)
+        return has_limit and not self._awaited and any(map(self._is_set_again, timers))
+
+    def _is_set_again(self, timer: Timer) -> bool:
+        """Return whether the loop insists on the time of a timer that has fired early.
+
+        A rate limiter does, whereas the next timer of a poll moves with the clock.
+        """
+        is_new = timer.number > self._last_early_timer
+        return is_new and abs(timer.when() - self._fired_early_s) * 1e6 < NUDGE_US / 4
+
     def record(self, event: Event) -> None:
+        timer = self._clock.timers.get(event.number) if event.kind == TIMER else None
+        is_nudge = event.at_us == self._clock.elapsed_us() + NUDGE_US
+        if timer is not None and is_nudge:
+            self._nudges += 1
+            self._fired_early_s = timer.when()
+            self._last_early_timer = max(self._clock.timers)
         self._delivered.append(event)
         self._passed.append(self._journal.delivered)
 
@@ -158,7 +186,8 @@ class UnorderedReplay:
         """Return when, in real time, a timer that the saved run lacked should fire, and its event.
 
         A loop that polls needs those. Its time limits do not run, and its clock stays within the
-        saved run's, because it is waiting only in order to catch up.
+        saved run's, because it is waiting only in order to catch up. Only a loop that insists on a
+        later time gets there.
         """
         now_us = self._clock.elapsed_us()
         timers = {
@@ -166,6 +195,10 @@ class UnorderedReplay:
             for number, timer in self._clock.timers.items()
             if self.awaits_abandoned_call or not _is_time_limit(timer)
         }
+        for number, timer in timers.items() if not self._awaited else ():
+            if self._is_set_again(timer):  # Its time has already been waited for.
+                self._nudges = 0
+                return real_s, self._event_at(TIMER, number, int(timer.when() * 1e6) + 1)
         self._real_deadlines_s = deadlines_s = {
             number: self._real_deadlines_s.get(number, real_s + timer.when() - now_us / 1e6)
             for number, timer in timers.items()
@@ -173,21 +206,32 @@ class UnorderedReplay:
         if not timers:
             return None
         number = min(timers, key=deadlines_s.__getitem__)
-        at_us = min(int(timers[number].when() * 1e6), self._before_us(len(self._events)))
-        return deadlines_s[number], self._event(TIMER, number, at_us)
+        at_us = min(int(timers[number].when() * 1e6) + 1, self._before_us(len(self._events)))
+        event = self._event(TIMER, number, at_us)
+        if event.at_us == now_us and not self._awaited and self._nudges < MAX_NUDGES:
+            event = self._event_at(TIMER, number, now_us + NUDGE_US)
+        return deadlines_s[number], event
 
     def _event(self, kind: str, number: int, at_us: int) -> Event:
         """Return an event as close to this time as the calls in flight allow."""
-        now_us, wall_us = self._clock.now()
+        now_us = self._clock.elapsed_us()
         limits_us = [self._due_us[e.number] for e in self._awaited_calls() if not e.abandoned]
         if self._last_call > self._journal.issued:
             limits_us.append(now_us)  # A journal cannot say that a call began after a later one.
-        at_us = max(now_us, min([at_us, *limits_us]))
+        return self._event_at(kind, number, min([at_us, *limits_us]))
+
+    def _event_at(self, kind: str, number: int, at_us: int) -> Event:
+        now_us, wall_us = self._clock.now()
+        at_us = max(now_us, at_us)
         return Event(kind, number, self._last_call, at_us, wall_us + at_us - now_us)
 
 
 def is_due(timer: Timer, at_us: int) -> bool:
     return timer.when() * 1e6 <= at_us + SLACK_US
+
+
+def _callback_name(timer: Timer) -> str:
+    return getattr(timer._callback, "__name__", "")  # type: ignore[attr-defined]
 
 
 def _is_time_limit(timer: Timer) -> bool:

@@ -197,6 +197,43 @@ def test_rollouts_that_share_slots_continue_after_each_crash(tmp_path, way, agen
     virtual_time.run(main())
 
 
+class RateLimiter:
+    """Like aiolimiter, it has one timer for all waiters, which any of their runs may own."""
+
+    def __init__(self):
+        self.waiters = []
+        self.next_s = 0
+
+    async def __aenter__(self):
+        self.waiters.append(waiter := asyncio.Future())
+        if len(self.waiters) == 1:
+            self.wake()
+        await waiter
+
+    async def __aexit__(self, *_):
+        pass
+
+    def wake(self):
+        loop = asyncio.get_running_loop()
+        if loop.time() >= self.next_s:
+            self.next_s = loop.time() + 0.7
+            if not (waiter := self.waiters.pop(0)).done():
+                waiter.set_result(None)
+        if self.waiters:
+            loop.call_at(self.next_s + 0.001, self.wake)
+
+
+@pytest.mark.parametrize("agent", [per_call, subagents])
+def test_rollouts_that_share_a_rate_limiter_continue(tmp_path, agent):
+    def new_loop():
+        limiter = RateLimiter()
+        return lambda task, http: agent(limiter, http, task["name"])
+
+    expected, calls = virtual_time.run(play(tmp_path / "calm", new_loop, []))
+    responses, asked = virtual_time.run(play(tmp_path / "job", new_loop, [calls.total() // 2]))
+    assert (results(responses), asked) == (results(expected), calls)
+
+
 def test_rollouts_that_meet_at_a_barrier_continue(tmp_path):
     def new_loop():
         barrier = asyncio.Barrier(len(ROLLOUTS))
