@@ -35,7 +35,7 @@ from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.run_clock import RunClock
 from quiesce.participants.replay.seeding import SeededGenerators
 from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
-from quiesce.participants.replay.unordered import UnorderedReplay, is_due
+from quiesce.participants.replay.unordered import LAST_CALL, UnorderedReplay, is_due
 from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.credentials import recorded_route
 from quiesce.participants.rollouts.journal import (
@@ -644,6 +644,8 @@ class Scheduler(RunState):
         """Return a future for the outcome of call `number`. A replay passes its saved outcome."""
         reply: asyncio.Future[Any] = self.loop.create_future()
         self._replies[number] = reply
+        if not self.replayed.is_set() and CURRENT.get() is self:
+            LAST_CALL.set(number)
         if saved_outcome is not None:
             self.enqueue_outcome(number, saved_outcome)
         return reply

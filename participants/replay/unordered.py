@@ -11,6 +11,7 @@ import asyncio
 import math
 from bisect import bisect_left
 from collections.abc import Collection, Sequence
+from contextvars import ContextVar
 
 from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.rollouts.journal import (
@@ -28,6 +29,8 @@ SLACK_US = 10_000  # Each read advances a run's clock, so a timer may be due jus
 NUDGE_US = 200  # how far a timer that fires early advances a clock that is held back
 MAX_NUDGES = 500
 _TIME_LIMITS = "_on_timeout", "_release_waiter", "_timeout"  # the callbacks of asyncio and anyio
+# During a replay, the number of the current task's last call.
+LAST_CALL = ContextVar("quiesce_last_call", default=0)
 
 
 class UnorderedReplay:
@@ -57,12 +60,17 @@ class UnorderedReplay:
         self._fired_early_s = -math.inf  # when the last such timer was set for
         self._last_early_timer = 0  # the newest timer at that point
         self._nudges = 0
+        self._answered = {entry.number for entry in journal.record().entries if entry.outcome}
+        # For a saved reply, the calls that the loop made before its next event.
+        self._reactions: dict[int, range] = {}
+        issued = [event.issued for event in self._events] + [journal.issued + journal.unreplayed]
         began_us: list[int] = []
         for position, event in enumerate(self._events):
             began_us += [self._before_us(position)] * (event.issued - len(began_us))
             if event.kind == REPLY:
                 self._took_us[event.number] = event.at_us - began_us[event.number - 1]
                 self._due_us[event.number] = event.at_us
+                self._reactions[event.number] = range(event.issued + 1, issued[position + 1] + 1)
 
     def _before_us(self, position: int) -> int:
         """Return the saved run's time when it began to wait for this event."""
@@ -79,7 +87,7 @@ class UnorderedReplay:
             ReplayMismatch: It is unclear which of several saved tool calls this one repeats.
         """
         journal = self._journal
-        equal = [entry for entry in journal.unclaimed() if entry.is_kind(*kind)]
+        equal = self._of_this_task([entry for entry in journal.unclaimed() if entry.is_kind(*kind)])
         number = equal[0].number if equal else journal.issued + journal.unreplayed + 1
         if number != journal.issued + 1:
             if not is_concurrent:
@@ -93,6 +101,20 @@ class UnorderedReplay:
         self._last_call = max(self._last_call, number)
         self._due_us[number] = self._clock.elapsed_us() + self._took_us.get(number, 0)
         return number
+
+    def _of_this_task(self, equal: list[Entry]) -> list[Entry]:
+        """Return those of some equal saved calls that can follow the current task's last call."""
+        last = LAST_CALL.get()
+        if not last or self._journal.entry(last).abandoned:
+            return equal
+        if last not in self._answered:
+            return []  # The saved task got no further, so these calls are its siblings'.
+        # A save during an unordered replay has its new replies, but not their events.
+        reactions = self._reactions.get(last, range(last, last))
+        later = [entry for entry in equal if entry.call or entry.number >= reactions.start]
+        if self._delivered[-1].key != (REPLY, last):
+            return later
+        return [entry for entry in later if entry.number in reactions] or later
 
     def _awaited_calls(self) -> list[Entry]:
         return [self._journal.entry(number) for number in self._awaited]

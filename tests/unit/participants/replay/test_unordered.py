@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import multiprocessing
 import os
+import re
 import threading
 import time
 import uuid
@@ -195,6 +196,26 @@ def test_rollouts_that_share_slots_continue_after_each_crash(tmp_path, way, agen
             assert asked == calls
 
     virtual_time.run(main())
+
+
+def test_subagents_that_make_equal_tool_calls_get_their_own_replies(tmp_path):
+    def new_loop():
+        slots = asyncio.Semaphore(2)
+
+        async def subagent(http, text):
+            for _ in range(TURNS):
+                text = await ask(slots, http, text)
+                text += (await http.post("http://tools/add", json={"n": 1})).text
+            return text
+
+        return lambda task, http: asyncio.gather(
+            *[subagent(http, f"{task['name']} {n}") for n in range(3)]
+        )
+
+    responses, asked = virtual_time.run(play(tmp_path / "job", new_loop, [22]))
+    for texts, _ in results(responses):
+        assert sorted(re.findall(r":(\d)", "".join(texts))) == list("123456789")
+    assert asked.total() == 3 * TURNS * len(ROLLOUTS)
 
 
 class RateLimiter:
