@@ -557,7 +557,11 @@ class Scheduler(RunState):
             return False
         runs = itertools.chain([self], self._peers())
         may_be_helped = any(
-            run.replayed.is_set() or run._is_calling() or run.jobs.are_busy for run in runs
+            run.replayed.is_set()
+            or run._is_calling()
+            or run.jobs.are_busy
+            or run._stalled_s() < STALL_S
+            for run in runs
         )
         return stalled_s >= MAX_STALL_S or replay.awaits_abandoned_call or not may_be_helped
 

@@ -237,7 +237,7 @@ class RateLimiter:
     def wake(self):
         loop = asyncio.get_running_loop()
         if loop.time() >= self.next_s:
-            self.next_s = loop.time() + 0.7
+            self.next_s = loop.time() + 12
             if not (waiter := self.waiters.pop(0)).done():
                 waiter.set_result(None)
         if self.waiters:
