@@ -76,6 +76,12 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
         return max(SLOW_TOOL_S if self.has_slow_tools else QUICK_TOOL_S)
 
     @property
+    def queued_calls(self) -> int:
+        """How many model calls longer a rollout may wait if it gets another place in the queue."""
+        rollouts = self.steps * GROUPS_PER_STEP * GROUP_SIZE
+        return rollouts // 2 if "shares_slots" in self.habits else 0
+
+    @property
     def has_time_limit(self) -> bool:
         return self.has_timeout or any(habit.startswith("limits_") for habit in self.habits)
 

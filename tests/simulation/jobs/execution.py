@@ -14,6 +14,7 @@ from tests.simulation.jobs import faults
 from tests.simulation.jobs.machine import Killed, Machine
 from tests.simulation.jobs.plain import play_plain
 from tests.simulation.jobs.programs import Record, new_job, quiesce_run, train
+from tests.simulation.model import MODEL_S
 from tests.simulation.story import now_s
 
 RESTART_S = 2.0
@@ -52,7 +53,8 @@ class Execution:
 
         def program() -> None:
             if machine.case.setup.entry == "run":
-                quiesce_run(machine, self.record, plain_s + TIMEOUT_MARGIN_S)
+                margin_s = TIMEOUT_MARGIN_S + machine.case.setup.queued_calls * MODEL_S
+                quiesce_run(machine, self.record, plain_s + margin_s)
             else:
                 asyncio.run(train(new_job(machine), machine, self.record))
 

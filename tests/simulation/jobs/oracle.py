@@ -149,13 +149,13 @@ def _repeats(job: Execution, plain: Execution) -> Failures:
 
 def _speed(job: Execution, plain: Execution) -> Failures:
     setup = job.machine.case.setup
-    allowed_s = plain.took_s * (1 + OVERHEAD_SHARE) + SLACK_S
+    allowed_s = plain.took_s * (1 + OVERHEAD_SHARE) + SLACK_S + setup.queued_calls * MODEL_S
     if setup.entry == "stream" or setup.evaluates:
         # An update waits for the generations in flight, and holds back the next ones.
         allowed_s += len(job.record.updates_s) * (MODEL_S + PUSH_S)
     for fault in job.faults:
         # Retries back off, so they may notice the end of a fault only after as long again.
-        allowed_s += 2 * (min(fault.ended_s, job.took_s) - fault.began_s) + RECOVERY_S
+        allowed_s += 2 * max(0, min(fault.ended_s, job.took_s) - fault.began_s) + RECOVERY_S
         if fault.kind in faults.KILLS:
             commands = setup.turns + 1 if setup.tool == "replay" else 1
             allowed_s += RESTART_S + AT_RISK_S + MODEL_S + commands * setup.longest_tool_s
