@@ -26,9 +26,6 @@ MAY_DEFER = "x-quiesce-may-defer"
 # A server that does not know the first header refuses the request, because of the others (W23).
 REBUILD_HEADERS = {REBUILD: "yes", REQUEST: "rebuild", EXPECT_REVISION: "999999999"}
 
-# In a resource server's `Report.counts`: the sessions that are saved without their last calls.
-LAGGING = "lagging"
-
 
 @frozen(kw_only=True)
 class Recall:

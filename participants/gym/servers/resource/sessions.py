@@ -249,7 +249,6 @@ class SessionsPart(ExportCache):
         self._lines = GrowingRecords(self._logged_requests, self._line, grows=mode == "replay")
         # The sessions that were in a call at their last refresh. It may end while they are written.
         self._pinned: dict[str, Boundary] = {}
-        self._lagging = set[str]()
         self._next_export_s = -math.inf
 
     @contextlib.contextmanager
@@ -333,14 +332,11 @@ class SessionsPart(ExportCache):
             self._forget(name)
             return
         self._pinned.pop(name, None)
-        self._lagging.discard(name)
         version = self._version(session)
         if (pinned := session.pinned) is not None:
             self._pinned[name] = pinned
             session.is_export_due = True
             version = pinned.version
-            if pinned.revision < session.revision:
-                self._lagging.add(name)
         if self._lines.version(name) != version:
             self._lines.put(name, version)
             self._revisions.put(name, (pinned or session).revision)
@@ -348,7 +344,6 @@ class SessionsPart(ExportCache):
     def _forget(self, name: str) -> None:
         """Remove the rollout's session from what is saved."""
         self._pinned.pop(name, None)
-        self._lagging.discard(name)
         self._lines.drop(name)
         self._revisions.drop(name)
 
@@ -369,8 +364,6 @@ class SessionsPart(ExportCache):
     def export(self) -> PartExport:
         """Return the sessions' records and revisions for a snapshot."""
         counts = _counts(self._revisions.entries, self._restarts)
-        if self._lagging:
-            counts[recovery.LAGGING] = len(self._lagging)
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
         records = {"sessions": KeyedRecords(self._lines.versions, self._lines.line)}
         without = None if self._shared else self.without

@@ -198,11 +198,10 @@ async def test_a_slow_codec_exports_a_busy_session_once_for_each_save(tmp_path, 
     monkeypatch.setattr(sessions, "now_s", lambda: tool.exports)  # Each one takes a second.
     for revision in range(5):
         await tool.call(revision)
-    for revision, saved_revision, lagging in [(5, 1, 1), (6, 6, None)]:
+    for revision, saved_revision in [(5, 1), (6, 6)]:
         call = await tool.stuck_call(revision)
         new = await tool.restored()
         assert tool.saved.revisions == new.counts == {NAME: saved_revision}
-        assert tool.saved.counts.get(recovery.LAGGING) == lagging
         tool.open.set()
         await call
     assert tool.exports == 2
