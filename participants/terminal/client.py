@@ -17,6 +17,7 @@ import msgspec
 from attrs import frozen
 from msgspec import Struct
 
+from quiesce.participants.gym.protocol import work
 from quiesce.participants.gym.protocol.ends import SANDBOX, Outage
 from quiesce.participants.replay.context import submit_to_loop
 from quiesce.participants.sandbox.port import ExecRequest, ExecResult
@@ -135,7 +136,7 @@ class TerminalConnection:
     async def _send(self, call: TerminalCall, *, binary: bool) -> CommandResult:
         task = None if self._position else self._task
         body = msgspec.json.encode(TerminalRequest(call, self._position, self._after, task, binary))
-        headers = {IDLE_MS: _milliseconds(self._now_s() - self._idle_since_s)}
+        headers = {IDLE_MS: _milliseconds(self._now_s() - self._idle_since_s), work.HEADER: "yes"}
         with self._limit_stopped():
             if self._left_s is not None:
                 headers[LIMIT_MS] = _milliseconds(self._left_s)
@@ -257,11 +258,11 @@ class BlockingTerminal:
         method = getattr(self._terminal, name)
 
         def call(*arguments: Any, **options: Any) -> Any:
-            work = method(*arguments, **options)
+            calling = method(*arguments, **options)
             with contextlib.suppress(RuntimeError):
                 if asyncio.get_running_loop() is self._loop:
-                    return work  # a lambda has passed this object on to an async function
-            return submit_to_loop(work, self._loop).result()
+                    return calling  # a lambda has passed this object on to an async function
+            return submit_to_loop(calling, self._loop).result()
 
         return call
 

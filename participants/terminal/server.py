@@ -164,10 +164,19 @@ class TerminalServer(Part[SavedTerminal]):
         if scope["type"] != "http":
             await asgi.serve_non_http(scope, receive, send, self.aclose)
             return
+        if scope["path"] == work.ROUTE:
+            await self._report_work(Request(scope).headers)(scope, receive, send)
+            return
         response = await asgi.handle_errors(self._accept(Request(scope, receive)))
         if response.status_code not in (200, 422):
             response.headers[ends.HEADER] = ends.SANDBOX  # even if the agent catches the error
         await response(scope, receive, send)
+
+    def _report_work(self, headers: Mapping[str, str]) -> Response:
+        """Report a command's time so far, without starting, saving or restoring a sandbox (H6)."""
+        terminal = self._open.get(headers.get(wire.ROLLOUT, ""))
+        took_s = terminal.session.running_s(f"{headers.get(work.HEADER)} ") if terminal else 0.0
+        return Response(status_code=204, headers={work.HEADER: work.encode(took_s, took_s)})
 
     async def _accept(self, request: Request) -> Response:
         """Run a call in a task of its own, so that a lost connection does not interrupt it."""

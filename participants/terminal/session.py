@@ -83,6 +83,7 @@ class TerminalSession:
         self._name = ""  # of the running sandbox
         self._in_flight = self._restored_by = ""
         self._idle_since_s = 0.0
+        self._began_s = 0.0  # of the command in flight
         self.warns = True  # of the next save that fails
         self._saving = asyncio.Lock()
         self.has_changed = False  # since the last attempt to save
@@ -100,6 +101,10 @@ class TerminalSession:
         later = self.log.commands[position:]
         must_restore = later[0].key != key if later else not self._name
         return must_restore and self.log.saved_commands != position
+
+    def running_s(self, key_prefix: str) -> float:
+        """Return for how long the command with such a key has been running, or 0 if it is not."""
+        return monotonic() - self._began_s if self._in_flight.startswith(key_prefix) else 0.0
 
     async def run(
         self, position: int, key: str, call: TerminalCall, idle_s: float = 0.0
@@ -126,14 +131,16 @@ class TerminalSession:
             if self._restored_by:
                 await self._wait_as_before(idle_s)
             async with self._saving:
-                began_s, self._in_flight, self.has_changed = monotonic(), key, False
+                self._began_s = monotonic()
+                self._in_flight = key
+                self.has_changed = False
             result = await self._perform(call, f"{position} {key}")
             self._idle_since_s, self._in_flight = monotonic(), ""
             async with self._saving:
                 stored = self.saved.store(call) if self._reexecute else ()
                 command = LoggedCommand(
                     secrets.token_hex(12), key, stored, self.saved.store(result),
-                    idle_s, self._idle_since_s - began_s, self._restored_by,
+                    idle_s, self._idle_since_s - self._began_s, self._restored_by,
                 )  # fmt: skip
         except Exception:
             await self.stop()  # the command may have had effects that the log lacks

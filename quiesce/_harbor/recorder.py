@@ -182,12 +182,24 @@ class TrialRecorder:
         try:
             reply, ended_s = await self._recorded(key, timed)
         finally:
-            await asyncio.shield(saving)
+            waited_s = await self._wait_uncharged(saving)
         if self._session and not self.is_replaying:
             # Background processes had this much time while the model generated.
-            await self._session.let_processes_run(ended_s - self._elapsed_s())
+            await self._session.let_processes_run(ended_s - self._elapsed_s() - waited_s)
         self._set_elapsed(ended_s)
         return reply
+
+    async def _wait_uncharged(self, saving: asyncio.Task[None]) -> float:
+        """Stop the agent's time limit until a save has ended, and return how long that took."""
+        elapsed_s = self._elapsed_s()
+        since_s = self._now_s()
+        if self._limit and not self._limit[0].expired():
+            self._limit[0].reschedule(None)
+        try:
+            await asyncio.shield(saving)
+        finally:
+            self._set_elapsed(elapsed_s)
+        return self._now_s() - since_s
 
     async def _save(self) -> None:
         async with self._saving:

@@ -7,7 +7,8 @@ import re
 # On a call, it requests a report. On a response, it is the report: the seconds worked, and the
 # longest stretch of them in which the response was silent.
 HEADER = "x-quiesce-work"
-ROUTE = "/x-quiesce/work"  # of policy servers: GET reports on the call whose id is in HEADER
+# Of policy and terminal servers: GET reports on the call whose id is in HEADER.
+ROUTE = "/x-quiesce/work"
 _REPORT = re.compile(r"(\d{1,12}\.\d+) (\d{1,12}\.\d+)")
 _TRAILER = f"\n\n: {HEADER} ".encode()
 _TRAILER_BYTES = 80

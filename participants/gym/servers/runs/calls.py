@@ -143,7 +143,8 @@ class CallSender:
         router.send_to(server, request)
         call = self._run.clock.call(entry.number)
         if is_charged:
-            call.begin_try(partial(self._query_work, entry) if entry.call else None)
+            has_reports = entry.call is not None or work.HEADER in request.headers
+            call.begin_try(partial(self._query_work, entry) if has_reports else None)
         report = ""
         try:
             async with router.canceller.calling(server):
@@ -171,11 +172,12 @@ class CallSender:
         return reply, dict(reply.headers), False
 
     async def _query_work(self, entry: Entry) -> Work | None:
-        """Return the model's time for a call in flight, or None if its server does not say."""
+        """Return the work done on a call in flight, or None if its server does not say."""
         router = self._router
         url = router.url_for(entry.server, self._run.rollout_id, work.ROUTE.encode())
+        call_id = entry.call or request_id(self._run.lineage, entry)
         # Without the header `wire.CALL`, no server takes this for the call itself.
-        headers = {wire.ROLLOUT: self._run.rollout_id, work.HEADER: entry.call or ""}
+        headers = {wire.ROLLOUT: self._run.rollout_id, work.HEADER: call_id}
         transport = router.transports[router.server_for(entry.server, self._run.rollout_id)]
         try:
             response = await transport.handle_async_request(

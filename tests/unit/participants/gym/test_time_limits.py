@@ -7,6 +7,7 @@ import time
 import urllib.request
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import aiohttp
 import httpx
@@ -16,16 +17,21 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce import FolderStore
+from quiesce._harbor.recorder import TrialRecorder
 from quiesce.fsm.running.engine import SnapshotEngine
+from quiesce.fsm.running.timing import now_s
 from quiesce.gym import Gym, step
 from quiesce.jobs.servers import HostedApi
 from quiesce.participants.gym.protocol import weights
 from quiesce.participants.gym.servers.agent.calls import MAX_QUEUED_S
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
+from quiesce.participants.terminal.client import Terminal, TerminalConnection
+from quiesce.participants.terminal.server import TerminalServer
 from quiesce.participants.testing.in_process import InProcess
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
+from quiesce.sandbox import ExecResult
 from tests.gym_protocol import reply_of
-from tests.gym_world import fence
+from tests.gym_world import TOKEN, fence
 from tests.unit.participants.gym.test_weights import CONFIG, LONG_S, WeightUpdateHarness
 
 MODEL = "http://policy/v1/chat/completions"
@@ -157,6 +163,44 @@ async def test_a_delay_of_a_locks_holder_costs_its_waiter_nothing(
     await asyncio.sleep(10 + delay_s)
     job.sink.open.set()
     assert [reply_of(await run).error is None for run in runs] == [True, in_time]
+
+
+def taking(time_s: float, result: Any = None) -> Any:
+    return lambda *_: asyncio.sleep(time_s, result)
+
+
+@pytest.mark.parametrize(("takes_s", "in_time"), [(10, True), (12, False), (10**6, False)])
+async def test_only_a_terminal_commands_own_time_counts(tmp_path, monkeypatch, takes_s, in_time):
+    async def loop(_: Any, http: httpx.AsyncClient) -> None:
+        async with asyncio.timeout(11):
+            await Terminal(TerminalConnection(http, {})).exec("make")
+
+    monkeypatch.setattr("quiesce.participants.terminal.session.monotonic", now_s)
+    monkeypatch.setattr("quiesce.participants.terminal.client.SERVICE", "tools")
+    sandbox = mock.AsyncMock(start=taking(30), exec=taking(takes_s, ExecResult(0)))
+    server = TerminalServer("tools", sandbox, tmp_path, TOKEN)
+    job = job_with(tmp_path, loop)
+    job.agent._router.transports["tools"] = InProcess(server.app)
+    job.agent.gate.stateless = frozenset({"tools"})
+    reply = reply_of(await asyncio.wait_for(job.start(task={}), 50))
+    assert (reply.error is None) is in_time
+    await server.aclose()
+
+
+async def test_a_harbor_trial_is_not_charged_for_saving_its_sandbox(tmp_path) -> None:
+    recorder = TrialRecorder("trial", tmp_path)
+    recorder._recorded = lambda _, call: call()
+    recorder._save = taking(30)
+    replies = []
+
+    async def agent() -> None:
+        async with recorder.time_limit(25):
+            for turn in range(3):
+                replies.append(await recorder.call_model("", taking(10, turn)))  # noqa: PERF401
+
+    with pytest.raises(TimeoutError):
+        await agent()
+    assert replies == [0, 1]
 
 
 async def two_calls(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
