@@ -6,17 +6,20 @@ import asyncio
 import heapq
 import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextvars import Context
+from types import FrameType
 from typing import Any, Protocol
 
-from quiesce.participants.replay.thread_jobs import run_now
+from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
 from quiesce.participants.replay.work_time import EPSILON_S, HoldTimes, Stopwatch, WorkClock
 from quiesce.participants.rollouts.journal import TIMER, Beginning, Event
 
 # A timer this short is taken to be a poll. It may fire this far ahead of a server's last report,
 # so that it does not cost a request each time.
 SHORT_S = 0.25
+# A stall is found after the run has read its clock, which then stands still for at most this long.
+MAX_AHEAD_S = 1.0
 
 
 class TimerScheduler(Protocol):
@@ -24,6 +27,8 @@ class TimerScheduler(Protocol):
 
     loop: Any
     clock: RunClock
+    jobs: ThreadJobs
+    unrepeatable: str | None
 
     @property
     def may_wait_for_peer(self) -> bool:
@@ -99,6 +104,8 @@ class RunClock(WorkClock):
         self._is_over = False
         self._peers_delayed_s = holds.delayed_s  # at the last event
         self._checking_peers: asyncio.Task[None] | None = None
+        self.has_slept = False  # whether the last event was a timer
+        self._watched: TimerScheduler | None = None
 
     def elapsed_us(self) -> int:
         """Return the run's monotonic time."""
@@ -108,13 +115,14 @@ class RunClock(WorkClock):
         """Return the monotonic time and the wall-clock time, in microseconds."""
         return self._with_wall_time(self.elapsed_us())
 
-    def stamp(self, _: Timer | None, after_us: int) -> tuple[int, int]:
+    def stamp(self, timer: Timer | None, after_us: int) -> tuple[int, int]:
         """Return the monotonic and wall-clock times for an event that is being delivered now.
 
         The monotonic time is at least `after_us`. The first argument is the timer, if the event is
         a timer's.
         """
         self._peers_delayed_s = self.holds.delayed_s
+        self.has_slept = timer is not None
         return self._with_wall_time(max(self.elapsed_us(), after_us))
 
     def _with_wall_time(self, at_us: int) -> tuple[int, int]:
@@ -136,6 +144,8 @@ class RunClock(WorkClock):
         """Let the timers of a run that is over follow real time, so that its cleanup can end."""
         for number in list(self.calls):
             self.close_call(number, is_delivered=False)
+        self.holds.waiters.pop(self, None)
+        self._watched = None
         self._is_over = True
         self._is_delivering = False
         self._watch = Stopwatch(self.holds.real_s, self.read_s())
@@ -240,10 +250,39 @@ class RunClock(WorkClock):
 
     def skip_delays_of_peers(self) -> None:
         """Take back the time by which other runs were delayed while this one waited for them."""
+        delay_s = max(0.0, self.holds.delayed_s - self._peers_delayed_s)
         if not self.calls:
-            delay_s = self.holds.delayed_s - self._peers_delayed_s
             self._watch.set(max(self._seen_s, self._watch.read_s() - delay_s))
-        self._peers_delayed_s = self.holds.delayed_s
+        self._peers_delayed_s += delay_s
+
+    # -- runs that poll for another run, or wait for it in a thread ----------------------------
+
+    def watch(self, scheduler: TimerScheduler) -> None:
+        """Follow the delays of other runs, because no event may show the end of this one's wait."""
+        if self._watched is None and not self._is_over:
+            self._watched = scheduler
+            self.holds.waiters[self] = None
+            self.holds.watch_for_stalls()
+
+    def is_waiting(self, frames: Mapping[int, FrameType]) -> bool:
+        run = self._watched
+        if run is None or run.unrepeatable or self.calls or not self._watch.is_running:
+            return False
+        locked = run.jobs.locked(frames)
+        return all(locked) if locked else self.has_slept
+
+    def skip_stall(self, stall_s: float) -> None:
+        # Sleeps are postponed along with limits, so a run that only sleeps gets the same result.
+        self._watch.set(max(self._seen_s - MAX_AHEAD_S, self._watch.read_s() - stall_s))
+        self._peers_delayed_s += stall_s
+
+    def on_peers_delayed(self, frames: Mapping[int, FrameType]) -> None:
+        if self._watched is None or self.calls or not self._watched.jobs.working_jobs():
+            return
+        if self.is_waiting(frames):
+            self.skip_delays_of_peers()
+        else:
+            self._peers_delayed_s = self.holds.delayed_s
 
     def _set_alarm(self, delay_s: float) -> None:
         """Make sure that `_advance` is called within this time."""

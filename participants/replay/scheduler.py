@@ -314,6 +314,8 @@ class Scheduler(RunState):
         self._deliver_next()
         if is_delivered:
             self.clock.mark_delivered()
+        if self.clock.has_slept or len(self._clocks_and_random) > 1:
+            self.clock.watch(self)
         self._on_idle()
         GC_SCHEDULER.tick()
 

@@ -16,7 +16,7 @@ import pickle
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextvars import Context, copy_context
 from types import CodeType, FrameType
 from typing import Any, Protocol
@@ -112,12 +112,15 @@ class ThreadJobs:
     @property
     def are_busy(self) -> bool:
         """Whether a job is working, and waits neither for a lock nor for a thread of its pool."""
+        return bool(self.working_jobs()) and not all(self.locked(sys._current_frames()))
+
+    def locked(self, frames: Mapping[int, FrameType]) -> list[bool]:
+        """Return for each working job whether it waits for a lock, or for a thread of its pool."""
         working = self.working_jobs()
         if working and all(job.future for job in list(self._open.values())):
             # None of the run's own threads can be behind these futures.
-            return any(job.future and not job.future.done() for job in working)
-        frames = sys._current_frames() if working else {}
-        return any(job.thread in frames and not _is_locked(frames[job.thread]) for job in working)
+            return [job.future is None or job.future.done() for job in working]
+        return [job.thread not in frames or _is_locked(frames[job.thread]) for job in working]
 
     def new(self) -> list[ThreadJob]:
         """Return the jobs that the saved run did not have."""

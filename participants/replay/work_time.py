@@ -10,14 +10,17 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import Awaitable, Callable
+import sys
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
 from functools import partial
-from typing import NamedTuple
+from types import FrameType
+from typing import NamedTuple, Protocol
 
 EPSILON_S = 1e-6
 POLL_S = 0.25  # between two checks of a call that makes no progress
 SAMPLED_CALLS = 16
+STALL_SAMPLE = 2  # This many of the oldest and of the newest model calls show a stall.
 
 
 def real_time_s(loop: asyncio.AbstractEventLoop) -> float:
@@ -58,6 +61,19 @@ class Stopwatch:
             self._state = (self.read_s(), self._source() if runs else None)
 
 
+class Waiter(Protocol):
+    """The clock of a run that may poll for another run, or wait for it in a thread."""
+
+    def is_waiting(self, frames: Mapping[int, FrameType]) -> bool:
+        """Return whether it seems to wait now, given the innermost frame of each thread."""
+
+    def skip_stall(self, stall_s: float) -> None:
+        """Take back a time in which no model call has made progress."""
+
+    def on_peers_delayed(self, frames: Mapping[int, FrameType]) -> None:
+        """React to a growth of `HoldTimes.delayed_s`."""
+
+
 class HoldTimes:
     """A server's time outside its holds. All runs share it, so that a hold visits none of them.
 
@@ -68,6 +84,7 @@ class HoldTimes:
         released_s: The real time at which the last hold ended.
         calls: The open calls of all runs, oldest first.
         delayed_s: For how long, outside holds, quiesce is known to have delayed any call.
+        waiters: The clocks of the runs that have slept or used threads.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -78,6 +95,9 @@ class HoldTimes:
         self.calls: dict[OpenCall, None] = {}
         self.released_s = -math.inf
         self.delayed_s = 0.0
+        self.waiters: dict[Waiter, None] = {}
+        self._announced_s = 0.0  # the part of `delayed_s` that the waiters know of
+        self._watching: asyncio.Task[None] | None = None
         self._delayed_until_s = 0.0
         self._held_since_s = 0.0
         self.follow(closed=False, holds_replies=False)
@@ -103,6 +123,39 @@ class HoldTimes:
             call.opened_s += delay_s
             self.delayed_s += min(delay_s, now_s - self._delayed_until_s)
             self._delayed_until_s = now_s
+        if self.waiters and self.delayed_s - self._announced_s >= POLL_S:
+            self._announced_s = self.delayed_s
+            frames = sys._current_frames()
+            for waiter in list(self.waiters):
+                waiter.on_peers_delayed(frames)
+
+    def watch_for_stalls(self) -> None:
+        """Stop the clocks of waiting runs whenever quiesce delays all model calls."""
+        if self.waiters and self.calls and (self._watching is None or self._watching.done()):
+            self._watching = asyncio.create_task(self._watch(), context=Context())
+
+    async def _watch(self) -> None:
+        while self.waiters and self.calls:
+            since_s = self.open.read_s()
+            before_s = {call: call.confirmed_s for call in self._sample()}
+            await asyncio.sleep(POLL_S)
+            if not (before_s and self.open.is_running and self._waiting_now()):
+                continue
+            await asyncio.wait([call.confirm() for call in before_s], timeout=POLL_S)
+            if not any(
+                call.is_finished or call.confirmed_s > at_s + POLL_S / 2
+                for call, at_s in before_s.items()
+            ):
+                for waiter in self._waiting_now():
+                    waiter.skip_stall(self.open.read_s() - since_s)
+
+    def _sample(self) -> list[OpenCall]:
+        calls = [call for call in self.calls if call.has_reports and not call.is_finished]
+        return calls[:STALL_SAMPLE] + calls[-STALL_SAMPLE:]
+
+    def _waiting_now(self) -> list[Waiter]:
+        frames = sys._current_frames()
+        return [waiter for waiter in self.waiters if waiter.is_waiting(frames)]
 
     async def find_delays(self) -> None:
         """Note the delays of the oldest open calls, which are the likeliest to have any."""
@@ -129,6 +182,7 @@ class OpenCall:
         self.began_s = began_s
         self.opened_s = holds.open.read_s()  # plus the delays that `holds` has noted
         self.is_finished = False
+        self.has_reports = False
         self.last_try = Work(0.0, 0.0)
         self._holds = holds
         self._on_change = on_change
@@ -167,6 +221,7 @@ class OpenCall:
         """Start counting. `query` returns the server's report, or None if it makes none."""
         if not self.is_finished:
             self._query = query
+            self.has_reports = query is not None
             self._sent_s = self._holds.real_s()
             self._adopt(Work(0.0, 0.0))
             self._watch.run_if(True)
@@ -263,6 +318,7 @@ class WorkClock:
         began_s = self.read_s() if began_s is None else began_s
         self.calls[number] = OpenCall(began_s, self.holds, self._on_change)
         self.holds.calls[self.calls[number]] = None
+        self.holds.watch_for_stalls()
 
     def call(self, number: int) -> OpenCall:
         """Return an open call, or a detached one if the agent does not wait for that number."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -25,6 +27,7 @@ from quiesce.jobs.servers import HostedApi
 from quiesce.participants.gym.protocol import weights
 from quiesce.participants.gym.servers.agent.calls import MAX_QUEUED_S
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
+from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.terminal.client import Terminal, TerminalConnection
 from quiesce.participants.terminal.server import TerminalServer
 from quiesce.participants.testing.in_process import InProcess
@@ -163,6 +166,72 @@ async def test_a_delay_of_a_locks_holder_costs_its_waiter_nothing(
     await asyncio.sleep(10 + delay_s)
     job.sink.open.set()
     assert [reply_of(await run).error is None for run in runs] == [True, in_time]
+
+
+async def poll(lock: threading.Semaphore) -> None:
+    while not lock.acquire(blocking=False):  # noqa: ASYNC110
+        await asyncio.sleep(0.1)
+
+
+def wait_until_threads_are_locked() -> None:
+    """Keep virtual time from passing while a real thread of this run is busy."""
+    jobs = CURRENT.get().jobs
+    while not all(job.thread for job in jobs.working_jobs()) or jobs.are_busy:
+        time.sleep(0.001)
+
+
+@pytest.mark.parametrize("waits_by", ["polling", "thread"])
+@pytest.mark.parametrize("delay_s", [5, 50])
+@pytest.mark.parametrize(("limit_s", "in_time"), [(22, True), (18, False)])
+async def test_a_wait_that_no_wake_up_ends_leaves_out_the_holders_delay(
+    tmp_path, waits_by, delay_s, limit_s, in_time
+):
+    lock = threading.Semaphore(0)
+    waiting = []
+
+    async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> None:
+        async with asyncio.timeout(limit_s):
+            if task["waits"] and waits_by == "polling":
+                await poll(lock)
+            elif task["waits"]:
+                acquired = asyncio.Event()
+                wake = asyncio.get_running_loop().call_soon_threadsafe
+                waiting.append(pool.submit(lambda: lock.acquire() and wake(acquired.set)))
+                wait_until_threads_are_locked()
+                await acquired.wait()
+            await http.post(MODEL, json={"messages": []})
+            lock.release()
+            for thread in waiting:
+                thread.result()
+
+    job = job_with(tmp_path, loop)
+    job.sink.open.clear()
+    with ThreadPoolExecutor() as pool:
+        runs = [job.start(f"p1_g{number}", task={"waits": number}) for number in range(2)]
+        await asyncio.sleep(10 + delay_s)
+        job.sink.open.set()
+        replies = await asyncio.gather(*runs)
+        lock.release()
+    assert [reply_of(reply).error is None for reply in replies] == [True, in_time]
+
+
+@LIMITS
+async def test_sleeps_count_while_other_rollouts_are_delayed(tmp_path, limit_s, in_time) -> None:
+    async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> None:
+        if not task["sleeps"]:
+            await http.post(MODEL, json={"messages": []})
+        async with asyncio.timeout(limit_s):
+            for _ in range(task["sleeps"]):
+                await asyncio.sleep(0.1)
+
+    job = job_with(tmp_path, loop)
+    job.sink.open.clear()
+    delayed = job.start("p1_g0", task={"sleeps": 0})
+    await asyncio.sleep(8)
+    sleeper = job.start("p1_g1", task={"sleeps": 100})
+    await asyncio.sleep(30)
+    job.sink.open.set()
+    assert [reply_of(await run).error is None for run in (delayed, sleeper)] == [True, in_time]
 
 
 def taking(time_s: float, result: Any = None) -> Any:
