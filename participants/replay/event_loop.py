@@ -16,7 +16,7 @@ from contextvars import Context
 from typing import Any
 
 from quiesce.participants.replay.clock_and_random import wall_us
-from quiesce.participants.replay.context import CURRENT
+from quiesce.participants.replay.context import CURRENT, TOOL_WORK
 from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
 from quiesce.participants.replay.work_time import HoldTimes
@@ -164,6 +164,8 @@ class RunAwareMixin(asyncio.BaseEventLoop):
     ) -> asyncio.Handle:
         """Schedule a callback. One that wakes a run from outside is queued as an event."""
         scheduler = CURRENT.get() if context is None else context.get(CURRENT)
+        if context is not None and (step := context.get(TOOL_WORK)) is not None:
+            step.note_wake_up()
         if scheduler is None or scheduler.admit_callback(callback):
             return super().call_soon(callback, *args, context=context)
         handle = asyncio.Handle(callback, args, self, context)
@@ -188,6 +190,8 @@ class RunAwareMixin(asyncio.BaseEventLoop):
     ) -> Any:
         """Run a function in an executor. A run's thread work is tracked for replay."""
         scheduler = CURRENT.get()
+        if executor is None and TOOL_WORK.get() is not None:
+            executor = _run_thread_pool()  # Steps would be charged for a wait in the default pool.
         if scheduler is None or not isinstance(executor, ThreadPoolExecutor | None):
             return super().run_in_executor(executor, func, *args)
         submit: Any = functools.partial(super().run_in_executor, executor or _run_thread_pool())

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any
 
@@ -21,6 +21,7 @@ from quiesce.participants.replay.context import (
     IN_POOLS,
     SESSION_IN_POOLS,
     STEP_GENERATORS,
+    TOOL_WORK,
     calling_run,
     current_run,
 )
@@ -51,8 +52,10 @@ def _submit(real: Any) -> Any:
     def submit(self: ThreadPoolExecutor, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
         if SESSION_IN_POOLS.get():
             fn = partial(copy_context().run, fn)
-        elif (generators := STEP_GENERATORS.get()) is not None:
-            fn = partial(_with_generators, generators, fn)
+        else:
+            for variable in (STEP_GENERATORS, TOOL_WORK):
+                if (value := variable.get()) is not None:
+                    fn = partial(_with_value, variable, value, fn)
         work = real(self, _as_job_of_run(fn), *args, **kwargs)
         if (in_pools := IN_POOLS.get()) is not None:
             in_pools.add(work)
@@ -62,13 +65,15 @@ def _submit(real: Any) -> Any:
     return submit
 
 
-def _with_generators(generators: Any, work: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Call `work` with a step's seeded generators, but in the context of the pool's thread."""
-    before = STEP_GENERATORS.set(generators)
+def _with_value(
+    variable: ContextVar[Any], value: Any, work: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    """Call `work` with one of the caller's variables, but in the context of the pool's thread."""
+    before = variable.set(value)
     try:
         return work(*args, **kwargs)
     finally:
-        STEP_GENERATORS.reset(before)
+        variable.reset(before)
 
 
 def _run_sync(real: Any) -> Any:

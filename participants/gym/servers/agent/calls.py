@@ -358,7 +358,11 @@ class OutgoingCalls(CallSender):
         call.begin_try()
         with tool_work(self.model_users, self._run.during_pause) as tool:
             outcome = await work()
-        call.finish(tool.worked_s())
+            worked_s = tool.worked_s()
+            if tool.has_waited_for_run:  # That run was held too, and the estimate leaves out holds.
+                worked_s = min(worked_s, call.estimate.worked_s)
+            call.finish(worked_s)
+            await tool.finish()
         await self._until_due(entry)
         self.settle(entry, outcome)
         return outcome

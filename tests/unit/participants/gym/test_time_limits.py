@@ -371,6 +371,98 @@ async def test_an_update_holds_the_model_calls_of_tools_uncharged(tmp_path, call
     assert (reply_of(await run).error, job.model.generations) == (None, 4)
 
 
+def job_with_one_judge(root: Any, caller: str) -> WeightUpdateHarness:
+    """Return servers whose tools or steps work for 2 seconds, and call the model one at a time."""
+    slot = asyncio.Semaphore()
+
+    async def judge() -> None:
+        await asyncio.sleep(2)
+        async with slot, httpx.AsyncClient(transport=InProcess(job.model.app), timeout=11) as http:
+            await http.post(f"{job.agent._router.urls['policy']}/v1/chat/completions", json={})
+
+    async def tool(scope: Any, receive: Any, send: Any) -> None:
+        await judge()
+        await Response()(scope, receive, send)
+
+    async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> None:
+        async with asyncio.timeout(task.get("limit_s")):
+            await (http.post(TOOL, timeout=None) if caller == "tool" else step(judge)())
+
+    job = job_with(root, loop, tool)
+    job.engine = SnapshotEngine(evolve(CONFIG, drain="none"), FolderStore(root), [Gym([job.actor])])
+    return job
+
+
+@pytest.mark.parametrize("caller", ["tool", "step"])
+async def test_a_tool_behind_a_held_one_is_not_charged_the_update(tmp_path, caller) -> None:
+    job = job_with_one_judge(tmp_path, caller)
+    runs = [job.start(f"p{number}_g0", task={"limit_s": 33}) for number in range(4)]
+    await asyncio.sleep(1)
+    async with job.engine.paused("weights"):
+        await asyncio.sleep(LONG_S)
+    assert sum([reply_of(await run).error is None for run in runs]) == 3
+
+
+@pytest.mark.parametrize("caller", ["tool", "step"])
+async def test_an_evaluation_gets_past_a_held_tool_that_has_its_lock(tmp_path, caller) -> None:
+    job = job_with_one_judge(tmp_path, caller)
+    run = job.start(task={})
+    await asyncio.sleep(1)
+    async with job.engine.paused("weights"), asyncio.timeout(LONG_S):
+        pause = weights.pause_id(job.agent.gate.fence)
+        assert reply_of(await job.start("p8_g0", task={}, during_pause=pause)).error is None
+        assert not job.model.generating
+    assert reply_of(await run).error is None
+
+
+@LIMITS
+async def test_a_step_is_not_charged_the_hold_of_a_rollout_that_it_awaits(
+    tmp_path, limit_s, in_time
+) -> None:
+    ready = asyncio.Event()
+
+    async def loop(task: dict[str, Any], _: httpx.AsyncClient) -> None:
+        if task["waits"]:
+            async with asyncio.timeout(limit_s):
+                await step(ready.wait)()
+        else:
+            await asyncio.sleep(10)
+            ready.set()
+
+    job = job_with(tmp_path, loop)
+    runs = [job.start(f"p1_g{number}", task={"waits": number}) for number in range(2)]
+    await asyncio.sleep(3)
+    await hold(job, 20)
+    assert [reply_of(await run).error is None for run in runs] == [True, in_time]
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_the_steps_of_blocking_agents_run_side_by_side(tmp_path, anyio_backend) -> None:
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    both = threading.Barrier(2, timeout=30)
+
+    async def loop(*_: Any) -> None:
+        await asyncio.to_thread(step(both.wait))
+
+    job = job_with(tmp_path, loop)
+    runs = [job.start(f"p1_g{number}", task={}) for number in range(2)]
+    assert [reply_of(await run).error for run in runs] == [None, None]
+
+
+@pytest.mark.parametrize("is_updating", [False, True])
+async def test_a_tool_may_block_its_loop_for_a_thread_that_calls_the_model(
+    tmp_path, monkeypatch, is_updating
+) -> None:
+    monkeypatch.setattr("quiesce.participants.gym.servers.hold.model_users.BLOCKED_S", 0.01)
+    users = ModelUsers(WeightUpdateHarness(tmp_path).resource.app, [httpx.URL(MODEL)])
+    users.is_updating = lambda _: is_updating
+    model = httpx.MockTransport(lambda _: httpx.Response(200, json=len(tool.model_calls)))
+    pool = ThreadPoolExecutor()
+    with tool_work(users, "") as tool, httpx.Client(transport=model) as client:
+        assert pool.submit(client.post, MODEL).result(30).json() == (not is_updating)
+    pool.shutdown()
+
+
 async def with_aiohttp(url: str) -> None:
     async with aiohttp.ClientSession() as session, session.get(url) as response:
         await response.read()
