@@ -12,7 +12,14 @@ from types import FrameType
 from typing import Any, Protocol
 
 from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
-from quiesce.participants.replay.work_time import EPSILON_S, HoldTimes, Stopwatch, WorkClock
+from quiesce.participants.replay.work_time import (
+    EPSILON_S,
+    POLL_S,
+    HoldTimes,
+    OpenCall,
+    Stopwatch,
+    WorkClock,
+)
 from quiesce.participants.rollouts.journal import TIMER, Beginning, Event
 
 # A timer this short is taken to be a poll. It may fire this far ahead of a server's last report,
@@ -20,6 +27,8 @@ from quiesce.participants.rollouts.journal import TIMER, Beginning, Event
 SHORT_S = 0.25
 # A stall is found after the run has read its clock, which then stands still for at most this long.
 MAX_AHEAD_S = 1.0
+# A reply may overtake a delayed call by this much, so that quick calls cost no requests.
+MAX_LEAD_S = 1.0
 
 
 class TimerScheduler(Protocol):
@@ -168,15 +177,27 @@ class RunClock(WorkClock):
             return True
         end_s = self.calls[number].at_s
         is_first = all(call.at_s >= end_s for call in self.calls.values() if call.is_finished)
-        return is_first and not self._is_delivering and end_s <= self._next_deadline_s() + EPSILON_S
+        if not is_first or self._is_delivering or self._calls_behind(end_s):
+            return False
+        return end_s <= self._next_deadline_s() + EPSILON_S
+
+    def _calls_behind(self, end_s: float) -> list[OpenCall]:
+        """Return the model calls and commands that may be delayed, and end before this time."""
+        return [
+            call
+            for call in self.calls.values()
+            if call.has_reports and not call.is_finished and call.confirmed_s < end_s - MAX_LEAD_S
+        ]
 
     async def until_due(self, number: int) -> None:
         """Wait until the loop has received the timers and replies that precede this call's end."""
         while not self.is_due(number):
             self._early_replies[number] = self._loop.create_future()
             self._on_change()
+            for call in self._calls_behind(self.calls[number].at_s):
+                call.confirm()
             try:
-                await self._early_replies[number]
+                await asyncio.wait([self._early_replies[number]], timeout=POLL_S)
             finally:
                 del self._early_replies[number]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import time
 from functools import partial
 
 import pytest
@@ -108,6 +109,32 @@ async def test_journals_and_sessions_of_different_ages_give_right_samples(root, 
     if (server, save_after) == ("agent", None):
         assert [entry.start_overs for entry in job.trainer.rl.ledger.entries()] == [0, 0]
         job.start_overs = list
+    await job.finish()
+
+
+class Timed(Unrepeatable):
+    """A job whose rollouts fail unless they take exactly as long as their calls."""
+
+    async def loop(self, task, http):
+        work_s = self.turns * (MODEL_S + 1)
+        began_s = time.monotonic()
+        async with asyncio.timeout(work_s + 1):
+            result = await super().loop(task, http)
+        assert time.monotonic() - began_s > work_s - 1
+        return result
+
+
+@pytest.mark.parametrize("server", ["agent", "tools"])
+@simulated
+async def test_restores_of_carried_parts_neither_use_up_nor_extend_a_time_limit(root, server):
+    job = Timed(root)
+    await job.begin(save_after=3, then=2)
+    for _ in range(2):
+        job.kill(server)
+        await asyncio.sleep(MODEL_S)
+        assert list(carried(await job.save())) == [server]
+        await job.crash()
+        await asyncio.sleep(1.5 * MODEL_S)
     await job.finish()
 
 

@@ -329,6 +329,22 @@ async def test_a_judge_that_waits_for_a_held_rollout_is_not_charged_the_hold(tmp
     assert [reply_of(await run).result for run in runs] == [True, True]
 
 
+@LIMITS
+async def test_a_delay_does_not_decide_a_race(tmp_path, limit_s, in_time) -> None:
+    async def race(_: Any, http: httpx.AsyncClient) -> bool:
+        tool = asyncio.create_task(http.post(TOOL, json={"takes_s": limit_s + 0.5}))
+        model = asyncio.create_task(http.post(MODEL, json={"messages": []}))
+        await asyncio.wait([tool, model], return_when=asyncio.FIRST_COMPLETED)
+        return model.done()
+
+    job = job_with(tmp_path, race)
+    job.sink.open.clear()
+    run = job.start(task={})
+    await asyncio.sleep(40)
+    job.sink.open.set()
+    assert reply_of(await run).result is in_time
+
+
 async def test_the_loser_of_a_race_is_not_a_turn(tmp_path) -> None:
     async def race(_: Any, http: httpx.AsyncClient) -> None:
         calls = [asyncio.create_task(http.post(MODEL, json={"messages": []})) for _ in range(2)]
