@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import time
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from obstore.store import MemoryStore
@@ -14,9 +15,10 @@ from quiesce import Aborted, Saved
 from quiesce.cli import main
 from quiesce.fsm.running.timing import now_s
 from quiesce.jobs.runtime import config_of
+from quiesce.participants.gym.protocol import wire
 from quiesce.storage.bucket.store import BucketStore
 from tests.harness.job import MODEL_S
-from tests.recovery.job import REPLICAS, SINGLE, RecoveryJob, Sampling, simulated
+from tests.recovery.job import REPLICAS, SINGLE, RecoveryJob, Sampling, Transcript, simulated
 
 CONFIG = config_of({"keep_latest": 1})
 
@@ -109,6 +111,34 @@ async def test_journals_and_sessions_of_different_ages_give_right_samples(root, 
     if (server, save_after) == ("agent", None):
         assert [entry.start_overs for entry in job.trainer.rl.ledger.entries()] == [0, 0]
         job.start_overs = list
+    await job.finish()
+
+
+class OneTranscript(Transcript):
+    """A tool that ignores the rollout's header, so that quiesce cannot reset its session."""
+
+    async def add(self, request):
+        return await super().add(SimpleNamespace(headers={wire.ROLLOUT: ""}, json=request.json))
+
+
+class WithOwnSession(Unrepeatable):
+    group_size = 1
+    environment = OneTranscript
+
+
+@pytest.mark.parametrize("turns_ahead", [1, 2])
+@pytest.mark.parametrize("restores", [1, 2])
+@simulated
+async def test_calls_that_a_carried_journal_lacks_are_not_replayed(root, turns_ahead, restores):
+    job = WithOwnSession(root, codec=None, mode="replay")
+    await job.begin(save_after=3, then=turns_ahead - 0.5)
+    process_of(job, "agent").stop()
+    assert list(carried(await job.save())) == ["agent"]
+    await job.crash()
+    if restores == 2:
+        await asyncio.sleep(MODEL_S / 2)
+        await job.save()
+        await job.crash()
     await job.finish()
 
 

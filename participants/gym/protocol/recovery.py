@@ -19,6 +19,7 @@ CHAIN = "x-quiesce-chain"  # on a resource reply: a digest of the session's call
 EXPECT_CHAIN = "x-quiesce-expect-chain"
 REWIND = "x-quiesce-rewind"  # skip this call, and rewind the session to at most this revision
 REBUILD = "x-quiesce-rebuild"  # skip this call, and begin to rebuild the restored session
+REBUILD_TO = "x-quiesce-rebuild-to"  # beside REBUILD: the revision at which the journal ends
 LAST_CALL = "x-quiesce-last-call"  # on a refusal: the effects of later journal entries are lost
 # On a resource call. "yes": refuse it with `checkpoint_parked` if it cannot begin now. "wait": do
 # not apply it, and refuse it in that way once it could begin.

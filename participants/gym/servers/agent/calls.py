@@ -186,6 +186,7 @@ class OutgoingCalls(CallSender):
         del self._restored[entry.server]
         if entry.server not in self._run.plan.stale_sessions:
             request.headers.update(self._identity_headers(entry) | recovery.REBUILD_HEADERS)
+            request.headers[recovery.REBUILD_TO] = str(entry.revision)
             server = self._router.server_for(entry.server, self._run.rollout_id)
             self._router.notify(server, request, unless=lambda: self._run.over)
 

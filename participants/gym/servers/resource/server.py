@@ -283,6 +283,8 @@ class ResourceServer(Part[ResourceSession]):
         history = session.run, session.lineage
         if caller.is_stale(*history) or caller.has_newer_history(*history):
             return
+        if caller.recovering and _has_unknown_calls(session, request.headers):
+            return  # An app with its own session ids would retain them through the rewind (L17).
 
         async def rebuild() -> None:
             if self._sessions.entries.get(rollout_id) is not session:
@@ -739,3 +741,13 @@ class ResourceServer(Part[ResourceSession]):
 
 def _deferred() -> Refused:
     return Refused(wire.PARKED, "The call had to wait, and was not applied. Send it again.")
+
+
+def _has_unknown_calls(session: ResourceSession, headers: Mapping[str, str]) -> bool:
+    """Return whether the session has calls that the journal of a request's caller lacks."""
+    name = recovery.REBUILD_TO if recovery.REBUILD in headers else wire.EXPECT_REVISION
+    revision = number_in(headers, name)
+    if revision is None or revision > session.revision:
+        return False
+    chain = headers.get(recovery.EXPECT_CHAIN, "")
+    return revision < session.revision or chain not in ("", session.chain)
