@@ -29,6 +29,9 @@ SHORT_S = 0.25
 MAX_AHEAD_S = 1.0
 # A reply may overtake a delayed call by this much, so that quick calls cost no requests.
 MAX_LEAD_S = 1.0
+# A busy process may always have a delayed call, so one wait is spared at most this much of them.
+MAX_SPARED_S = 600.0
+_TIME_LIMITS = "_on_timeout", "_release_waiter", "_timeout"  # the callbacks of asyncio and anyio
 
 
 class TimerScheduler(Protocol):
@@ -77,11 +80,13 @@ class Timer(asyncio.TimerHandle):
         super().cancel()
 
     @property
-    def may_limit_wait_for_peer(self) -> bool:
-        """Whether this is one of asyncio's time limits, in a run that may wait for another."""
+    def is_time_limit(self) -> bool:
         callback = self._callback  # type: ignore[attr-defined]
-        is_limit = getattr(callback, "__name__", "") in ("_on_timeout", "_release_waiter")
-        return is_limit and self._scheduler.may_wait_for_peer
+        return getattr(callback, "__name__", "") in _TIME_LIMITS
+
+    @property
+    def may_limit_wait_for_peer(self) -> bool:
+        return self.is_time_limit and self._scheduler.may_wait_for_peer
 
     def enqueue(self) -> None:
         """Queue the timer's callback with the scheduler, now that its time has elapsed."""
@@ -112,6 +117,7 @@ class RunClock(WorkClock):
         self._is_delivering = False
         self._is_over = False
         self._peers_delayed_s = holds.delayed_s  # at the last event
+        self._spared_s = 0.0  # since then
         self._checking_peers: asyncio.Task[None] | None = None
         self.has_slept = False  # whether the last event was a timer
         self._watched: TimerScheduler | None = None
@@ -131,6 +137,7 @@ class RunClock(WorkClock):
         a timer's.
         """
         self._peers_delayed_s = self.holds.delayed_s
+        self._spared_s = 0.0
         self.has_slept = timer is not None
         return self._with_wall_time(max(self.elapsed_us(), after_us))
 
@@ -273,7 +280,9 @@ class RunClock(WorkClock):
         """Take back the time by which other runs were delayed while this one waited for them."""
         delay_s = max(0.0, self.holds.delayed_s - self._peers_delayed_s)
         if not self.calls:
-            self._watch.set(max(self._seen_s, self._watch.read_s() - delay_s))
+            spared_s = min(delay_s, MAX_SPARED_S - self._spared_s)
+            self._spared_s += spared_s
+            self._watch.set(max(self._seen_s, self._watch.read_s() - spared_s))
         self._peers_delayed_s += delay_s
 
     # -- runs that poll for another run, or wait for it in a thread ----------------------------

@@ -28,7 +28,6 @@ Key = tuple[str, int]  # as `Event.key`
 SLACK_US = 10_000  # Each read advances a run's clock, so a timer may be due just after its event.
 NUDGE_US = 200  # how far a timer that fires early advances a clock that is held back
 MAX_NUDGES = 500
-_TIME_LIMITS = "_on_timeout", "_release_waiter", "_timeout"  # the callbacks of asyncio and anyio
 # During a replay, the number of the current task's last call.
 LAST_CALL = ContextVar("quiesce_last_call", default=0)
 
@@ -53,9 +52,8 @@ class UnorderedReplay:
         self._last_call = journal.issued
         self._is_reordered = False
         self._took_us: dict[int, int] = {}
-        self._due_us = dict.fromkeys(
-            awaited, clock.elapsed_us()
-        )  # when each call ends at the latest
+        # When each call ends at the latest.
+        self._due_us = dict.fromkeys(awaited, clock.elapsed_us())
         self._real_deadlines_s: dict[int, float] = {}  # by timer
         self._fired_early_s = -math.inf  # when the last such timer was set for
         self._last_early_timer = 0  # the newest timer at that point
@@ -137,7 +135,7 @@ class UnorderedReplay:
     def is_out_of_time(self) -> bool:
         """Whether the loop waits for a later time, at the expense of one of its time limits."""
         timers = self._clock.timers.values()
-        has_limit = any(_callback_name(timer) in _TIME_LIMITS for timer in timers)
+        has_limit = any(timer.is_time_limit for timer in timers)
         return has_limit and not self._awaited and any(map(self._is_set_again, timers))
 
     def _is_set_again(self, timer: Timer) -> bool:
@@ -215,7 +213,7 @@ class UnorderedReplay:
         timers = {
             number: timer
             for number, timer in self._clock.timers.items()
-            if self.awaits_abandoned_call or not _is_time_limit(timer)
+            if self.awaits_abandoned_call or not _is_timeout_block(timer)
         }
         for number, timer in timers.items() if not self._awaited else ():
             if self._is_set_again(timer):  # Its time has already been waited for.
@@ -252,10 +250,7 @@ def is_due(timer: Timer, at_us: int) -> bool:
     return timer.when() * 1e6 <= at_us + SLACK_US
 
 
-def _callback_name(timer: Timer) -> str:
-    return getattr(timer._callback, "__name__", "")  # type: ignore[attr-defined]
-
-
-def _is_time_limit(timer: Timer) -> bool:
+def _is_timeout_block(timer: Timer) -> bool:
+    """Return whether this is `asyncio.timeout`. Loops also use the other limits to poll."""
     callback = timer._callback  # type: ignore[attr-defined]
     return isinstance(getattr(callback, "__self__", None), asyncio.Timeout)

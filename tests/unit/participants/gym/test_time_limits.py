@@ -27,6 +27,7 @@ from quiesce.jobs.servers import HostedApi
 from quiesce.participants.gym.protocol import weights
 from quiesce.participants.gym.servers.agent.calls import MAX_QUEUED_S
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
+from quiesce.participants.replay import run_clock
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.terminal.client import Terminal, TerminalConnection
 from quiesce.participants.terminal.server import TerminalServer
@@ -511,3 +512,58 @@ async def test_the_model_calls_of_other_clients_are_noticed(tmp_path, call, anyi
         with tool_work(users, "") as tool:
             await (call(url) if call is with_aiohttp else asyncio.to_thread(call, url))
     assert (in_flight, tool.model_calls) == ([1], set())
+
+
+async def test_a_limit_expires_although_other_rollouts_are_always_delayed(tmp_path, monkeypatch):
+    monkeypatch.setattr(run_clock, "MAX_SPARED_S", 10.0)
+
+    async def loop(task: Any, http: httpx.AsyncClient) -> None:
+        if task["waits"]:
+            await asyncio.wait_for(asyncio.Event().wait(), 5)
+        for _ in range(5):
+            await asyncio.gather(*(http.post(TOOL, json={"takes_s": 4}) for _ in range(3)))
+
+    job = job_with(tmp_path, loop)
+    others = []
+    for number in range(3):
+        others.append(job.start(f"p{number}_g0", task={"waits": False}))
+        await asyncio.sleep(4)
+    assert (await job.run(task={"waits": True})).error.startswith("TimeoutError")
+    assert not any(other.done() for other in others)
+    await asyncio.wait(others)
+
+
+OWN_CLOCKS = pytest.mark.xfail(reason="A restored rollout's clock is behind a new one's.")
+
+
+@pytest.mark.parametrize("in_step", [True, pytest.param(False, marks=OWN_CLOCKS)])
+async def test_restored_and_new_rollouts_share_a_rate_limiter(tmp_path, in_step):
+    def new_job() -> Any:
+        limiter = SimpleNamespace(next_s=0.0)
+
+        async def take_permit() -> None:
+            at_s = asyncio.get_running_loop().time()
+            limiter.next_s = max(limiter.next_s + 1, at_s)
+            await asyncio.sleep(limiter.next_s - at_s)
+
+        async def loop(_: Any, http: httpx.AsyncClient) -> None:
+            async with asyncio.timeout(60):
+                for _ in range(3):
+                    await (step(take_permit) if in_step else take_permit)()
+                    await http.post(MODEL, json={"messages": []})
+
+        return job_with(tmp_path, loop)
+
+    first = new_job()
+    run = first.start(task={})
+    await asyncio.sleep(5)
+    saved = await first.save(fence(1), drain="none")
+    await first.release(fence(1))
+    await asyncio.gather(run, asyncio.sleep(600))
+    second = new_job()
+    await second.stage(fence(1, incarnation=2), *saved)
+    await second.release(fence(1, incarnation=2))
+    restored = second.start(task={}, incarnation=2, attempt_index=1, expect="continuation")
+    await asyncio.sleep(1)
+    new = await second.run("p1_g0", task={}, incarnation=2)
+    assert (reply_of(await restored).error, new.error) == (None, None)
