@@ -419,9 +419,9 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         """
         yield from self._part.refresh_all()
 
-    def ahead(self, message: wire.Precopy) -> PartExport:
+    def ahead(self, _: wire.Precopy) -> PartExport:
         """Return the state to write before the pause."""
-        return evolve(self.export(message), is_idle=lambda name: name in self._rollouts.entries)
+        return evolve(self.export(_), is_idle=lambda name: name in self._rollouts.entries)
 
     def export(self, _: wire.Precopy) -> PartExport:
         """Return each run as of its last boundary, and the results (H5)."""
