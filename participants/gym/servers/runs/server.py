@@ -149,8 +149,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     async def aclose(self) -> None:
         """Close the connections to the servers that this one calls."""
-        for transport in set(self._router.transports.values()):
-            await transport.aclose()
+        await self._router.aclose()
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
         """Handle an ASGI request outside the control routes, where only POST /run exists."""

@@ -63,6 +63,7 @@ class ServiceRouter:
         self._lost = frozenset[str]()
         self._displaced: dict[str, dict[str, str]] = {}  # the replacement, by rollout and service
         self._notifying = set[asyncio.Task[None]]()
+        self._is_closed = False
         self.itself: str | None = None
         if itself is not None:
             self.itself, app = itself
@@ -116,7 +117,7 @@ class ServiceRouter:
                     await response.aread()
 
         def start() -> None:
-            if unless():
+            if self._is_closed or unless():
                 return
             task = asyncio.create_task(send())
             self._notifying.add(task)
@@ -126,6 +127,15 @@ class ServiceRouter:
         # started then.
         loop = asyncio.get_running_loop()
         loop.call_soon(loop.call_later, NOTIFY_DELAY_S, start, context=Context())
+
+    async def aclose(self) -> None:
+        """Cancel the notifications, and close the connections."""
+        self._is_closed = True
+        for task in self._notifying:
+            task.cancel()
+        await asyncio.gather(*self._notifying, return_exceptions=True)
+        for transport in set(self.transports.values()):
+            await transport.aclose()
 
     async def check_links(self, message: recovery.CheckLinks) -> recovery.Links:
         """Probe the servers that are being called or have failed, and list the silent ones."""
