@@ -54,7 +54,7 @@ async def last_save(trainer: InProcessTrainer) -> SaveOutcome:
     return outcome
 
 
-async def finish_elsewhere(job: InProcessJob, snapshot: str, *starting_over: str) -> None:
+async def finish_elsewhere(job: InProcessJob, snapshot: str) -> None:
     """Kill every process, then restore and finish the job, with each effect applied once."""
     job.trainer.process.kill()
     for host in job.network.hosts.values():
@@ -64,15 +64,13 @@ async def finish_elsewhere(job: InProcessJob, snapshot: str, *starting_over: str
     assert restored is not None
     assert restored.snapshot == snapshot
     anew = [entry.rollout_id for entry in job.trainer.rl.ledger.entries() if entry.start_overs]
-    assert anew == list(starting_over)
+    assert anew == []
     await scenarios.finish(job, scenarios.Hit("server killed", Call(0, "", "", ""), "open"))
 
 
 @pytest.mark.usefixtures("tool_hangs")
 @pytest.mark.parametrize("periodic", [False, True], ids=["alone", "behind a periodic save"])
-def test_a_hanging_tool_call_leaves_out_only_its_own_rollout(
-    tmp_path: Path, periodic: bool
-) -> None:
+def test_a_hanging_tool_call_leaves_out_no_rollout(tmp_path: Path, periodic: bool) -> None:
     async def main() -> None:
         job = DefaultTimeoutsJob(tmp_path / "root")
         trainer = await in_second_turn(job)
@@ -82,11 +80,11 @@ def test_a_hanging_tool_call_leaves_out_only_its_own_rollout(
             assert not stuck.done(), "a plain save waits for the tool"
         saved = await last_save(trainer)
         assert isinstance(saved, Saved)
-        assert saved.left_out == {HANGS: wire.NOT_PARKED}
+        assert saved.left_out == {}
         assert job.held() == list(job.servers)
         if periodic:
             assert isinstance(stuck.result(), Aborted)
-        await finish_elsewhere(job, saved.snapshot, HANGS)
+        await finish_elsewhere(job, saved.snapshot)
 
     run(main(), seed=1)
 

@@ -27,7 +27,7 @@ ROWS = (
               f"{OF_SAVE}::test_save_before_retries_after_an_optimizer_step"),
     Safeguard(ENGINE, "dict.fromkeys(STOPPING, 0.0)", "{}",
               "S15: a periodic save that waits for a tool yields to one with a deadline",
-              f"{OF_JOB}::test_a_hanging_tool_call_leaves_out_only_its_own_rollout"),
+              f"{OF_JOB}::test_a_hanging_tool_call_leaves_out_no_rollout"),
     Safeguard(ENGINE, "dict.fromkeys(WRITING, budget.reserve_s)", "dict.fromkeys(WRITING, 0.0)",
               "S15: a snapshot that is being written is not thrown away at once",
               f"{OF_SAVE}::test_a_save_that_is_writing_may_finish"),
