@@ -52,7 +52,7 @@ def test_each_problem_gives_the_documented_message_and_its_fix_works(
     trouble = TROUBLES[name]
 
     async def main() -> None:
-        night = Night(tmp_path / "root", monkeypatch, caplog)
+        night = Night(tmp_path / "root", monkeypatch, caplog, trouble.drain)
         await night.begin()
         await trouble.plant(night)
         await night.says(*LINES[name], trouble.within_s)

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 from attrs import evolve, frozen
@@ -33,16 +33,17 @@ WRITING = frozenset({"write", "pwrite", "mkdir"})
 INTERVAL_S = 2.0
 ATTEMPTS = 30
 
+Drain = Literal["calls", "none"]
+
 
 class Night(jobs.InProcessJob):
     """A job that saves continuously. `ended_with` is the error that ended its last trainer, if any.
     `full` names the processes whose disk is full."""
 
-    config = evolve(jobs.CONFIG, drain="none")
-
     def __init__(
-        self, root: Path, patch: pytest.MonkeyPatch, log: pytest.LogCaptureFixture
+        self, root: Path, patch: pytest.MonkeyPatch, log: pytest.LogCaptureFixture, drain: Drain
     ) -> None:
+        self.config = evolve(jobs.CONFIG, drain=drain)
         super().__init__(root)
         self.patch, self.log, self.ended_with, self.full = patch, log, "", set[str]()
         log.set_level("INFO", "quiesce")
@@ -237,13 +238,14 @@ class Trouble:
     plant: Do
     cure: Do
     within_s: int
+    drain: Drain = "none"
 
 
 TROUBLES = {  # The keys are the names that the page uses.
     "a tool server died": Trouble(partial(kill, "tools"), partial(start, "tools"), 10),
     "an agent server died": Trouble(partial(kill, "agent.0"), partial(start, "agent.0"), 10),
     "a server is frozen": Trouble(partial(stop, "tools"), partial(start, "tools"), 20),
-    "a tool hangs": Trouble(hang, partial(start, "tools"), 10),
+    "a tool hangs": Trouble(hang, partial(start, "tools"), 20, drain="calls"),
     "a Gym server's disk is full": Trouble(partial(fill, "tools"), make_room, 5),
     "the trainer's disk is full": Trouble(partial(fill, jobs.TRAINER), make_room, 1),
     "the tokens differ": Trouble(take_another_token, Night.start_trainer_again, 1),
