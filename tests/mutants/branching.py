@@ -17,7 +17,7 @@ ROWS = (
               "text", "B1: credentials in a request body are never journaled",
               f"{RECORDED}::test_a_recorded_body_has_no_credentials"),
     Safeguard(f"{SERVERS}/agent/transport.py",
-              "self._bodies.text(number, without_excerpts(patch))", "pass",
+              "self._bodies.text(earlier, without_excerpts(patch))", "pass",
               "B1: a restored run keeps storing requests as patches to the replayed ones",
               f"{RECORDED}::test_a_conversation_is_stored_once_and_read_in_full_across_a_restore"),
     Safeguard("participants/rollouts/journal.py", "ReplyPatcher(list(earlier))", "ReplyPatcher()",

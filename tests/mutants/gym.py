@@ -12,6 +12,10 @@ TRANSPORT = "participants/gym/servers/agent/transport.py"
 CALLS = "participants/gym/servers/agent/calls.py"
 POLICY = "participants/gym/servers/policy/server.py"
 RESOURCE = "participants/gym/servers/resource/server.py"
+SESSIONS = "participants/gym/servers/resource/sessions.py"
+OF_BOUNDARIES = "tests/unit/participants/gym/servers/resource/test_boundaries.py"
+UNORDERED = "participants/replay/unordered.py"
+OF_UNORDERED = "tests/unit/participants/replay/test_unordered.py"
 WRITING = "participants/gym/servers/hold/writing.py"
 GROWING = "participants/gym/servers/hold/chunked_records.py"
 OF_GROWING = "tests/unit/participants/gym/servers/hold/test_chunked_records.py"
@@ -146,9 +150,6 @@ ROWS = (
               "R4: activation closes all earlier runs",
               f"{OF_CALLS}::test_a_loop_that_returned_before_a_restore_leaves_no_result"),
 
-    Safeguard(ROLLOUTS, "(unparked := self._unparked_rollouts())", "False",
-              "H4: rollouts that may have advanced are rechecked before they are saved",
-              f"{OF_DRAIN_CHECKS}::test_commit_is_refused_if_the_drain_missed_a_busy_run"),
     Safeguard(KNOWN, "partial(mark_dirty, request.rollout_id)", "lambda: None",
               "H4: a run that may have changed is re-examined during the pause",
               f"{OF_SEEN}::test_agent_and_tool_changes_since_the_last_refresh_are_exported"),
@@ -158,7 +159,7 @@ ROWS = (
     Safeguard(POLICY, "self._ledgers.mark_dirty(caller.rollout_id)", "pass",
               "H4: a ledger with a new reply is re-examined during the pause",
               f"{OF_SEEN}::test_a_call_that_is_recorded_after_a_later_one_is_exported"),
-    Safeguard(ROLLOUTS, "if self._parked_on_held_replies and not self.gate.holds_replies:", "if False:",
+    Safeguard(ROLLOUTS, "run.is_draining(since_s)", "False",
               "H5: a drain for calls waits for all of them",
               f"{OF_DRAIN_CHECKS}::test_the_next_hold_waits_for_a_run_that_was_saved_during_a_model_call"),
 
@@ -313,5 +314,25 @@ ROWS = (
     Safeguard(CALLS, "if subscribes(request):", "if False:",
               "W21: an endless stream blocks nothing",
               f"{OF_SUBSCRIPTIONS}::test_a_loop_that_subscribes_gets_405_continues_and_is_replayed"),
+
+    Safeguard(SESSIONS, "session.pinned = self._boundary_before_call(name, session)", "pass",
+              "H24: a snapshot holds nothing of a call that is still running",
+              f"{OF_BOUNDARIES}::test_a_session_is_saved_as_before_its_running_call"),
+    Safeguard(SESSIONS, "session.is_export_due = True", "pass",
+              "H24: an export lacks at most the calls begun since the previous save",
+              f"{OF_BOUNDARIES}::test_a_slow_codec_exports_a_busy_session_once_for_each_save"),
+    Safeguard(RESOURCE, "self._saved_response(rollout_id, session, identity)", "None",
+              "H24: a session that is ahead of its journal repeats its response",
+              f"{OF_BOUNDARIES}::test_a_session_that_is_a_call_ahead_repeats_its_response"),
+    Safeguard(RESOURCE, "self._shared and not is_pause", "False",
+              "H24: shared state is saved only while no call runs",
+              f"{OF_BOUNDARIES}::test_shared_state_delays_a_save_but_not_a_pause"),
+
+    Safeguard(UNORDERED, "if not is_concurrent:", "if True:",
+              "H25: a run with several tasks may reorder its calls",
+              f"{OF_UNORDERED}::test_rollouts_that_share_slots_continue_after_each_crash[subagents-semaphore]"),
+    Safeguard(UNORDERED, "if not timers:", "if True:",
+              "H25: a timer that the saved run lacked fires",
+              f"{OF_UNORDERED}::test_rollouts_that_share_slots_continue_after_each_crash[per_call-polling]"),
 )
 # fmt: on

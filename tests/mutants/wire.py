@@ -36,7 +36,7 @@ ROWS = (
     Safeguard("participants/gym/servers/policy/response_parser.py", "if not self.ended:", "if True:",
               "W14: the end of a stream waits for its row",
               f"{OF_STREAMS}::test_chunks_are_forwarded_at_once_but_the_end_waits_for_the_row"),
-    Safeguard(RUNS, "if not self.repeatable:", "if False:",
+    Safeguard(RUNS, "None if self.repeatable else wire.RESTART_ONLY", "None",
               "W17: a run that cannot be replayed starts over",
               f"{OF_LOOPS}::test_a_loop_that_cannot_be_replayed_starts_over[process_of_its_own]"),
     Safeguard(STEPS, "await run.transport.step(name, digest, lambda: _await_outcome(bound))",
