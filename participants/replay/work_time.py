@@ -227,6 +227,12 @@ class OpenCall:
             self._watch.run_if(True)
             self._on_change()
 
+    def begin_at(self, at_s: float) -> None:
+        """Stop counting a wait that is charged, and let the call itself begin at this time."""
+        self.end_try()
+        self.opened_s += at_s - self.began_s
+        self.began_s = at_s
+
     def mark_received(self) -> None:
         """Note that a part of the response has arrived."""
         self._received_s = self._watch.read_s()

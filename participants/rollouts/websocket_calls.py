@@ -12,6 +12,8 @@ import msgspec
 
 SUFFIX = "/.websocket"
 CONTENT_TYPE = "application/vnd.quiesce.websocket+json"
+# A request extension, which is true if an earlier operation on the connection is still in flight.
+PIPELINED = "quiesce.pipelined"
 # Close codes, from RFC 6455 and its registry.
 NORMAL, GOING_AWAY, ABNORMAL, INTERNAL_ERROR, RESTART, BAD_GATEWAY = (
     1000, 1001, 1006, 1011, 1012, 1014,

@@ -274,6 +274,8 @@ class RecordedWebSocket:
     async def _call(self, operation: SocketOperation) -> httpx.Response:
         content = msgspec.json.encode(operation)
         request = httpx.Request("POST", self._url, headers=self._headers, content=content)
+        if self._in_flight:
+            request.extensions[calls.PIPELINED] = self._in_flight[0] is not asyncio.current_task()
         call = self._transport.handle_async_request(request)
         if not self._run.loop.is_this_thread():
             # A blocking client has a thread of its own, which works for the job that waits for it.

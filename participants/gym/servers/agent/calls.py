@@ -57,6 +57,7 @@ from quiesce.participants.rollouts.journal import REPLY, Entry, Failure
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.sse import is_stream, subscribes
 from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, parse_unsigned
+from quiesce.participants.rollouts.websocket_calls import PIPELINED
 
 log = logger("quiesce.gym.agent")
 T = TypeVar("T")
@@ -510,22 +511,28 @@ class OutgoingCalls(CallSender):
 
         Each call expects the session state that the previous call left. The wait is charged only
         after MAX_QUEUED_S. If a call that the loop abandoned is still in flight then, the request's
-        httpx pool timeout limits the rest.
+        httpx pool timeout limits the rest. A WebSocket's messages wait for each other without
+        quiesce too, so that wait is always charged.
 
         Raises:
             TimeoutError: The pool timeout expired.
         """
         lock = self._locks[entry.server]
         end_s = self._locked_at_s.get(entry.server, now_s()) + MAX_QUEUED_S
+        if is_pipelined := request.extensions.get(PIPELINED):
+            self._clock.call(entry.number).begin_try()
         try:
             async with asyncio.timeout_at(end_s if len(self._tasks) > 1 else None):
                 await lock.acquire()
         except TimeoutError:
-            self._clock.call(entry.number).begin_try()
+            if not is_pipelined:
+                self._clock.call(entry.number).begin_try()
             is_limited = self._has_abandoned_call(entry.server)
             limits = request.extensions.get("timeout", {}) if is_limited else {}
             async with asyncio.timeout(limits.get("pool")):
                 await lock.acquire()
+        if is_pipelined:
+            self._clock.call(entry.number).begin_at(self._clock.peek_s())
         self._locked_at_s[entry.server] = now_s()
         try:
             yield

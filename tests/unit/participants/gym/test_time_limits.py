@@ -29,6 +29,7 @@ from quiesce.participants.gym.servers.agent.calls import MAX_QUEUED_S
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
 from quiesce.participants.replay import run_clock
 from quiesce.participants.replay.context import CURRENT
+from quiesce.participants.rollouts.websocket_calls import PIPELINED
 from quiesce.participants.terminal.client import Terminal, TerminalConnection
 from quiesce.participants.terminal.server import TerminalServer
 from quiesce.participants.testing.in_process import InProcess
@@ -291,6 +292,18 @@ async def test_a_call_is_not_charged_for_an_earlier_one_unless_that_hangs(
 ) -> None:
     run = job_with(tmp_path, two_calls).start(task={"kind": kind, "limit_s": 9, "each_s": each_s})
     assert reply_of(await run).result == in_time
+
+
+@LIMITS
+async def test_a_websocket_message_is_charged_for_the_one_before(tmp_path, limit_s, in_time):
+    async def loop(_: Any, http: httpx.AsyncClient) -> None:
+        async with asyncio.timeout(limit_s):
+            await asyncio.gather(
+                http.post(TOOL, json={"takes_s": 5}),
+                http.post(TOOL, json={"takes_s": 5}, extensions={PIPELINED: True}),
+            )
+
+    assert (reply_of(await job_with(tmp_path, loop).start(task={})).error is None) == in_time
 
 
 async def test_a_reply_that_is_saved_before_its_time_is_still_too_late(tmp_path) -> None:
