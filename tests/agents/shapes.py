@@ -12,6 +12,7 @@ import httpx
 import langgraph_react
 import openai_agents
 import pydantic_agent
+import pytest
 from agents import Runner, function_tool
 from langchain.agents import create_agent
 from langchain_core.tools import tool
@@ -78,11 +79,10 @@ async def retries(task, http):
 @hears(echo, depends_on_time=True)
 async def time_out(task, http):
     hasty = AsyncOpenAI(base_url="http://policy/v1", api_key="-", timeout=0.1, max_retries=1)
-    try:
-        said = await ask("slow", hasty)
-    except APITimeoutError:
-        said = await ask("it took too long")
-    return [said, await ask("last")]
+    with pytest.raises(APITimeoutError):
+        await ask("slow", hasty)
+    # A request that is never answered would end the rollout in an outage (W50).
+    return [await ask("slow"), await ask("last")]
 
 
 @hears(echo)
