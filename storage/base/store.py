@@ -206,6 +206,7 @@ class BaseStore(Store, Generic[D]):
         self._lineage_recorded = (
             False  # whether this incarnation has recorded what it continues from
         )
+        self._orphans: list[list[D]] = []  # the drafts of cancelled calls to `begin`
         self._before: StateBeforeRestore | None = None  # the state before the restore in progress
         self._durable: str | None = None  # newest snapshot known to be intact and durable
         self._at_open: list[str] = []
@@ -345,7 +346,21 @@ class BaseStore(Store, Generic[D]):
                 f"{fence} is from another root or another trainer start. This root's current "
                 f"incarnation (trainer start) is {self.incarnation}. Get a new fence from fence()"
             )
-        return await self._run(self._begin, fence)
+        created: list[D] = []
+
+        def create() -> None:
+            while self._orphans and self._orphans[0] is not created:
+                for draft in self._orphans.pop(0):
+                    with contextlib.suppress(OSError):  # The next start deletes it.
+                        self._discard(draft)
+            created.append(self._begin(fence))
+
+        try:
+            await self._run(create)
+        except asyncio.CancelledError:
+            self._orphans.append(created)  # The thread may still create the draft.
+            raise
+        return created[0]
 
     def _begin(self, fence: Fence) -> D:
         """Create an unpublished snapshot for the save that `fence` identifies.
