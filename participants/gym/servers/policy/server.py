@@ -268,6 +268,15 @@ class PolicyServer(Part[CallLedger]):
         self.gate.receive_weights(request.headers.get(weights.HEADER))
         ledger, gate = self._ledger_for(caller), self.gate.seen_by(caller.during_pause)
         call = ledger.calls.get(number)
+        if call is not None and call.task is None and not caller.recovering:
+            # Of two parallel calls, the saved run may have received only the later one (H5).
+            is_earlier_runs = not call.row.startswith(f"{caller.capture_key}/")
+            if (
+                is_earlier_runs
+                and call.digest == digest
+                and (after or 0) < number < max(ledger.calls)
+            ):
+                call = None
         if call is not None and caller.recovering and (call.task is None or call.digest != digest):
             ledger.run = caller.run
             # A recovered run gets the cached reply (L4).

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 
+from quiesce.participants.gym.servers.runs.calls import CallSender
+from quiesce.participants.replay import run_clock
 from tests.gym_world import (
     GymHarness,
     drain,
@@ -80,3 +83,37 @@ async def test_a_thread_that_starts_another_after_the_drain_is_saved(tmp_path, m
     await new.release(fence(1, 2))
     reply = await new.run(attempt_index=1, incarnation=2, expect="continuation")
     assert reply.result == [200, 200]
+
+
+async def test_a_reply_that_a_later_one_overtook_is_generated_again(tmp_path, monkeypatch):
+    async def loop(task, http):
+        bodies = [{"messages": [{"role": "user", "content": text}]} for text in "ab"]
+        calls = [http.post("http://policy/v1/chat/completions", json=body) for body in bodies]
+        return [reply.status_code for reply in await asyncio.gather(*calls)]
+
+    arrived = asyncio.Event()
+    call_model = CallSender.call_model
+
+    async def slow_first_reply(self, entry, request):
+        answer = await call_model(self, entry, request)
+        if entry.number == 1:
+            await arrived.wait()
+        return answer
+
+    monkeypatch.setattr(CallSender, "call_model", slow_first_reply)
+    monkeypatch.setattr(run_clock, "MAX_LEAD_S", math.inf)
+    old = GymHarness(tmp_path, loop)
+    task = old.start()
+    await until(lambda: len(old.sink.rows) == 2 and old.agent._runs()[0].journal.committed())
+    saved = await old.save(fence(1), drain="none")
+    await old.release(fence(1))
+    arrived.set()
+    await task
+
+    new = GymHarness(tmp_path, loop)
+    await new.stage(fence(1, 2), *saved)
+    await new.release(fence(1, 2))
+    reply = await new.run(
+        attempt_index=1, incarnation=2, expect="continuation", expect_call="call-2"
+    )
+    assert reply.rows == ("p7_g2-a1/call-1", "p7_g2/call-2")
