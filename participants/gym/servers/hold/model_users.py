@@ -21,7 +21,7 @@ from attrs import evolve
 from starlette.datastructures import Headers
 
 from quiesce.fsm.running.timing import now_s
-from quiesce.participants.gym.protocol import wire, work
+from quiesce.participants.gym.protocol import recovery, wire, work
 from quiesce.participants.gym.servers.hold.routes import ControlPlane
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.replay.context import CURRENT, TOOL_WORK
@@ -35,6 +35,7 @@ BLOCKED_S = 5.0  # An event loop that is silent for this long may be waiting for
 STUCK_S = 30.0  # An evaluation's tool that is idle for this long may be waiting for a held one.
 HAND_OVER_S = 0.1  # A model call that begins this soon after another has ended was waiting for it.
 LONG_S = 1.0  # A shorter tool call cannot have lost much time in a hold.
+MAX_DURATIONS = 16_384
 TOGETHER_S = 0.005  # Calls that end within this time of each other were answered together.
 
 
@@ -51,6 +52,7 @@ class ModelUsers:
         self.handed_over = (-math.inf, (0.0, 0.0))
         # When the last call ended and how long it took, by group and rollout.
         self._answered = OrderedDict[str, dict[str, tuple[float, float]]]()
+        self._durations_s = OrderedDict[tuple[str, ...], float]()  # of recent calls to sessions
         self._drain_server = app.routes[_DRAIN].work
         app.routes[_DRAIN] = evolve(app.routes[_DRAIN], work=self._drain)
 
@@ -101,13 +103,24 @@ class ModelUsers:
             headers = message.get("headers", ())
             if any(name == b"content-length" for name, _ in headers):  # A stream has only begun.
                 await tool.finish()
-                report = work.encode(tool.worked_s(), tool.worked_s()).encode()
+                worked_s = self._duration_s(given, Headers(raw=list(headers)), tool.worked_s())
+                report = work.encode(worked_s, worked_s).encode()
                 if reports_work and not await self._is_group_answer(rollout_id, tool):
                     message = {**message, "headers": [*headers, (work.HEADER.encode(), report)]}
             await send(message)
 
         with tool_work(self, given.get(wire.DURING_PAUSE, "")) as tool:
             await app(scope, receive, send_with_report)
+
+    def _duration_s(self, request: Headers, response: Headers, worked_s: float) -> float:
+        """Return a call's duration. A repeat that gets its recorded response takes as long."""
+        if recovery.CHAIN not in response or recovery.MAY_DEFER not in request:
+            return worked_s
+        key = request.get(wire.ROLLOUT, ""), request.get(wire.REQUEST, ""), response[recovery.CHAIN]
+        self._durations_s[key] = worked_s = max(worked_s, self._durations_s.get(key, 0.0))
+        if len(self._durations_s) > MAX_DURATIONS:
+            self._durations_s.popitem(last=False)
+        return worked_s
 
     async def _is_group_answer(self, rollout_id: str, tool: ToolWork) -> bool:
         """Return whether a long call ends together with a much shorter one of its group.
