@@ -348,7 +348,7 @@ class BaseStore(Store, Generic[D]):
             )
         created: list[D] = []
 
-        def create() -> None:
+        def _begin() -> None:  # Stores identify an operation by this name.
             while self._orphans and self._orphans[0] is not created:
                 for draft in self._orphans.pop(0):
                     with contextlib.suppress(OSError):  # The next start deletes it.
@@ -356,7 +356,7 @@ class BaseStore(Store, Generic[D]):
             created.append(self._begin(fence))
 
         try:
-            await self._run(create)
+            await self._run(_begin)
         except asyncio.CancelledError:
             self._orphans.append(created)  # The thread may still create the draft.
             raise
