@@ -134,7 +134,7 @@ KNOWN_FAULTS = [
     ),
     KnownFault(
         "a judge's outage discards the policy's turns",
-        ["judge_outage", "judge=declared judge=on_policy_server"],
+        ["judge_outage judge_overload", "judge=declared judge=on_policy_server"],
         LOST_WORK,
         _case(Event(1, "judge_outage", for_s=10), judge="declared"),
     ),
