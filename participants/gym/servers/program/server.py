@@ -528,7 +528,7 @@ class ProgramServer(RunServer[ProgramRun]):
         return self._gateway.live_attempts() if is_new and saves_processes(self._sandbox) else []
 
     def begin(self) -> None:
-        """At the start of a pause, stop counting active time and delete unused sandbox states."""
+        """At the start of a pause, delete unused sandbox states and mark due save points."""
         if not self.gate.has_private_root:  # It would not see which states snapshots still name.
             self._state_collector.sweep_soon()
         self._end_late_saves()
