@@ -23,6 +23,7 @@ from quiesce.fsm.ports.outcome import (
     Skipped,
     SnapshotRejected,
 )
+from quiesce.storage.disk import durable
 from quiesce.storage.folder.maintenance import Pruned, PruneRule, prune
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.store import FolderStore
@@ -117,6 +118,24 @@ def check_durable(disk: FaultyDisk, outcome: SaveOutcome, root: Path) -> None:
         published = disk.log.index(("rename", str(root / outcome.snapshot), True))
         of_root = [fine for what, path, fine in disk.log[published:] if path == str(root)]
         assert outcome.durable == (of_root[:1] == [True])
+
+
+@pytest.mark.parametrize("is_new_file", [False, True])
+def test_only_an_fsync_of_the_same_unnamed_file_is_a_retry(tmp_path, monkeypatch, is_new_file):
+    folder = os.open(tmp_path, os.O_RDONLY)
+    disk = FaultyDisk(FOR_EVER, Fault(errno.EIO))
+    disk.install(monkeypatch)
+    fd = durable.unnamed_file(folder, tmp_path)
+    disk.fail_at = disk.count + 1
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        durable.os.fsync(fd)
+    if is_new_file:
+        os.close(fd)
+        fd = durable.unnamed_file(folder, tmp_path)
+    durable.os.fsync(fd)
+    os.close(fd)
+    os.close(folder)
+    assert len(disk.synced_again()) == (0 if is_new_file else 1)
 
 
 def says_what_failed(text: str, disk: FaultyDisk) -> None:

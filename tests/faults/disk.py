@@ -58,6 +58,7 @@ class FaultyDisk:
         self.failed: list[str] = []
         self.log: list[tuple[str, str, bool]] = []
         self._healed = False
+        self._unnamed: dict[str, int] = {}  # the operation that created each unnamed file
 
     @property
     def count(self) -> int:
@@ -90,11 +91,14 @@ class FaultyDisk:
         fails = self._fails(name)
         if name == "fsync":
             fine = not (fails and self.fault.code)
-            self.log.append((name, os.readlink(f"/proc/self/fd/{arguments[0]}"), fine))
+            self.log.append((name, self._file_of(arguments[0]), fine))
         if fails and self.fault.stall:
             self.fault.stall()
         if not fails or self.fault.stall:
-            return function(*arguments, **options)
+            result = function(*arguments, **options)
+            if name == "open" and os.fstat(result).st_nlink == 0:
+                self._unnamed[os.readlink(f"/proc/self/fd/{result}")] = self.count
+            return result
         if name == "close":
             function(*arguments)
         if self.fault.code:
@@ -103,6 +107,11 @@ class FaultyDisk:
             fd, data, *place = arguments
             return function(fd, data[: -(-len(data) // 2)], *place)
         return None if name == "close" else function(*arguments, **options)
+
+    def _file_of(self, fd: int) -> str:
+        """Identify a file. Linux names an unnamed one by its inode, which the next may reuse."""
+        path = os.readlink(f"/proc/self/fd/{fd}")
+        return f"{path} of operation {self._unnamed[path]}" if path in self._unnamed else path
 
     def _renameat2(self, renameat2: Callable[[str, str], int]) -> Callable[[str, str], int]:
         def rename(source: str, target: str) -> int:
