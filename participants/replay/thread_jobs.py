@@ -15,7 +15,7 @@ import hashlib
 import pickle
 import sys
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from contextvars import Context, copy_context
 from types import CodeType, FrameType
@@ -31,6 +31,15 @@ from quiesce.participants.rollouts.reply import Reply
 
 JOB_PREFIX, CHILD_SEPARATOR = "job ", " > "  # a job's name is like "job parent 1 > child 2"
 FUTURE = "concurrent.futures.Future"  # names the job, and the step, of a future that a run awaits
+_NO_FALL_THROUGH = (
+    "JUMP_FORWARD",
+    "JUMP_BACKWARD",
+    "JUMP_BACKWARD_NO_INTERRUPT",
+    "RETURN_VALUE",
+    "RETURN_CONST",
+    "RAISE_VARARGS",
+    "RERAISE",
+)
 
 
 @define(eq=False)
@@ -271,21 +280,56 @@ def _waits_at(code: CodeType, offset: int) -> bool:
 
     Those functions are built in, so they have no frame of their own.
     """
-    instructions = {each.offset: each for each in dis.get_instructions(code)}
-    earlier = [each for each in reversed(instructions.values()) if each.offset <= offset]
+    earlier = [each for each in dis.get_instructions(code) if each.offset <= offset][::-1]
     if not earlier or "CALL" not in earlier[0].opname:
         return bool(earlier) and earlier[0].opname == "BEFORE_WITH"
-    # A call begins in the source where the name of its function does.
+    # A call begins in the source where the name of its function does. In Python 3.13, so does the
+    # constant that holds its keywords.
     start = _start_of(earlier[0])
-    names = (each.argval for each in earlier if "LOAD" in each.opname and _start_of(each) == start)
+    loads = (each for each in earlier if "LOAD" in each.opname and each.opname != "LOAD_CONST")
+    names = (each.argval for each in loads if _start_of(each) == start)
     function = next(names, None)
     if function != "sleep":
         return function in ("acquire", "get")
-    return any(
-        each.argval <= offset < each.offset and instructions[each.argval].opname != "FOR_ITER"
-        for each in instructions.values()
-        if "JUMP_BACKWARD" in each.opname
-    )
+    return _is_in_while_loop(code, earlier[0].offset)
+
+
+def _is_in_while_loop(code: CodeType, offset: int) -> bool:
+    """Return whether this instruction could run again if no `for` loop repeated.
+
+    A backward jump does not show that. From Python 3.12, exception handlers end with one too.
+    """
+    successors = _control_flow(code)
+    reached = set[int]()
+    pending = [offset]
+    while pending:
+        new = successors[pending.pop()] - reached
+        reached |= new
+        pending += new
+    return offset in reached
+
+
+def _control_flow(code: CodeType) -> Mapping[int, set[int]]:
+    """Return the offsets that can follow each instruction, if `for` loops end after one round."""
+    bytecode = dis.Bytecode(code)
+    successors = defaultdict[int, set[int]](set)
+    loop_exits: dict[int, int] = {}
+    start = 0  # A jump leads to the first of an instruction's EXTENDED_ARG prefixes.
+    previous = None
+    for each in bytecode:
+        if previous and previous.opname not in _NO_FALL_THROUGH:
+            successors[previous.offset].add(each.offset)
+        if previous and previous.opname != "EXTENDED_ARG":
+            start = each.offset
+        if each.opname == "FOR_ITER":
+            loop_exits[start] = each.argval
+        if each.opcode in dis.hasjrel:
+            successors[each.offset].add(loop_exits.get(each.argval, each.argval))
+        previous = each
+    for handler in bytecode.exception_entries:  # type: ignore[attr-defined]
+        for offset in range(handler.start, handler.end, 2):
+            successors[offset].add(handler.target)
+    return successors
 
 
 def _start_of(instruction: dis.Instruction) -> object:
