@@ -31,7 +31,8 @@ MAX_AHEAD_S = 1.0
 MAX_LEAD_S = 1.0
 # A busy process may always have a delayed call, so one wait is spared at most this much of them.
 MAX_SPARED_S = 600.0
-_TIME_LIMITS = "_on_timeout", "_release_waiter", "_timeout"  # the callbacks of asyncio and anyio
+# The callbacks of asyncio and anyio. The last is that of `as_completed` in Python 3.13.
+_TIME_LIMITS = "_on_timeout", "_release_waiter", "_timeout", "_handle_timeout"
 
 
 class TimerScheduler(Protocol):

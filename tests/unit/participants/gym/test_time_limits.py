@@ -170,6 +170,25 @@ async def test_a_delay_of_a_locks_holder_costs_its_waiter_nothing(
     assert [reply_of(await run).error is None for run in runs] == [True, in_time]
 
 
+@LIMITS
+async def test_the_limit_of_as_completed_leaves_out_a_peers_delay(tmp_path, limit_s, in_time):
+    answered = asyncio.Event()
+
+    async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> None:
+        if task["waits"]:
+            await next(asyncio.as_completed([answered.wait()], timeout=limit_s))
+        else:
+            await http.post(MODEL, json={"messages": []})
+            answered.set()
+
+    job = job_with(tmp_path, loop)
+    job.sink.open.clear()
+    runs = [job.start(f"p1_g{number}", task={"waits": number}) for number in range(2)]
+    await asyncio.sleep(60)
+    job.sink.open.set()
+    assert [reply_of(await run).error is None for run in runs] == [True, in_time]
+
+
 async def poll(lock: threading.Semaphore) -> None:
     while not lock.acquire(blocking=False):  # noqa: ASYNC110
         await asyncio.sleep(0.1)
