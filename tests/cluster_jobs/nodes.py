@@ -129,14 +129,15 @@ class Cluster:
         for _ in range(size - 1):
             self.add_node()
 
-    def start_bucket(self):
-        """Start an S3 server, and return the option with which a `Trainer` uses it."""
+    def start_bucket(self, root="run7"):
+        """Start an S3 server once, and return the option with which a `Trainer` uses it."""
         services = self.services
-        services.run(sys.executable, "-m", "moto.server", "-H", services.address, "-p", S3_PORT)
+        if not services.log.exists():
+            services.run(sys.executable, "-m", "moto.server", "-H", services.address, "-p", S3_PORT)
         wait_until(lambda: "Running on" in services.log.read_text())
         bucket = f"http://{services.address}:{S3_PORT}/jobs"
         httpx.put(bucket, timeout=None, trust_env=False).raise_for_status()
-        return "folder=quiesce.object_store.BucketStore('s3://jobs/run7', 'run')"
+        return f"folder=quiesce.object_store.BucketStore('s3://jobs/{root}', 'run')"
 
     def add_node(self):
         self.nodes.append(node := self._new_node())

@@ -162,6 +162,26 @@ def test_a_program_gets_its_large_file_back(store, cluster, model, start, tmp_pa
     assert not model.repeated
 
 
+def test_a_blocked_workers_part_is_carried_although_only_the_bucket_has_it(cluster, model, start):
+    options = f"agent=agent_with_large_journal, workers=2, {cluster.start_bucket('carried')}"
+    trainer = start(options)
+    trainer.call("save()")
+    connections = "job._runtime.launcher._connections.values()"
+    wait_until(lambda: trainer.call(f"all(it.uploads for it in {connections})"))
+    play_two_turns(trainer, model)
+
+    cluster.node_of("agent/1").signal("agent/1", signal.SIGSTOP)
+    wait_until(lambda: trainer.call("save_and_list_carried()") == ["agent/1"])
+    trainer.send("crash()")
+    trainer.wait()
+    wait_until(lambda: not (cluster.servers() or model.held))
+
+    shutil.rmtree(trainer.root)
+    trainer = start(options)
+    trainer.call(f"play({TASKS})")
+    play_the_rest(trainer, model)
+
+
 def test_servers_can_write_to_a_shared_folder_instead(model, start, tmp_path, worker):
     cluster = "quiesce.RayCluster(shared_folder=True, cpus_per_worker=0.5)"
     options = "agent_options={'write_ahead': True}, config={'snapshot_attempt_interval_s': 1e4}"

@@ -6,6 +6,7 @@ Only the head has this script and the modules `agents` and `workload`.
 import asyncio
 import inspect
 import json
+import secrets
 import signal
 import sys
 import threading
@@ -17,6 +18,7 @@ import workload
 
 import quiesce
 from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.gym import step
 
 MODEL = sys.argv[1]
 UNPICKLABLE = threading.Lock()  # This forces workers to import this script.
@@ -26,6 +28,16 @@ HISTORY_COLUMNS = ("incarnation", "restored_at", "recovered_at")
 async def agent(task):
     assert not UNPICKLABLE.locked()
     return await agents.add_up(task, model=f"{MODEL}/v1")
+
+
+@step
+async def read_large_file():
+    return secrets.token_hex(1 << 19)
+
+
+async def agent_with_large_journal(task):
+    await read_large_file()
+    return await agent(task)
 
 
 def samples(groups):
@@ -72,6 +84,10 @@ class Commands:
             if isinstance(outcome, quiesce.Saved) and not outcome.left_out:
                 return await self.job._runtime.launcher.read(self.job.engine, unfinished_turns)
             await asyncio.sleep(0.5)
+
+    async def save_and_list_carried(self):
+        outcome = await self.job.save()
+        return isinstance(outcome, quiesce.Saved) and [*outcome.facts["gym"].get("carried", ())]
 
     async def update_weights(self):
         """Reply inside the pause, and end it at the next line of input."""
