@@ -300,8 +300,10 @@ class WorkClock:
 
     def peek_s(self) -> float:
         """Return the time. A server's report may still set it back."""
-        limit_s = min([call.at_s for call in list(self.calls.values())], default=math.inf)
-        return max(self._seen_s, min(self._watch.read_s(), limit_s))
+        at_s = self._watch.read_s()
+        for call in list(self.calls.values()):
+            at_s = min(at_s, call.at_s)
+        return max(self._seen_s, at_s)
 
     def read_s(self) -> float:
         """Return the time, and never go back behind it."""
