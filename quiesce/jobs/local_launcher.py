@@ -17,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -73,13 +73,18 @@ class UnixSockets:
         return _ToSocket(self.path_of(server))
 
 
+@lru_cache(maxsize=256)
+def _socket_url(raw_path: bytes) -> httpx.URL:
+    return httpx.URL(_ORIGIN, raw_path=raw_path)
+
+
 class _ToSocket(httpx.AsyncBaseTransport):
     def __init__(self, path: str) -> None:
         self._inner = ConnectionPool(sockets={_ORIGIN: path})
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send the request to the Unix socket, whichever host its URL names."""
-        url = httpx.URL(_ORIGIN, raw_path=request.url.raw_path)
+        url = _socket_url(request.url.raw_path)
         return await self._inner.handle_async_request(redirected(request, url))
 
     async def aclose(self) -> None:

@@ -52,13 +52,13 @@ def _patch_transport_choice(library: Any, real: Any) -> Any:
         if scheduler is not None:
             if transport is scheduler.transport:
                 return transport
-            if scheduler.transport.knows(httpx.URL(str(url))):
+            if scheduler.transport.knows(_to_httpx_url(url)):
                 return _RunTransport(scheduler, library)
         if not isinstance(transport, library.HTTPTransport | library.AsyncHTTPTransport):
             return transport  # any other transport is caught by another patch, or does no I/O
         if scheduler is not None:
             report_unknown_address(scheduler, url.scheme, url.host, url.port)
-        if guard is not None and guard.may_be_control(httpx.URL(str(url))):
+        if guard is not None and guard.may_be_control(_to_httpx_url(url)):
             return _GuardedTransport(transport, guard, library)
         return transport
 
@@ -138,11 +138,15 @@ class _RunTransport:
         return self.library.Response(status, headers=headers, stream=stream)
 
 
+def _to_httpx_url(url: Any) -> httpx.URL:
+    return url if isinstance(url, httpx.URL) else httpx.URL(str(url))
+
+
 def _to_httpx_request(request: Any) -> httpx.Request:
     """Convert a request of httpx or httpx2 to an `httpx.Request`."""
     return httpx.Request(
         request.method,
-        str(request.url),
+        _to_httpx_url(request.url),
         headers=request.headers.raw,
         content=request.content,
         extensions=request.extensions,
