@@ -259,7 +259,7 @@ ROWS = (
     Safeguard(RESOURCE, "session.check_state(expected, identity.chain)", "pass",
               "W4: a call that depends on another state is refused",
               f"{OF_RESOURCE}::test_a_request_that_expects_another_revision_is_refused"),
-    Safeguard(RESOURCE, "session.uncertain = True", "pass",
+    Safeguard(RESOURCE, "not succeeded and ends.HEADER in dict(reply.headers)", "False",
               "H5: a session after a torn mutation is in no snapshot",
               f"{OF_RESOURCE}::test_a_mutation_that_an_outage_interrupted_is_never_exported"),
     Safeguard(RESOURCE, "return await asyncio.shield(task)", "return await task",

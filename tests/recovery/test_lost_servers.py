@@ -179,7 +179,9 @@ class Asks(RecoveryJob):
         return {"reward": 1.0}
 
 
-@pytest.mark.parametrize("mode", [{}, {"codec": None, "mode": "replay"}], ids=["codec", "replay"])
+@pytest.mark.parametrize(
+    "mode", [{}, {"codec": None, "mode": "replay", "forkable": True}], ids=["codec", "replay"]
+)
 @simulated
 async def test_a_loop_that_diverges_has_its_session_rewound(root, mode):
     job = Asks(root, **mode)

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 _LIVE_HEADERS = frozenset(
     {"authorization", "proxy-authorization", wire.ROLLOUT, recovery.EXPECT_CHAIN}
 )
+_REFUSED = 401, 403, 429, 503  # An app that responds with one of these has not applied the request.
 
 
 class RequestLogDiverged(Exception):
@@ -126,6 +127,7 @@ class RequestLog:
         if seed:
             self._beginning = evolve(self._beginning, seed=seed)
         self._requests: list[LoggedRequest] = []
+        self._divergence: RequestLogDiverged | None = None
         self._sources: ClockAndRandom | None = None
         # The offset of the session's clock from this process's. If it is None, the next request
         # sets it so that the clock continues from where it stopped.
@@ -149,6 +151,11 @@ class RequestLog:
     def needs_replay(self) -> bool:
         """Whether saved requests have yet to be replayed to the app."""
         return self._saved is not None
+
+    @property
+    def has_reached_app(self) -> bool:
+        """Whether the app may have applied any of the requests, live or in a replay."""
+        return self._sources is not None
 
     def record(self) -> LoggedRequests:
         """Return an immutable copy of the log, including requests not yet replayed."""
@@ -180,22 +187,32 @@ class RequestLog:
     async def replay(self, app: App, scope: Mapping[str, Any]) -> None:
         """Replay the saved requests to the app, if any are pending. Raises RequestLogDiverged.
 
-        `scope` is that of the live call, which supplies the credentials.
+        `scope` is that of the live call, which supplies the credentials. After a failure, another
+        try repeats no request except one that the app refused.
         """
         if self._saved is None:
             return
         saved = self._saved
-        self._sources = self._new_sources(saved.reads)
-        for number, request in enumerate(saved.asked, start=1):
+        if self._divergence is not None:
+            raise self._divergence
+        if self._sources is None:
+            self._sources = self._new_sources(saved.reads)
+        done = len(self._requests)
+        for number, request in enumerate(saved.asked[done:], start=done + 1):
             reply, _ = await self._handle(app, _scope(scope, request), request)
             if not _is_as_before(reply, scope, request):
-                raise RequestLogDiverged(
+                divergence = RequestLogDiverged(
                     f"{request.method} {request.path}, request {number} of {len(saved.asked)}, "
                     f"returned a different response (HTTP {reply.status}) when it was sent again. "
                     f"{_divergence_advice(scope, request)}",
                     reply.body,
                 )
-        self._requests = list(saved.asked)
+                if reply.status not in _REFUSED:
+                    self._divergence = divergence
+                elif number == 1:
+                    self._sources = None  # The next try must get the same random numbers.
+                raise divergence
+            self._requests.append(request)
         self._ahead_us, self._saved = None, None
 
     def _new_sources(self, reads: Reads) -> ClockAndRandom:

@@ -100,7 +100,8 @@ class ResourceServer(Part[ResourceSession]):
         format_version: The version of the saved sessions. A snapshot of another one is refused.
         reads: The paths whose requests change nothing.
         forkable: Declares that the app finds a session by the header `x-quiesce-rollout` alone, not
-            by an id or a cookie in the request. Forks can call only such servers.
+            by an id or a cookie in the request. Forks can call only such servers, and in replay
+            mode only their live sessions can be rewound.
 
     Raises:
         ValueError: `mode` does not fit `codec` or `isolation`.
@@ -281,7 +282,7 @@ class ResourceServer(Part[ResourceSession]):
         if self.mode != "replay" or session is None or not session.log.needs_replay:
             return
         history = session.run, session.lineage
-        if caller.is_stale(*history) or caller.has_newer_history(*history):
+        if session.uncertain or caller.is_stale(*history) or caller.has_newer_history(*history):
             return
         if caller.recovering and _has_unknown_calls(session, request.headers):
             return  # An app with its own session ids would retain them through the rewind (L17).
@@ -297,8 +298,10 @@ class ResourceServer(Part[ResourceSession]):
                 try:
                     await session.log.replay(self._app(rollout_id), scope)
                 except RequestLogDiverged:  # The next live call may have newer credentials.
-                    self._states.drop(rollout_id)
-                    session.note_rewind()
+                    if self._can_reset(session):
+                        self._states.drop(rollout_id)
+                        session.log = RequestLog(session.log.record().saved())
+                        session.note_rewind()
 
         self._rebuilds.start(rollout_id, partial(self._serve_when_free, caller, rebuild))
 
@@ -430,7 +433,9 @@ class ResourceServer(Part[ResourceSession]):
             saved_session = self._recovery_cache.by_rollout.get(rollout_id)
             # Reuse the seed, because responses contain random draws and must come out the same.
             seed = (saved_session or session).log.seed if branch or self.mode == "replay" else ""
-            if rewind(rollout_id, session, saved_session, limit, self._states):
+            if not self._can_reset(session):
+                self._check_needs_no_reset(rollout_id, session, limit)
+            elif rewind(rollout_id, session, saved_session, limit, self._states):
                 self._reply_cache.drop(rollout_id)
                 self.gate.touch()
             if seed and not session.revision:
@@ -439,6 +444,24 @@ class ResourceServer(Part[ResourceSession]):
             response.headers[wire.REVISION] = str(session.revision)
             response.headers[recovery.CHAIN] = session.chain
         return response
+
+    def _can_reset(self, session: ResourceSession) -> bool:
+        """Return whether the session's calls can be sent again without applying twice (L5).
+
+        Without a codec, a reset only changes the rollout header. An app that finds the session by
+        an id in the requests would retain it, and its responses need not show that.
+        """
+        return self.mode != "replay" or self._forkable or not session.log.has_reached_app
+
+    def _check_needs_no_reset(self, rollout_id: str, session: ResourceSession, limit: int) -> None:
+        """Raise Refused(restart_only) unless the session is intact and within `limit` changes."""
+        if session.uncertain or session.revision > limit:
+            detail = (
+                f"{self.name} cannot undo the calls that its app has received. Give it a codec, or "
+                f"pass forkable=True if it finds sessions by the header {wire.ROLLOUT} alone."
+            )
+            log.warning("%s starts over: %s", rollout_id, detail)
+            raise Refused(wire.RESTART_ONLY, detail)
 
     def _scope(self, rollout_id: str, session: ResourceSession, request: ToolRequest) -> Any:
         """Return the ASGI scope with which to call the wrapped app.
@@ -453,11 +476,16 @@ class ResourceServer(Part[ResourceSession]):
         return scope_with_unique_rollout(request, rollout_id, session, self._generation)
 
     async def _replay_requests(self, rollout_id: str, session: ResourceSession, scope: Any) -> None:
-        """Replay a restored session's logged requests. If that fails, drop the session."""
+        """Replay a restored session's logged requests. If that fails, give up the session."""
+        if session.uncertain and session.log.needs_replay:
+            raise Refused(wire.REVISION_MISMATCH, f"{rollout_id}: its session was not rebuilt.")
         try:
             await session.log.replay(self._app(rollout_id), scope)
         except RequestLogDiverged as problem:
-            self._sessions.drop(rollout_id)
+            if self._can_reset(session):
+                self._sessions.drop(rollout_id)
+            else:
+                session.uncertain = True
             self._states.drop(rollout_id)
             self._reply_cache.drop(rollout_id)
             log.warning("%s starts over: %s", rollout_id, problem)

@@ -110,7 +110,7 @@ class ResourceSession:
     """A rollout's session in a tool, since the rollout last started from its prompt.
 
     Attributes:
-        uncertain: Whether an outage interrupted a mutation, which leaves the state unknown.
+        uncertain: Whether its state is unknown, after an outage in a mutation or a failed replay.
         pinned: What a snapshot holds of it while a call runs, or None between calls.
         exported: The last boundary at which its codec exported it.
         is_export_due: Whether a save has found it in a call since then.

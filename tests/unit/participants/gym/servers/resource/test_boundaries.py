@@ -7,6 +7,7 @@ import itertools
 import json
 import threading
 import time
+import uuid
 from collections import Counter
 
 import pytest
@@ -51,6 +52,7 @@ class Tool:
 
     def __init__(self, root, mode="replay", incarnation=1, **options):
         self.root = root
+        self.options = options
         self.incarnation = incarnation
         self.counts = Counter()
         self.calls = 0
@@ -67,6 +69,9 @@ class Tool:
 
     async def app(self, scope, receive, send):
         headers = Request(scope).headers
+        if headers.get("x-api-key") == "expired":
+            await JSONResponse({}, 401)(scope, receive, send)
+            return
         name = headers[wire.ROLLOUT]
         self.counts[name] += scope["path"] != "/look"
         self.calls += 1
@@ -124,7 +129,7 @@ class Tool:
     async def restored(self, leftovers=()):
         """Save, and return a new server that has restored the snapshot."""
         await self.save()
-        new = Tool(self.root, self.server.mode, self.incarnation + 1)
+        new = Tool(self.root, self.server.mode, self.incarnation + 1, **self.options)
         new.counts.update(leftovers)
         by = next(new._fences)
         await new.control("fence", wire.FenceOff(fence=by, lease_s=60, **TIMED))
@@ -274,10 +279,39 @@ async def test_blocking_handlers_are_rebuilt_side_by_side(tmp_path):
 
 @pytest.mark.parametrize(("key", "status"), [("right", 200), ("wrong", 409)])
 async def test_an_early_rebuild_that_fails_is_retried_with_live_credentials(tmp_path, key, status):
-    tool = Tool(tmp_path)
+    tool = Tool(tmp_path, forkable=True)
     await tool.call(0, {"x-api-key": "right"})
     new = await tool.restored()
-    await new.call(1, REBUILD_HEADERS | {"x-api-key": "expired"})
+    await new.call(1, REBUILD_HEADERS | {"x-api-key": "other"})
     await until(lambda: new.calls)
     assert code(await new.call(1, WAIT | {"x-api-key": key})) == PARKED
     assert (await new.call(1, YES | {"x-api-key": key})).status_code == status
+
+
+@pytest.mark.parametrize(("key", "status", "calls"), [("expired", 200, 3), ("other", 409, 2)])
+async def test_a_second_try_of_a_rebuild_applies_no_call_twice(tmp_path, key, status, calls):
+    tool = Tool(tmp_path)
+    await tool.call(0)
+    await tool.call(1, {"x-api-key": "right"})
+    new = await tool.restored()
+    await new.call(2, REBUILD_HEADERS | {"x-api-key": key})
+    await until(lambda: new.calls)
+    reply = await new.call(2, {"x-api-key": "right"})
+    assert (reply.status_code, new.calls) == (status, calls)
+
+
+@pytest.mark.parametrize("status", [401, 429, 503])
+async def test_a_rebuild_that_was_refused_draws_the_same_ids(tmp_path, monkeypatch, status):
+    statuses = iter([200, status, 200, 200])
+
+    async def app(self, scope, receive, send):
+        self.calls += 1
+        await JSONResponse(uuid.uuid4().hex, next(statuses))(scope, receive, send)
+
+    monkeypatch.setattr(Tool, "app", app)
+    tool = Tool(tmp_path)
+    await tool.call(0)
+    new = await tool.restored()
+    await new.call(1, REBUILD_HEADERS)
+    await until(lambda: new.calls)
+    assert ((await new.call(1)).status_code, new.calls) == (200, 3)

@@ -144,7 +144,7 @@ async def test_a_different_response_on_replay_is_logged_and_the_session_starts_o
     refused = await new.ask("/count", 1, "2.1")
     assert code(refused) == (409, wire.REVISION_MISMATCH)
     assert "POST /count, request 1 of 1, returned a different response (HTTP 200)" in caplog.text
-    over = await new.ask("/count", 0, "2.2")
+    over = await new.ask("/count", 0, "2.2", **{wire.LINEAGE: "2"})
     assert (over.json(), over.headers[wire.REVISION]) == (3, "1")
 
 
