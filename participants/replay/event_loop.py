@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
 from typing import Any
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.participants.replay.clock_and_random import wall_us
 from quiesce.participants.replay.context import CURRENT, TOOL_WORK
 from quiesce.participants.replay.run_clock import RunClock, Timer
@@ -22,6 +23,7 @@ from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
 from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.journal import Beginning
 
+log = logger("quiesce.gym.agent")
 MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
 YIELD_EVERY_BYTES = 1 << 14  # chunk size of a streamed reply; an SDK parses one in about 20 ms
 
@@ -157,7 +159,10 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         scheduler = CURRENT.get()
         if scheduler is None:
             return super().call_at(when, callback, *args, context=context)
-        return Timer(scheduler, when, callback, args, context=context)
+        timer = Timer(scheduler, when, callback, args, context=context)
+        if scheduler.replayed.is_set() and timer.may_follow_other_clock:
+            _warn_of_shared_times()
+        return timer
 
     def call_soon(  # type: ignore[override]
         self, callback: Any, *args: Any, context: Context | None = None
@@ -204,6 +209,15 @@ class RunAwareMixin(asyncio.BaseEventLoop):
     sock_connect = _unreplayable_io("sock_connect", "connects a socket of its own to {}")
     subprocess_exec = _unreplayable_io("subprocess_exec", "starts a process")
     subprocess_shell = _unreplayable_io("subprocess_shell", "starts a process")
+
+
+@functools.cache
+def _warn_of_shared_times() -> None:
+    log.warning(
+        "A rollout sleeps for about as long as quiesce has paused it. If the sleep follows from a "
+        "time that another rollout has read, as in a shared rate limiter, it is too long, and may "
+        "exceed the rollout's time limit. Move that code into a `quiesce.gym.step`."
+    )
 
 
 @functools.cache

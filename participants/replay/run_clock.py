@@ -31,6 +31,8 @@ MAX_AHEAD_S = 1.0
 MAX_LEAD_S = 1.0
 # A busy process may always have a delayed call, so one wait is spared at most this much of them.
 MAX_SPARED_S = 600.0
+# An ordinary backoff would often be as long as a shorter lag of the run's clock.
+MIN_LAG_S = 10.0
 # The callbacks of asyncio and anyio. The last is that of `as_completed` in Python 3.13.
 _TIME_LIMITS = "_on_timeout", "_release_waiter", "_timeout", "_handle_timeout"
 
@@ -88,6 +90,15 @@ class Timer(asyncio.TimerHandle):
     @property
     def may_limit_wait_for_peer(self) -> bool:
         return self.is_time_limit and self._scheduler.may_wait_for_peer
+
+    @property
+    def may_follow_other_clock(self) -> bool:
+        """Whether this is a computed sleep, and about as long as the run's clock lags real time."""
+        is_round = abs(self.delay_s - round(self.delay_s, 2)) < EPSILON_S
+        if is_round or self.is_time_limit:
+            return False
+        lag_s: float = self._scheduler.loop.real_time() - self._scheduler.time()
+        return lag_s >= MIN_LAG_S and lag_s / 2 <= self.delay_s <= 2 * lag_s
 
     def enqueue(self) -> None:
         """Queue the timer's callback with the scheduler, now that its time has elapsed."""

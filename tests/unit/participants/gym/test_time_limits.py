@@ -27,7 +27,7 @@ from quiesce.jobs.servers import HostedApi
 from quiesce.participants.gym.protocol import weights
 from quiesce.participants.gym.servers.agent.calls import MAX_QUEUED_S
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
-from quiesce.participants.replay import run_clock
+from quiesce.participants.replay import event_loop, run_clock
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.rollouts.websocket_calls import PIPELINED
 from quiesce.participants.terminal.client import Terminal, TerminalConnection
@@ -570,6 +570,17 @@ OWN_CLOCKS = pytest.mark.xfail(reason="A restored rollout's clock is behind a ne
 
 @pytest.mark.parametrize("in_step", [True, pytest.param(False, marks=OWN_CLOCKS)])
 async def test_restored_and_new_rollouts_share_a_rate_limiter(tmp_path, in_step):
+    assert await errors_with_shared_limiter(tmp_path, in_step) == (None, None)
+
+
+@pytest.mark.parametrize(("in_step", "warnings"), [(True, 0), (False, 1)])
+async def test_a_limiter_that_mixes_clocks_gets_a_warning(tmp_path, caplog, in_step, warnings):
+    event_loop._warn_of_shared_times.cache_clear()
+    await errors_with_shared_limiter(tmp_path, in_step)
+    assert caplog.text.count("quiesce.gym.step") == warnings
+
+
+async def errors_with_shared_limiter(tmp_path, in_step):
     def new_job() -> Any:
         limiter = SimpleNamespace(next_s=0.0)
 
@@ -591,11 +602,11 @@ async def test_restored_and_new_rollouts_share_a_rate_limiter(tmp_path, in_step)
     await asyncio.sleep(5)
     saved = await first.save(fence(1), drain="none")
     await first.release(fence(1))
-    await asyncio.gather(run, asyncio.sleep(600))
+    await asyncio.gather(run, asyncio.sleep(600.123))
     second = new_job()
     await second.stage(fence(1, incarnation=2), *saved)
     await second.release(fence(1, incarnation=2))
     restored = second.start(task={}, incarnation=2, attempt_index=1, expect="continuation")
     await asyncio.sleep(1)
     new = await second.run("p1_g0", task={}, incarnation=2)
-    assert (reply_of(await restored).error, new.error) == (None, None)
+    return reply_of(await restored).error, new.error
