@@ -8,6 +8,7 @@ callback and none of them has scheduled another callback of this run (specs/adr/
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import weakref
 from collections.abc import Callable, Iterator
@@ -49,6 +50,12 @@ from quiesce.participants.rollouts.journal import (
     Reads,
 )
 from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.unrecorded import (
+    Unrecorded,
+    UnrecordedKind,
+    rerun_reason,
+    side_effect,
+)
 
 log = logger("quiesce.gym.agent")
 MAX_BUSY_ROUNDS = 10_000  # event loop iterations without going idle that count as busy-waiting
@@ -59,6 +66,8 @@ MAX_STALL_S = 3600.0
 STALL_CHECK_S = 0.25
 PEER = -1  # the number of a wake-up that another run has caused
 _UNFINISHED: weakref.WeakSet[Scheduler] = weakref.WeakSet()
+_WARNED: weakref.WeakKeyDictionary[Any, set[Unrecorded]] = weakref.WeakKeyDictionary()  # by loop
+MAX_WARNINGS = 3  # of each kind, because every rollout may name another path
 MAIN = "main"
 Outcome = Reply | Failure | BaseException
 
@@ -254,6 +263,19 @@ class Scheduler(RunState):
         if self._root is not None:
             GC_SCHEDULER.add(self._root)
         self.schedule_idle_check()
+
+    def note_unrecorded(self, kind: UnrecordedKind, what: str, advice: str = "") -> None:
+        """Note that the run acts outside its journal, and warn of it. Any thread may call this.
+
+        Args:
+            what: What it does, worded to follow "an agent loop". It is saved, so it has no secrets.
+            advice: What the user can do about it, as full sentences.
+        """
+        action = Unrecorded(kind, what)
+        if not self.over and self.journal.note_unrecorded(action):
+            Context().run(_warn_of, action, advice, self.loop)
+            with contextlib.suppress(RuntimeError):  # The loop has closed.
+                Context().run(self.loop.call_soon_threadsafe, self._on_active)
 
     # -- the run's clock -----------------------------------------------------------------------
 
@@ -718,6 +740,24 @@ class Scheduler(RunState):
                 run_now(handle)
 
         self.enqueue(WAKE_UP, number, deliver, handle.cancelled)
+
+
+def _warn_of(action: Unrecorded, advice: str, loop: Any) -> None:
+    warned = _WARNED.setdefault(loop, set())
+    if action in warned or sum(each.kind == action.kind for each in warned) >= MAX_WARNINGS:
+        return
+    warned.add(action)
+    sentences = []
+    if rerun_reason([action]):
+        sentences.append(
+            "After a crash its rollout starts over, but gets its saved replies for equal requests."
+        )
+    if side_effect([action]):
+        sentences.append(
+            "A restore does not undo this, so it happens twice, and the row is marked in "
+            "`repeated_effects_at`."
+        )
+    log.warning("An agent loop %s. %s", action.what, " ".join([*sentences, advice]).rstrip())
 
 
 def _is_cancelled(callback: Any) -> bool:

@@ -27,6 +27,7 @@ from quiesce.participants.rollouts.deltas import (
     with_excerpts,
 )
 from quiesce.participants.rollouts.reply import Reply, call_id, call_number
+from quiesce.participants.rollouts.unrecorded import Unrecorded
 from quiesce.participants.rollouts.url_keys import UrlKeys, converted
 
 T = TypeVar("T")
@@ -316,6 +317,7 @@ class Record(IncrementalHistory[Entry]):
         forks: The branch points, oldest first.
         resumptions: The resumptions, oldest first.
         earlier: For a part, the entries before it, whose replies it may quote.
+        unrecorded: What the rollout did outside the journal.
     """
 
     addresses: tuple[Address, ...] = ()
@@ -325,6 +327,7 @@ class Record(IncrementalHistory[Entry]):
     earlier: tuple[Entry, ...] = field(default=(), eq=False, repr=False)
     kind: Kind = "loop"
     handovers: tuple[Handover, ...] = ()
+    unrecorded: tuple[Unrecorded, ...] = ()
 
     def since(self, before: Self) -> Self | None:
         """Return the part added since `before`, or None if `before` is a different history."""
@@ -346,6 +349,7 @@ class Record(IncrementalHistory[Entry]):
             forks=part.forks,
             resumptions=part.resumptions,
             handovers=self.handovers + part.handovers,
+            unrecorded=part.unrecorded,
         )
 
 
@@ -370,6 +374,7 @@ class Journal:
         self.addresses, self.task, self.forks = record.addresses, record.task, record.forks
         self.resumptions, self.kind = record.resumptions, record.kind
         self.handovers = list(record.handovers)
+        self.unrecorded = list(record.unrecorded)
         self.delivered = 0  # events delivered to this run so far
         # The number of entries before the first model call in flight, and the turns among them.
         # They are cached so that each turn does not scan all earlier ones.
@@ -564,6 +569,14 @@ class Journal:
         self.addresses += (address,)
         self.version = next(_VERSIONS)
 
+    def note_unrecorded(self, action: Unrecorded) -> bool:
+        """Record an action if it is the first of its kind, and return whether it is."""
+        if any(earlier.kind == action.kind for earlier in self.unrecorded):
+            return False
+        self.unrecorded.append(action)
+        self.version = next(_VERSIONS)
+        return True
+
     def note_resumption(self, kind: str) -> None:
         """Record that the rollout resumes at its current turn, and how, such as "restored"."""
         self.resumptions += (Resumption(kind, len(self.committed())),)
@@ -631,10 +644,18 @@ class Journal:
         """Return a copy of the journal, which can share the entries as they are immutable (H4)."""
         entries, events = tuple(self._entries), tuple(self._events)
         return Record(
-            self.beginning, entries, events, dict(self.reads),
-            addresses=self.addresses, task=self.task, forks=self.forks,
-            resumptions=self.resumptions, kind=self.kind, handovers=tuple(self.handovers),
-        )  # fmt: skip
+            self.beginning,
+            entries,
+            events,
+            dict(self.reads),
+            addresses=self.addresses,
+            task=self.task,
+            forks=self.forks,
+            resumptions=self.resumptions,
+            kind=self.kind,
+            handovers=tuple(self.handovers),
+            unrecorded=tuple(self.unrecorded),
+        )
 
     def committed(self) -> list[Entry]:
         """Return the turns, which are the model calls that generated something, in issue order."""

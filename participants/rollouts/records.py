@@ -28,6 +28,7 @@ from quiesce.participants.rollouts.journal import (
     Resumption,
 )
 from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.unrecorded import Unrecorded
 
 VERSION = 3
 # Version 1 did not record the order of replies. Version 2 is version 3 without excerpts.
@@ -59,6 +60,7 @@ def encode_journal(record: Record, *, binary: bool = False) -> dict[str, Any]:
         **({"forks": [tuple(fork) for fork in record.forks]} if record.forks else {}),
         **({"resumptions": list(map(tuple, record.resumptions))} if record.resumptions else {}),
         **({"handovers": list(map(tuple, record.handovers))} if record.handovers else {}),
+        **({"unrecorded": list(map(tuple, record.unrecorded))} if record.unrecorded else {}),
     }
 
 
@@ -154,6 +156,7 @@ def decode_journal(
             # Earlier releases stored no kind. Of their rollouts, only programs have no seed.
             saved.kind or ("loop" if seed else "program"),
             saved.handovers,
+            saved.unrecorded,
         )
     except (msgspec.ValidationError, ValueError) as problem:
         raise ValueError(f"a journal is damaged: {problem}") from None
@@ -277,3 +280,4 @@ class _Journal(Struct, gc=False):
     resumptions: tuple[Resumption, ...] = ()
     kind: Kind | None = None
     handovers: tuple[Handover, ...] = ()
+    unrecorded: tuple[Unrecorded, ...] = ()

@@ -1,0 +1,33 @@
+"""The things that an agent does outside its journal, which decide how its rollout resumes (H26)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, Literal, NamedTuple
+
+UnrecordedKind = Literal["event", "connection", "process", "new_path", "write"]
+EVENT: Final = "event"  # It reacts to something whose order the journal lacks.
+CONNECTION: Final = "connection"
+PROCESS: Final = "process"
+NEW_PATH: Final = "new_path"  # It creates a file or folder outside its own temporary ones.
+WRITE: Final = "write"  # It changes or removes one that exists.
+
+
+class Unrecorded(NamedTuple):
+    """The first action of its kind. `what` describes it, in words that follow "an agent loop"."""
+
+    kind: UnrecordedKind
+    what: str
+
+
+def rerun_reason(actions: Iterable[Unrecorded]) -> str | None:
+    """Return the action because of which a rollout runs again instead of being replayed, if any.
+
+    A replay repeats ids and times, so it would find whatever the saved run had named after them.
+    """
+    return next((action.what for action in actions if action.kind != WRITE), None)
+
+
+def side_effect(actions: Iterable[Unrecorded]) -> str | None:
+    """Return the first action whose effect may outlive a crash and then be repeated, if any."""
+    return next((action.what for action in actions if action.kind != EVENT), None)
