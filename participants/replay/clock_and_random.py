@@ -32,7 +32,12 @@ class ClockAndRandom:
         now: Returns the run's actual monotonic and wall-clock times, in microseconds.
         reads: The clock reads of the saved run, which are reproduced first.
         seeded: The generators that it shares with the run's other threads, if there can be any.
+
+    Attributes:
+        new_ids: In a rerun, what replaces the bytes of `os.urandom`, so that ids do not recur.
     """
+
+    new_ids: Random | None = None
 
     def __init__(
         self,
@@ -129,6 +134,10 @@ class ClockAndRandom:
         if self._random is None:
             self._random = Random(self._seed)
         return self._random
+
+    def urandom(self, size: int) -> bytes:
+        repeated = self.random.randbytes(size)  # A rerun draws these too, so that `random` repeats.
+        return repeated if self.new_ids is None else self.new_ids.randbytes(size)
 
     @property
     def numpy(self) -> Any:

@@ -22,6 +22,7 @@ from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
 from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.journal import Beginning
+from quiesce.participants.rollouts.unrecorded import CONNECTION, PROCESS, UnrecordedKind
 
 log = logger("quiesce.gym.agent")
 MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
@@ -48,19 +49,17 @@ class RunTask(asyncio.Task[Any]):
         return self.number
 
 
-def _unreplayable_io(name: str, what: str) -> Any:
-    """Wrap the event loop's I/O method `name`, so that a rollout that calls it is not saved.
+def _unreplayable_io(name: str, what: str, kind: UnrecordedKind = CONNECTION) -> Any:
+    """Wrap the event loop's I/O method `name`, so that a rollout that calls it is not replayed.
 
     The method still works. `what` is a format string that describes the I/O in the warning.
     """
 
     async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
-        """Mark the calling run as unsaveable, then call the event loop's real I/O method."""
         scheduler = CURRENT.get()
         if scheduler is not None:
-            scheduler.mark_unreplayable(
-                what.format(args[1:3]), "Do that inside a `quiesce.gym.step`."
-            )
+            advice = "Have each rollout set up the state that it uses there, or use a `Tool`."
+            scheduler.mark_unreplayable(what.format(args[1:3]), advice, kind)
         return await getattr(super(RunAwareMixin, self), name)(*args, **kwargs)
 
     return method
@@ -207,8 +206,8 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         "create_datagram_endpoint", "opens a datagram socket of its own"
     )
     sock_connect = _unreplayable_io("sock_connect", "connects a socket of its own to {}")
-    subprocess_exec = _unreplayable_io("subprocess_exec", "starts a process")
-    subprocess_shell = _unreplayable_io("subprocess_shell", "starts a process")
+    subprocess_exec = _unreplayable_io("subprocess_exec", "starts a process", PROCESS)
+    subprocess_shell = _unreplayable_io("subprocess_shell", "starts a process", PROCESS)
 
 
 @functools.cache

@@ -77,6 +77,8 @@ class Timer(asyncio.TimerHandle):
         self._scheduler = scheduler
         self.delay_s = when_s - scheduler.time()
         self.number = scheduler.clock.add(self)
+        if scheduler.clock.on_timer is not None:
+            scheduler.clock.on_timer(self)
 
     def cancel(self) -> None:
         self._scheduler.clock.timers.pop(self.number, None)
@@ -120,6 +122,7 @@ class RunClock(WorkClock):
     def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
         super().__init__(holds, begin.at_us / 1e6)
         self.timers: dict[int, Timer] = {}
+        self.on_timer: Callable[[Timer], None] | None = None  # called in the task that sets one
         self._numbers = itertools.count(1)
         self._loop = loop
         self._wall_offset_us = begin.wall_us - begin.at_us
@@ -174,6 +177,7 @@ class RunClock(WorkClock):
             self.close_call(number, is_delivered=False)
         self.holds.waiters.pop(self, None)
         self._watched = None
+        self.on_timer = None
         self._is_over = True
         self._is_delivering = False
         self._watch = Stopwatch(self.holds.real_s, self.read_s())

@@ -13,6 +13,7 @@ import itertools
 import weakref
 from collections.abc import Callable, Iterator
 from contextvars import Context
+from random import Random
 from typing import Any, Protocol
 
 from attrs import define
@@ -51,6 +52,8 @@ from quiesce.participants.rollouts.journal import (
 )
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.unrecorded import (
+    CONNECTION,
+    EVENT,
     Unrecorded,
     UnrecordedKind,
     rerun_reason,
@@ -93,7 +96,7 @@ class RunState:
 
     Attributes:
         state: The name of the current state in the table `RUN`.
-        unrepeatable: What the run did that cannot be replayed, or None. Such a run is not saved.
+        unrepeatable: What the run did that cannot be replayed, or None.
     """
 
     def __init__(
@@ -161,18 +164,10 @@ class RunState:
         """Drop the callbacks of a run that is over."""
         self._on_active = self._on_rest = ignore
 
-    def mark_unreplayable(self, what: str, advice: str = "") -> None:
-        """Mark the run as unsaveable, because it did something that cannot be replayed.
-
-        Args:
-            what: What it did, worded to follow "an agent loop".
-            advice: What the user can do about it, as full sentences.
-        """
+    def mark_unreplayable(self, what: str) -> None:
+        """Note that the run did `what`, whose order among its events is not recorded."""
         if self.unrepeatable is None and not self.over:
             self.unrepeatable = what
-            self._on_active()
-            effect = "Its rollout is not saved, and starts over after a crash."
-            log.warning("An agent loop %s. %s", what, f"{effect} {advice}".rstrip())
 
 
 # -- delivering events -----------------------------------------------------------------------------
@@ -213,6 +208,7 @@ class Scheduler(RunState):
         on_mismatch: Called with a description when the replay diverges from the saved run.
         sources: Give the run its own replayable clocks and randomness.
         holds: The holds that the run's clock leaves out.
+        salt: For a rerun, a new seed for the random values that must not recur (H26).
     """
 
     superseded = False  # set when a successor run takes over this run's history
@@ -228,11 +224,16 @@ class Scheduler(RunState):
         on_mismatch: Callable[[str], object],
         sources: bool = True,
         holds: HoldTimes | None = None,
+        salt: str = "",
     ) -> None:
         super().__init__(loop, on_active=on_active, on_rest=self._handle_idle)
         self.journal, self._gate = journal, gate
         self._on_idle, self._on_mismatch = on_idle, on_mismatch
         self._own_clock_and_random = sources
+        self._id_salt = salt
+        # A server outlives a crash, and any random value may have named something there.
+        has_connected = any(action.kind == CONNECTION for action in journal.unrecorded)
+        self._seed_salt = salt if has_connected else ""
         self.seeded = SeededGenerators(journal) if sources else None
         self.transport: Any = None  # the run's transport, also used by the loop's own clients
         self.replayed = asyncio.Event()
@@ -263,6 +264,13 @@ class Scheduler(RunState):
         if self._root is not None:
             GC_SCHEDULER.add(self._root)
         self.schedule_idle_check()
+
+    def mark_unreplayable(self, what: str, advice: str = "", kind: UnrecordedKind = EVENT) -> None:
+        """Note an action outside the journal whose order among the run's events is unknown."""
+        self.note_unrecorded(kind, what, advice)
+        if self.unrepeatable is None and not self.over:
+            super().mark_unreplayable(what)
+            self.journal.note_unrecorded(Unrecorded(EVENT, what))
 
     def note_unrecorded(self, kind: UnrecordedKind, what: str, advice: str = "") -> None:
         """Note that the run acts outside its journal, and warn of it. Any thread may call this.
@@ -297,7 +305,9 @@ class Scheduler(RunState):
         """Create and register the clock and randomness of the main thread or of a named job."""
         reads = Reads() if self._unordered else self.journal.reads.get(name, Reads())
         sources = ClockAndRandom(self.journal.beginning, name, self.clock.now, reads, self.seeded)
-        sources.seed(self.journal.seed)
+        sources.seed(self.journal.seed + self._seed_salt)
+        if self._id_salt:
+            sources.new_ids = Random(f"{self._id_salt}:{name}")
         self._clocks_and_random[name] = sources
         return sources
 
@@ -363,7 +373,7 @@ class Scheduler(RunState):
                 self.clock.skip_delays_of_peers()
             timer = self.clock.timers.get(number) if kind == TIMER else None
             event = Event(
-                kind, number, self.journal.issued, *self.clock.stamp(timer, self._main.at_us)
+                kind, number, self.journal.reached, *self.clock.stamp(timer, self._main.at_us)
             )
             self.journal.record_event(event)
             self._deliver(pending_event, event)
@@ -597,7 +607,7 @@ class Scheduler(RunState):
         if event is not None:
             self._main.set(event.at_us, event.wall_us)
         for sources in list(self._clocks_and_random.values()) if self.journal.forks else ():
-            sources.seed(self.journal.seed)
+            sources.seed(self.journal.seed + self._seed_salt)
         self.fire(STIR)
         self._on_active()
         before = CURRENT.set(self)  # callbacks scheduled by the delivery belong to the run
@@ -731,7 +741,9 @@ class Scheduler(RunState):
             number = PEER
         elif number is None:
             number = PEER
-            self.mark_unreplayable(f"receives a callback from outside its run: {callback!r}")
+            self.mark_unreplayable(
+                "receives a callback from outside its run, such as a library's background task"
+            )
 
         def deliver() -> None:
             if self.over:  # another task is ending the run, and a task cannot run inside another

@@ -28,9 +28,9 @@ from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import JOB, STARTING_JOB, THIS_THREAD
 from quiesce.participants.rollouts.journal import JOB_EVENT, Journal
 from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.saved_calls import FUTURE
 
 JOB_PREFIX, CHILD_SEPARATOR = "job ", " > "  # a job's name is like "job parent 1 > child 2"
-FUTURE = "concurrent.futures.Future"  # names the job, and the step, of a future that a run awaits
 _NO_FALL_THROUGH = (
     "JUMP_FORWARD",
     "JUMP_BACKWARD",
@@ -85,7 +85,7 @@ class JobScheduler(Protocol):
         """Mark the run as active, so that it checks again whether it is idle."""
 
     def mark_unreplayable(self, what: str) -> None:
-        """Mark the run as unsaveable, because it did `what`, which cannot be replayed."""
+        """Note that the run did `what`, which cannot be replayed."""
 
     def new_clock_and_random(self, name: str) -> ClockAndRandom:
         """Create the replayable clock and random generators of the named job."""
@@ -260,7 +260,7 @@ class ThreadJobs:
         return handle
 
     def _enqueue_callback(self, job: ThreadJob | None, handle: asyncio.Handle) -> None:
-        """Queue a thread's callback as an event. An unknown thread makes the run unsaveable."""
+        """Queue a thread's callback as an event. An unknown thread prevents a replay."""
         if job is None:
             self._run.mark_unreplayable(
                 "receives a callback from a thread that its run did not start"

@@ -89,7 +89,8 @@ class Entry:
             is stored for reading; replay compares `digest` instead.
         times_ms: When the call began and, if it has, when it ended, on the rollout's clock. It is
             empty for an agent server's loops, whose events have the times, unless the reply was
-            recorded before its time had come (H6).
+            recorded before its time had come (H6), or the rollout has run again since.
+        unused: The rollout ran again without repeating the call, which therefore does not count.
     """
 
     number: int
@@ -107,6 +108,7 @@ class Entry:
     asked: str = ""
     request: RequestPatch = ()
     times_ms: tuple[int, ...] = ()
+    unused: bool = False
 
     @property
     def committed(self) -> bool:
@@ -133,6 +135,11 @@ class Entry:
     def is_kind(self, *kind: str) -> bool:
         """Return whether the entry has this server, method, route and digest."""
         return kind == (self.server, self.method, self.route, self.digest)
+
+
+def as_unused(entry: Entry) -> Entry:
+    """Return a call as one that does not count. It stays because later calls may quote it."""
+    return evolve(entry, unused=True, abandoned=True, no_turn=True, row=None, revision=None)
 
 
 @frozen
@@ -380,9 +387,9 @@ class Journal:
         # They are cached so that each turn does not scan all earlier ones.
         self._scanned, self._before = 0, list[Entry]()
         self.replayed_turns = 0
-        self.revisions: dict[str, int] = {
-            entry.server: entry.revision for entry in self._entries if entry.revision is not None
-        }
+        self.revisions = _last_revisions(self._entries)
+        self._order: dict[int, int] | None = None  # in a rerun, each call's position, by number
+        self._furthest = 0
         self.unreplayed = len(self._entries)  # entries from the first that is yet to be reissued
         self._early = set[int]()  # those among them that were issued out of order
         last = next((entry.call for entry in reversed(self._entries) if entry.call), "call-0")
@@ -396,6 +403,17 @@ class Journal:
     def issued(self) -> int:
         """The number of calls that this run has made, up to the first that it has yet to repeat."""
         return len(self._entries) - self.unreplayed
+
+    @property
+    def reached(self) -> int:
+        """How far the run's calls have come. Only in a rerun is that less than `issued`."""
+        return self.issued if self._order is None else self._furthest
+
+    def begin_rerun(self) -> list[Entry]:
+        """Allow new calls at once, and return the saved ones, which may recur in any order."""
+        self.unreplayed = 0
+        self._order = {}
+        return [entry for entry in self._entries if not entry.unused]
 
     def unclaimed(self) -> list[Entry]:
         """Return the saved calls that this run has yet to repeat."""
@@ -414,7 +432,7 @@ class Journal:
     ) -> Entry:
         """Return the entry for the loop's next call, which is a saved one while any are left.
 
-        An unordered replay passes the `number` that it has chosen for the call.
+        An unordered replay or a rerun passes the `number` that it has chosen for the call.
 
         Raises:
             ReplayMismatch: The call differs from the next saved one, or comes before an event that
@@ -431,6 +449,9 @@ class Journal:
                 f"received {event.kind} {event.number}. The saved run received that after "
                 f"{event.issued} calls"
             )
+        if self._order is not None:
+            self._order[number] = len(self._order)
+            self._furthest = max(self._furthest, number)
         if number <= len(self._entries):
             return self._claim(self.entry(number), server, method, route, digest)
         if self.unreplayed:
@@ -559,6 +580,13 @@ class Journal:
         self._put(evolve(self.entry(entry.number), no_turn=True, row=None))
         self._before = [turn for turn in self._before if turn.number != entry.number]
 
+    def discard(self, entry: Entry) -> None:
+        """Mark a saved call as unused. Its session then has to go back to the call before it."""
+        self.discard_turn(entry)
+        self._put(as_unused(self.entry(entry.number)))
+        if entry.revision is not None:
+            self.revisions = _last_revisions(self._entries)
+
     def note_times(self, entry: Entry, *times_s: float) -> None:
         """Record when a call began and ended, given on the run's monotonic clock."""
         times_ms = tuple(round(at_s * 1e3 - self.beginning.at_us / 1e3) for at_s in times_s)
@@ -577,9 +605,9 @@ class Journal:
         self.version = next(_VERSIONS)
         return True
 
-    def note_resumption(self, kind: str) -> None:
-        """Record that the rollout resumes at its current turn, and how, such as "restored"."""
-        self.resumptions += (Resumption(kind, len(self.committed())),)
+    def note_resumption(self, kind: str, turns: int | None = None) -> None:
+        """Record how the rollout resumes, such as "restored". By default it has all its turns."""
+        self.resumptions += (Resumption(kind, len(self.committed()) if turns is None else turns),)
         self.version = next(_VERSIONS)
 
     def note_going_back(self, original: Journal) -> None:
@@ -669,7 +697,10 @@ class Journal:
 
     def rows(self) -> tuple[str, ...]:
         """Return the data plane key under which each turn's tokens are stored."""
-        return tuple([entry.row for entry in self.committed() if entry.row is not None])
+        turns = self.committed()
+        if order := self._order:
+            turns.sort(key=lambda entry: order.get(entry.number, len(order)))
+        return tuple([entry.row for entry in turns if entry.row is not None])
 
     def last_call(self) -> Entry | None:
         """Return the last finished model call, if any, unless a fork's parent made it."""
@@ -705,6 +736,10 @@ class Journal:
         return self._before, [e for e in self._entries[self._scanned :] if e.committed]
 
 
+def _last_revisions(entries: Iterable[Entry]) -> dict[str, int]:
+    return {entry.server: entry.revision for entry in entries if entry.revision is not None}
+
+
 def _replies_of(entries: Iterable[Entry]) -> Iterator[tuple[int, Reply]]:
     """Yield (call number, reply) for each entry that received a reply."""
     return ((entry.number, entry.outcome) for entry in entries if isinstance(entry.outcome, Reply))
@@ -734,7 +769,7 @@ def truncated(record: Record, issued: int, delivered: int) -> Record:
             name: Reads(seen.looks, tuple(tick for tick in seen.ticks if tick[1] <= at_us))
             for name, seen in reads.items()
         }
-    entries = (evolve(e, abandoned=False) if e.abandoned else e for e in record.entries[:issued])
+    entries = (evolve(e, abandoned=e.unused) if e.abandoned else e for e in record.entries[:issued])
     turns = sum(entry.committed or entry.supplied for entry in record.entries[:issued])
     forks = tuple(fork._replace(turns=min(fork.turns, turns)) for fork in record.forks)
     committed = sum(entry.committed for entry in record.entries[:issued])

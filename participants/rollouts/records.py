@@ -75,7 +75,7 @@ def _entry_record(entry: Entry, entries: Sequence[Entry], binary: bool) -> dict[
         "route": entry.route,
         "digest": entry.digest,
     }
-    for name in ("call", "attempt_index", "abandoned", "no_turn", "asked", "times_ms"):
+    for name in ("call", "attempt_index", "abandoned", "no_turn", "asked", "times_ms", "unused"):
         if value := getattr(entry, name):
             record[name] = value
     if entry.row is not None:
@@ -249,6 +249,7 @@ class _Entry(Struct, gc=False):
     asked: str = ""
     request: tuple[int | str | _Range, ...] = ()
     times_ms: tuple[int, ...] = ()
+    unused: bool = False
 
     def build(self, number: int, outcomes: _Outcomes) -> Entry:
         """Build the `Entry` of call `number`.
@@ -261,10 +262,23 @@ class _Entry(Struct, gc=False):
             outcomes.excerpt(*item) if isinstance(item, tuple) else item for item in self.request
         ]
         return Entry(
-            number, self.server, self.method, route, self.digest, self.call, outcomes.get(number),
-            self.attempt_index, self.row, self.revision, self.abandoned, self.no_turn, self.asked,
-            tuple(request), self.times_ms,
-        )  # fmt: skip
+            number,
+            self.server,
+            self.method,
+            route,
+            self.digest,
+            self.call,
+            outcomes.get(number),
+            self.attempt_index,
+            self.row,
+            self.revision,
+            self.abandoned,
+            self.no_turn,
+            self.asked,
+            tuple(request),
+            self.times_ms,
+            self.unused,
+        )
 
 
 class _Journal(Struct, gc=False):

@@ -7,6 +7,7 @@ from typing import Literal
 from attrs import evolve, field, frozen
 
 from quiesce.participants.rollouts.journal import Journal, Record, truncated
+from quiesce.participants.rollouts.unrecorded import EVENT, rerun_reason, side_effect
 
 MAX_GO_BACKS = 3  # a loop whose replay keeps diverging starts over
 
@@ -25,6 +26,8 @@ class ResumePlan:
         go_backs_left: How often a replay that diverges may continue from its last matching call.
             At 0, the rollout starts over instead.
         is_fork: The journal comes from another rollout, so the run cannot start over.
+        way: "replay" to repeat the journal's events in order. "rerun" to run live and reuse the
+            saved replies (H26). "rerun_with_steps" to execute the recorded steps again as well.
     """
 
     cause: Literal["", "restored", "recovered", "forked"] = ""
@@ -33,6 +36,7 @@ class ResumePlan:
     stale_sessions: frozenset[str] = frozenset()
     go_backs_left: int = 0
     is_fork: bool = False
+    way: Literal["replay", "rerun", "rerun_with_steps"] = "replay"
 
     @classmethod
     def of_fork(cls, journal: Record, go_backs_left: int) -> ResumePlan:
@@ -44,6 +48,28 @@ class ResumePlan:
             cause="forked", journal=journal, sessions="rebuild_first", is_fork=True,
             stale_sessions=frozenset(_revisions(Journal(journal))), go_backs_left=go_backs_left,
         )  # fmt: skip
+
+    def with_way(self) -> ResumePlan:
+        """Return the plan with the way to resume that its journal needs."""
+        actions = self.journal.unrecorded if self.journal else ()
+        lacks_order = any(action.kind == EVENT for action in actions)
+        if self.sessions == "rebuild_first":  # Only a replay can rebuild sessions in advance.
+            must_rerun = lacks_order and not self.stale_sessions
+        else:
+            must_rerun = self.way == "replay" and rerun_reason(actions) is not None
+        if not must_rerun:
+            return self
+        # A step may have set up the process or the server that the loop converses with.
+        needs_steps = lacks_order and side_effect(actions) and not self.is_fork
+        return evolve(
+            self, way="rerun_with_steps" if needs_steps else "rerun", sessions="rebuild_on_demand"
+        )
+
+    def running_again(self, diverged: Journal) -> ResumePlan:
+        """Return the plan for starting over with the replies of a run that has diverged."""
+        return evolve(
+            self, journal=diverged.record(), way="rerun_with_steps", sessions="rebuild_on_demand"
+        )
 
     def going_back(self, diverged: Journal) -> ResumePlan:
         """Return the plan for retrying a failed replay, up to the last point that matched.

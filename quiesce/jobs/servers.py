@@ -418,7 +418,9 @@ class _Agent:
         agent_server = (
             ProgramServer(name, **common, **program_options(self.agent, context.root))
             if isinstance(self.agent, CommandAgent)
-            else AgentServer(name, loop_of(self.agent, self.timeout_s), **common)
+            else AgentServer(
+                name, loop_of(self.agent, self.timeout_s), **{"keep_replies": True} | common
+            )
         )
         agent_server.trust_addresses()
         return agent_server.app

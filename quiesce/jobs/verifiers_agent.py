@@ -19,7 +19,6 @@ from starlette.responses import Response
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.protocol import ends
 from quiesce.participants.gym.servers.agent.external import (
-    UNSEEN_TURN,
     EpisodeRequest,
     ExternalEpisode,
 )
@@ -33,6 +32,7 @@ _FORWARDED_HEADERS = ("content-type", "anthropic-version", "anthropic-beta", "op
 _INFRASTRUCTURE_ERRORS = ("SandboxError", "InterceptionError", "TunnelError")
 # verifiers accepts a trace that stopped so, although its reward is missing or incomplete.
 _INFRASTRUCTURE_TIMEOUTS = ("setup_timeout", "finalize_timeout", "scoring_timeout")
+UNSEEN_TURN = "the episode stopped waiting for a model reply that had already become a turn"
 MAX_PAUSED_SHARE = 0.05  # of an episode's time; beyond it, a timeout is not the agent's fault
 
 
@@ -40,7 +40,7 @@ class VerifiersAgent:
     """An agent that plays an unmodified `verifiers.v1` environment, one episode for each rollout.
 
     After a crash, an episode runs again from its start and gets the saved model replies. If it then
-    sends a different request, its rollout starts over.
+    sends a different request, it continues live from there.
 
     Args:
         env: The environment's configuration, as in the `[env]` table of `vf-eval`, or just the id
@@ -162,7 +162,7 @@ class VerifiersAgent:
 
 
 async def _first_model(episode: ExternalEpisode) -> str:
-    request = EpisodeRequest(0, "GET", "/v1/models", {}, b"", is_turn=False)
+    request = EpisodeRequest("GET", "/v1/models", {}, b"", is_turn=False)
     reply = await episode.call_model(request)
     try:
         return str(json.loads(reply.body)["data"][0]["id"])
@@ -215,14 +215,13 @@ class _Player:
     turns: Counter[str] = field(factory=Counter)  # by trace id
 
     async def respond(self, request: Request, route: str) -> Response:
-        ids, trace_id = [trace.id for trace in self.traces], request.headers.get("x-session-id", "")
-        caller = ids.index(trace_id) + 1 if trace_id in ids else 0  # 0 lists models, counts tokens
-        is_turn = bool(caller and self.traces[caller - 1].agent.trainable)
+        trace_id = request.headers.get("x-session-id", "")
+        is_turn = any(trace.id == trace_id and trace.agent.trainable for trace in self.traces)
         headers = {name: text for name in _FORWARDED_HEADERS if (text := request.headers.get(name))}
         if is_turn:
             self.trained.add(trace_id)
             headers["x-session-id"] = trace_id  # routers keep a trace on one replica by it
-        call = EpisodeRequest(caller, request.method, route, headers, await request.body(), is_turn)
+        call = EpisodeRequest(request.method, route, headers, await request.body(), is_turn)
         calling = asyncio.create_task(self.episode.call_model(call))
         disconnect = asyncio.ensure_future(request.receive())
         try:

@@ -285,7 +285,7 @@ def _urandom(real: Any) -> Any:
 
     def urandom(size: int, /) -> Any:
         sources = _entropy_sources()
-        return real(size) if sources is None else sources.random.randbytes(size)
+        return real(size) if sources is None else sources.urandom(size)
 
     return urandom
 

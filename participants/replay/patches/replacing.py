@@ -11,7 +11,8 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-from quiesce.participants.replay.scheduler import RunState
+from quiesce.participants.replay.scheduler import Scheduler
+from quiesce.participants.rollouts.unrecorded import CONNECTION
 
 Wrap = Callable[[Any], Any]  # takes the real function and returns its replacement
 _UNPATCHED_PACKAGES = (sys.stdlib_module_names - {"__main__"}) | {__name__.partition(".")[0]}
@@ -61,20 +62,21 @@ def host_and_port(host: str, port: int | None) -> str:
     return host if port is None else f"{host}:{port}"
 
 
-def report_unknown_address(run: RunState, scheme: str, host: str, port: int | None) -> None:
-    """Mark the run as unsaveable because it called an address that is not a configured server.
+def report_unknown_address(run: Scheduler, scheme: str, host: str, port: int | None) -> None:
+    """Mark the run as unreplayable because it called an address that is not a configured server.
 
     The warning names only the host and port, because the rest of a URL may hold a key or a prompt.
     """
     address = host_and_port(host, port or _DEFAULT_PORTS.get(scheme))
     run.mark_unreplayable(
-        f"calls {address}, which is not a server of this job", USE_A_KNOWN_ADDRESS
+        f"calls {address}, which is not a server of this job", USE_A_KNOWN_ADDRESS, CONNECTION
     )
 
 
-def report_websocket(run: RunState, host: str, port: int | None) -> None:
-    """Mark the run as unsaveable because it opens a WebSocket that is not recorded (W71)."""
+def report_websocket(run: Scheduler, host: str, port: int | None) -> None:
+    """Mark the run as unreplayable because it opens a WebSocket that is not recorded (W71)."""
     run.mark_unreplayable(
         f"opens a WebSocket to {host_and_port(host, port)} that cannot be recorded",
         'Connect with the asyncio client of `websockets`, to a tool whose mode is "replay".',
+        CONNECTION,
     )

@@ -1,4 +1,4 @@
-"""Detects network connections that bypass the journal, and marks their run as unsaveable.
+"""Detects network connections that bypass the journal, and marks their run as unreplayable.
 
 Examples are `requests` in a thread, a pooled connection that another run opened, and a database
 driver. The connections still work. A recorded step runs outside its run, so it is not checked.
@@ -12,6 +12,7 @@ from typing import Any
 
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.patches.replacing import host_and_port, replace
+from quiesce.participants.rollouts.unrecorded import CONNECTION
 
 # not AF_UNIX, which the event loop uses to wake itself
 _NETWORKS = (socket.AF_INET, socket.AF_INET6)
@@ -29,14 +30,16 @@ def install() -> None:
 
 
 def _detect_network_use(real: Any) -> Any:
-    """Wrap a socket method so that a run that uses it on the network is marked as unsaveable."""
+    """Wrap a socket method so that a run that uses it on the network is marked as unreplayable."""
 
     def method(self: socket.socket, *args: Any) -> Any:
-        """Mark the calling run as unsaveable if this is an IP socket, then call `real`."""
+        """Mark the calling run as unreplayable if this is an IP socket, then call `real`."""
         scheduler = CURRENT.get()
         if scheduler is not None and self.family in _NETWORKS:
             peer = _peer(self, args)
-            scheduler.mark_unreplayable(f"uses a connection of its own to {peer}", _ADVICE)
+            scheduler.mark_unreplayable(
+                f"uses a connection of its own to {peer}", _ADVICE, CONNECTION
+            )
         return real(self, *args)
 
     return method

@@ -42,7 +42,7 @@ class DryScheduler(Scheduler):
     on_overdue: Callable[[str], None]
     overdue, superseded = False, True
 
-    def mark_unreplayable(self, what: str, advice: str = "") -> None:  # noqa: ARG002
+    def mark_unreplayable(self, what: str, advice: str = "", kind: str = "") -> None:  # noqa: ARG002
         """Report an action that cannot be replayed, and stop the loop before it takes effect."""
         self.on_unrepeatable(what)
         if CURRENT.get() is self:

@@ -52,6 +52,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
 )
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay.event_loop import yielding_chunks
+from quiesce.participants.replay.fast_forward import FastForward
 from quiesce.participants.replay.work_time import EPSILON_S, POLL_S, OpenCall
 from quiesce.participants.rollouts.journal import REPLY, Entry, Failure
 from quiesce.participants.rollouts.model_apis import sse
@@ -157,6 +158,7 @@ class OutgoingCalls(CallSender):
     def __init__(self, run: LoopRun, gate: GateView, router: ServiceRouter) -> None:
         super().__init__(run, gate, router)
         self._clock = run.scheduler.clock
+        self.fast_forward = None if run.saved_calls is None else FastForward(run.scheduler)
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._sent: set[int] = set()  # steps and resource server calls that may have had an effect
         self._stateless: set[int] = set()  # calls in flight to stateless servers
@@ -219,19 +221,28 @@ class OutgoingCalls(CallSender):
         task.add_done_callback(lambda _: self._tasks.pop(entry.number), context=Context())
 
     def is_postponed(self, entry: Entry) -> bool:
-        """Return whether the saved run had this call's reply, but its time had not yet come."""
-        if not entry.times_ms or entry.abandoned or not isinstance(entry.outcome, Reply):
+        """Return whether the saved run had this call's reply, but its time had not yet come.
+
+        In a rerun, that applies to every saved outcome.
+        """
+        if self.fast_forward is not None:
+            return entry.outcome is not None
+        if len(entry.times_ms) < 2 or entry.abandoned or not isinstance(entry.outcome, Reply):
             return False
         events = self._run.journal.record().events
         return all(event.key != (REPLY, entry.number) for event in events)
 
     def begin_postponed(self, entry: Entry) -> None:
         """Queue a postponed reply for the loop when its time has come."""
+        pass_time = self.fast_forward and self.fast_forward.begin(entry)
 
         async def wait() -> Outcome:
             assert entry.outcome is not None
-            began_ms, ended_ms = entry.times_ms
-            self._clock.call(entry.number).finish((ended_ms - began_ms) / 1000)
+            if pass_time:
+                await pass_time()
+            else:
+                began_ms, ended_ms = entry.times_ms
+                self._clock.call(entry.number).finish((ended_ms - began_ms) / 1000)
             await self._until_due(entry)
             return entry.outcome
 

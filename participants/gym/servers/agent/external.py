@@ -1,44 +1,36 @@
 """Runs an episode that quiesce cannot replay, such as one with its own processes, in a loop (W73).
 
-The episode runs outside its run, and the loop makes its model calls for it. After a restore, the
-episode runs again from its start and gets the saved replies, but only for the same requests. Its
-result therefore always comes from an execution that had exactly the rollout's conversation.
-
-The loop learns what the episode does through a recorded step that returns at once. In between it
-waits for a wake-up, so no save waits for the episode's tools.
+The episode runs outside its run, on real clocks, and makes its model calls through the run's
+transport. After a restore it runs again, like any loop with I/O of its own (H26).
 """
 
 from __future__ import annotations
 
 import asyncio
-import copy
 import hashlib
-import itertools
-from collections import deque
+import json
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
 from typing import Any
 
 import httpx
-from attrs import define, field, frozen
+from attrs import evolve, frozen
 
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import ends
 from quiesce.participants.gym.servers.runs.outages import describe_failure, is_unsupported
 from quiesce.participants.replay.context import current_run
-from quiesce.participants.replay.scheduler import Scheduler, ignore
-from quiesce.participants.replay.steps import step
-from quiesce.participants.rollouts.deltas import Patcher
+from quiesce.participants.replay.scheduler import Scheduler
+from quiesce.participants.rollouts.journal import STEP, Entry, Record, as_unused
 from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.saved_calls import UNTRAINED_CALL
+from quiesce.participants.rollouts.unrecorded import EVENT, PROCESS, Unrecorded
 
-NEVER_S = 1e8
-_STEP_NAME = "episode.event"  # journals store it, so it must not change when this code moves
+_WHAT = "plays an episode that has its own processes"
+_ACTIONS = Unrecorded(PROCESS, _WHAT), Unrecorded(EVENT, _WHAT)
+_RELEASED_STEP = "episode.event"  # under which release 0.2.0 recorded all that an episode did
 # The event loop holds tasks weakly, and a cancelled episode still has to clean up.
 _TASKS: set[asyncio.Task[None]] = set()
-_DIVERGED = (
-    "its episode did not repeat the saved model calls when it ran again. Seed the environment from "
-    "its task, and keep times and temporary paths out of its observations"
-)
-UNSEEN_TURN = "the episode stopped waiting for a model reply that had already become a turn"
 
 
 @frozen
@@ -46,34 +38,14 @@ class EpisodeRequest:
     """An episode's request to the model server.
 
     Attributes:
-        caller: Tells apart the agents of an episode, whose requests may arrive in any order.
         is_turn: Whether it is part of the training sample. Otherwise only its reply is recorded.
     """
 
-    caller: int
     method: str
     route: str
     headers: Mapping[str, str]
     body: bytes
     is_turn: bool
-
-
-@define(eq=False)
-class _EpisodeCall:
-    caller: int
-    digest: str
-    number: int = 0  # of its event, once the loop has taken that
-    reply: Reply | None = None
-    answered: asyncio.Event = field(factory=asyncio.Event)
-
-    def answer(self, reply: Reply) -> None:
-        self.reply = reply
-        self.answered.set()
-
-    async def wait(self) -> Reply:
-        await self.answered.wait()
-        assert self.reply is not None
-        return self.reply
 
 
 class ExternalEpisode:
@@ -90,165 +62,75 @@ class ExternalEpisode:
                 "This agent was called outside a rollout. Run it in a Job, with `quiesce run` or "
                 "in an AgentServer."
             )
-        self._work, self._transport = work, self._run.transport
-        self._task: asyncio.Task[None] | None = None
-        self._events = deque[tuple[dict[str, Any], _EpisodeCall | None]]()
-        self._has_events = asyncio.Event()
-        self._live_call: _EpisodeCall | None = None  # of the last event, unless that was replayed
-        self._saved: list[_EpisodeCall] = []  # the calls that the episode has yet to repeat
-        self._bodies = Patcher()
+        self._work = work
+        self._transport = self._run.transport
+        self._end: asyncio.Future[Any] = self._run.loop.create_future()
 
-    # -- in the episode --------------------------------------------------------------------------
-
-    def clocks_s(self) -> tuple[float, float]:
-        """Return the real time, and the rollout's own time, which stops during pauses."""
-        return self._run.loop.real_time(), self._run.clock.peek_s()
-
-    async def call_model(self, request: EpisodeRequest) -> Reply:
-        """Return the saved reply to this request, or else the model's."""
-        digest = hashlib.sha256(request.route.encode() + b"\n" + request.body).hexdigest()
-        call = _EpisodeCall(request.caller, digest)
-        event: dict[str, Any] = {"caller": request.caller, "digest": digest}
-        expected = [saved for saved in self._saved if saved.caller == request.caller]
-        if same := next((saved for saved in expected if saved.digest == digest), None):
-            self._saved.remove(same)
-            return await self._wait_for(same)
-        if expected:
-            self._transport.start_over(_DIVERGED)
-            return Reply(httpx.codes.GONE, (), b"")
-        if request.is_turn:
-            event |= {"route": request.route, "headers": request.headers}
-            event["body"] = request.body.decode()
-        else:
-            arguments = request.method, request.route, request.headers, request.body
-            reply = await self._send(*arguments, record=False)
-            if (failure := describe_failure(reply, model=True)) and not is_unsupported(reply):
-                event = {"outage": [ends.MODEL_SERVER, f"an untrained call failed ({failure})"]}
-            else:
-                event["reply"] = reply.status, reply.headers, reply.body.decode(errors="replace")
-        self._emit(event, call)
-        return await self._wait_for(call)
-
-    async def _wait_for(self, call: _EpisodeCall) -> Reply:
+    async def result(self) -> Any:
+        """Play the episode, and return its result. The loop calls this."""
+        for action in _ACTIONS:  # This prevents the warning, which would have no remedy.
+            self._run.journal.note_unrecorded(action)
+        self._run.mark_unreplayable(_WHAT)
+        task = self._run.loop.create_task(self._play(), context=Context())
+        _TASKS.add(task)
+        task.add_done_callback(_TASKS.discard, context=Context())
         try:
-            return await call.wait()
-        except asyncio.CancelledError:
-            self._emit({"abandoned": None}, call)
-            raise
+            return await self._end
+        finally:
+            task.cancel()
 
     async def _play(self) -> None:
         try:
-            event = {"result": await self._work(self)}
+            result = await self._work(self)
         except ends.Outage as outage:
-            event = {"outage": [outage.cause, outage.detail]}
+            self._fail(outage)
         except (Exception, SystemExit, asyncio.CancelledError) as error:  # noqa: BLE001  user code
-            event = {"error": f"{type(error).__name__}: {error}"}
-        if self._saved and "outage" not in event and not self._run.over:
-            self._transport.start_over(_DIVERGED)
+            self._fail(RuntimeError(f"The episode failed with {type(error).__name__}: {error}"))
         else:
-            self._emit(event, None)
+            if not self._end.done():
+                self._end.set_result(result)
 
-    def _emit(self, event: dict[str, Any], call: _EpisodeCall | None) -> None:
-        self._events.append((event, call))
-        self._has_events.set()
+    def _fail(self, error: Exception) -> None:
+        if not self._end.done():
+            self._end.set_exception(error)
 
-    def _take_event(self, number: int) -> dict[str, Any]:
-        """Return the episode's next event. A replay never calls this."""
-        event, self._live_call = self._events.popleft()
-        if not self._events:
-            self._has_events.clear()
-        if "abandoned" in event and self._live_call is not None:
-            event["abandoned"] = self._live_call.number
-        if "body" in event:
-            event["body"] = copy.deepcopy(self._bodies).patch(number, event["body"])
-        return event
+    def clocks_s(self) -> tuple[float, float]:
+        """Return the real time, and the time of this run, which stops during pauses."""
+        fast_forward = self._transport.calls.fast_forward
+        skipped_s = 0.0 if fast_forward is None else fast_forward.skipped_s
+        return self._run.loop.real_time(), self._run.clock.peek_s() - skipped_s
 
-    def _spawn(self, work: Any) -> asyncio.Task[None]:
-        task: asyncio.Task[None] = self._run.loop.create_task(work, context=Context())
-        _TASKS.add(task)
-        task.add_done_callback(_TASKS.discard, context=Context())
-        return task
-
-    # -- in the loop -----------------------------------------------------------------------------
-
-    async def result(self) -> Any:
-        """Make the episode's model calls until it ends, and return its result."""
-        turns: dict[int, asyncio.Task[bool]] = {}
-        # Journals identify timers by their numbers, and saved ones have counted this timer.
-        timer = self._run.loop.call_later(NEVER_S, ignore)
+    async def call_model(self, request: EpisodeRequest) -> Reply:
+        """Return the saved reply to this request, or else the model's."""
+        gone = Reply(httpx.codes.GONE, (), b"")
+        if self._end.done():
+            return gone
+        if request.is_turn:
+            return await self._send(request)
+        digest = hashlib.sha256(request.route.encode() + b"\n" + request.body).hexdigest()
         try:
-            for number in itertools.count(1):
-                event = await self._next_event(number)
-                if "abandoned" in event:
-                    if turn := turns.pop(event["abandoned"], None):
-                        await self._abandon(turn)
-                    continue
-                if "digest" not in event:
-                    break
-                if (call := self._live_call) is None:
-                    self._saved.append(call := _EpisodeCall(event["caller"], event["digest"]))
-                call.number = number
-                if "reply" in event:
-                    status, headers, text = event["reply"]
-                    call.answer(Reply(status, tuple(map(tuple, headers)), text.encode()))
-                else:
-                    body = self._bodies.text(number, tuple(event["body"])).encode()
-                    turns[number] = asyncio.create_task(self._take_turn(call, event, body))
-            for turn in [turn for turn in turns.values() if not turn.done()]:
-                await self._abandon(turn)
-        finally:
-            timer.cancel()
-            for task in filter(None, (*turns.values(), self._task)):
-                task.cancel()
-        if "outage" in event:
-            raise ends.Outage(*event["outage"])
-        if "error" in event:
-            raise RuntimeError(f"The episode failed with {event['error']}")
-        return event["result"]
+            outcome = await self._transport.recorded(
+                UNTRAINED_CALL, digest, lambda: self._send_untrained(request)
+            )
+        except (ends.Outage, Refused) as error:
+            self._fail(error)
+            return gone
+        status, headers, text = json.loads(outcome.body)["reply"]
+        return Reply(status, tuple(map(tuple, headers)), text.encode())
 
-    async def _abandon(self, turn: asyncio.Task[bool]) -> None:
-        """Cancel a call whose reply the episode will never see. Raise Outage if it is too late."""
-        turn.cancel()
-        await asyncio.wait([turn])
-        if not turn.cancelled() and turn.result():
-            raise ends.Outage(ends.SANDBOX, UNSEEN_TURN)
+    async def _send_untrained(self, request: EpisodeRequest) -> Reply:
+        """Return the model's reply as the result of a step. Raises Outage."""
+        reply = await self._send(request)
+        if (failure := describe_failure(reply, model=True)) and not is_unsupported(reply):
+            raise ends.Outage(ends.MODEL_SERVER, f"an untrained call failed ({failure})")
+        fields = reply.status, reply.headers, reply.body.decode(errors="replace")
+        return Reply(200, (), json.dumps({"reply": fields}).encode())
 
-    async def _next_event(self, number: int) -> dict[str, Any]:
-        def take(number: int) -> dict[str, Any]:
-            return self._take_event(number)
-
-        take.__module__, take.__qualname__ = _STEP_NAME.split(".")
-        woken = self._run.loop.create_future()
-        waking = self._spawn(self._wake(woken))
-        try:
-            await woken
-        finally:
-            waking.cancel()
-        return step(take)(number)
-
-    async def _wake(self, woken: asyncio.Future[None]) -> None:
-        """Wake the loop when the journal or else the episode has another event."""
-        journal = self._run.journal
-        saved = (journal.entry(journal.issued + 1 + at) for at in range(journal.unreplayed))
-        if not any(entry.route == _STEP_NAME for entry in saved):
-            await self._run.replayed.wait()
-            self._task = self._task or self._spawn(self._play())
-            await self._has_events.wait()
-        if not woken.done():
-            woken.set_result(None)
-
-    async def _take_turn(self, call: _EpisodeCall, event: dict[str, Any], body: bytes) -> bool:
-        """Answer the call with the model's reply, and return whether that is a success."""
-        reply = await self._send("POST", event["route"], event["headers"], body, record=True)
-        call.answer(reply)
-        return reply.good
-
-    async def _send(
-        self, method: str, route: str, headers: Mapping[str, str], body: bytes, *, record: bool
-    ) -> Reply:
+    async def _send(self, call: EpisodeRequest) -> Reply:
         transport = self._transport
-        request = httpx.Request(method, transport.model_url(route), headers=headers, content=body)
-        send = transport.handle_async_request if record else transport.call_model_unrecorded
+        url = transport.model_url(call.route)
+        request = httpx.Request(call.method, url, headers=call.headers, content=call.body)
+        send = transport.handle_async_request if call.is_turn else transport.call_model_unrecorded
         try:
             response = await send(request)
             content = await response.aread()
@@ -256,3 +138,23 @@ class ExternalEpisode:
             return Reply(httpx.codes.BAD_GATEWAY, (), str(error).encode())
         content_type = response.headers.get("content-type", "application/json")
         return Reply(response.status_code, (("content-type", content_type),), content)
+
+
+def migrated(record: Record) -> Record:
+    """Convert the journal of an episode that release 0.2.0 saved. Return any other as it is."""
+    if record.unrecorded or not any(map(_is_released_step, record.entries)):
+        return record
+    return evolve(record, entries=tuple(map(_migrated_call, record.entries)), unrecorded=_ACTIONS)
+
+
+def _is_released_step(entry: Entry) -> bool:
+    return entry.route == _RELEASED_STEP and entry.server == STEP
+
+
+def _migrated_call(entry: Entry) -> Entry:
+    if not _is_released_step(entry):
+        return entry
+    event = json.loads(entry.outcome.body) if isinstance(entry.outcome, Reply) else {}
+    if "reply" in event:
+        return evolve(entry, route=UNTRAINED_CALL, digest=event["digest"])
+    return as_unused(entry)

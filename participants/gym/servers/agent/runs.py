@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextvars import Context
+from functools import partial
 
 import httpx
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables.run import CANCEL, FINISH
 from quiesce.participants import open_files
@@ -23,8 +26,13 @@ from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.event_loop import make_run_aware
 from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.replay.work_time import HoldTimes
+from quiesce.participants.rollouts.credentials import recorded_route
 from quiesce.participants.rollouts.journal import Entry, Journal, Record
 from quiesce.participants.rollouts.resume import ResumePlan
+from quiesce.participants.rollouts.saved_calls import SavedCalls, for_rerun
+from quiesce.participants.rollouts.unrecorded import side_effect
+
+log = logger("quiesce.gym.agent")
 
 ALIGNING = -1  # a pseudo call number, in flight until a branch's sessions match its journal
 PARKED_AT = (GATE, STATELESS)
@@ -35,7 +43,8 @@ class LoopRun(ServerRun):
     """A run of an agent loop.
 
     Attributes:
-        go_back: If set, it is called when the replay diverges, to replace this run with another.
+        replace: If set, it is called when the run diverges, and may replace it with another.
+        saved_calls: In a rerun, the calls that it may repeat.
     """
 
     scheduler_class = Scheduler
@@ -52,13 +61,20 @@ class LoopRun(ServerRun):
         holds: HoldTimes | None = None,
     ) -> None:
         loop = make_run_aware(asyncio.get_running_loop())
-        super().__init__(
-            request, plan, Journal(plan.journal or Record(loop.beginning())), mark_dirty
-        )
+        record = plan.journal or Record(loop.beginning())
+        salt = ""
+        if plan.way != "replay":
+            now = loop.beginning()
+            record = for_rerun(record, now, keeps_steps=plan.way == "rerun")
+            salt = now.seed
+        super().__init__(request, plan, Journal(record), mark_dirty)
+        self.saved_calls = None
+        if salt:
+            self.saved_calls = SavedCalls(self.journal, partial(_log_difference, self.rollout_id))
         self._gate, self.write_ahead = gate, write_ahead
         self._since_s: dict[int, float] = {}  # when each call in flight left the gate
         self.lacked_files = False  # whether its loop ran while descriptors were used up
-        self.go_back: Callable[[LoopRun, str], object] | None = None
+        self.replace: Callable[[LoopRun, str], object] | None = None
         if not self.aligned:
             self.in_flight[ALIGNING] = RESOURCE
         self.scheduler = self.scheduler_class(
@@ -70,6 +86,7 @@ class LoopRun(ServerRun):
             on_mismatch=self.diverge,
             sources=sources,
             holds=holds,
+            salt=salt,
         )
         self.clock = self.scheduler.clock
         self._mark_dirty()
@@ -88,11 +105,24 @@ class LoopRun(ServerRun):
     def diverge(self, detail: str) -> Refused:
         """Cancel the run because its replay differs from the journal, and return the error.
 
-        If configured, a new run first takes over from the last call that matched.
+        If configured, a new run first takes over.
         """
-        if self.go_back is not None and not (self.over or self.scheduler.may_send.is_set()):
-            self.go_back(self, detail)
+        if self.replace is not None and not self.over:
+            self.replace(self, detail)
         return self.cancel(self.divergence_code, detail)
+
+    def number_for(self, server: str, method: str, route: str, digest: str) -> int | None:
+        """Return a call's number, or None if it is the next one. Raises ReplayMismatch."""
+        if self.saved_calls is None or self.over:
+            return self.scheduler.number_for(server, method, route, digest)
+        return self.saved_calls.take(server, method, recorded_route(route), digest)
+
+    def note_way(self) -> None:
+        """Mark the sample if this run does again what an earlier one did outside its journal."""
+        if self.saved_calls is not None:
+            self.journal.note_resumption("ran_again")
+        if side_effect(self.journal.unrecorded):
+            self.journal.note_resumption("repeated_effects")
 
     def _stop(self) -> None:
         """End the scheduler and cancel the loop's task."""
@@ -118,11 +148,6 @@ class LoopRun(ServerRun):
             await asyncio.sleep(pause_s)
         return self.aligned
 
-    @property
-    def repeatable(self) -> bool:
-        """Whether a replay with the same responses would behave in the same way."""
-        return self.scheduler.unrepeatable is None
-
     def record(self) -> Record:
         """Return the journal's contents, with the loop's latest clock and random reads."""
         self.scheduler.save_reads()
@@ -132,8 +157,8 @@ class LoopRun(ServerRun):
         """Return whether a call that was sent after this time is in flight, or is being handled."""
         for number, place in self.in_flight.items():  # no generator: there are thousands of runs
             if place not in PARKED_AT and self._since_s.get(number, since_s) > since_s:
-                return self.repeatable and not self.over
-        return self.scheduler.has_ready_callbacks and self.repeatable
+                return not self.over
+        return self.scheduler.has_ready_callbacks and self.scheduler.unrepeatable is None
 
     def longest_call(self) -> tuple[Entry, str, float] | None:
         """Return the oldest call that a drain waits for, its place, and its age in seconds."""
@@ -160,11 +185,15 @@ class LoopRun(ServerRun):
             self.write_ahead.enqueue(self)
         self._gate.wake_drain()
 
-    def start_over_reason(self) -> str | None:
-        """Return the code for why the run cannot be saved, or None if it can."""
-        if reason := super().start_over_reason():
-            return reason
-        return None if self.repeatable else wire.RESTART_ONLY
+
+def _log_difference(rollout_id: str, detail: str) -> None:
+    Context().run(
+        log.warning,
+        "%s runs again, and continues live from where it differs from its saved run: %s. "
+        "`quiesce run --drill` shows the difference.",
+        rollout_id,
+        detail,
+    )
 
 
 def rebuild_transport_error(

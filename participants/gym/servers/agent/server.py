@@ -19,7 +19,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import branching, weights, wire
-from quiesce.participants.gym.servers.agent import control_messages
+from quiesce.participants.gym.servers.agent import control_messages, external
 from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers
@@ -36,6 +36,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     STATELESS,
     STEP,
     RetainedResult,
+    RolloutState,
     SavedRun,
 )
 from quiesce.participants.gym.servers.runs.saved import AgentPart, read_part
@@ -44,7 +45,9 @@ from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.context import GUARD
 from quiesce.participants.replay.patches import clocks, http_clients, sockets, thread_pools
+from quiesce.participants.rollouts.journal import ReplayMismatch
 from quiesce.participants.rollouts.resume import ResumePlan
+from quiesce.participants.rollouts.unrecorded import EVENT, Unrecorded, rerun_reason
 
 log = logger("quiesce.gym.agent")
 
@@ -81,6 +84,8 @@ class AgentServer(RunServer[LoopRun]):
             continue from them if this server is lost.
         record_requests: Record the task and request bodies, so that rollouts can be read, replayed
             and forked. A restore needs only their digests.
+        keep_replies: If a replay diverges, let the loop start over with its saved replies for equal
+            requests, as a loop that cannot be replayed always does. A `Job` turns this on.
     """
 
     def __init__(
@@ -100,6 +105,7 @@ class AgentServer(RunServer[LoopRun]):
         app: App | None = None,
         write_ahead: bool = False,
         record_requests: bool = True,
+        keep_replies: bool = False,
     ) -> None:
         check_choice("mode", mode, Mode)
         check_choice("isolation", isolation, wire.Isolation)
@@ -113,6 +119,7 @@ class AgentServer(RunServer[LoopRun]):
         self.app.routes[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, self._drain)
         self.isolation, self._loop, self._sources, self._app = isolation, loop, sources, app
         self._records_requests = record_requests
+        self._keeps_replies = keep_replies
         if write_ahead and mode == "export":
             self._write_ahead = WriteAhead(self.gate.root)
         models = [router.urls[server] for server in router.services[policy]]
@@ -175,6 +182,7 @@ class AgentServer(RunServer[LoopRun]):
         http_clients.install()  # repeated for each run, because a library may be imported late
         if self._sources:
             clocks.install(plan.journal.beginning.seed if plan.journal else "")
+        plan = evolve(plan, journal=plan.journal and external.migrated(plan.journal)).with_way()
         run = LoopRun(
             request,
             plan,
@@ -184,27 +192,50 @@ class AgentServer(RunServer[LoopRun]):
             write_ahead=self._write_ahead,
             holds=self._holds_of(request),
         )
-        if plan.go_backs_left:
+        if plan.journal is not None:
             # The successor must not inherit this run's context, or its loop's changes to the task.
             again = evolve(request, task=deepcopy(request.task))
             context = copy_context()
-            run.go_back = lambda diverged, why: context.run(self._go_back, again, diverged, why)
+            run.replace = lambda diverged, why: context.run(self._replace, again, diverged, why)
         return run
 
-    def _go_back(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
-        """Restart a run from the last call at which its replay matched the recording (B2).
+    def _start(
+        self, request: wire.RunRequest, state: RolloutState | None, saved: SavedRun | None
+    ) -> LoopRun:
+        run = super()._start(request, state, saved)
+        run.note_way()
+        return run
 
-        A new run replaces `run` atomically, so no snapshot misses the rollout. The old run has sent
-        no calls, so the new one reuses its run number and answers `request`. `detail` describes the
-        mismatch for the log.
+    def _replace(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
+        """Let another run take over from one that has diverged, if that can save any turns."""
+        plan = run.plan
+        if plan.go_backs_left and not run.scheduler.may_send.is_set():
+            self._go_back(request, run, detail)
+        elif plan.is_fork or plan.way == "rerun_with_steps":
+            return
+        elif plan.way == "rerun" or (self._keeps_replies and run.journal.committed()):
+            log.info("%s runs again, because %s", run.rollout_id, detail)
+            if not rerun_reason(run.journal.unrecorded):
+                run.journal.note_unrecorded(Unrecorded(EVENT, "did not repeat its saved calls"))
+            successor = self._take_over(request, run, plan.running_again(run.journal))
+            successor.note_way()
+
+    def _take_over(self, request: wire.RunRequest, run: LoopRun, plan: ResumePlan) -> LoopRun:
+        """Replace `run` atomically, so that no snapshot misses the rollout.
+
+        The new run reuses the old one's number, and answers `request`.
         """
-        journal = run.journal
-        run.scheduler.save_reads()
-        successor = self._new_run(request, run.plan.going_back(journal))
-        successor.journal.note_going_back(journal)
+        successor = self._new_run(request, plan)
         successor.reply, run.reply = run.reply, successor.reply
         run.scheduler.superseded = True
-        self._launch(successor, run)
+        return self._launch(successor, run)
+
+    def _go_back(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
+        """Restart a run that has sent nothing from the last call that matched its journal (B2)."""
+        journal = run.journal
+        run.scheduler.save_reads()
+        successor = self._take_over(request, run, run.plan.going_back(journal))
+        successor.journal.note_going_back(journal)
         turns = len(journal.committed()), len(successor.journal.committed())
         log.info(
             "%s goes back from turn %d to turn %d and continues from there, because its replay "
@@ -221,6 +252,11 @@ class AgentServer(RunServer[LoopRun]):
         if the loop returned normally (W50).
         """
         result, error = await self._call_loop(run)
+        if run.saved_calls is not None and not run.over:
+            try:
+                run.saved_calls.finish(has_failed=error is not None)
+            except ReplayMismatch as mismatch:
+                run.diverge(str(mismatch))
         if run.lacked_files or open_files.are_used_up():  # The loop may have caught the error.
             error = outages.OUT_OF_FILES
         return result, outages.rollout_error(run.journal.record(), error)

@@ -190,9 +190,17 @@ class JournalTransport(httpx.AsyncBaseTransport):
         server = self._router.server_for(self._router.policy, self._run.rollout_id)
         return await self._router.transports[server].handle_async_request(call)
 
-    def start_over(self, detail: str) -> None:
-        """End the run, because something outside it cannot be brought to the saved state."""
-        self._run.cancel(self._run.divergence_code, detail)
+    async def recorded(
+        self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]]
+    ) -> Reply | Failure:
+        """Like `step`, but for work outside the run, which no hold waits for."""
+        entry = self._issue_step(name, digest)
+        if entry.outcome is not None:
+            return self._revealed(entry, entry.outcome)
+        outcome = await work()
+        self.calls.settle(entry, outcome)
+        self._run.scheduler.mark_active()
+        return outcome
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Answer an agent loop's request from the journal, or send it and record the outcome."""
@@ -253,7 +261,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         expected = journal.entry(journal.issued + 1).digest if journal.unreplayed else ""
         kind = server, request.method, path, self._digests.digest(body, expected)
         try:
-            number = self._run.scheduler.number_for(*kind)
+            number = self._run.number_for(*kind)
             patch = self._patch_of(body, number or journal.issued + 1)
             return journal.issue(*kind, model=model, request=patch, number=number)
         except ReplayMismatch as mismatch:
@@ -315,7 +323,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         """Return the step's journal entry, saved or new. A replay mismatch ends the run."""
         kind = STEP, "DO", name, digest
         try:
-            number = self._run.scheduler.number_for(*kind)
+            number = self._run.number_for(*kind)
             return self._run.journal.issue(*kind, model=False, number=number)
         except ReplayMismatch as mismatch:
             raise self._run.diverge(str(mismatch)) from None

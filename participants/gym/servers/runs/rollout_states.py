@@ -117,11 +117,6 @@ class ServerRun:
         record = self.record() if before is None else rewound(self.record(), before)
         return SavedRun(self.rollout_id, self.run, self.lineage, self.task_digest, Journal(record))
 
-    @property
-    def repeatable(self) -> bool:
-        """Whether a replay with the same responses would behave in the same way."""
-        return True
-
     def _stop(self) -> None:
         """Mark the run as changed, and cancel its task."""
         self._mark_dirty()

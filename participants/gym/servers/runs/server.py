@@ -252,7 +252,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     def _start(
         self, request: wire.RunRequest, state: RolloutState | None, saved: SavedRun | None
-    ) -> ServerRun:
+    ) -> R:
         """Start the requested run, from `saved` if given. Cancel `state` if it is an older run."""
         older = state if isinstance(state, ServerRun) else None
         if older is not None:
@@ -287,7 +287,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         """
         if request.expect != "recovery":
             return expected_state(request, state)
-        if self.mode == "restart_only" or (isinstance(state, ServerRun) and not state.repeatable):
+        if self.mode == "restart_only":
             raise Refused(
                 wire.RESTART_ONLY,
                 f"Cannot recover {request.rollout_id}, because its agent cannot be replayed. It "

@@ -128,7 +128,7 @@ class WriteAhead:
     def enqueue(self, run: ServerRun) -> None:
         """Queue what is new in the journal of a run that has just become idle."""
         written = self._written.setdefault(run, _FileProgress())
-        if written.broken or written.version == run.journal.version or not run.repeatable:
+        if written.broken or written.version == run.journal.version:
             return
         record = run.record()
         part = record if written.record is None else record.since(written.record)

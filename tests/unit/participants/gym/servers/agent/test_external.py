@@ -12,15 +12,14 @@ from quiesce.gym import Outage
 from quiesce.participants.gym.servers.agent.external import (
     EpisodeRequest,
     ExternalEpisode,
-    _EpisodeCall,
 )
 from quiesce.participants.replay.context import current_run
 from quiesce.testing import check_loop
 
 
-async def complete(episode, prompt, *, caller=1, is_turn=True):
+async def complete(episode, prompt, *, is_turn=True):
     body, headers = json.dumps({"prompt": prompt}).encode(), {"content-type": "application/json"}
-    request = EpisodeRequest(caller, "POST", "/v1/completions", headers, body, is_turn)
+    request = EpisodeRequest("POST", "/v1/completions", headers, body, is_turn)
     return json.loads((await episode.call_model(request)).body)["choices"][0]["text"]
 
 
@@ -45,7 +44,7 @@ def test_an_untrained_call_is_not_a_turn_and_keeps_its_reply():
     counter = itertools.count()
 
     async def work(episode):
-        question = await complete(episode, "Ask.", caller=2, is_turn=False)
+        question = await complete(episode, "Ask.", is_turn=False)
         return [await complete(episode, question) for _ in range(3)]
 
     report = check(work, lambda _, turn: "a" if turn else str(next(counter)), depends_on_time=True)
@@ -107,19 +106,3 @@ def test_an_abandoned_call_is_not_a_turn():
         assert len(current_run().journal.committed()) == 2
 
     assert "0 started over, 0 wrong" in str(check_loop(loop, model=model, depends_on_time=True))
-
-
-def test_a_call_that_is_abandoned_as_its_reply_arrives_gives_no_reward(monkeypatch):
-    answer, calling = _EpisodeCall.answer, []
-
-    def answer_too_late(call, reply):
-        calling[-1].cancel()
-        answer(call, reply)
-
-    async def work(episode):
-        calling.append(asyncio.create_task(complete(episode, "Go.")))
-        await asyncio.wait(calling)
-
-    monkeypatch.setattr(_EpisodeCall, "answer", answer_too_late)
-    with pytest.raises(AssertionError, match="the sandbox failed"):
-        check(work)
