@@ -73,8 +73,11 @@ class SessionRebuilder:
         did, and resends the calls made after that state. Return the last outcome.
         """
         limit = self._journal.revisions.get(entry.server, 0)
+        calls = self._journal.record().entries
+        has_branched = any(call.unused and call.server == entry.server for call in calls)
+        branch = {branching.BRANCH: "yes"} if has_branched else {}
         while code_of(outcome) == wire.REVISION_MISMATCH and limit >= 0:
-            outcome = await self._send(entry, request, {recovery.REWIND: str(limit)})
+            outcome = await self._send(entry, request, {recovery.REWIND: str(limit), **branch})
             revision = revision_of(outcome)
             if revision is None or code_of(outcome) != wire.REVISION_MISMATCH:
                 break

@@ -42,6 +42,9 @@ WRITE_WAIT_S = 5.0  # a disk that hangs must not stop the rollouts
 def _append_lines(root: Path, rollout_id: str, run: RunId, lines: bytes, *, first: bool) -> None:
     """Append lines to a run's journal file, which is created if they are the `first`."""
     name, place = f"{run.attempt_index}.jsonl", _folder_parts(rollout_id, run.incarnation)
+    if first and run.attempt_index:  # A run that takes over from a diverged one has its number.
+        with contextlib.suppress(FileNotFoundError):
+            durable.remove_below(root, (*place, name))
     with durable.closing(durable.open_below(root, place, make_from=0 if first else None)) as folder:
         opening = durable.create_file if first else durable.append_to
         with durable.closing(opening(name, folder)) as file:

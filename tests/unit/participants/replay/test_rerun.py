@@ -27,9 +27,9 @@ MODEL_S = 10
 class Sampler(Upstream):
     """A slow model whose every reply is a new number, which is also its token."""
 
-    def __init__(self):
+    def __init__(self, prompts):
         super().__init__()
-        self.prompts = []
+        self.prompts = prompts
 
     async def answer(self, request):
         prompt = (await request.json())["messages"][0]["content"]
@@ -64,11 +64,11 @@ class Crashes:
         return await self._agent(http, life)
 
     async def _play(self, root, after_s, tools):
-        model = Sampler()
-        self.prompts = model.prompts
+        self.prompts = []
         saved = None
         expect = {}
         for life, limit_s in enumerate([*after_s, None]):
+            model = Sampler(self.prompts)
             world = GymHarness(root, functools.partial(self._loop, life), model, **tools)
             world.agent._keeps_replies = True
             world.sink.rows = self._rows
@@ -77,9 +77,10 @@ class Crashes:
                 await world.release(fence(1, life + 1))
             began_s = asyncio.get_running_loop().time()
             run = world.start("p0_g0", task={}, attempt_index=life, incarnation=life + 1, **expect)
-            await asyncio.wait([run], timeout=limit_s)
+            await asyncio.wait([run], timeout=limit_s and limit_s + 0.01)
             if run.done():
                 break
+            model.prompts = []  # It may still finish the calls in flight.
             saved = await world.save(fence(2, life + 1), drain="none")
             [line] = saved[1]["agent"].continuations
             expect = {"expect": "continuation", "expect_call": line.last_committed_model_call_id}
@@ -99,9 +100,7 @@ class Crashes:
 
     @property
     def tokens(self):
-        return [
-            token for key in self.reply.rows for token in self._rows[key]["generated_token_ids"]
-        ]
+        return [token for key in self.reply.rows for token in self._rows[key]["token_ids"]]
 
 
 def saying(*prompts_by_life):

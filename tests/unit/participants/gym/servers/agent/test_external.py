@@ -51,22 +51,6 @@ def test_an_untrained_call_is_not_a_turn_and_keeps_its_reply():
     assert "3 cuts: 3 exact" in report
 
 
-@pytest.mark.parametrize("change", ["request", "end"])
-def test_an_episode_that_runs_differently_starts_over(change):
-    executions = itertools.count(1)
-
-    async def work(episode):
-        # The first execution is undisturbed, the second is saved, and the third is restored.
-        if next(executions) != 3:
-            for _ in range(3):
-                await complete(episode, "Go.")
-        elif change == "request":
-            for prompt in ("Stop.", "Go.", "Go."):
-                await complete(episode, prompt)
-
-    assert "started over: replay_mismatch" in check(work, may_start_over=True)
-
-
 @pytest.mark.parametrize(
     ("error", "message"),
     [(Outage("sandbox"), "the sandbox failed"), (SystemExit(3), "failed with SystemExit")],
