@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from attrs import evolve
 
@@ -32,10 +32,13 @@ def is_user_step(entry: Entry) -> bool:
     return entry.server == STEP and entry.route not in (FUTURE, UNTRAINED_CALL) and not entry.unused
 
 
-def for_rerun(record: Record, now: Beginning, *, keeps_steps: bool) -> Record:
+def for_rerun(
+    record: Record, now: Beginning, unsaved_tools: Container[str], *, keeps_steps: bool
+) -> Record:
     """Return a journal with the same calls, but without the events and clock reads of their run.
 
-    Its clocks begin so that they show the real time once the run has caught up.
+    Its clocks begin so that they show the real time once the run has caught up. The calls to
+    `unsaved_tools` are made again.
     """
     begun = record.beginning
     issued = [event.issued for event in record.events]
@@ -49,9 +52,8 @@ def for_rerun(record: Record, now: Beginning, *, keeps_steps: bool) -> Record:
     for entry in record.entries:
         began_ms = entry.times_ms[:1] or (times_ms[bisect_left(issued, entry.number)],)
         span_ms = began_ms + (entry.times_ms[1:] or ended_ms.get(entry.number, ()))
-        entries.append(evolve(entry, times_ms=span_ms))
-    if not keeps_steps:
-        entries = [as_unused(entry) if is_user_step(entry) else entry for entry in entries]
+        is_live = entry.server in unsaved_tools or (is_user_step(entry) and not keeps_steps)
+        entries.append(evolve(as_unused(entry) if is_live else entry, times_ms=span_ms))
     took_us = 1000 * max((at_ms for entry in entries for at_ms in entry.times_ms), default=0)
     return evolve(
         record,

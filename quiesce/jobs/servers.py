@@ -268,9 +268,17 @@ def server_specs(
     for name, url in urls.items():
         policy = _Policy(list(dict.fromkeys([url, *models])), api_key, policy_options)
         specs.append(ServerSpec("policy", name, dumps(policy, "policy_options")))
+    unsaved = frozenset(
+        name
+        for name, tool in named.items()
+        if (tool.mode, tool.isolation) == ("restart_only", "per_session")
+        and not isinstance(agent, CommandAgent)
+    )
     for name, tool in named.items():
         _check_codec(name, tool, serializer)
-        builder = dumps(_Resource(tool, models), f"the tool {name}", imports_state=True)
+        builder = dumps(
+            _Resource(tool, models, name in unsaved), f"the tool {name}", imports_state=True
+        )
         for number in range(tool.replicas):
             specs.append(ServerSpec("resource", f"{name}/{number}", builder))
             urls[f"{name}/{number}"] = tool.url or f"http://{name}"
@@ -279,7 +287,7 @@ def server_specs(
         for number in range(workers):
             specs.append(ServerSpec("resource", f"{TERMINAL}/{number}", builder))
             urls[f"{TERMINAL}/{number}"] = f"http://{TERMINAL}"
-    builder = dumps(_Agent(agent, urls, agent_options, timeout_s), "the agent")
+    builder = dumps(_Agent(agent, urls, agent_options, timeout_s, unsaved), "the agent")
     return specs + [ServerSpec("agent", f"agent/{number}", builder) for number in range(workers)]
 
 
@@ -357,15 +365,25 @@ class _Resource:
 
     tool: Tool
     models: Sequence[str]
+    agents_rerun: bool
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named resource server, which hosts the tool."""
         tool = self.tool
-        app = ResourceServer(
-            name, app_of(tool), tool.codec, root=context.root, token=context.token, mode=tool.mode,
-            isolation=tool.isolation, format_version=tool.format_version, reads=tool.reads,
+        server = ResourceServer(
+            name,
+            app_of(tool),
+            tool.codec,
+            root=context.root,
+            token=context.token,
+            mode=tool.mode,
+            isolation=tool.isolation,
+            format_version=tool.format_version,
+            reads=tool.reads,
             forkable=tool.forkable,
-        ).app  # fmt: skip
+        )
+        server._part.agents_rerun = self.agents_rerun
+        app = server.app
         users = ModelUsers(app, map(httpx.URL, self.models))
         # A tool that rollouts share may wait for one of them, so its time in a hold is not work.
         users.serve_tool(app, reports_work=tool.isolation != "shared")
@@ -399,6 +417,7 @@ class _Agent:
     urls: Mapping[str, str]
     options: Mapping[str, Any]
     timeout_s: float | None
+    unsaved_tools: frozenset[str]
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named agent server, or program server for a command."""
@@ -423,6 +442,7 @@ class _Agent:
             )
         )
         agent_server.trust_addresses()
+        agent_server._router.unsaved = self.unsaved_tools
         return agent_server.app
 
 

@@ -27,14 +27,15 @@ from quiesce.participants.replay.event_loop import make_run_aware
 from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.credentials import recorded_route
-from quiesce.participants.rollouts.journal import Entry, Journal, Record
+from quiesce.participants.rollouts.journal import Entry, Journal, Record, ReplayMismatch
 from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.rollouts.saved_calls import SavedCalls, for_rerun
-from quiesce.participants.rollouts.unrecorded import side_effect
+from quiesce.participants.rollouts.unrecorded import CONNECTION, side_effect
 
 log = logger("quiesce.gym.agent")
 
 ALIGNING = -1  # a pseudo call number, in flight until a branch's sessions match its journal
+_AFTER_A_CRASH = ("restored", "recovered")
 PARKED_AT = (GATE, STATELESS)
 STEP_POLL_PAUSES_S = (0.0, *[0.01] * 100, *[1.0] * 30)
 
@@ -59,18 +60,20 @@ class LoopRun(ServerRun):
         sources: bool = True,
         write_ahead: WriteAhead | None = None,
         holds: HoldTimes | None = None,
+        unsaved_tools: frozenset[str] = frozenset(),
     ) -> None:
         loop = make_run_aware(asyncio.get_running_loop())
         record = plan.journal or Record(loop.beginning())
         salt = ""
         if plan.way != "replay":
             now = loop.beginning()
-            record = for_rerun(record, now, keeps_steps=plan.way == "rerun")
+            record = for_rerun(record, now, unsaved_tools, keeps_steps=plan.way == "rerun")
             salt = now.seed
         super().__init__(request, plan, Journal(record), mark_dirty)
         self.saved_calls = None
         if salt:
             self.saved_calls = SavedCalls(self.journal, partial(_log_difference, self.rollout_id))
+            self.journal.note_resumption("ran_again")
         self._gate, self.write_ahead = gate, write_ahead
         self._since_s: dict[int, float] = {}  # when each call in flight left the gate
         self.lacked_files = False  # whether its loop ran while descriptors were used up
@@ -117,12 +120,24 @@ class LoopRun(ServerRun):
             return self.scheduler.number_for(server, method, route, digest)
         return self.saved_calls.take(server, method, recorded_route(route), digest)
 
-    def note_way(self) -> None:
-        """Mark the sample if this run does again what an earlier one did outside its journal."""
-        if self.saved_calls is not None:
-            self.journal.note_resumption("ran_again")
-        if side_effect(self.journal.unrecorded):
-            self.journal.note_resumption("repeated_effects")
+    def note_unsaved_tool(self, server: str) -> None:
+        """Note a call to a tool whose session is not saved. Raises ReplayMismatch in a replay."""
+        what = f"calls the tool {server}, whose state is not saved"
+        if self.saved_calls is None and self.plan.cause in _AFTER_A_CRASH:
+            # The lost run may have got further than its journal, and used the same ids there.
+            raise ReplayMismatch(f"it {what}")
+        self.scheduler.mark_unreplayable(what, kind=CONNECTION)
+
+    def note_repeated_effects(self) -> None:
+        """Mark the sample if an earlier run may have done the same outside its journal.
+
+        That includes actions after the last snapshot, so it is known only at the end.
+        """
+        journal = self.journal
+        for kind, turns in journal.resumptions if side_effect(journal.unrecorded) else ():
+            is_marked = ("repeated_effects", turns) in journal.resumptions
+            if kind in (*_AFTER_A_CRASH, "forked") and not is_marked:
+                journal.note_resumption("repeated_effects", turns)
 
     def _stop(self) -> None:
         """End the scheduler and cancel the loop's task."""

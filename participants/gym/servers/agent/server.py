@@ -36,7 +36,6 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     STATELESS,
     STEP,
     RetainedResult,
-    RolloutState,
     SavedRun,
 )
 from quiesce.participants.gym.servers.runs.saved import AgentPart, read_part
@@ -191,19 +190,13 @@ class AgentServer(RunServer[LoopRun]):
             sources=self._sources,
             write_ahead=self._write_ahead,
             holds=self._holds_of(request),
+            unsaved_tools=self._router.unsaved,
         )
         if plan.journal is not None:
             # The successor must not inherit this run's context, or its loop's changes to the task.
             again = evolve(request, task=deepcopy(request.task))
             context = copy_context()
             run.replace = lambda diverged, why: context.run(self._replace, again, diverged, why)
-        return run
-
-    def _start(
-        self, request: wire.RunRequest, state: RolloutState | None, saved: SavedRun | None
-    ) -> LoopRun:
-        run = super()._start(request, state, saved)
-        run.note_way()
         return run
 
     def _replace(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
@@ -213,12 +206,11 @@ class AgentServer(RunServer[LoopRun]):
             self._go_back(request, run, detail)
         elif plan.is_fork or plan.way == "rerun_with_steps":
             return
-        elif plan.way == "rerun" or (self._keeps_replies and run.journal.committed()):
+        elif plan.way == "rerun" or self._keeps_replies:
             log.info("%s runs again, because %s", run.rollout_id, detail)
             if not rerun_reason(run.journal.unrecorded):
                 run.journal.note_unrecorded(Unrecorded(EVENT, "did not repeat its saved calls"))
-            successor = self._take_over(request, run, plan.running_again(run.journal))
-            successor.note_way()
+            self._take_over(request, run, plan.running_again(run.journal))
 
     def _take_over(self, request: wire.RunRequest, run: LoopRun, plan: ResumePlan) -> LoopRun:
         """Replace `run` atomically, so that no snapshot misses the rollout.
@@ -257,6 +249,7 @@ class AgentServer(RunServer[LoopRun]):
                 run.saved_calls.finish(has_failed=error is not None)
             except ReplayMismatch as mismatch:
                 run.diverge(str(mismatch))
+        run.note_repeated_effects()
         if run.lacked_files or open_files.are_used_up():  # The loop may have caught the error.
             error = outages.OUT_OF_FILES
         return result, outages.rollout_error(run.journal.record(), error)

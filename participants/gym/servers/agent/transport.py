@@ -261,6 +261,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         expected = journal.entry(journal.issued + 1).digest if journal.unreplayed else ""
         kind = server, request.method, path, self._digests.digest(body, expected)
         try:
+            if server in self._router.unsaved:
+                self._run.note_unsaved_tool(server)
             number = self._run.number_for(*kind)
             patch = self._patch_of(body, number or journal.issued + 1)
             return journal.issue(*kind, model=model, request=patch, number=number)

@@ -416,7 +416,8 @@ class ResourceServer(Part[ResourceSession]):
         calls. `branch` marks a fork or a truncated journal, which is rewound at once. A crash
         recovery rewinds no lost session until the trainer has named the snapshot to recover from.
         """
-        if self.mode == "restart_only" or self.isolation == "shared":
+        is_rerun = self._part.agents_rerun and branch and not limit
+        if (self.mode == "restart_only" and not is_rerun) or self.isolation == "shared":
             raise Refused(
                 wire.RESTART_ONLY,
                 f"{self.name} cannot rewind a single session, because its sessions are shared or "
@@ -675,7 +676,7 @@ class ResourceServer(Part[ResourceSession]):
     def _is_saved(self, rollout_id: str) -> bool:
         """Return whether the rollout has a session that the next snapshot will include."""
         session = self._sessions.entries.get(rollout_id)
-        return session is not None and session.start_over_reason(self.mode) is None
+        return session is not None and self._part.start_over_reason(session) is None
 
     def give_up(self) -> None:
         """Stop waiting for the calls in flight, unless the sessions share their state (H8)."""

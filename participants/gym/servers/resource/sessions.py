@@ -196,12 +196,6 @@ class ResourceSession:
         """
         self.rewind = next(_REWINDS)
 
-    def start_over_reason(self, mode: Mode) -> str | None:
-        """Return the code for why the session cannot be saved, or None if it can."""
-        if mode == "restart_only":
-            return wire.RESTART_ONLY
-        return wire.UNCERTAIN if self.uncertain else None
-
 
 @frozen
 class _SavedAnswer:
@@ -232,7 +226,10 @@ class SessionsPart(ExportCache):
 
     Attributes:
         global_changes: Counts the calls that may have changed any session.
+        agents_rerun: Whether a restored agent sends all its calls again, to a new session (H26).
     """
+
+    agents_rerun = False
 
     def __init__(
         self,
@@ -251,10 +248,16 @@ class SessionsPart(ExportCache):
         self._pinned: dict[str, Boundary] = {}
         self._next_export_s = -math.inf
 
+    def start_over_reason(self, session: ResourceSession) -> str | None:
+        """Return the code for why the session cannot be saved, or None if it can."""
+        if self._mode == "restart_only" and not self.agents_rerun:
+            return wire.RESTART_ONLY
+        return wire.UNCERTAIN if session.uncertain else None
+
     @contextlib.contextmanager
     def pinning(self, name: str, session: ResourceSession) -> Iterator[None]:
         """Keep what the block does to a session out of snapshots, until the block ends (H24)."""
-        if not self._shared and session.start_over_reason(self._mode) is None:
+        if not self._shared and self.start_over_reason(session) is None:
             session.pinned = self._boundary_before_call(name, session)
         try:
             yield
@@ -326,7 +329,7 @@ class SessionsPart(ExportCache):
         """Update what is saved of this rollout's session, or note why it cannot be saved."""
         session = self._sessions.entries.get(name)
         self._restarts.pop(name, None)
-        if session is not None and (reason := session.start_over_reason(self._mode)):
+        if session is not None and (reason := self.start_over_reason(session)):
             self._restarts[name], session = wire.Restart(name, reason), None
         if session is None:
             self._forget(name)

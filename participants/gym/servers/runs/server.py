@@ -252,7 +252,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     def _start(
         self, request: wire.RunRequest, state: RolloutState | None, saved: SavedRun | None
-    ) -> R:
+    ) -> ServerRun:
         """Start the requested run, from `saved` if given. Cancel `state` if it is an older run."""
         older = state if isinstance(state, ServerRun) else None
         if older is not None:

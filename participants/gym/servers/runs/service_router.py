@@ -34,6 +34,7 @@ class ServiceRouter:
 
     Attributes:
         reached: The services that have been reached at least once.
+        unsaved: The tools whose sessions a restored loop builds anew, by running again (H26).
 
     Raises:
         ValueError: `policy` is not one of the services.
@@ -59,6 +60,7 @@ class ServiceRouter:
             known = ", ".join(self.services)
             raise ValueError(f"policy {policy!r} is not one of the servers: {known}")
         self.reached, self.canceller = set[str](), CallCanceller()
+        self.unsaved = frozenset[str]()
         self.failing = set[str]()  # servers that have not responded since a call or probe failed
         self._lost = frozenset[str]()
         self._displaced: dict[str, dict[str, str]] = {}  # the replacement, by rollout and service

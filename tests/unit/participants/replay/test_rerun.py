@@ -65,12 +65,17 @@ class Crashes:
 
     async def _play(self, root, after_s, tools):
         self.prompts = []
+        counts = {}  # of a tool that outlives the crash
         saved = None
         expect = {}
         for life, limit_s in enumerate([*after_s, None]):
             model = Sampler(self.prompts)
             world = GymHarness(root, functools.partial(self._loop, life), model, **tools)
             world.agent._keeps_replies = True
+            if world.resource.mode == "restart_only":
+                world.resource._part.agents_rerun = True
+                world.agent._router.unsaved = frozenset({"tools"})
+            world.counter.counts = counts if tools else {}
             world.sink.rows = self._rows
             if saved:
                 await world.stage(fence(1, life + 1), *saved)
@@ -158,10 +163,6 @@ def test_the_sample_is_what_the_last_run_received(tmp_path_factory, lanes, first
 
     root = tmp_path_factory.mktemp("root")
     played = Crashes(root, agent, first_s, then_s, kind=PROCESS if own_io else None)
-    if played.response.is_error:  # It had no turn to keep.
-        assert code(played.response) == (409, wire.REPLAY_MISMATCH)
-        assert not own_io
-        return
     assert played.reply.result == [[played.prompts[token], token] for token in played.tokens]
     assert len(set(played.tokens)) == len(played.tokens)
 
@@ -200,6 +201,31 @@ def test_a_tool_session_goes_back_only_if_its_calls_differ(tmp_path, amounts, ap
         [0, 1, 2],
         applied,
     )
+
+
+@pytest.mark.parametrize("crashes_s", [(5,), (25,), (15, 15)])
+def test_a_tool_that_is_not_saved_gets_all_calls_in_a_new_session(tmp_path, crashes_s):
+    ids = []
+
+    async def agent(http, life):
+        ids.append(uuid.uuid4())
+        counts = []
+        for _ in range(4):
+            await chat(http, counts)
+            counts.append((await http.post("http://tools/add", json={"n": 1})).json()["count"])
+        return counts
+
+    played = Crashes(tmp_path, agent, *crashes_s, kind=None, codec=None)
+    assert (played.reply.result, played.tokens) == ([1, 2, 3, 4], [0, 1, 2, 3])
+    assert ids[-1] != ids[0]
+
+
+def test_an_effect_after_the_last_snapshot_marks_the_row_too(tmp_path):
+    async def agent(http, life):
+        await saying("ab")(http, 0)
+        current_run().note_unrecorded(WRITE, "writes")
+
+    assert Crashes(tmp_path, agent, 15, kind=None).reply.resumptions["repeated_effects"] == (1,)
 
 
 @pytest.mark.parametrize("crashes_s", [(), (30,), (30, 1), (15, 20)])
