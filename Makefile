@@ -95,7 +95,7 @@ test-lowest test-newest: test-%: ## Run both with the lowest or the newest versi
 test-all: export SAMPLE = all
 test-all: ## Run every case of every suite except test-vllm and test-latest, which takes hours
 	$(MAKE) --no-print-directory --keep-going test test-integration test-faults test-http-faults test-agents \
-		test-environments test-verifiers \
+		test-environments test-libraries test-verifiers \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
 		test-model-servers test-routers test-weight-updates test-hosts test-cluster test-launchers soak $(THEN) \
 	$(MAKE) --no-print-directory --keep-going test-programs test-terminal HARNESSES=all $(THEN) \
@@ -155,6 +155,9 @@ test-agents: .venv-agents/ready ## Test agents and environments of other framewo
 
 test-environments: .venv-environments/ready ## Test the example environments, MCP 2 and ATIF; needs Python 3.12
 	$(ON_LOOPBACK) .venv-environments/bin/pytest tests/environments $(ARGS)
+
+test-libraries: .venv-libraries/ready ## Kill agents on other libraries, and compare with plain Python
+	$(ON_LOOPBACK) .venv-libraries/bin/pytest tests/libraries $(ARGS)
 
 test-verifiers: .venv-verifiers/ready ## Kill and restore environments of verifiers.v1
 	$(ON_LOOPBACK) .venv-verifiers/bin/pytest tests/verifiers_v1 $(ARGS)

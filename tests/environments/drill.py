@@ -22,6 +22,13 @@ from tests.jobs.model import served, wait_until
 from tests.jobs.support import descendants, finish, python, saved_turns, wait_until_gone
 
 EXAMPLES = REPOSITORY / "examples"
+PLAIN = """
+import asyncio, json, pkgutil, sys
+
+job = json.loads(sys.argv[1])
+results = map(pkgutil.resolve_name(job["agent"]), job["tasks"])
+print(json.dumps([asyncio.run(each) if asyncio.iscoroutine(each) else each for each in results]))
+"""
 
 
 class TurnModel:
@@ -59,9 +66,28 @@ def drill(folder, replies, *, kills, path, kind="job", **job):
     return [json.loads(sample["result"]) for sample in samples]
 
 
-def _play(folder, model, kills, kind, *, env, job):
+def drill_against_plain_python(folder, replies, *, kills, path, kind, **job):
+    """Like `drill`, but compare with the agent's results and number of calls without quiesce."""
+    env = {"PYTHONPATH": f"{REPOSITORY}:{path}", "TMPDIR": str(folder)}
+    model = TurnModel(replies)
+    with served(model.app) as url:
+        plain_env = env | {"OPENAI_BASE_URL": f"{url}/v1"}
+        with python("-c", PLAIN, json.dumps(job), cwd=folder, env=plain_env) as process:
+            code, out, err = finish(process)
+    assert code == 0, err
+    samples, requests = _play(
+        folder / "killed", TurnModel(replies), kills, kind, env=env, job=job, may_warn=True
+    )
+    results = [json.loads(sample["result"]) for sample in samples]
+    assert results == json.loads(out.splitlines()[-1])
+    assert requests.total() == model.answered.total() == sum(row["turns"] for row in samples)
+    return results
+
+
+def _play(folder, model, kills, kind, *, env, job, may_warn=False):
     folder.mkdir()
     with served(model.app) as url:
+        env = env | {"OPENAI_BASE_URL": f"{url}/v1"}
         command = ["-m", __name__, url, json.dumps(job)]
         if kind == "run":
             (folder / "tasks.json").write_text(json.dumps(job["tasks"]))
@@ -76,7 +102,7 @@ def _play(folder, model, kills, kind, *, env, job):
                     _kill_when_saved(process, model, folder / "run", turns)
                 code, out, err = finish(process)
             assert code == (0 if turn is None else -signal.SIGKILL), err
-            assert "starts over" not in err
+            assert may_warn or "starts over" not in err
     lines = (folder / "run/results.jsonl").read_text() if kind == "run" else out
     return sorted(map(json.loads, lines.splitlines()), key=lambda row: row["id"]), model.answered
 
@@ -99,7 +125,11 @@ async def _train(url, agent, tasks, tools=()):
     async with quiesce.Job("run", agent=agent, model=url, tools=dict(tools), **options) as job:
         for [rollout] in await job.play(1, tasks):
             assert rollout.trajectories
-            sample = {"id": rollout.id, "result": json.dumps(rollout.result)}
+            sample = {
+                "id": rollout.id,
+                "result": json.dumps(rollout.result),
+                "turns": rollout.turns,
+            }
             print(json.dumps(sample | {"tokens": repr(rollout.trajectories)}))
 
 
