@@ -132,6 +132,11 @@ class Entry:
         """
         return self.no_turn and isinstance(self.outcome, Reply) and SUPPLIED in self.outcome.headers
 
+    @property
+    def is_other_host(self) -> bool:
+        """Whether the call went to a model outside the job, whose `server` is a URL (W79)."""
+        return "://" in self.server
+
     def is_kind(self, *kind: str) -> bool:
         """Return whether the entry has this server, method, route and digest."""
         return kind == (self.server, self.method, self.route, self.digest)

@@ -327,7 +327,7 @@ def _placeholder_servers(history: History) -> tuple[dict[str, str], str]:
     The loop may still call a real URL, which is recognized by its hash in the saved history.
     """
     journal = history.journal
-    calls = [entry for entry in journal.entries if entry.server != STEP]
+    calls = [entry for entry in journal.entries if entry.server != STEP and not entry.is_other_host]
     policy = next((entry.server for entry in calls if entry.call is not None), "policy")
     names = [policy, *(at.service for at in journal.addresses), *(call.server for call in calls)]
     return {name: f"http://{at}.invalid" for at, name in enumerate(dict.fromkeys(names))}, policy

@@ -51,6 +51,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     STEP,
 )
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
+from quiesce.participants.replay import other_hosts
 from quiesce.participants.replay.event_loop import yielding_chunks
 from quiesce.participants.replay.fast_forward import FastForward
 from quiesce.participants.replay.work_time import EPSILON_S, POLL_S, OpenCall
@@ -252,7 +253,7 @@ class OutgoingCalls(CallSender):
         """Return whether the saved run gave up on this call while it could still have an effect."""
         if entry.server == STEP:
             return entry.outcome is None
-        if entry.call is not None or entry.server in self._gate.stateless:
+        if entry.call is not None or entry.server in self._gate.stateless or entry.is_other_host:
             return False
         timed_out = isinstance(entry.outcome, Failure) and entry.outcome.kind in _OPEN_FAILURES
         if entry.outcome is not None and not timed_out:
@@ -413,6 +414,8 @@ class OutgoingCalls(CallSender):
 
     async def _resource_call(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Send a tool call, after any earlier ones to its session, and journal its outcome."""
+        if entry.is_other_host:
+            return await self._other_host_call(entry, request)
         if subscribes(request):
             self.settle(entry, NO_SUBSCRIPTION)
             return NO_SUBSCRIPTION
@@ -480,6 +483,16 @@ class OutgoingCalls(CallSender):
             self._stateless.discard(entry.number)
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         await self._go_back_if_told(entry, outcome)
+        await self._until_due(entry)
+        self.settle(entry, outcome)
+        return outcome
+
+    async def _other_host_call(self, entry: Entry, request: httpx.Request) -> Outcome:
+        """Have the loop's own client call a model, and record the outcome. No save waits (W79)."""
+        await self._wait_at_gate(entry, lambda: not self._gate.closed)
+        self._move(entry, STATELESS)
+        self._clock.call(entry.number).begin_try()
+        outcome = await other_hosts.send(request)
         await self._until_due(entry)
         self.settle(entry, outcome)
         return outcome

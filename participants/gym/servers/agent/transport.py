@@ -24,6 +24,7 @@ from quiesce.participants.gym.servers.agent.calls import OutgoingCalls, response
 from quiesce.participants.gym.servers.agent.runs import LoopRun, rebuild_transport_error
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
+from quiesce.participants.replay import other_hosts
 from quiesce.participants.replay.context import CURRENT, JOB, submit_to_loop
 from quiesce.participants.replay.digests import BodyDigests
 from quiesce.participants.replay.patches.replacing import report_websocket
@@ -172,8 +173,12 @@ class JournalTransport(httpx.AsyncBaseTransport):
         return any(number > 0 for number in self._run.in_flight)
 
     def knows(self, url: httpx.URL) -> bool:
-        """Return whether the URL belongs to a configured service."""
-        return self._addresses.find(url) is not None
+        """Return whether the URL belongs to a configured service, or to any model."""
+        return self._addresses.find(url) is not None or other_hosts.is_model_route(url)
+
+    def is_other_host(self, url: httpx.URL) -> bool:
+        """Return whether the URL belongs to a model that is no configured service (W79)."""
+        return self._addresses.find(url) is None and other_hosts.is_model_route(url)
 
     def is_tool(self, url: httpx.URL) -> bool:
         """Return whether the URL belongs to a configured tool."""
@@ -221,8 +226,11 @@ class JournalTransport(httpx.AsyncBaseTransport):
         server, route = self._find(request)
         if server == self._router.itself:
             return await self._router.transports[server].handle_async_request(request)
+        sender = request.extensions.get(other_hosts.SENDER)
         try:
-            url = self._router.url_for(server, self._run.rollout_id, route)
+            url = (
+                request.url if sender else self._router.url_for(server, self._run.rollout_id, route)
+            )
         except Refused as refusal:
             raise httpx.ConnectError(f"{server}: {refusal.detail}", request=request) from None
         entry = self._issue(server, route, request, body)
@@ -230,6 +238,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         begin = functools.partial(self.calls.begin, entry, url, request, body)
         outcome = await self._outcome_of(entry, begin)
         if isinstance(outcome, Failure):
+            if sender:
+                raise sender.error_of(outcome)
             raise rebuild_transport_error(outcome.kind, outcome.message, request)
         if request.url.host == server:  # addressed by service name, not by real address
             outcome = _rewrite_cookies(
@@ -241,6 +251,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         """Return the request's service and route. Raises if unknown, or the run is cancelled."""
         if self._run.refusal is not None:
             raise httpx.TransportError(str(self._run.refusal), request=request)
+        if other_hosts.SENDER in request.extensions:
+            return other_hosts.admit(request, self._run.scheduler)
         found = self._addresses.find(request.url)
         if found is None:
             known = ", ".join(self._router.services)

@@ -121,7 +121,7 @@ def _tool_outage(record: Record) -> str | None:
     last = {
         entry.server: (entry, outcome)
         for entry, outcome in _completed_calls(record)
-        if entry.call is None and entry.server != STEP
+        if entry.call is None and entry.server != STEP and not entry.is_other_host
     }
     for entry, outcome in last.values():
         answered_late = isinstance(outcome, Failure) and entry.revision is not None
