@@ -11,12 +11,14 @@ from collections.abc import Awaitable
 from typing import Any, TypeVar
 
 import httpx
-from aiohttp import BaseConnector, ClientOSError, StreamReader
+from aiohttp import BaseConnector, ClientOSError, SocketTimeoutError, StreamReader
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 
+from quiesce.participants.replay import other_hosts
 from quiesce.participants.replay.context import GUARD, calling_run
 from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES, let_others_run
+from quiesce.participants.replay.patches.aiohttp_sender import AiohttpSender
 from quiesce.participants.replay.patches.replacing import (
     replace,
     report_unknown_address,
@@ -46,14 +48,20 @@ def _connect(real: Any) -> Any:
                 if scheduler.cancelled:  # NeMo Gym retries forever after any other error
                     await asyncio.sleep(0)
                     raise asyncio.CancelledError
-                response = await scheduler.transport.handle_async_request(
-                    await _to_httpx_request(req, url)
-                )
+                request = await _to_httpx_request(req, url)
+                if scheduler.transport.is_other_host(url):
+                    timeout = kwargs.get("timeout") or args[-1]
+                    request.extensions[other_hosts.SENDER] = AiohttpSender(
+                        self, req, request.content, timeout, asyncio.get_running_loop()
+                    )
+                response = await scheduler.transport.handle_async_request(request)
                 return _PreloadedConnection(
                     self, req, _serialize_response(response, await response.aread())
                 )
             if guard is not None and guard.may_be_control(url):
                 guard.check(await _to_httpx_request(req, url))
+        except SocketTimeoutError as error:  # Raised here, it would become a connection timeout.
+            return _PreloadedConnection(self, req, error)
         except httpx.TransportError as error:
             raise ClientOSError(None, str(error)) from error
         if scheduler is not None:
@@ -80,12 +88,15 @@ def _serialize_response(response: httpx.Response, content: bytes) -> bytes:
 class _PreloadedConnection(Connection):
     """A fake connection that is preloaded with one response. It is never pooled."""
 
-    def __init__(self, connector: BaseConnector, req: Any, response: bytes) -> None:
+    def __init__(self, connector: BaseConnector, req: Any, response: bytes | Exception) -> None:
         loop = asyncio.get_running_loop()
         protocol = _Protocol(loop)
         protocol.connection_made(_NullTransport())
         super().__init__(connector, req.connection_key, protocol, loop)
-        protocol.data_received(response)  # buffered until aiohttp is ready to read it
+        if isinstance(response, Exception):
+            protocol.set_exception(response)
+        else:
+            protocol.data_received(response)  # buffered until aiohttp is ready to read it
 
     def close(self) -> None:
         self._notify_release()

@@ -8,6 +8,7 @@ responses are translated.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import importlib
 import importlib.util
@@ -20,8 +21,10 @@ from typing import Any
 import httpx
 from attrs import frozen
 
+from quiesce.participants.replay import other_hosts
 from quiesce.participants.replay.context import GUARD, calling_run, submit_to_loop
 from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES, yielding_chunks
+from quiesce.participants.replay.patches.httpx_sender import HttpxSender
 from quiesce.participants.replay.patches.replacing import replace, report_unknown_address
 from quiesce.participants.replay.scheduler import Scheduler
 
@@ -52,7 +55,13 @@ def _patch_transport_choice(library: Any, real: Any) -> Any:
         if scheduler is not None:
             if transport is scheduler.transport:
                 return transport
-            if scheduler.transport.knows(_to_httpx_url(url)):
+            address = _to_httpx_url(url)
+            if scheduler.transport.is_other_host(address):
+                blocks_loop = isinstance(self, library.Client) and scheduler.loop.is_this_thread()
+                local = library.MockTransport | library.ASGITransport | library.WSGITransport
+                if not (blocks_loop or isinstance(transport, local)):
+                    return _RunTransport(scheduler, library, transport)
+            elif scheduler.transport.knows(address):
                 return _RunTransport(scheduler, library)
         if not isinstance(transport, library.HTTPTransport | library.AsyncHTTPTransport):
             return transport  # any other transport is caught by another patch, or does no I/O
@@ -99,6 +108,7 @@ class _RunTransport:
 
     scheduler: Scheduler
     library: Any
+    own: Any = None  # the client's transport, which sends calls to models on other hosts
 
     async def handle_async_request(self, request: Any) -> Any:
         """Send a request through the run's transport, which records or replays it."""
@@ -119,10 +129,13 @@ class _RunTransport:
 
     async def _send(self, request: Any, *, in_pieces: bool) -> Any:
         """Send a request via the run's transport. `in_pieces` chunks a long event stream."""
+        converted = _to_httpx_request(request)
+        if self.scheduler.transport.is_other_host(converted.url):
+            loop = asyncio.get_running_loop() if in_pieces else None
+            sender = HttpxSender(self.library, request, self.own, loop)
+            converted.extensions = {other_hosts.SENDER: sender}
         try:
-            response = await self.scheduler.transport.handle_async_request(
-                _to_httpx_request(request)
-            )
+            response = await self.scheduler.transport.handle_async_request(converted)
         except httpx.TransportError as error:
             raise _convert_error(self.library, error, request) from error
         status, headers, content = (
