@@ -198,7 +198,13 @@ class ProgramServerHarness:
         model = InProcess(ScriptedModel(self.model))
         self.plane = plane = MemoryDataPlane()
         self.policy = policy = PolicyServer(
-            "policy", "http://model", plane, root, TOKEN, inner=model
+            "policy",
+            "http://model",
+            plane,
+            root,
+            TOKEN,
+            inner=model,
+            trained_models=options.get("trained_models"),
         )
         options = {"scratch": root.parent / "scratch", "sandbox": sandbox} | options
         command, inner = options.pop("command", ["agent"]), InProcess(numbered(policy.app))

@@ -76,8 +76,10 @@ def with_current_columns(call: Row) -> Row:
     A restored rollout can have both old and new rows. Rows that quiesce did not write are returned
     unchanged.
     """
-    if "span_versions" in call or not {"choice_lengths", "policy_version"} <= call.keys():
+    if "model" in call or not {"choice_lengths", "policy_version"} <= call.keys():
         return call
+    if "span_versions" in call:
+        return {"model": "", **call}
     version, tokens = call["policy_version"], sum(call["choice_lengths"])
     return {
         "finish_reason": "",
@@ -89,6 +91,7 @@ def with_current_columns(call: Row) -> Row:
         "image_ids": "",
         "new_images": "{}",
         "fields": "{}",
+        "model": "",
         **call,
     }
 
@@ -124,6 +127,8 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     if "span_versions" in columns:
         row |= _per_call_columns(calls) | _image_columns(calls, reply.rollout_id)
     row |= {f"{kind}_at": list(reply.resumptions.get(kind, ())) for kind in RESUMPTIONS}
+    if reply.other_models or "model" in columns:
+        row["other_models"] = json.dumps(reply.other_models)
     result = json.dumps(reply.result, sort_keys=True)
     return row | {"reward": reward(reply), "turns": reply.turns, "result": result}
 

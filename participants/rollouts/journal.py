@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Generic, Literal, NamedTuple, Self, TypeVar
+from urllib.parse import unquote
 
 from attrs import evolve, field, frozen
 
@@ -27,6 +28,7 @@ from quiesce.participants.rollouts.deltas import (
     with_excerpts,
 )
 from quiesce.participants.rollouts.reply import Reply, call_id, call_number
+from quiesce.participants.rollouts.trained_models import OTHER_MODEL
 from quiesce.participants.rollouts.unrecorded import Unrecorded
 from quiesce.participants.rollouts.url_keys import UrlKeys, converted
 
@@ -131,6 +133,13 @@ class Entry:
         Such a reply has no tokens, and does not count as a model turn.
         """
         return self.no_turn and isinstance(self.outcome, Reply) and SUPPLIED in self.outcome.headers
+
+    @property
+    def other_model(self) -> str:
+        """The untrained model on the policy's server that answered this call, or "" (W78)."""
+        if self.no_turn and isinstance(self.outcome, Reply):
+            return unquote(dict(self.outcome.headers).get(OTHER_MODEL, ""))
+        return ""
 
     @property
     def is_other_host(self) -> bool:
@@ -363,6 +372,11 @@ class Record(IncrementalHistory[Entry]):
             handovers=self.handovers + part.handovers,
             unrecorded=part.unrecorded,
         )
+
+
+def other_models(record: Record) -> tuple[str, ...]:
+    """Return the model of each answered call to an untrained model on the policy's server."""
+    return tuple(filter(None, (entry.other_model for entry in record.entries)))
 
 
 def new_record(kind: Kind, task: str = "") -> Record:

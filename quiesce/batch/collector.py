@@ -13,6 +13,7 @@ from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.jobs.controllers import JobController
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.model_check import describe_mismatch
 from quiesce.jobs.results import has_reward
 from quiesce.jobs.runtime import Runtime
 from quiesce.participants.controller import training_rows
@@ -81,6 +82,7 @@ class ResultCollector(JobController):
             raise JobError(next(iter(self._withheld.values())))
         if self.replay.buffered:
             await self._write_finished(self.replay.buffered)
+        self.model_check.warn_of_unused()
         await self.tend()
 
     def continuing(self, results: ResultsFile) -> list[str]:
@@ -155,9 +157,14 @@ class ResultCollector(JobController):
             return
         if reply.is_outage and self._has_worked:
             return  # the setup has worked before, so wait for the outage to end
+        if reply.error is None and (self._has_worked or self._results.finished):
+            return  # The names are right, and this rollout did not need the policy.
         self._false_starts += 1
         response = _last_model_response(reply)
-        message = _cannot_start_message(problem, response)
+        if reply.error is None:
+            message = describe_mismatch(self.model_check.trained.names, reply.other_models)
+        else:
+            message = _cannot_start_message(problem, response)
         if self._false_starts >= MAX_FALSE_STARTS or (response and response.status == 401):
             raise JobError(message)
         if not reply.is_outage and (entry := self.ledger.get(reply.rollout_id)):
@@ -172,6 +179,7 @@ class ResultCollector(JobController):
         step = self.step + 1
         await self.claim(step, groups)
         rows = await self.rows(step)
+        self.model_check.add(rows.values())
         for group in groups:
             self._write(group, [rows[entry.rollout_id] for entry in self.ledger.group(group)])
         await to_daemon(self._results.sync)
@@ -203,9 +211,11 @@ _COLUMNS = ("reward", "error", "turns", "prompt_tokens", "generated_tokens", "re
 
 
 def _false_start(reply: RunReply) -> str | None:
-    """Return the error if a server failure ended the rollout before its first turn."""
-    if reply.error is None or reply.turns:
+    """Return the problem if a server failure or a model's name left the rollout without turns."""
+    if reply.turns:
         return None
+    if reply.error is None:
+        return "it calls no trained model" if reply.other_models else None
     return reply.error if reply.is_outage else model_outage(History.of_reply(reply).journal)
 
 
@@ -229,7 +239,7 @@ def _cannot_start_message(problem: str, response: Reply | None) -> str:
 
 
 @training_rows.takes_packed_rows
-def _result_row(_: Sequence[Row], reply: RunReply) -> dict[str, Any]:
+def _result_row(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     """Build a rollout's row for the results file: reward, error, token counts and result."""
     counts: Mapping[str, Any] = tokens(History.of_reply(reply))
     row = {
@@ -238,6 +248,8 @@ def _result_row(_: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         "prompt_tokens": counts["prompt"] or 0,
         "generated_tokens": counts["generated"] or 0,
         "result": json.dumps(reply.result),
+        "model": json.dumps([call["model"] for call in calls]),
+        "other_models": json.dumps(reply.other_models),
     }
     if _false_start(reply) is not None:
         row[FALSE_START] = True

@@ -29,6 +29,7 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.runtime import Runtime, config_of, default_notices
 from quiesce.storage.folder.store import FolderStore
 
@@ -188,6 +189,7 @@ class BatchRun:
         """Restore the last snapshot, open the results file, and play the remaining tasks."""
         tasks = TaskLog(self._tasks, self.folder)
         collector = ResultCollector(self._runtime, tasks, self._settings.samples)
+        collector.model_check = ModelCheck(self._settings.trained())
         engine = await self._runtime.open(collector)
         self._settings.write(self.folder)
         await self._runtime.launcher.start()

@@ -16,6 +16,7 @@ from quiesce.jobs.errors import JobError
 from quiesce.jobs.servers import NO_KEY, ServerSpec, server_specs
 from quiesce.jobs.tools import Tool
 from quiesce.participants.gym.protocol.placement import service_of
+from quiesce.participants.rollouts.trained_models import TrainedModels
 from quiesce.participants.terminal.client import SERVICE as TERMINAL
 from quiesce.participants.terminal.images import SandboxKind
 
@@ -29,6 +30,7 @@ class BatchSettings:
     """The options of `quiesce run` that can change a result. docs/guide/run.md explains them."""
 
     models: tuple[str, ...] = ()
+    trained_models: tuple[str, ...] = ()
     agent: str | None = None
     tools: dict[str, str] = field(factory=dict)
     tool_modes: dict[str, str] = field(factory=dict)
@@ -57,6 +59,7 @@ class BatchSettings:
         specs = server_specs(
             agent=self._agent(), model=self.models, tools=self._tools(), workers=workers,
             api_key=self.api_key(), timeout_s=self.timeout_s,
+            trained_models=self.trained().names,
             policy_options={"tokens": "wanted" if self.token_ids else "given"},
         )  # fmt: skip
         return [evolve(spec, environment=self._environment_of(spec)) for spec in specs]
@@ -76,6 +79,9 @@ class BatchSettings:
             # The tool's module may also create the agent's client, which needs some key.
             return {DEFAULT_KEY: NO_KEY}
         return {}
+
+    def trained(self) -> TrainedModels:
+        return TrainedModels.of(self.trained_models or None)
 
     def capacity(self, concurrency: int, workers: int, *, is_local: bool) -> Capacity:
         """Return how many rollouts of this agent can play at once."""

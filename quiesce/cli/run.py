@@ -53,6 +53,13 @@ def _add_agent_arguments(parser: argparse.ArgumentParser) -> None:
         "--model", dest="models", action="append", metavar="URL",
         help="the base URL of the model server; repeat it for several",
     )  # fmt: skip
+    add(
+        "--trained-model",
+        dest="trained_models",
+        action="append",
+        metavar="NAME",
+        help="the policy's name, if its server also has a judge or a user; repeat it for several",
+    )
     add("--api-key-env", metavar="NAME", help="the variable with its key (default: OPENAI_API_KEY)")
     add(
         "--tool", dest="tools", action="append", type=_parse_name_value, metavar="NAME=APP",

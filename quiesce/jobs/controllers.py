@@ -8,12 +8,16 @@ from typing import Any
 from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.results import Group, as_played, assemble, groups_of
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.restoring import OTHER_PROMPTS
 from quiesce.participants.controller.state import Found, Loaded, Records
 from quiesce.participants.controller.steps import StepRollouts, Task
+from quiesce.participants.data_plane.packed import get_packed
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
+from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
 
 log = logger("quiesce.job")
 
@@ -34,6 +38,7 @@ class JobController(RlController):
 
     def __init__(self, *parts: Any, **options: Any) -> None:
         super().__init__(*parts, **{"assemble": assemble, **options})
+        self.model_check = ModelCheck(TrainedModels())
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
         """Restore the controller from `state`, its records in a snapshot.
@@ -64,6 +69,16 @@ class JobController(RlController):
         groups = self.waiting_groups()
         return [group for group in groups if len(self.ledger.group(group)) != self.group_size]
 
+    async def groups_of_other_models(self) -> list[str]:
+        """Return the restored groups, if they were played with other `trained_models`."""
+        keys = [entry.row_key for entry in self.ledger.entries() if entry.state == "sealed"]
+        rows = await get_packed(self.plane, TRAIN, keys)
+        is_changed = any(map(self.model_check.is_outdated, rows.values()))
+        if (trained := self.model_check.trained).names:
+            calls = await get_packed(self.plane, CAPTURE, await self.plane.keys(CAPTURE))
+            is_changed |= not all(map(trained.includes, set(map(model_of, calls.values()))))
+        return self.waiting_groups() if is_changed else []
+
     def _task(self, prompt: int, generation: object) -> dict[str, Any]:
         """Return the task of a prompt, with the rollout's position in its group added."""
         return with_generation(self.loader.task(prompt), generation)
@@ -89,6 +104,7 @@ class Steps(StepRollouts):
         """Play one step's tasks, and return a group of finished rollouts for each."""
         names = await self._play(step, tasks)
         rows = list(map((await self.rl.packed_rows(step)).__getitem__, names))
+        self.rl.model_check.check_step(rows)
         prompts = {row["group"]: row["prompt"] for row in rows}
         played = map(as_played, tasks, map(self._loader.task, prompts.values()))
         return groups_of(rows, dict(zip(prompts, played, strict=True)))
@@ -103,10 +119,13 @@ class Steps(StepRollouts):
         for prompt, group in self._groups().items():
             if not self._loader.has(prompt):
                 await self.rl.drop(group, OTHER_PROMPTS)
-        if resized := self.rl.groups_of_other_size():
+        await self._redraw(self.rl.groups_of_other_size(), "group_size")
+        await self._redraw(await self.rl.groups_of_other_models(), "trained_models")
+
+    async def _redraw(self, groups: Sequence[str], option: str) -> None:
+        if groups:
             log.warning(
-                "%d saved groups will be played again, because group_size has changed.",
-                len(resized),
+                "%d saved groups will be played again, because %s has changed.", len(groups), option
             )
-        for group in resized:
+        for group in groups:
             await self.rl.drop(group, REDRAWN)

@@ -27,6 +27,7 @@ from quiesce.jobs.agents import Agent
 from quiesce.jobs.capacity import Capacity
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.controllers import Steps
+from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.runtime import Runtime, config_of, default_notices
 from quiesce.jobs.servers import server_specs
@@ -40,6 +41,7 @@ from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.histories.runner import Runner
 from quiesce.participants.rollouts.json_values import to_builtins
 from quiesce.participants.rollouts.model_apis.api import Action
+from quiesce.participants.rollouts.trained_models import TrainedModels
 from quiesce.storage.base.store import BaseStore
 from quiesce.storage.folder.store import FolderStore
 
@@ -70,6 +72,8 @@ class Job:
             `reward` in it. It runs in worker processes. A 'module:name', a `TerminalAgent`, a
             `CommandAgent` or a `VerifiersAgent` works too.
         model: The base URL of the model server, as the agent calls it, or a list of several.
+        trained_models: The models that you train, as the agent names them. `*` matches any text.
+            Other models on that server, such as a judge, are not trained on. The default is all.
         tools: For each name or URL that the agent calls, an ASGI app, its 'module:name', the URL of
             a running server, or a `Tool`.
         group_size: How many rollouts each task gets.
@@ -106,6 +110,7 @@ class Job:
         *,
         agent: Agent,
         model: str | Sequence[str],
+        trained_models: str | Sequence[str] | None = None,
         tools: Tools | None = None,
         group_size: int = 1,
         tasks: Sequence[Task] | None = None,
@@ -132,9 +137,10 @@ class Job:
         self._group_size = _at_least(1, "group_size", group_size)
         self._concurrency = _at_least(1, "concurrency", concurrency)
         self._loaded_step = None if step is None else _at_least(0, "step", step)
+        self._trained = TrainedModels.of(trained_models)
         specs = server_specs(
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
-            workers=_at_least(1, "workers", workers),
+            workers=_at_least(1, "workers", workers), trained_models=self._trained.names,
             agent_options=agent_options, policy_options=policy_options,
         )  # fmt: skip
         cluster = cluster_of(cluster)
@@ -189,7 +195,8 @@ class Job:
         Raises:
             ValueError: It is not the next step, or a task is not a dict of JSON values.
             Refused: A rollout kept failing. Call it again to repeat only that group.
-            JobError: The limit on open files is too low for so many rollouts at once.
+            JobError: The limit on open files is too low for so many rollouts at once, or the agent
+                calls none of `trained_models`.
         """
         source, tasks = self._check_running().source, _task_list(tasks)
         if not isinstance(source, Steps):
@@ -413,6 +420,7 @@ class Job:
         async with self._runtime as runtime, contextlib.AsyncExitStack() as stack:
             archive = runtime.root / FOLDER if self._keep_rollouts else None
             source = self._source(archive)
+            source.rl.model_check = ModelCheck(self._trained)
             engine = await runtime.open(
                 source.rl,
                 participants=self._participants,

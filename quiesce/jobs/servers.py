@@ -236,6 +236,7 @@ def server_specs(
     workers: int = 1,
     api_key: str | None = None,
     timeout_s: float | None = None,
+    trained_models: Sequence[str] = (),
     agent_options: Mapping[str, Any] = {},
     policy_options: Mapping[str, Any] = {},
 ) -> list[ServerSpec]:
@@ -255,6 +256,13 @@ def server_specs(
             )
     elif not isinstance(agent, str | TerminalAgent):
         loop_of(agent)
+
+    if "trained_models" in policy_options:
+        raise ValueError("Pass trained_models to the job itself, and not in policy_options.")
+    if trained_models:
+        policy_options = {**policy_options, "trained_models": trained_models}
+        if isinstance(agent, CommandAgent):
+            agent_options = {**agent_options, "trained_models": trained_models}
 
     serializer = Serializer()
     dumps = serializer.dumps

@@ -30,7 +30,7 @@ from quiesce.participants.gym.protocol.ends import OUTAGES
 from quiesce.participants.histories.forking import actions_for
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.histories.runner import Runner
-from quiesce.participants.rollouts.journal import SHARED
+from quiesce.participants.rollouts.journal import SHARED, other_models
 from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.model_apis.api import Action
 
@@ -135,6 +135,7 @@ class SideRollouts:
         reply = wire.RunReply(
             rollout_id=name, attempt_index=history.run, result=history.result, result_digest="",
             rows=tuple(keys), turns=len(keys), replayed=0,
+            other_models=other_models(history.journal),
             resumptions=wire.resumptions_by_kind(history.journal.resumptions),
         )  # fmt: skip
         tree = PrefixTree()

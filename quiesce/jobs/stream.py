@@ -100,6 +100,7 @@ class StreamController(JobController):
     async def played_groups(self, step: int) -> list[Group]:
         """Return the groups that a step has claimed, with the tasks that they played."""
         rows = [dict(row) for row in (await self.packed_rows(step)).values()]
+        self.model_check.check_step(rows)
         texts = {row["group"]: row.pop(TASK_COLUMN) for row in rows if TASK_COLUMN in row}
         groups = self.replay.claimed_by(step) or ()
         tasks = {group: self._played_task(group, texts.get(group)) for group in groups}
@@ -209,6 +210,7 @@ class Stream:
             )  # fmt: skip
             await self._redraw(self.rl.waiting_groups(), "they may have been trained on")
         await self._redraw(self.rl.groups_of_other_size(), "group_size has changed")
+        await self._redraw(await self.rl.groups_of_other_models(), "trained_models has changed")
 
     def set_version(self, version: int) -> None:
         """Record that the model servers now have the weights of this step."""

@@ -90,7 +90,9 @@ FOREIGN, NOT_JSON = "foreign", "not_json"  # 403: sent by a web page; 415: wrong
 # The prefix of `RunReply.error` if the loop returned a result that cannot be sent as JSON (W39).
 UNSENDABLE = "the loop's result is not JSON"
 # Keys of /run that are sent only if they are set.
-_OPTIONAL = frozenset({"with_journal", "past", "go_back", "during_pause", "journal", "resumptions"})
+_OPTIONAL = frozenset(
+    {"with_journal", "past", "go_back", "during_pause", "journal", "resumptions", "other_models"}
+)
 # The ways in which a run continues a history that an earlier run began.
 RESUMPTIONS = ("restored", "recovered", "went_back", "handed_off", "forked")
 
@@ -453,6 +455,8 @@ class RunReply:
         resumptions: For each way in which the history was resumed (`restored`, `recovered`,
             `went_back`, `handed_off`, `forked`), how many turns it had each time. It is sent only
             if there are any.
+        other_models: The model of each call that is no turn because its model is not trained. It
+            is sent only if there are any.
     """
 
     rollout_id: str
@@ -465,6 +469,7 @@ class RunReply:
     error: str | None = None
     journal: dict[str, Any] | None = field(default=None, repr=False)
     resumptions: dict[str, tuple[int, ...]] = field(factory=dict)
+    other_models: tuple[str, ...] = ()
 
     @property
     def end(self) -> End:
@@ -530,5 +535,6 @@ def to_json_data(message: RunRequest | RunReply) -> dict[str, Any]:
     fields = asdict(message, recurse=False).items()
     plain = {key: list(value) if key == "rows" else value for key, value in fields}
     if isinstance(message, RunReply):
+        plain["other_models"] = list(message.other_models)
         plain["resumptions"] = {kind: list(turns) for kind, turns in message.resumptions.items()}
     return {key: value for key, value in plain.items() if value or key not in _OPTIONAL}

@@ -73,12 +73,6 @@ KNOWN_FAULTS = [
         _case(has_slow_tools=True, habits=("parallel_tools",)),
     ),
     KnownFault(
-        "a judge on the policy's server is trained on",
-        ["judge=on_policy_server"],
-        ["wrong tokens: the judge's"],
-        _case(judge="on_policy_server"),
-    ),
-    KnownFault(
         "a rollout that cannot be replayed loses its replies",
         ["tool=server judge=undeclared", KILL],
         LOST_WORK,

@@ -93,6 +93,7 @@ def new_job(machine: Machine) -> quiesce.Job:
         machine.folder / "out",
         agent=user.agent,
         model=MODEL_URL,
+        trained_models="policy" if setup.judge == "on_policy_server" else None,
         tools=tools,
         group_size=GROUP_SIZE,
         tasks=setup.tasks(machine.case.seed) if setup.entry == "stream" else None,
@@ -158,6 +159,7 @@ def quiesce_run(machine: Machine, record: Record, timeout_s: float) -> None:
         f"--tool shell={TOOL_URL}" * (setup.tool in ("stateless", "server")),
         "--tool-mode shell=stateless" * (setup.tool == "stateless"),
         "--tool judge=http://judge --tool-mode judge=stateless" * (setup.judge == "declared"),
+        "--trained-model policy" * (setup.judge == "on_policy_server"),
         f"--timeout {timeout_s:.1f}s" * setup.has_timeout,
     ]
     out = machine.folder / "out"

@@ -293,6 +293,7 @@ def _token_columns(request: LoopRequest, outputs: Sequence[Output]) -> PackedRow
         "routed_experts": json.dumps([output.routed_experts for output in outputs]),
         **request.image_columns,
         "fields": "{}",
+        "model": request.model,
         "prompt_chars": request.prompt_chars,
         "completion_chars": sum(output.chars for output in outputs),
     }

@@ -16,6 +16,7 @@ from quiesce.participants.rollouts.json_values import mapping
 from quiesce.participants.rollouts.model_apis import api_of
 from quiesce.participants.rollouts.model_apis.api import ModelApi
 from quiesce.participants.rollouts.model_apis.fields import TEXTS, first_ids, text_length
+from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
 
 # The types of content parts that a chat template replaces with placeholder tokens.
 _PART_TYPES = frozenset(
@@ -121,6 +122,8 @@ class LoopRequest:
             are reduced to True or False.
         prompt_ids: The token ids in the request, if any.
         image_columns: The columns of its capture row that describe images.
+        model: The model that the agent named, before any override.
+        is_trained: Whether the job trains that model. If not, the request is sent unchanged (W78).
     """
 
     body: bytes
@@ -130,6 +133,8 @@ class LoopRequest:
     prompt_ids: Sequence[int] | None
     prompt_chars: int
     image_columns: Mapping[str, str]
+    model: str = ""
+    is_trained: bool = True
 
     def body_with(self, fields: Mapping[str, Any]) -> bytes:
         """Return the body of a JSON object with these fields added or replaced."""
@@ -145,6 +150,8 @@ def read_request(
     parser: PromptParser,
     overrides: Mapping[str, str] = {},
     stored_images: Container[str] = (),
+    *,
+    trained: TrainedModels | None = None,
 ) -> LoopRequest:
     """Parse an agent loop's request to the model, to forward it and record its prompt.
 
@@ -154,9 +161,12 @@ def read_request(
         parser: The rollout's parser, which reuses the token ids of earlier prompts.
         overrides: Fields to set in the request.
         stored_images: The ids of the images that an earlier row of the rollout has.
+        trained: The models to which `overrides` apply. The default is all.
     """
     data = parser.shorten(body, IN_REQUEST).parse()
-    if overrides and isinstance(data, dict):
+    model = model_of(mapping(data))
+    is_trained = trained is None or trained.includes(model)
+    if overrides and is_trained and isinstance(data, dict):
         data |= overrides
         body = parser.dumps(data).encode()
     fields, api = mapping(data), api_of(path, data)
@@ -170,6 +180,8 @@ def read_request(
         prompt_ids=first_ids(map(fields.get, IN_REQUEST.keys)),
         prompt_chars=chars,
         image_columns=_image_columns(images, stored_images),
+        model=model,
+        is_trained=is_trained,
     )
 
 

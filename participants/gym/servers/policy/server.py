@@ -17,6 +17,7 @@ from collections.abc import (
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
+from urllib.parse import quote
 
 import httpx
 from attrs import evolve
@@ -76,6 +77,12 @@ from quiesce.participants.gym.servers.policy.updates import Freezer, Updates
 from quiesce.participants.gym.servers.policy.upstream import Upstream
 from quiesce.participants.rollouts.json_values import mapping
 from quiesce.participants.rollouts.reply import Reply, body_digest, call_id, reply_headers
+from quiesce.participants.rollouts.trained_models import (
+    MAX_NAME_CHARS,
+    OTHER_MODEL,
+    ModelNames,
+    TrainedModels,
+)
 
 log = logger("quiesce.gym.policy")
 
@@ -109,6 +116,8 @@ class PolicyServer(Part[CallLedger]):
             "adapter-{version}"}` or `{"cache_salt": "{incarnation}-{version}"}`. The incarnation is
             the trainer's start number, which tells apart the versions that a restore uses again.
         keep_fields: Further fields to capture, such as "request.temperature" or "reply.usage".
+        trained_models: The models whose calls are turns. The default is all. Calls to others are
+            forwarded unchanged, and their tokens are not captured.
         inner: An httpx transport to use instead of the network.
     """
 
@@ -130,11 +139,14 @@ class PolicyServer(Part[CallLedger]):
         reset_cache: bool = True,
         versioned_fields: Mapping[str, str] | None = None,
         keep_fields: Iterable[str] = (),
+        trained_models: ModelNames = None,
         inner: httpx.AsyncBaseTransport | None = None,
     ) -> None:
         check_choice("tokens", tokens, Tokens)
         check_choice("token_mode", token_mode, TokenMode)
         self.name = name
+        self._trained = TrainedModels.of(trained_models)
+        self._first_models: set[str] = set()  # at most two
         self._capture = Capture(name, sink, tokens=tokens, keep_fields=keep_fields)
         self._generator = TokenGenerator(
             name, token_mode, self._capture.counts, versioned_fields or ()
@@ -470,7 +482,7 @@ class PolicyServer(Part[CallLedger]):
                 partial(
                     read_request, request.scope["path"] if is_turn else "", body,
                     ledger.prompts.parser, self._updates.versioned_fields() if is_turn else {},
-                    ledger.images_up_to(after, after_row),
+                    ledger.images_up_to(after, after_row), trained=self._trained,
                 ),
             )  # fmt: skip
             replica = self._choose_replica(caller, ledger)
@@ -485,11 +497,14 @@ class PolicyServer(Part[CallLedger]):
             model_reply.check_finished()
             if not model_reply.succeeded:
                 return model_reply.for_the_caller()
+            if not loop_request.is_trained:
+                return _with_other_model(model_reply.reply, loop_request.model)
             version = self._label(loop_request, replica, first_label)
             row = await self._capture.row(loop_request, model_reply, CallVersions(version, version))
             self._capture.check(request.scope["path"], model_reply, row)
         else:
             return model_reply.reply
+        self._warn_of_several(loop_request.model)
         await gate.until(lambda: not gate.holds_replies)
         call.waiting_for = "row"
         # Only now is it known whether a pause that this call overlapped has changed the weights.
@@ -503,6 +518,19 @@ class PolicyServer(Part[CallLedger]):
         ledger.prompts.remember(call.row, row)
         call.image_ids = frozenset(row["image_ids"].split())
         return _with_row(model_reply.reply, call)
+
+    def _warn_of_several(self, model: str) -> None:
+        """Warn at the first turn of a second model, unless the trained ones are named (W78)."""
+        if model and not self._trained.names and len(self._first_models) < 2:
+            self._first_models.add(model)
+            if len(self._first_models) == 2:
+                log.warning(
+                    "%s: agents call several models, %r and %r, and all are treated as the policy "
+                    "and trained on. To leave out a judge or a simulated user, name the policy in "
+                    "trained_models or --trained-model.",
+                    self.name,
+                    *sorted(self._first_models),
+                )
 
     def _choose_replica(self, caller: CallingRun, ledger: CallLedger) -> int:
         if self.gate.is_held_by(caller.during_pause) and self._freezer.is_freezing():
@@ -584,6 +612,8 @@ class PolicyServer(Part[CallLedger]):
             async with self._freezer.thawed() if evaluating else contextlib.nullcontext():
                 timer.run_if(True)
                 try:
+                    if not loop_request.is_trained:
+                        return await self._forward(attempt, call)
                     reply = await self._generator.generate(attempt)
                     return reply or await self._forward(attempt, call)
                 finally:
@@ -862,6 +892,12 @@ async def _await_reply(task: asyncio.Task[Reply]) -> Reply:
 def _error_reply(refusal: Refused) -> Reply:
     response = error_response(refusal)
     return Reply(response.status_code, reply_headers(response.raw_headers), bytes(response.body))
+
+
+def _with_other_model(reply: Reply, model: str) -> Reply:
+    """Return the reply with a header that names its model, which is not trained."""
+    name = quote(model[:MAX_NAME_CHARS], errors="replace")
+    return Reply(reply.status, (*reply.headers, (OTHER_MODEL, name)), reply.body)
 
 
 def _with_row(reply: Reply, call: LedgerCall) -> Reply:

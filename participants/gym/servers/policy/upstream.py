@@ -300,7 +300,7 @@ class Upstream:
             before_send: Called before each try, and raises if the request may no longer be sent.
         """
         api, options = own.format, own.options or {}
-        levels = api.asks_for(options) if self._adds_fields else [{}]
+        levels = api.asks_for(options) if self._adds_fields and own.is_trained else [{}]
         accepted = self._accepted_level(api.name, _request_kind(options))
         level, refused, retried = accepted.first_level(), False, False
         while True:

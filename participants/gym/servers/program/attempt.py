@@ -23,6 +23,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import GATE
 from quiesce.participants.rollouts.journal import Entry, ReplayMismatch
 from quiesce.participants.rollouts.model_apis.requests import Request
 from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.trained_models import model_of
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import Program, State
 
@@ -294,7 +295,9 @@ class ProgramAttempt:
 
         After a restore, its earlier messages are replaced by those that the model originally saw.
         """
-        await self.budget.admit()
+        is_turn = self._context.trained.includes(model_of(request.body))
+        if is_turn:
+            await self.budget.admit()
         outcome = None
         try:
             self.check_own_limits()
@@ -308,7 +311,8 @@ class ProgramAttempt:
                 entry, self.policy_request("POST", target, headers, body)
             )
         finally:
-            self.budget.release(outcome)
+            if is_turn:
+                self.budget.release(outcome)
         return outcome
 
     async def _send_and_save(self, entry: Entry, outgoing: httpx.Request) -> Outcome:

@@ -136,7 +136,9 @@ class RecordedHistory:
         calls = [entry for entry in entries if entry.call is not None]
         self.left = [e for e in calls if e.number in open_calls or e.outcome is not None]
         self._side_calls = [
-            entry for entry in calls if entry.committed and not journal.tools(entry.number)
+            entry
+            for entry in calls
+            if (entry.committed or entry.other_model) and not journal.tools(entry.number)
         ]
         self._commands = defaultdict[str, deque[tuple[int, bytes]]](deque)
         self.last_command = 0

@@ -75,7 +75,11 @@ class ProgramRun(ServerRun):
         An error is not added, so a restored program sends that call again.
         """
         point, entry = self.saved.point, self.journal.entry(number)
-        if point is not None and number in point.open_calls and entry.committed:
+        if (
+            point is not None
+            and number in point.open_calls
+            and (entry.committed or entry.other_model)
+        ):
             record = self.saved.record()
             entries = (*record.entries[: number - 1], entry, *record.entries[number:])
             point = evolve(point, active_s=self.clock.peek_s())
@@ -87,7 +91,8 @@ class ProgramRun(ServerRun):
         point, record = evolve(fallback, contents=self.saved.point.contents), self.saved.record()
         entries = tuple(
             evolve(entry, outcome=None)
-            if entry.number in point.open_calls and not entry.committed and not entry.supplied
+            if entry.number in point.open_calls
+            and not (entry.committed or entry.supplied or entry.other_model)
             else entry
             for entry in record.entries[: point.entries]
         )

@@ -29,6 +29,7 @@ from quiesce.participants.rollouts.model_apis import replies
 from quiesce.participants.rollouts.model_apis.requests import Request
 from quiesce.participants.rollouts.program_journal import fork_details
 from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.trained_models import TrainedModels
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import IncompleteState, Sandbox, State, saves_processes
 
@@ -179,6 +180,7 @@ class ProgramContext:
     limits: Limits
     patterns: CommandPatterns
     archive: SavePointArchive | None
+    trained: TrainedModels
 
 
 class Saver:

@@ -50,9 +50,10 @@ from quiesce.participants.gym.servers.runs.resume import plan_for
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, RetainedResult, SavedRun
 from quiesce.participants.gym.servers.runs.server import RunServer
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.rollouts.journal import Journal, ReplayMismatch
+from quiesce.participants.rollouts.journal import Journal, ReplayMismatch, other_models
 from quiesce.participants.rollouts.recorder import RECORDERS
 from quiesce.participants.rollouts.resume import ResumePlan
+from quiesce.participants.rollouts.trained_models import ModelNames, TrainedModels
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.port import (
     DEADLINE_SAVES,
@@ -149,6 +150,7 @@ class ProgramServer(RunServer[ProgramRun]):
         max_tokens: The most generated tokens of a rollout.
         max_active_s: The most seconds of a rollout, not counting pauses, or a function of the task
             that returns them.
+        trained_models: As for `PolicyServer`. Only their calls use up turns and tokens.
         keep_save_points: A folder in which to retain every save point, so that rollouts can be
             forked. Replicas must share it.
         random_names: Regular expressions for the parts of the program's shell commands that differ
@@ -179,6 +181,7 @@ class ProgramServer(RunServer[ProgramRun]):
         max_turns: int | None = None,
         max_tokens: int | None = None,
         max_active_s: float | Callable[[Mapping[str, Any]], float | None] | None = None,
+        trained_models: ModelNames = None,
         keep_save_points: Path | str | None = None,
         random_names: str | Sequence[str] = (),
         helper_commands: str | Sequence[str] = (),
@@ -210,6 +213,7 @@ class ProgramServer(RunServer[ProgramRun]):
             sandbox, self.gate, self._router, self.counts, self._note_state,
             self._resume_methods, Limits(max_turns, max_tokens, max_active_s),
             CommandPatterns.of(random_names, helper_commands), archive,
+            TrainedModels.of(trained_models),
         )  # fmt: skip
         self._gateway, self._gateway_address = SandboxGateway(self._router), (door_port, door_host)
         self._gateway_url, self._listening = "", contextlib.AsyncExitStack()
@@ -641,7 +645,7 @@ def _check_end(attempt: ProgramAttempt, ended: Exit) -> None:
         raise Outage(MODEL_SERVER, outage)
     if attempt.run.journal.forks:  # its only reply may have been supplied
         return
-    if not attempt.run.journal.committed():
+    if not (attempt.run.journal.committed() or other_models(attempt.run.journal.record())):
         attempt.warn_of_bypass("it ended without receiving a model reply through quiesce")
         raise _NoTurn(
             f"the program ended with code {ended.code} before its first turn. Does it use the URL "

@@ -15,7 +15,7 @@ from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.hold.chunked_records import SavedIncrements
 from quiesce.participants.replay.work_time import WorkClock
-from quiesce.participants.rollouts.journal import Journal, Record, rewound
+from quiesce.participants.rollouts.journal import Journal, Record, other_models, rewound
 from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.records import encode_journal
 from quiesce.participants.rollouts.resume import ResumePlan
@@ -227,6 +227,7 @@ def build_run_reply(run: ServerRun, result: Any, error: str | None) -> wire.RunR
         rows=run.journal.rows(),
         turns=len(run.journal.committed()),
         replayed=run.journal.replayed_turns,
+        other_models=other_models(run.journal.record()),
         error=error,
         journal=encode_journal(run.record()) if run.with_journal else None,
         resumptions=wire.resumptions_by_kind(run.journal.resumptions),
