@@ -34,6 +34,12 @@ JOB: ContextVar[Any] = ContextVar("quiesce_current_job", default=None)
 # The thread job that started this code. Unlike THIS_THREAD, it follows a coroutine that the job
 # hands to another thread's event loop.
 STARTING_JOB: ContextVar[Any] = ContextVar("quiesce_starting_job", default=None)
+# The Scope of the agent's code. Unlike CURRENT, it also applies in steps.
+SCOPE: ContextVar[Any] = ContextVar("quiesce_scope", default=None)
+# Whether this is quiesce's own work on a call that blocking code waits for.
+FOR_BLOCKING_CODE: ContextVar[bool] = ContextVar("quiesce_for_blocking_code", default=False)
+# The event loops on whose thread a run is blocking, each with its Blocks, outermost first.
+BLOCKED: dict[Any, list[Any]] = {}
 
 
 def current_run() -> Any:
@@ -63,8 +69,15 @@ THIS_THREAD = _ThreadState()
 
 def submit_to_loop(call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> Future[T]:
     """Start a worker thread's call on its run's loop. Raises RuntimeError if that has closed."""
+    before = FOR_BLOCKING_CODE.set(True)
     try:
-        return asyncio.run_coroutine_threadsafe(call, loop)
+        future = asyncio.run_coroutine_threadsafe(call, loop)
     except RuntimeError:
         call.close()  # Python would otherwise warn that it was never awaited.
         raise
+    finally:
+        FOR_BLOCKING_CODE.reset(before)
+    if (scope := SCOPE.get()) is not None:
+        scope.calls.add(future)
+        future.add_done_callback(scope.calls.discard)
+    return future

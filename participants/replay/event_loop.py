@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import operator
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,7 @@ from contextvars import Context
 from typing import Any
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.replay.alarms import in_callers_scope
 from quiesce.participants.replay.clock_and_random import wall_us
 from quiesce.participants.replay.context import CURRENT, TOOL_WORK
 from quiesce.participants.replay.run_clock import RunClock, Timer
@@ -199,7 +201,8 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         if scheduler is None or not isinstance(executor, ThreadPoolExecutor | None):
             return super().run_in_executor(executor, func, *args)
         submit: Any = functools.partial(super().run_in_executor, executor or _run_thread_pool())
-        return scheduler.jobs.start(submit, functools.partial(func, *args))
+        scoped = functools.partial(submit, in_callers_scope(operator.call))
+        return scheduler.jobs.start(scoped, functools.partial(func, *args))
 
     create_connection = _unreplayable_io("create_connection", "opens a connection of its own to {}")
     create_datagram_endpoint = _unreplayable_io(

@@ -13,18 +13,20 @@ import functools
 import hashlib
 import inspect
 import json
+import threading
 from collections.abc import Callable
 from contextvars import Context, copy_context
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, overload
 
 from quiesce.participants import open_files
+from quiesce.participants.replay.blocking import call_blocking
 from quiesce.participants.replay.context import (
     CURRENT,
     STEP_GENERATORS,
     current_run,
-    submit_to_loop,
 )
 from quiesce.participants.replay.seeding import SeededGenerators
+from quiesce.participants.replay.step_process import outcome_in_process
 from quiesce.participants.rollouts.journal import Failure
 from quiesce.participants.rollouts.json_values import dumps
 from quiesce.participants.rollouts.reply import Reply
@@ -34,13 +36,27 @@ T = TypeVar("T")
 
 
 class StepFailed(Exception):
-    """The function of a `step` raised, or returned a result that is not JSON.
+    """The function of a `step` raised, returned a result that is not JSON, or lost its process.
 
     The journal stores only the error's text, so the first run and a replay both raise this.
     """
 
 
-def step(work: Callable[P, T]) -> Callable[P, T]:
+@overload
+def step(
+    work: Callable[P, T], *, process: bool = False, timeout_s: float | None = None
+) -> Callable[P, T]: ...
+
+
+@overload
+def step(
+    *, process: bool = False, timeout_s: float | None = None
+) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
+
+
+def step(
+    work: Callable[P, T] | None = None, *, process: bool = False, timeout_s: float | None = None
+) -> Any:
     """Record a function's result, so that a replay returns it without calling the function again.
 
     Use it as `@step` or as `step(work)(arguments)`, for I/O and other work in an agent loop that a
@@ -53,10 +69,22 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
         work: The function, which sees the real clock, and real randomness unless the rollout has
             set a seed. A coroutine function stays one. Any other function blocks the event loop or
             thread that calls it.
+        process: Call the function in a forked process, also outside a rollout. It has a main thread
+            and real randomness there, and a crash raises `StepFailed`.
+        timeout_s: Kill that process after this many seconds, and raise `StepFailed`.
 
     Returns:
-        A function that takes the same arguments as `work`.
+        A function that takes the same arguments as `work`, or a decorator if `work` is omitted.
+
+    Raises:
+        ValueError: `timeout_s` is not positive, or is given without `process`.
     """
+    if timeout_s is not None and not process:
+        raise ValueError("A step's timeout_s needs process=True, as only a process can be stopped.")
+    if timeout_s is not None and not timeout_s > 0:
+        raise ValueError(f"A step's timeout_s must be positive or None, but is {timeout_s!r}.")
+    if work is None:
+        return functools.partial(step, process=process, timeout_s=timeout_s)
     name = f"{work.__module__}.{getattr(work, '__qualname__', type(work).__name__)}"
 
     @functools.wraps(work)
@@ -64,10 +92,12 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
         """Return the step's recorded result, or await `work` and record its result."""
         run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
+        outcome = functools.partial(_await_outcome, bound)
+        if process:
+            outcome = functools.partial(_await_process, lambda: asyncio.run(bound()), timeout_s)
         if run is None:
-            return await bound()
-        digest = _digest(args, kwargs)
-        return _result(await run.transport.step(name, digest, lambda: _await_outcome(bound)))
+            return _result(await outcome()) if process else await bound()
+        return _result(await run.transport.step(name, _digest(args, kwargs), outcome))
 
     @functools.wraps(work)
     def blocking(*args: P.args, **kwargs: P.kwargs) -> Any:
@@ -75,17 +105,21 @@ def step(work: Callable[P, T]) -> Callable[P, T]:
         run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
         if run is None:
-            return bound()
+            return (
+                _result(_call_process(bound, timeout_s, threading.Event())) if process else bound()
+            )
         digest = _digest(args, kwargs)
+        if process:
+            in_process = run.transport.step(name, digest, lambda: _await_process(bound, timeout_s))
+            return _result(call_blocking(in_process, run))
         if run.loop.is_this_thread():
             return _result(run.transport.step_now(name, digest, lambda: _call_outcome(bound)))
         in_thread = run.transport.step(
             name, digest, lambda: asyncio.to_thread(_call_outcome, bound)
         )
-        return _result(submit_to_loop(in_thread, run.loop).result())
+        return _result(call_blocking(in_thread, run))
 
-    wrapper: Any = asynchronous if inspect.iscoroutinefunction(work) else blocking
-    return wrapper  # type: ignore[no-any-return]  # it has the signature of `work`
+    return asynchronous if inspect.iscoroutinefunction(work) else blocking
 
 
 def _current_scheduler() -> Any:
@@ -139,6 +173,23 @@ def _call_outcome(bound: Callable[[], Any]) -> Reply | Failure:
         return _failure(error)
     finally:
         _release_generators()
+
+
+async def _await_process(bound: Callable[[], Any], timeout_s: float | None) -> Reply | Failure:
+    cancelled = threading.Event()
+    try:
+        return await asyncio.to_thread(_call_process, bound, timeout_s, cancelled)
+    finally:
+        cancelled.set()
+
+
+def _call_process(
+    bound: Callable[[], Any], timeout_s: float | None, cancelled: threading.Event
+) -> Reply | Failure:
+    try:
+        return outcome_in_process(lambda: _call_outcome(bound), timeout_s, cancelled)
+    except OSError as error:
+        return _failure(error)
 
 
 def _reply(result: Any) -> Reply:

@@ -24,8 +24,9 @@ from typing import Any, Protocol
 from attrs import define, field
 
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.replay.blocking import hold_back
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
-from quiesce.participants.replay.context import JOB, STARTING_JOB, THIS_THREAD
+from quiesce.participants.replay.context import BLOCKED, JOB, STARTING_JOB, THIS_THREAD
 from quiesce.participants.rollouts.journal import JOB_EVENT, Journal
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.saved_calls import FUTURE
@@ -271,6 +272,8 @@ class ThreadJobs:
 
 def _is_locked(frame: FrameType) -> bool:
     """Return whether a thread whose innermost frame this is seems to wait for another thread."""
+    while frame.f_back and frame.f_globals.get("__name__") == f"{__package__}.patches.waits":
+        frame = frame.f_back
     return frame.f_globals is vars(threading) or _waits_at(frame.f_code, frame.f_lasti)
 
 
@@ -371,6 +374,6 @@ def _function_name(work: Any) -> str:
 
 
 def run_now(handle: asyncio.Handle) -> None:
-    """Run the handle's callback immediately, unless it was cancelled."""
-    if not handle.cancelled():
+    """Run the handle's callback immediately, unless it was cancelled or has to wait (H28)."""
+    if not (handle.cancelled() or (BLOCKED and hold_back(handle))):
         handle._run()  # uses the handle's context, and reports errors to the loop's handler

@@ -22,7 +22,8 @@ import httpx
 from attrs import frozen
 
 from quiesce.participants.replay import other_hosts
-from quiesce.participants.replay.context import GUARD, calling_run, submit_to_loop
+from quiesce.participants.replay.blocking import call_blocking
+from quiesce.participants.replay.context import GUARD, calling_run
 from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES, yielding_chunks
 from quiesce.participants.replay.patches.httpx_sender import HttpxSender
 from quiesce.participants.replay.patches.replacing import replace, report_unknown_address
@@ -116,16 +117,9 @@ class _RunTransport:
         return await self._send(request, in_pieces=True)
 
     def handle_request(self, request: Any) -> Any:
-        """Send a blocking request from a worker thread. On the loop's thread it would deadlock."""
-        if self.scheduler.loop.is_this_thread():
-            raise self.library.ConnectError(
-                f"a blocking {self.library.__name__} client on the event loop's thread: use an "
-                "AsyncClient, or call this in asyncio.to_thread",
-                request=request,
-            )
+        """Send a blocking request through the run's transport, from any thread."""
         request.read()
-        response = self._send(request, in_pieces=False)
-        return submit_to_loop(response, self.scheduler.loop).result()
+        return call_blocking(self._send(request, in_pieces=False), self.scheduler)
 
     async def _send(self, request: Any, *, in_pieces: bool) -> Any:
         """Send a request via the run's transport. `in_pieces` chunks a long event stream."""

@@ -23,15 +23,18 @@ USE_A_KNOWN_ADDRESS = (
 )
 
 
-def replace(*functions: tuple[Any, str, Wrap]) -> None:
-    """Patch functions, each given as (module or class, name, wrapper factory). Safe to repeat."""
+def replace(*functions: tuple[Any, str, Wrap], mark: str = "of_a_run") -> None:
+    """Patch functions, each given as (module or class, name, wrapper factory). Safe to repeat.
+
+    Two patches of one function each need a `mark` of their own.
+    """
     by_name: dict[int, Any] = {}
     for owner, name, wrap in functions:
         real = getattr(owner, name)
-        if hasattr(real, "of_a_run"):
+        if hasattr(real, mark):
             continue
         new: Any = functools.wraps(real)(wrap(real))
-        new.of_a_run = True
+        setattr(new, mark, True)
         setattr(owner, name, new)
         if isinstance(owner, types.ModuleType):
             by_name[id(real)] = new

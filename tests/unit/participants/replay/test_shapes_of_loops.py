@@ -40,6 +40,7 @@ from quiesce.participants.testing.loop_check.report import EXACT, STARTED_OVER, 
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests import loop_table
 from tests.gym_world import Counter
+from tests.unit.participants.replay.test_blocking import chat
 
 URL = "http://policy/v1/chat/completions"
 
@@ -468,6 +469,21 @@ async def blocking_client_in_a_thread(task, http):
     return [await asyncio.to_thread(work), await ask(http, "last")]
 
 
+async def blocking_client_on_the_loop(task, http):
+    seen = []
+
+    async def block(name):
+        await asyncio.sleep(0.1)
+        seen.extend([chat(f"slow {name}"), chat(name)])
+
+    async def beside():
+        seen.append(await ask(http, "beside"))
+
+    asyncio.get_running_loop().call_later(0.05, lambda: seen.append(chat("in a timer")))
+    await asyncio.gather(block("a"), beside(), block("b"))
+    return [seen, await ask(http, "last")]
+
+
 # -- clients and work of its own -------------------------------------------------------------------
 
 
@@ -562,7 +578,7 @@ VIRTUAL = [
     semaphore, queue_of_workers, anyio_tasks, tools_at_once, wait_for_and_ask_again,
     sdk_like_retries, tool_given_up, speculative_calls, polls, heartbeat_beside,
     generator_closed_half_way, generator_left_to_the_collector, reply_read_as_a_stream, clocks,
-    randomness, client_of_its_own, worker_of_the_process,
+    randomness, client_of_its_own, worker_of_the_process, blocking_client_on_the_loop,
 ]  # fmt: skip
 REAL = [
     time_budget, call_from_a_thread, threads_at_once, pool_of_its_own, anyio_thread,

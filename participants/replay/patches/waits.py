@@ -1,0 +1,114 @@
+"""Patches the waits of threads, so that alarms end them (H27) and the server outlasts them (H28).
+
+Futures, events, queues and semaphores all wait on a lock that `threading.Condition` allocates.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import threading
+import time
+from collections.abc import Callable
+from time import monotonic  # the real one: patches leave this package alone
+from typing import Any
+
+from quiesce.participants.replay.alarms import TICK_S, has_thread_alarm
+from quiesce.participants.replay.blocking import ADVICE, Block
+from quiesce.participants.replay.context import SCOPE
+from quiesce.participants.replay.patches.replacing import replace
+from quiesce.participants.replay.scope import Scope
+
+
+def install() -> None:
+    """Patch `threading.Condition` and `Thread.join`. Safe to repeat."""
+    vars(threading)["_allocate_lock"] = _allocate_lock
+    replace((threading.Thread, "join", _join))
+
+
+def install_sleep() -> None:
+    """Patch `time.sleep`, which is needed only once a thread sets an alarm. Safe to repeat."""
+    replace((time, "sleep", _sleep), mark="ends_at_alarm")
+
+
+def _scope_on_loop() -> Scope | None:
+    scope: Scope | None = SCOPE.get()
+    return scope if scope and not scope.run.over and scope.run.loop.is_this_thread() else None
+
+
+def _allocate_lock() -> Any:
+    is_sliced = has_thread_alarm() or _scope_on_loop()
+    if is_sliced and sys._getframe(1).f_code is threading.Condition.wait.__code__:
+        # A thread starts without the event loop, and a pool holds a global lock meanwhile.
+        caller = sys._getframe(2).f_back
+        if caller is None or caller.f_code.co_qualname != "Thread.start":
+            return _SlicedLock()
+    return threading.Lock()
+
+
+class _SlicedLock:
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self.release = self._lock.release
+
+    def acquire(self, blocking: bool = True, timeout: float = math.inf) -> bool:
+        return _wait(self._lock.acquire, timeout if blocking else 0.0)
+
+
+def _join(real: Any) -> Any:
+    def join(self: threading.Thread, timeout: float | None = None) -> None:
+        def attempt(timeout: float) -> bool:
+            real(self, timeout)
+            return not self.is_alive()
+
+        if has_thread_alarm() or _scope_on_loop():
+            _wait(attempt, math.inf if timeout is None else timeout)
+        else:
+            real(self, timeout)
+
+    return join
+
+
+def _sleep(real: Any) -> Any:
+    def sleep(seconds: float, /) -> None:
+        if has_thread_alarm() and seconds > TICK_S:
+            _wait(lambda timeout: real(timeout), seconds)  # noqa: PLW0108
+        else:
+            real(seconds)
+
+    return sleep
+
+
+def _wait(attempt: Callable[..., bool], limit_s: float) -> bool:
+    """Repeat short attempts until one succeeds or the time is up, and return the last result."""
+    end_s = monotonic() + limit_s
+    scope = _scope_on_loop()
+    while not attempt(timeout=max(0.0, min(TICK_S, end_s - monotonic()))):
+        if monotonic() >= end_s:
+            return False
+        if scope is not None and scope.calls:
+            return _serve_threads(scope, attempt, end_s)
+    return True
+
+
+def _serve_threads(scope: Scope, attempt: Callable[..., bool], end_s: float) -> bool:
+    """Continue a wait on the event loop's thread, which the awaited thread may itself need."""
+    run = scope.run
+    run.mark_unreplayable("blocks inside `async def` while its threads make calls", ADVICE)
+    block = Block(scope)
+    has_succeeded = False
+
+    def poll() -> None:
+        nonlocal has_succeeded, timer
+        has_succeeded = attempt(timeout=0.0)
+        if has_succeeded or monotonic() >= end_s:
+            block.end()
+        else:
+            timer = run.loop.real_call_at(run.loop.real_time() + TICK_S, poll)
+
+    timer = run.loop.real_call_soon(poll)
+    try:
+        block.wait()
+    finally:
+        timer.cancel()
+    return has_succeeded
