@@ -15,6 +15,7 @@ from typing import Any
 
 import anyio.to_thread
 
+from quiesce.participants.replay.alarms import in_callers_scope
 from quiesce.participants.replay.context import (
     CURRENT,
     GUARD,
@@ -56,7 +57,7 @@ def _submit(real: Any) -> Any:
             for variable in (STEP_GENERATORS, TOOL_WORK):
                 if (value := variable.get()) is not None:
                     fn = partial(_with_value, variable, value, fn)
-        work = real(self, _as_job_of_run(fn), *args, **kwargs)
+        work = real(self, in_callers_scope(_as_job_of_run(fn)), *args, **kwargs)
         if (in_pools := IN_POOLS.get()) is not None:
             in_pools.add(work)
             work.add_done_callback(in_pools.discard)
@@ -80,7 +81,7 @@ def _run_sync(real: Any) -> Any:
     """Wrap `anyio.to_thread.run_sync` so that the work is attributed to the calling run."""
 
     async def run_sync(func: Any, *args: Any, **options: Any) -> Any:
-        return await real(_as_job_of_run(func), *args, **options)
+        return await real(in_callers_scope(_as_job_of_run(func)), *args, **options)
 
     return run_sync
 

@@ -23,6 +23,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     ServerRun,
 )
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
+from quiesce.participants.replay.blocking import is_held
 from quiesce.participants.replay.event_loop import make_run_aware
 from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.replay.work_time import HoldTimes
@@ -173,7 +174,8 @@ class LoopRun(ServerRun):
         for number, place in self.in_flight.items():  # no generator: there are thousands of runs
             if place not in PARKED_AT and self._since_s.get(number, since_s) > since_s:
                 return not self.over
-        return self.scheduler.has_ready_callbacks and self.scheduler.unrepeatable is None
+        is_busy = self.scheduler.has_ready_callbacks and self.scheduler.unrepeatable is None
+        return is_busy and not is_held(self.scheduler)
 
     def longest_call(self) -> tuple[Entry, str, float] | None:
         """Return the oldest call that a drain waits for, its place, and its age in seconds."""

@@ -43,7 +43,8 @@ from quiesce.participants.gym.servers.runs.server import NO_RUN_TOKEN, Mode, Run
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.context import GUARD
-from quiesce.participants.replay.patches import clocks, http_clients, sockets, thread_pools
+from quiesce.participants.replay.patches import clocks, http_clients, signals, sockets, thread_pools
+from quiesce.participants.replay.scope import Scope
 from quiesce.participants.rollouts.journal import ReplayMismatch
 from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.rollouts.unrecorded import EVENT, Unrecorded, rerun_reason
@@ -179,6 +180,7 @@ class AgentServer(RunServer[LoopRun]):
             why = f'{self.name} cannot replay its loops (mode="restart_only")'
             raise Refused(branching.NOT_FORKABLE, f"{request.rollout_id}: {why}")
         http_clients.install()  # repeated for each run, because a library may be imported late
+        signals.install()
         if self._sources:
             clocks.install(plan.journal.beginning.seed if plan.journal else "")
         plan = evolve(plan, journal=plan.journal and external.migrated(plan.journal)).with_way()
@@ -265,8 +267,9 @@ class AgentServer(RunServer[LoopRun]):
         run.scheduler.transport = transport
         run.scheduler.adopt_this_task()
         GUARD.set(control_messages)
+        scope = Scope(run.scheduler, self, during_pause=run.during_pause)
         try:
-            async with httpx.AsyncClient(transport=transport, timeout=None) as http:
+            async with httpx.AsyncClient(transport=transport, timeout=None) as http, scope:
                 return await self._loop(run.task, http), None
         except asyncio.CancelledError:
             return None, "CancelledError"
