@@ -77,7 +77,6 @@ def submit_to_loop(call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop
         raise
     finally:
         FOR_BLOCKING_CODE.reset(before)
-    if (scope := SCOPE.get()) is not None:
-        scope.calls.add(future)
-        future.add_done_callback(scope.calls.discard)
+    if (run := CURRENT.get()) is not None:
+        run.jobs.note_wait_for_loop(future)
     return future

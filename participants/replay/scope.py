@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from concurrent.futures import Future
 from contextvars import Context
 from typing import Any
 
-from attrs import define, field
+from attrs import define
 
 from quiesce.participants.replay.context import BLOCKED, CURRENT, SCOPE
 
@@ -20,7 +19,6 @@ class Scope:
         run: The run's scheduler.
         server: The agent server that plays it.
         during_pause: For an evaluation, the id of the pause in which it proceeds.
-        calls: The calls that its blocking code waits for.
         signals: Its `Signals` on the event loop's thread, once it uses them.
         interruption: An error that its blocking call on that thread has to raise.
         error: Why its rollout fails, whatever the agent returns.
@@ -30,7 +28,6 @@ class Scope:
     server: Any
     during_pause: str
     _task: asyncio.Task[Any] | None = None
-    calls: set[Future[Any]] = field(factory=set)
     signals: Any = None
     interruption: BaseException | None = None
     error: str | None = None

@@ -111,6 +111,12 @@ class ThreadJobs:
         self._jobs: dict[int, ThreadJob] = {}
         self._open: dict[int, ThreadJob] = {}  # jobs that are not yet known to be done
         self._names = Counter[str]()
+        self.waits_for_loop: set[Any] = set()
+
+    def note_wait_for_loop(self, future: Any) -> None:
+        """Note that a thread needs the event loop until this future is done (H28)."""
+        self.waits_for_loop.add(future)
+        future.add_done_callback(self.waits_for_loop.discard)
 
     def working_jobs(self) -> list[ThreadJob]:
         """Return the jobs that are working, as opposed to done or waiting."""
@@ -345,7 +351,7 @@ def _job_number(name: str) -> int:
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:6])
 
 
-def run_as_job(job: ThreadJob, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call `work` with `job` set as this thread's current job."""
     before, THIS_THREAD.job = THIS_THREAD.job, job
     job.thread = threading.get_ident()

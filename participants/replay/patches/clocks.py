@@ -183,7 +183,9 @@ def _patch_datetime() -> None:
     for kind, name, method in methods:
         # This is the only way to set attributes of types implemented in C.
         namespace = gc.get_referents(kind.__dict__)[0]
-        namespace[name] = classmethod(_patch_with(method)(_unbound(namespace[name])))
+        function = _patch_with(method)(_unbound(namespace[name]))
+        function.__name__ = name  # A method is pickled by its name.
+        namespace[name] = classmethod(function)
         ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
 
 
@@ -199,7 +201,8 @@ def _now(sources: ClockAndRandom, cls: Any, tz: Any = None) -> Any:
 
 def _utcnow(sources: ClockAndRandom, cls: Any) -> Any:
     """Implement `datetime.utcnow` on the run's clock."""
-    return cls.fromtimestamp(sources.read_wall_us() / US, datetime.UTC).replace(tzinfo=None)
+    now = datetime.datetime.fromtimestamp(sources.read_wall_us() / US, datetime.UTC)
+    return cls.combine(now.date(), now.time())
 
 
 def _today(sources: ClockAndRandom, cls: Any) -> Any:
@@ -211,7 +214,8 @@ def _as_completed(real: Any) -> Any:
     """Make `as_completed` create a run's tasks in the given order, not by memory address."""
 
     def as_completed(fs: Any, *, timeout: float | None = None) -> Any:
-        if CURRENT.get() is not None:
+        is_invalid = asyncio.isfuture(fs) or asyncio.iscoroutine(fs)
+        if CURRENT.get() is not None and asyncio._get_running_loop() and not is_invalid:
             fs = [asyncio.ensure_future(awaitable) for awaitable in dict.fromkeys(fs)]
         return real(fs, timeout=timeout)
 

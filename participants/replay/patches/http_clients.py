@@ -10,7 +10,7 @@ import functools
 import importlib.util
 import sys
 
-from quiesce.participants.replay.patches import httpx_clients
+from quiesce.participants.replay.patches import httpx_clients, httpx_responses
 
 
 def install() -> None:
@@ -20,6 +20,7 @@ def install() -> None:
     """
     httpx_clients.install()
     httpx_clients.install_responses()
+    httpx_responses.install()
     _install_websockets()
     if "aiohttp" in sys.modules:
         from quiesce.participants.replay.patches import aiohttp_sessions

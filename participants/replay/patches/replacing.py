@@ -6,6 +6,7 @@ Outside a run, the wrappers behave like the real functions.
 from __future__ import annotations
 
 import functools
+import pkgutil
 import sys
 import types
 from collections.abc import Callable
@@ -23,6 +24,18 @@ USE_A_KNOWN_ADDRESS = (
 )
 
 
+class _Builtin(staticmethod):  # type: ignore[type-arg]
+    """Replaces a built-in function or a bound method, which a class does not turn into a method."""
+
+    path: str
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pkgutil.resolve_name, (self.path,)
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return self
+
+
 def replace(*functions: tuple[Any, str, Wrap], mark: str = "of_a_run") -> None:
     """Patch functions, each given as (module or class, name, wrapper factory). Safe to repeat.
 
@@ -35,6 +48,9 @@ def replace(*functions: tuple[Any, str, Wrap], mark: str = "of_a_run") -> None:
             continue
         new: Any = functools.wraps(real)(wrap(real))
         setattr(new, mark, True)
+        if isinstance(owner, types.ModuleType) and not isinstance(real, types.FunctionType):
+            new = _Builtin(new)
+            vars(new).update(vars(new.__func__), path=f"{owner.__name__}:{name}")
         setattr(owner, name, new)
         if isinstance(owner, types.ModuleType):
             by_name[id(real)] = new

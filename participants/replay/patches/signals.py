@@ -95,7 +95,11 @@ def _alarm(own: Signals, _: Any, seconds: int, /) -> int:
 
 def _setitimer(own: Signals, real: Any, which: int, seconds: float, interval: float = 0, /) -> Any:
     if which != signal.ITIMER_REAL:
-        if seconds and not _is_main_thread():
+        if (
+            which in (signal.ITIMER_PROF, signal.ITIMER_VIRTUAL)
+            and seconds
+            and not _is_main_thread()
+        ):
             _refuse(own, "sets a CPU timer")
         return real(which, seconds, interval)
     if seconds < 0 or interval < 0:
@@ -159,8 +163,7 @@ def _on_main_thread(work: Any, args: Any, kwargs: Any) -> Any:
         except BaseException as error:  # noqa: BLE001  # The waiting thread raises it.
             future.set_exception(error)
 
-    own.scope.calls.add(future)
-    future.add_done_callback(own.scope.calls.discard)
+    own.scope.run.jobs.note_wait_for_loop(future)
     with _MAIN_THREAD_TURN:  # The server gets a turn between any two of these.
         Context().run(loop.call_soon_threadsafe, call)
         while not (future.done() or loop.is_closed()):

@@ -23,12 +23,12 @@ from quiesce.participants.replay.scope import Scope
 def install() -> None:
     """Patch `threading.Condition` and `Thread.join`. Safe to repeat."""
     vars(threading)["_allocate_lock"] = _allocate_lock
-    replace((threading.Thread, "join", _join))
+    replace((threading.Thread, "join", _join), mark="waits_in_slices")
 
 
 def install_sleep() -> None:
     """Patch `time.sleep`, which is needed only once a thread sets an alarm. Safe to repeat."""
-    replace((time, "sleep", _sleep), mark="ends_at_alarm")
+    replace((time, "sleep", _sleep), mark="waits_in_slices")
 
 
 def _scope_on_loop() -> Scope | None:
@@ -86,7 +86,7 @@ def _wait(attempt: Callable[..., bool], limit_s: float) -> bool:
     while not attempt(timeout=max(0.0, min(TICK_S, end_s - monotonic()))):
         if monotonic() >= end_s:
             return False
-        if scope is not None and scope.calls:
+        if scope is not None and scope.run.jobs.waits_for_loop:
             return _serve_threads(scope, attempt, end_s)
     return True
 
