@@ -15,6 +15,7 @@ import hashlib
 import pickle
 import sys
 import threading
+import traceback
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from contextvars import Context, copy_context
@@ -54,6 +55,7 @@ class ThreadJob:
         children: The jobs that it started.
         thread: The id of its thread, once it has one.
         future: For work that the run only waits for, its future.
+        is_background: Whether it is a plain thread, which may never end. Only its calls count.
     """
 
     name: str
@@ -64,11 +66,14 @@ class ThreadJob:
     children: list[ThreadJob] = field(factory=list)
     thread: int = 0
     future: asyncio.Future[Any] | None = None
+    is_background: bool = False
 
     @property
     def working(self) -> bool:
         """Whether the job is unfinished, and waits neither for a call nor for a job it started."""
-        return not (self.done or self.calls or any(not job.done for job in self.children))
+        if self.done or self.calls or self.is_background:
+            return False
+        return not any(job.calls if job.is_background else not job.done for job in self.children)
 
 
 class JobScheduler(Protocol):
@@ -211,11 +216,23 @@ class ThreadJobs:
             try:
                 return run_as_job(job, work, *args, **kwargs)
             finally:
-                job.done = True
-                with contextlib.suppress(RuntimeError):  # the loop is closed
-                    Context().run(self._loop.call_soon_threadsafe, self._run.mark_active)
+                self.finish(job)
 
         return adopted
+
+    def finish(self, job: ThreadJob) -> None:
+        """Mark a job as done from its own thread, and notify the run's scheduler."""
+        job.done = True
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            Context().run(self._loop.call_soon_threadsafe, self._run.mark_active)
+
+    def new_background(self, work: Any, parent: ThreadJob | None) -> ThreadJob:
+        """Create the job under whose name the calls of a plain thread are recorded."""
+        is_ours = parent is not None and self._jobs.get(parent.number) is parent
+        job = self._new(f"thread {_function_name(work)}", parent if is_ours else None)
+        job.is_background = True
+        self._open.pop(job.number, None)
+        return job
 
     def _new(self, function: str, parent: ThreadJob | None = None) -> ThreadJob:
         """Create and register a job for this function, under a name that a replay reproduces."""
@@ -274,6 +291,20 @@ class ThreadJobs:
             )
         number = 0 if job is None else job.number
         self._run.enqueue(JOB_EVENT, number, lambda: run_now(handle), handle.cancelled)
+
+
+def waits_for_work(frame: FrameType | None) -> bool:
+    """Return whether a thread whose innermost frame this is waits inside a `while` loop."""
+    if frame is None or not _is_locked(frame):
+        return False
+    # A loop's condition is compiled twice, and only its second copy lies inside the loop.
+    return any(
+        _is_in_while_loop(each.f_code, start)
+        for each, current in traceback.walk_stack(frame)
+        if each.f_globals is not vars(threading)
+        for start, line in dis.findlinestarts(each.f_code)
+        if line == current
+    )
 
 
 def _is_locked(frame: FrameType) -> bool:

@@ -116,7 +116,7 @@ def groups_of(rows: Sequence[Row], tasks: Mapping[str, Mapping[str, Any]]) -> li
         log.warning(
             "The rollouts of a step have finished, but no model call was recorded, so there are "
             "no tokens to train on. Check that the agent calls the URL given as Job(model=...), "
-            "with httpx, httpx2 or aiohttp."
+            "with an HTTP client that is written in Python, and not from a step or another process."
         )
     return list(groups.values())
 

@@ -295,7 +295,10 @@ def server_specs(
         for number in range(workers):
             specs.append(ServerSpec("resource", f"{TERMINAL}/{number}", builder))
             urls[f"{TERMINAL}/{number}"] = f"http://{TERMINAL}"
-    builder = dumps(_Agent(agent, urls, agent_options, timeout_s, unsaved), "the agent")
+    needs_tokens = policy_options.get("tokens") != "given"
+    builder = dumps(
+        _Agent(agent, urls, agent_options, timeout_s, unsaved, needs_tokens), "the agent"
+    )
     return specs + [ServerSpec("agent", f"agent/{number}", builder) for number in range(workers)]
 
 
@@ -426,6 +429,7 @@ class _Agent:
     options: Mapping[str, Any]
     timeout_s: float | None
     unsaved_tools: frozenset[str]
+    needs_tokens: bool
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named agent server, or program server for a command."""
@@ -449,6 +453,8 @@ class _Agent:
                 name, loop_of(self.agent, self.timeout_s), **{"keep_replies": True} | common
             )
         )
+        if isinstance(agent_server, AgentServer):
+            agent_server._needs_tokens = self.needs_tokens
         agent_server.trust_addresses()
         agent_server._router.unsaved = self.unsaved_tools
         return agent_server.app

@@ -15,16 +15,16 @@ from aiohttp import BaseConnector, ClientOSError, SocketTimeoutError, StreamRead
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 
-from quiesce.participants.replay import other_hosts
+from quiesce.participants.replay import callers, other_hosts
 from quiesce.participants.replay.context import GUARD, calling_run
 from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES, let_others_run
 from quiesce.participants.replay.patches.aiohttp_sender import AiohttpSender
+from quiesce.participants.replay.patches.http_bytes import serialize_response
 from quiesce.participants.replay.patches.replacing import (
     replace,
     report_unknown_address,
     report_websocket,
 )
-from quiesce.participants.rollouts.reply import reply_headers
 
 T = TypeVar("T")
 
@@ -44,19 +44,20 @@ def _connect(real: Any) -> Any:
             is_websocket = req.headers.get("upgrade", "").lower() == "websocket"
             if scheduler is not None and is_websocket and not scheduler.cancelled:
                 report_websocket(scheduler, url.host, url.port)
-            elif scheduler is not None and scheduler.transport.knows(url):
-                if scheduler.cancelled:  # NeMo Gym retries forever after any other error
+            elif (scheduler or not is_websocket) and (run := callers.run_for(url)) is not None:
+                if run.cancelled:  # NeMo Gym retries forever after any other error
                     await asyncio.sleep(0)
                     raise asyncio.CancelledError
                 request = await _to_httpx_request(req, url)
-                if scheduler.transport.is_other_host(url):
+                if run.transport.is_other_host(url):
                     timeout = kwargs.get("timeout") or args[-1]
                     request.extensions[other_hosts.SENDER] = AiohttpSender(
                         self, req, request.content, timeout, asyncio.get_running_loop()
                     )
-                response = await scheduler.transport.handle_async_request(request)
+                with callers.acting_for(run, url):
+                    response = await run.transport.handle_async_request(request)
                 return _PreloadedConnection(
-                    self, req, _serialize_response(response, await response.aread())
+                    self, req, serialize_response(response, await response.aread())
                 )
             if guard is not None and guard.may_be_control(url):
                 guard.check(await _to_httpx_request(req, url))
@@ -76,13 +77,6 @@ async def _to_httpx_request(req: Any, url: httpx.URL) -> httpx.Request:
     """Convert an aiohttp request to an `httpx.Request`, reading its whole body."""
     body = await req.body.as_bytes() if req.body else b""
     return httpx.Request(req.method, url, headers=list(req.headers.items()), content=body)
-
-
-def _serialize_response(response: httpx.Response, content: bytes) -> bytes:
-    """Serialize a response as HTTP/1.1 bytes."""
-    headers = ("content-length", str(len(content))), *reply_headers(response.headers.raw)
-    lines = f"HTTP/1.1 {response.status_code} {response.reason_phrase}", *map(": ".join, headers)
-    return "\r\n".join(lines).encode("latin-1") + b"\r\n\r\n" + content
 
 
 class _PreloadedConnection(Connection):

@@ -1,7 +1,8 @@
 """Installs the patches for the HTTP clients that a loop may create itself.
 
-To support another library, add a module that sends a run's requests to `calling_run().transport`
-and checks all other requests with `GUARD`, and call its `install` here.
+`sockets` and `asyncio_streams` cover most other libraries. For one that they do not, add a module
+that sends requests to `callers.run_for(url).transport` and checks all other requests with `GUARD`,
+and call its `install` here.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import functools
 import importlib.util
 import sys
 
-from quiesce.participants.replay.patches import httpx_clients, httpx_responses
+from quiesce.participants.replay.patches import asyncio_streams, httpx_clients, httpx_responses
 
 
 def install() -> None:
@@ -21,6 +22,7 @@ def install() -> None:
     httpx_clients.install()
     httpx_clients.install_responses()
     httpx_responses.install()
+    asyncio_streams.install()
     _install_websockets()
     if "aiohttp" in sys.modules:
         from quiesce.participants.replay.patches import aiohttp_sessions

@@ -21,7 +21,7 @@ from typing import Any
 import httpx
 from attrs import frozen
 
-from quiesce.participants.replay import other_hosts
+from quiesce.participants.replay import callers, other_hosts
 from quiesce.participants.replay.blocking import call_blocking
 from quiesce.participants.replay.context import GUARD, calling_run
 from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES, yielding_chunks
@@ -53,17 +53,15 @@ def _patch_transport_choice(library: Any, real: Any) -> Any:
     def transport_for_url(self: Any, url: Any) -> Any:
         """Return the run's transport for a server of the job, or else the client's own."""
         transport, scheduler, guard = real(self, url), calling_run(), GUARD.get()
-        if scheduler is not None:
-            if transport is scheduler.transport:
-                return transport
-            address = _to_httpx_url(url)
-            if scheduler.transport.is_other_host(address):
-                blocks_loop = isinstance(self, library.Client) and scheduler.loop.is_this_thread()
-                local = library.MockTransport | library.ASGITransport | library.WSGITransport
-                if not (blocks_loop or isinstance(transport, local)):
-                    return _RunTransport(scheduler, library, transport)
-            elif scheduler.transport.knows(address):
-                return _RunTransport(scheduler, library)
+        if scheduler is not None and transport is scheduler.transport:
+            return transport
+        address = _to_httpx_url(url)
+        if (run := callers.run_for(address)) is not None:
+            if not run.transport.is_other_host(address):
+                return transport_of(run, library)
+            local = library.MockTransport | library.ASGITransport | library.WSGITransport
+            if not isinstance(transport, local):
+                return transport_of(run, library, transport)
         if not isinstance(transport, library.HTTPTransport | library.AsyncHTTPTransport):
             return transport  # any other transport is caught by another patch, or does no I/O
         if scheduler is not None:
@@ -73,6 +71,27 @@ def _patch_transport_choice(library: Any, real: Any) -> Any:
         return transport
 
     return transport_for_url
+
+
+def transport_of(run: Scheduler, library: Any, own: Any = None) -> Any:
+    """Return the transport through which the calling thread makes a call of this run."""
+    transport = _RunTransport(run, library, own)
+    return transport if callers.current_helper() is None else _HelperTransport(transport)
+
+
+@frozen
+class _HelperTransport:
+    """Makes a plain thread's request as a part of the run that started the thread."""
+
+    transport: _RunTransport
+
+    async def handle_async_request(self, request: Any) -> Any:
+        with callers.acting_for(self.transport.scheduler, _to_httpx_url(request.url)):
+            return await self.transport.handle_async_request(request)
+
+    def handle_request(self, request: Any) -> Any:
+        with callers.acting_for(self.transport.scheduler, _to_httpx_url(request.url)):
+            return self.transport.handle_request(request)
 
 
 @frozen

@@ -1,56 +1,370 @@
-"""Detects network connections that bypass the journal, and marks their run as unreplayable.
+"""Records the HTTP calls that any client makes over a blocking socket, and notices all other use.
 
-Examples are `requests` in a thread, a pooled connection that another run opened, and a database
-driver. The connections still work. A recorded step runs outside its run, so it is not checked.
+A request belongs to the run that writes it, whichever run opened the connection. It is answered
+when the client begins to read, because only then has the client set its read timeout (W76).
+
+A connection to a server of the job is put off until something needs it. A tool's address need not
+exist, and a replay must not depend on the model server. Other connections, such as a database
+driver's, still work. A recorded step runs outside its run, so it is not checked.
 """
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import http.client
+import io
 import socket
 import ssl
+import sys
+import traceback
+import weakref
+from contextvars import Context
 from typing import Any
 
+import httpx
+from attrs import define, field, frozen
+
+from quiesce.participants.replay import callers
 from quiesce.participants.replay.context import CURRENT
+from quiesce.participants.replay.patches import http_bytes
+from quiesce.participants.replay.patches.http_bytes import RequestReader
+from quiesce.participants.replay.patches.httpx_clients import transport_of
 from quiesce.participants.replay.patches.replacing import host_and_port, replace
 from quiesce.participants.rollouts.unrecorded import CONNECTION
 
 # not AF_UNIX, which the event loop uses to wake itself
 _NETWORKS = (socket.AF_INET, socket.AF_INET6)
 _ADVICE = (
-    "Only calls that httpx or aiohttp make to the job's model or tools are recorded, and "
-    "WebSockets that the asyncio client of `websockets` opens to its tools. Use one of "
-    "these clients, or make the call a `quiesce.gym.step`."
+    "Only HTTP calls to models and the job's tools are recorded, and WebSockets that the asyncio "
+    "client of `websockets` opens to those. Make anything else a `quiesce.gym.step`."
 )
 
 
+@define
+class _Exchange:
+    """A socket's latest request until it is answered, and then what is unread of the response."""
+
+    call: RequestReader | None
+    response: io.BytesIO = field(factory=io.BytesIO)
+
+
+_POSTPONED = weakref.WeakKeyDictionary[socket.socket, Any]()  # the address that `connect` was given
+_EXCHANGES = weakref.WeakKeyDictionary[socket.socket, _Exchange]()
+# A run's new connections, which are not noted yet because they may carry only a recorded call.
+_UNUSED = weakref.WeakSet[socket.socket]()
+
+
+@functools.cache
 def install() -> None:
-    """Patch the socket methods that connect and send. Safe to repeat."""
+    """Patch the socket methods that connect, send and receive."""
     for kind in (socket.socket, ssl.SSLSocket):
-        replace(*((kind, name, _detect_network_use) for name in ("connect", "send", "sendall")))
+        replace((kind, "connect", _connect), (kind, "send", _send), (kind, "sendall", _send))
+        replace((kind, "recv", _recv), (kind, "recv_into", _recv_into))
+    replace(
+        (socket, "getaddrinfo", _getaddrinfo),
+        (socket.socket, "sendmsg", _sendmsg),
+        (socket.socket, "sendfile", _sendfile),
+        (socket.socket, "getpeername", _getpeername),
+        (socket.socket, "shutdown", _shutdown),
+        (socket.socket, "close", _close),
+        (ssl.SSLContext, "wrap_socket", _wrap_socket),
+        (ssl.SSLSocket, "do_handshake", _when_connected),
+        (ssl.SSLSocket, "getpeercert", _when_connected),
+        (ssl.SSLObject, "write", _write),
+    )
 
 
-def _detect_network_use(real: Any) -> Any:
-    """Wrap a socket method so that a run that uses it on the network is marked as unreplayable."""
+# -- connecting ------------------------------------------------------------------------------------
 
-    def method(self: socket.socket, *args: Any) -> Any:
-        """Mark the calling run as unreplayable if this is an IP socket, then call `real`."""
-        scheduler = CURRENT.get()
-        if scheduler is not None and self.family in _NETWORKS:
-            peer = _peer(self, args)
-            scheduler.mark_unreplayable(
-                f"uses a connection of its own to {peer}", _ADVICE, CONNECTION
-            )
-        return real(self, *args)
+
+def _getaddrinfo(real: Any) -> Any:
+    """Leave the name of a job's server unresolved, so that `connect` recognizes it."""
+
+    def getaddrinfo(host: Any, port: Any, *args: Any, **options: Any) -> Any:
+        if not http_bytes.is_server_of_run(host, port):
+            return real(host, port, *args, **options)
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        return [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port))]
+
+    return getaddrinfo
+
+
+def _connect(real: Any) -> Any:
+    def connect(self: socket.socket, address: Any) -> None:
+        is_host = isinstance(address, tuple) and len(address) > 1
+        if is_host and _can_record(self) and http_bytes.is_server_of_run(*address[:2]):
+            _POSTPONED[self] = address
+            return
+        try:
+            real(self, address)
+        except OSError:
+            _note_use(self, address)
+            raise
+        if CURRENT.get() is not None and _can_record(self):
+            _UNUSED.add(self)
+        else:
+            _note_use(self, address)
+
+    return connect
+
+
+def _can_record(connection: socket.socket) -> bool:
+    return (
+        connection.getblocking()
+        and connection.family in _NETWORKS
+        and connection.type == socket.SOCK_STREAM
+    )
+
+
+def _connect_now(connection: socket.socket) -> None:
+    """Make the connection that was put off, if there is one."""
+    if (address := _POSTPONED.pop(connection, None)) is None:
+        return
+    timeout_s = connection.gettimeout()
+    connection.settimeout(timeout_s or None)  # It was blocking when the client connected it.
+    try:
+        Context().run(connection.connect, address)
+    finally:
+        connection.settimeout(timeout_s)
+
+
+def _when_connected(real: Any) -> Any:
+    def method(self: socket.socket, *args: Any, **options: Any) -> Any:
+        _connect_now(self)
+        return real(self, *args, **options)
 
     return method
 
 
-def _peer(connection: socket.socket, args: tuple[Any, ...]) -> str:
+def _wrap_socket(real: Any) -> Any:
+    def wrap_socket(self: ssl.SSLContext, sock: Any, *args: Any, **options: Any) -> Any:
+        address = _POSTPONED.pop(sock, None)
+        wrapped = real(self, sock, *args, **options)
+        if address is not None:
+            _POSTPONED[wrapped] = address
+        if sock in _UNUSED:
+            _UNUSED.discard(sock)
+            _UNUSED.add(wrapped)
+        return wrapped
+
+    return wrap_socket
+
+
+def _getpeername(real: Any) -> Any:
+    return lambda self: _POSTPONED.get(self) or real(self)
+
+
+def _shutdown(real: Any) -> Any:
+    return lambda self, how: None if self in _POSTPONED else real(self, how)
+
+
+def _close(real: Any) -> Any:
+    """Wrap `close` to deliver a request whose response the client does not wait for."""
+
+    def close(self: socket.socket) -> None:
+        exchange = _EXCHANGES.get(self)
+        if exchange and exchange.call and exchange.call.run is callers.recording_run():
+            with contextlib.suppress(OSError):
+                _answer(self, exchange)
+        if self in _UNUSED:
+            _note_use(self, None)
+        real(self)
+
+    return close
+
+
+# -- sending ---------------------------------------------------------------------------------------
+
+
+def _send(real: Any) -> Any:
+    returns_count = real.__name__ == "send"
+
+    def send(self: socket.socket, data: Any, *args: Any, **options: Any) -> Any:
+        if _records(self, data):
+            return memoryview(data).nbytes if returns_count else None
+        return real(self, data, *args, **options)
+
+    return send
+
+
+def _sendmsg(real: Any) -> Any:
+    def sendmsg(self: socket.socket, buffers: Any, *args: Any) -> Any:
+        buffers = list(buffers)
+        if not (buffers and _records(self, buffers[0])):
+            return real(self, buffers, *args)
+        return memoryview(buffers[0]).nbytes + sum(map(self.send, buffers[1:]))
+
+    return sendmsg
+
+
+def _sendfile(real: Any) -> Any:
+    def sendfile(self: Any, *args: Any, **options: Any) -> Any:
+        if self in _POSTPONED or self in _EXCHANGES or self in _UNUSED:
+            return self._sendfile_use_send(*args, **options)
+        return real(self, *args, **options)
+
+    return sendfile
+
+
+def _write(real: Any) -> Any:
+    """Wrap the method that encrypts for asynchronous clients, whose sockets show no requests."""
+
+    def write(self: ssl.SSLObject, data: Any) -> Any:
+        _note_request(http_bytes.head_of(data), None, is_tls=True)
+        return real(self, data)
+
+    return write
+
+
+def _records(connection: socket.socket, data: Any) -> bool:
+    """Take data that is part of a recorded request, or else get ready to send it for real."""
+    exchange = _EXCHANGES.get(connection)
+    if exchange is not None and exchange.call is not None:
+        exchange.response = io.BytesIO(exchange.call.feed(bytes(data)))
+        return True
+    if head := http_bytes.head_of(data):
+        if _begins_call(connection, head):
+            return _records(connection, data)
+    elif connection in _POSTPONED:  # There is no telling what it asks of the server.
+        callers.note_unreadable_request(_peer(connection, None))
+    _EXCHANGES.pop(connection, None)
+    _note_use(connection, None)
+    _connect_now(connection)
+    return False
+
+
+def _begins_call(connection: socket.socket, head: bytes) -> bool:
+    """Begin to collect a request if a run records it, or else note that it goes out directly."""
+    if not callers.may_be_agent():
+        return False
+    is_tls = isinstance(connection, ssl.SSLSocket)
+    is_postponed = connection in _POSTPONED
+    # A real connection has lost its server's name, so the Host header counts too.
+    peer = _peer(connection, None)
+    addresses = [peer] if is_postponed else [None, peer]
+    calls = (RequestReader.open(head, address, is_tls=is_tls) for address in addresses)
+    call = min(filter(None, calls), key=lambda each: each.is_for_other_host, default=None)
+    if call is not None and call.is_for_other_host and not _is_sent_by_http_client():
+        call = None  # That connection stays unreadable, so a client that polls it would hang.
+    if call is None or not (is_postponed or _can_record(connection)):
+        for address in addresses:
+            _note_request(head, address, is_tls=is_tls)
+        return False
+    _EXCHANGES[connection] = _Exchange(call)
+    _UNUSED.discard(connection)
+    if not call.is_for_other_host:
+        with contextlib.suppress(OSError):
+            # This makes it readable, for a client that polls before it reads.
+            socket.socket.shutdown(connection, socket.SHUT_RD)
+    return True
+
+
+def _is_sent_by_http_client() -> bool:
+    frames = traceback.walk_stack(sys._getframe())
+    return any(frame.f_globals is vars(http.client) for frame, _ in frames)
+
+
+def _note_request(head: bytes, address: str | None, *, is_tls: bool) -> None:
+    is_suspect = head.startswith(b"POST ") and callers.may_be_agent()
+    if is_suspect and (url := http_bytes.url_of(head, address, is_tls=is_tls)) is not None:
+        callers.note_direct_post(url)
+
+
+def _note_use(connection: socket.socket, address: Any) -> None:
+    """Note that the calling run uses the network outside its journal, if this is an IP socket."""
+    _UNUSED.discard(connection)
+    scheduler = CURRENT.get()
+    if scheduler is not None and connection.family in _NETWORKS:
+        peer = _peer(connection, address)
+        scheduler.mark_unreplayable(f"uses a connection of its own to {peer}", _ADVICE, CONNECTION)
+
+
+def _peer(connection: socket.socket, address: Any) -> str:
     """Return the address that `connect` was given, or the one that the socket is connected to."""
     try:
-        host, port, *_ = (
-            args[0] if args and isinstance(args[0], tuple) else connection.getpeername()
-        )
+        host, port, *_ = address if isinstance(address, tuple) else connection.getpeername()
     except (OSError, ValueError):  # the real method reports the error
         return "an unknown address"
     return host_and_port(str(host), port)
+
+
+# -- receiving -------------------------------------------------------------------------------------
+
+
+def _recv(real: Any) -> Any:
+    def recv(self: socket.socket, *args: Any, **options: Any) -> Any:
+        if (exchange := _EXCHANGES.get(self)) is None:
+            _before_real_read(self)
+            return real(self, *args, **options)
+        return _read(self, exchange, *args, **options)
+
+    return recv
+
+
+def _recv_into(real: Any) -> Any:
+    def recv_into(self: socket.socket, buffer: Any, nbytes: int = 0, flags: int = 0) -> Any:
+        view = memoryview(buffer).cast("B")
+        data = _read(self, _EXCHANGES[self], nbytes or len(view), flags)
+        view[: len(data)] = data
+        return len(data)
+
+    def choose(self: socket.socket, *args: Any, **options: Any) -> Any:
+        if self in _EXCHANGES:
+            return recv_into(self, *args, **options)
+        _before_real_read(self)
+        return real(self, *args, **options)
+
+    return choose
+
+
+def _before_real_read(connection: socket.socket) -> None:
+    if connection in _UNUSED or connection in _POSTPONED:
+        _note_use(connection, None)
+        _connect_now(connection)
+
+
+def _read(
+    connection: socket.socket, exchange: _Exchange, buflen: int = 1024, flags: int = 0
+) -> bytes:
+    _answer(connection, exchange)
+    data = exchange.response.read(buflen)
+    if flags & socket.MSG_PEEK:
+        exchange.response.seek(-len(data), io.SEEK_CUR)
+    return data
+
+
+@frozen
+class _OwnConnection:
+    """Sends a call to another host's model with the client's own TLS and proxy settings (W79)."""
+
+    connection: socket.socket
+    raw: bytes
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        self.connection.sendall(self.raw)
+        with http.client.HTTPResponse(self.connection, method=request.method) as response:
+            response.begin()
+            headers = [
+                (name.encode("latin-1"), value.encode("latin-1"))
+                for name, value in response.getheaders()
+            ]
+            return httpx.Response(response.status, headers=headers, content=response.read())
+
+
+def _answer(connection: socket.socket, exchange: _Exchange) -> None:
+    """Get the response to the socket's request, if that is complete and still unanswered."""
+    call = exchange.call
+    if call is None or not call.is_complete:
+        return
+    exchange.call = None
+    request = call.request(connection.gettimeout() or None)
+    own = _OwnConnection(connection, bytes(call.raw))
+    del _EXCHANGES[connection]  # `own` needs the real socket.
+    try:
+        response = transport_of(call.run, httpx, own).handle_request(request)
+    except httpx.TransportError as error:
+        raise http_bytes.socket_error(error) from error
+    finally:
+        _EXCHANGES[connection] = exchange
+    exchange.response = io.BytesIO(http_bytes.serialize_response(response, response.read()))

@@ -26,6 +26,7 @@ from quiesce.participants.replay.context import (
     calling_run,
     current_run,
 )
+from quiesce.participants.replay.patches.plain_threads import as_helper
 from quiesce.participants.replay.patches.replacing import replace
 
 
@@ -90,7 +91,7 @@ def _as_job_of_run(work: Any) -> Any:
     """Wrap `work` as a job of the calling run, even if its thread does not inherit the context."""
     scheduler = calling_run()
     if scheduler is None:
-        return work
+        return as_helper(work)
     job, guard = scheduler.jobs.adopt(work), GUARD.get()
 
     def in_run_context(*args: Any, **kwargs: Any) -> Any:

@@ -42,8 +42,16 @@ from quiesce.participants.gym.servers.runs.saved import AgentPart, read_part
 from quiesce.participants.gym.servers.runs.server import NO_RUN_TOKEN, Mode, RunServer
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
+from quiesce.participants.replay import callers
 from quiesce.participants.replay.context import GUARD
-from quiesce.participants.replay.patches import clocks, http_clients, signals, sockets, thread_pools
+from quiesce.participants.replay.patches import (
+    clocks,
+    http_clients,
+    plain_threads,
+    signals,
+    sockets,
+    thread_pools,
+)
 from quiesce.participants.replay.scope import Scope
 from quiesce.participants.rollouts.journal import ReplayMismatch
 from quiesce.participants.rollouts.resume import ResumePlan
@@ -88,6 +96,8 @@ class AgentServer(RunServer[LoopRun]):
             requests, as a loop that cannot be replayed always does. A `Job` turns this on.
     """
 
+    _needs_tokens = True  # whether a model call that is not a turn fails its rollout (W77)
+
     def __init__(
         self,
         name: str,
@@ -124,8 +134,10 @@ class AgentServer(RunServer[LoopRun]):
             self._write_ahead = WriteAhead(self.gate.root)
         models = [router.urls[server] for server in router.services[policy]]
         self._model_users = ModelUsers(self.app, models)
+        self._is_model = router.is_model  # one object for all runs (H20)
         thread_pools.install()
         sockets.install()
+        plain_threads.install()
 
     def waits_for(self, blocker: str) -> str:
         """Describe what keeps a rollout from pausing, naming the server of a call that hangs.
@@ -245,7 +257,14 @@ class AgentServer(RunServer[LoopRun]):
         If a server or sandbox failure spoiled the run, that failure is returned as the error, even
         if the loop returned normally (W50).
         """
-        result, error = await self._call_loop(run)
+        callers.begin(run.scheduler, self._is_model)
+        try:
+            result, error = await self._call_loop(run)
+        finally:
+            uncaptured = callers.end(run.scheduler)
+        if uncaptured is not None and self._needs_tokens:
+            result = None
+            error = uncaptured
         if run.saved_calls is not None and not run.over:
             try:
                 run.saved_calls.finish(has_failed=error is not None)

@@ -23,6 +23,7 @@ from quiesce.participants.gym.servers.agent import control_messages
 from quiesce.participants.gym.servers.agent.calls import OutgoingCalls, response_of
 from quiesce.participants.gym.servers.agent.runs import LoopRun, rebuild_transport_error
 from quiesce.participants.gym.servers.hold.gate import GateView
+from quiesce.participants.gym.servers.runs import rollout_states
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay import other_hosts
 from quiesce.participants.replay.context import CURRENT, JOB, submit_to_loop
@@ -179,6 +180,14 @@ class JournalTransport(httpx.AsyncBaseTransport):
     def is_other_host(self, url: httpx.URL) -> bool:
         """Return whether the URL belongs to a model that is no configured service (W79)."""
         return self._addresses.find(url) is None and other_hosts.is_model_route(url)
+
+    def has_server_at(self, origin: httpx.URL) -> bool:
+        """Return whether some URLs with this scheme, host and port belong to a service."""
+        return self.knows(origin) or self._router.has_server_at(origin)
+
+    @property
+    def has_steps_in_flight(self) -> bool:
+        return rollout_states.STEP in self._run.in_flight.copy().values()
 
     def is_tool(self, url: httpx.URL) -> bool:
         """Return whether the URL belongs to a configured tool."""

@@ -77,6 +77,14 @@ class ServiceRouter:
             return url.host, url.raw_path
         return self._at_address(url)
 
+    def is_model(self, url: httpx.URL) -> bool:
+        found = self.find(url)
+        return found is not None and found[0] == self.policy
+
+    def has_server_at(self, origin: httpx.URL) -> bool:
+        """Return whether a server has this scheme, host and port, below whichever path."""
+        return _authority(origin) in map(_authority, self.urls.values())
+
     def _at_address(self, url: httpx.URL) -> tuple[str, bytes] | None:
         """Return the service and route of a URL below a server's real address, or None."""
         for name, base in self.urls.items():

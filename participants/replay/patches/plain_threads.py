@@ -1,0 +1,245 @@
+"""Follows a run's work into plain threads, queues and other processes, for `callers` (W77)."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import gc
+import os
+import queue
+import re
+import subprocess
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ProcessPoolExecutor
+from contextvars import Context
+from multiprocessing.pool import Pool, ThreadPool
+from typing import Any
+
+import httpx
+
+from quiesce.participants.replay import callers
+from quiesce.participants.replay.callers import HELPER, STEP, Caller, Helper, QueueUsers
+from quiesce.participants.replay.context import CURRENT, SCOPE, THIS_THREAD
+from quiesce.participants.replay.patches.replacing import replace
+from quiesce.participants.replay.thread_jobs import ThreadJob
+
+# The threads of these modules serve every run. Their items of work are followed instead.
+_POOL_MODULES = ("concurrent.futures.", "multiprocessing.", "anyio._backends.", "asyncio.unix_")
+_USERS = weakref.WeakKeyDictionary[Any, QueueUsers]()  # by queue
+_URL = re.compile(r"https?://[^\s'\"\\]+")
+
+
+@functools.cache
+def install() -> None:
+    """Patch the ways in which work and results pass between threads or to processes."""
+    replace((threading.Thread, "start", _start), (threading.Thread, "join", _join))
+    # These two also reach a worker that is already waiting in `get`.
+    for kind in (queue.Queue, queue.PriorityQueue):
+        replace((kind, "_put", _put), (kind, "_get", _get))
+    _patch_simple_queue()
+    replace((Future, "__init__", _note_creator), (Future, "set_result", _note_result))
+    replace((threading.Event, "__init__", _note_creator), (threading.Event, "set", _note_result))
+    replace((Pool, "apply_async", _apply_async), (Pool, "_guarded_task_generation", _pool_tasks))
+    replace((ProcessPoolExecutor, "submit", _submit), (subprocess.Popen, "__init__", _popen))
+    os.register_at_fork(before=callers.note_use_of_process)
+
+
+# -- threads ---------------------------------------------------------------------------------------
+
+
+def _origin() -> tuple[Caller | None, ThreadJob | None, Helper | None]:
+    """Return the caller, its job, and its helper if that is shared. New work inherits them."""
+    helper = callers.current_helper()
+    shared = helper if helper is not None and helper.is_shared else None
+    caller = callers.current_caller()
+    if caller is not None and CURRENT.get() is not None:
+        caller.scope = SCOPE.get() or caller.scope
+    return caller, THIS_THREAD.job, shared
+
+
+def _new_helper(
+    work: Any, caller: Caller | None, parent: ThreadJob | None, shared: Helper | None
+) -> Helper:
+    if shared is not None:
+        return Helper(None, inboxes=shared.inboxes.copy())
+    run = None if caller is None else caller.run()
+    if run is None or run.over:
+        return Helper(caller)
+    return Helper(caller, run.jobs.new_background(work, parent))
+
+
+def _run_as(helper: Helper, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    helpers = {} if helper.caller is None else helper.caller.helpers
+    helper.thread = threading.get_ident()
+    helpers[helper] = None
+    before = HELPER.set(helper)
+    job_before = THIS_THREAD.job
+    THIS_THREAD.job = helper.job
+    try:
+        return work(*args, **kwargs)
+    finally:
+        THIS_THREAD.job = job_before
+        HELPER.reset(before)
+        helpers.pop(helper, None)
+        run = None if helper.caller is None else helper.caller.run()
+        if helper.job is not None and run is not None and not run.over:
+            run.jobs.finish(helper.job)
+
+
+def as_helper(work: Any, origin: Any = None) -> Any:
+    """Wrap one item of a pool's work, so that its calls count as those of its submitter."""
+    origin = origin or _origin()
+    if not any(origin):
+        return work
+    helper = _new_helper(work, *origin)
+    helper.is_private = True
+    return functools.partial(_run_as, helper, work)
+
+
+def _start(real: Any) -> Any:
+    def start(self: Any) -> None:
+        work = getattr(self, "_target", None) or type(self)
+        is_pool = str(getattr(work, "__module__", "")).startswith(_POOL_MODULES)
+        origin = _origin()
+        if is_pool or not any(origin) or not self._initialized or self.ident is not None:
+            real(self)
+            return
+        helper = self._quiesce_helper = _new_helper(work, *origin)
+        if isinstance(context := getattr(work, "__self__", None), Context):
+            with contextlib.suppress(RuntimeError):  # Another thread has entered the context.
+                context.run(HELPER.set, helper)
+        run = self.run
+
+        def run_as_helper() -> None:
+            del self.run  # The thread would otherwise refer to itself.
+            _run_as(helper, run)
+
+        self.run = run_as_helper
+        real(self)
+
+    return start
+
+
+def _join(real: Any) -> Any:
+    def join(self: Any, timeout: float | None = None) -> None:
+        helper = getattr(self, "_quiesce_helper", None)
+        if helper is not None and helper.caller is callers.current_caller():
+            helper.is_private = True
+        real(self, timeout)
+
+    return join
+
+
+# -- work and results that pass between threads ----------------------------------------------------
+
+
+def _add_user(channel: Any, caller: Caller | None, *, is_giver: bool) -> None:
+    """Remember that a live run or a step uses a queue."""
+    if caller is None or not (caller is STEP or caller.run() in callers.LIVE):
+        return
+    users = _USERS.setdefault(channel, QueueUsers())
+    (users.givers if is_giver else users.takers).add(caller)
+    if caller is not STEP:
+        caller.queues[users] = None
+
+
+def _put(real: Any) -> Any:
+    def put(self: Any, *args: Any, **options: Any) -> Any:
+        _add_user(self, callers.current_caller(), is_giver=True)
+        return real(self, *args, **options)
+
+    return put
+
+
+def _get(get: Any) -> Any:  # `thread_jobs` recognizes a waiting thread by this argument's name.
+    def take(self: Any, *args: Any, **options: Any) -> Any:
+        item = get(self, *args, **options)
+        caller = callers.current_caller()
+        _add_user(self, caller, is_giver=False)
+        is_pool = sys._getframe(1).f_globals.get("__name__", "").startswith(_POOL_MODULES)
+        if (users := _USERS.get(self)) is not None and not is_pool:
+            if caller is None and HELPER.get() is None and callers.may_be_agent():
+                HELPER.set(Helper(None))
+            if (helper := callers.current_helper()) is not None:
+                helper.inboxes.add(users)
+        return item
+
+    return take
+
+
+def _patch_simple_queue() -> None:
+    """Patch this C type in place, because the agent's modules already hold instances of it."""
+    namespace = gc.get_referents(vars(queue.SimpleQueue))[0]
+    for name, wrap in (("put", _put), ("put_nowait", _put), ("get", _get), ("get_nowait", _get)):
+        namespace[name] = functools.wraps(namespace[name])(wrap(namespace[name]))
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(queue.SimpleQueue))
+
+
+def _note_creator(real: Any) -> Any:
+    def init(self: Any) -> None:
+        real(self)
+        self._quiesce_creator = callers.current_caller()
+
+    return init
+
+
+def _note_result(real: Any) -> Any:
+    def complete(self: Any, *args: Any, **kwargs: Any) -> None:
+        callers.note_result_for(getattr(self, "_quiesce_creator", None))
+        real(self, *args, **kwargs)
+
+    return complete
+
+
+# -- pools and processes ---------------------------------------------------------------------------
+
+
+def _apply_async(real: Any) -> Any:
+    def apply_async(self: Pool, func: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(self, ThreadPool):
+            func = as_helper(func)
+        else:
+            callers.note_use_of_process()
+        return real(self, func, *args, **kwargs)
+
+    return apply_async
+
+
+def _pool_tasks(real: Any) -> Any:
+    """Wrap the method behind every `map`. The submitter calls it, and the pool iterates."""
+
+    def tasks(self: Pool, *args: Any) -> Iterator[Any]:
+        items: Iterator[Any] = real(self, *args)
+        if not isinstance(self, ThreadPool):
+            callers.note_use_of_process()
+            return items
+        origin = _origin()
+        return ((job, index, as_helper(work, origin), *rest) for job, index, work, *rest in items)
+
+    return tasks
+
+
+def _submit(real: Any) -> Any:
+    def submit(self: ProcessPoolExecutor, /, *args: Any, **kwargs: Any) -> Any:
+        callers.note_use_of_process()
+        return real(self, *args, **kwargs)
+
+    return submit
+
+
+def _popen(real: Any) -> Any:
+    """Wrap `Popen` to notice a command line that names a route at which the model samples."""
+
+    def init(self: Any, args: Any, *others: Any, **options: Any) -> None:
+        caller = callers.current_caller()
+        for url in _URL.findall(str(args)):
+            with contextlib.suppress(httpx.InvalidURL, ValueError):
+                if caller is not None and callers.is_generation(caller, httpx.URL(url)):
+                    callers.blame([caller], callers.CHILD_PROCESS)
+        real(self, args, *others, **options)
+
+    return init
