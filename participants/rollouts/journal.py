@@ -137,7 +137,7 @@ class Entry:
     @property
     def other_model(self) -> str:
         """The untrained model on the policy's server that answered this call, or "" (W78)."""
-        if self.no_turn and isinstance(self.outcome, Reply):
+        if self.no_turn and not self.abandoned and isinstance(self.outcome, Reply):
             return unquote(dict(self.outcome.headers).get(OTHER_MODEL, ""))
         return ""
 

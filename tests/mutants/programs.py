@@ -39,7 +39,7 @@ ROWS = (
     Safeguard(f"{PROGRAM}/saver.py", "if run.journal.version == version:", "if True:",
               "P2: a copy made while a command ran is not a save point",
               f"{SAVING}::test_a_copy_during_which_a_command_ran_is_made_again"),
-    Safeguard(f"{PROGRAM}/runs.py", " and entry.committed", "",
+    Safeguard(f"{PROGRAM}/runs.py", "(entry.committed or entry.other_model)", "True",
               "P2: an error of the model is not replayed for ever",
               f"{SAVING}::test_an_error_of_the_model_is_not_saved_as_the_reply"),
     Safeguard(f"{PROGRAM}/saver.py", " and not self.conversations.working", "",

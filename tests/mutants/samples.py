@@ -100,5 +100,13 @@ ROWS = (
     Safeguard(f"{CONTROLLER}/controller.py", "with_rolled_back(row, self.rollbacks)", "row",
               "U13: a row that was finished before the crash is marked too",
               f"{OF_VERSIONS}::test_a_row_that_was_finished_before_the_crash_is_marked_too"),
+    Safeguard("participants/rollouts/trained_models.py", "not (self.names and model)", "True",
+              "W78: a call to a model that the job does not name is no turn",
+              "tests/jobs/test_trained_models.py"
+              "::test_a_call_to_another_model_is_unchanged_and_is_no_turn"),
+    Safeguard(f"{RUNS}/outages.py", " and not entry.is_other_host", "",
+              "W79: the failure of a model on another host is no outage",
+              "tests/unit/participants/replay/test_other_hosts.py"
+              "::test_an_overloaded_judge_gets_the_clients_request_once"),
 )
 # fmt: on
