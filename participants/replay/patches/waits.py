@@ -97,6 +97,7 @@ def _serve_threads(scope: Scope, attempt: Callable[..., bool], end_s: float) -> 
     run.mark_unreplayable("blocks inside `async def` while its threads make calls", ADVICE)
     block = Block(scope)
     has_succeeded = False
+    timer: Any
 
     def poll() -> None:
         nonlocal has_succeeded, timer
