@@ -116,12 +116,12 @@ class ThreadJobs:
         self._jobs: dict[int, ThreadJob] = {}
         self._open: dict[int, ThreadJob] = {}  # jobs that are not yet known to be done
         self._names = Counter[str]()
-        self.waits_for_loop: set[Any] = set()
+        self.waits_for_loop: dict[Any, None] = {}  # The collector would track an empty set.
 
     def note_wait_for_loop(self, future: Any) -> None:
         """Note that a thread needs the event loop until this future is done (H28)."""
-        self.waits_for_loop.add(future)
-        future.add_done_callback(self.waits_for_loop.discard)
+        self.waits_for_loop[future] = None
+        future.add_done_callback(self.waits_for_loop.pop)
 
     def working_jobs(self) -> list[ThreadJob]:
         """Return the jobs that are working, as opposed to done or waiting."""

@@ -20,36 +20,35 @@ from quiesce.participants.replay.patches.replacing import replace
 
 @functools.cache
 def install() -> None:
-    """Patch the clients and responses of httpx and httpx2, where installed."""
+    """Patch the responses of httpx and httpx2, where installed."""
     for name in filter(importlib.util.find_spec, LIBRARIES):
         library = importlib.import_module(name)
+        replace((library.Cookies, "extract_cookies", _on_response), mark="completes_responses")
         replace(
-            (library.Client, "_send_single_request", _send),
-            (library.AsyncClient, "_send_single_request", _send_async),
             (library.Response, "iter_raw", functools.partial(_raw, "iter_bytes")),
             (library.Response, "aiter_raw", functools.partial(_raw, "aiter_bytes")),
         )
 
 
-def _send(real: Any) -> Any:
-    return lambda self, request: _complete(real(self, request))
+def _on_response(real: Any) -> Any:
+    """Wrap the one method that both kinds of client call with each new response."""
+
+    def extract_cookies(self: Any, response: Any) -> None:
+        real(self, response)
+        _complete(response)
+
+    return extract_cookies
 
 
-def _send_async(real: Any) -> Any:
-    async def send(self: Any, request: Any) -> Any:
-        return _complete(await real(self, request))
-
-    return send
-
-
-def _complete(response: Any) -> Any:
+def _complete(response: Any) -> None:
     run = current_run()
-    if run is not None and response.is_closed:
+    if run is None or not response.is_closed:
+        return
+    response._quiesce_is_unread = True
+    if getattr(response.stream, "elapsed", None) is None:  # httpx2 sets it there.
         now_s = run.time() if run.current_clock_and_random() else time.perf_counter()
         elapsed_s = now_s - getattr(response.stream, "_start", now_s)
         response.elapsed = datetime.timedelta(seconds=max(elapsed_s, 1e-6))
-        response._quiesce_is_unread = True
-    return response
 
 
 def _raw(decoded: str, real: Any) -> Any:
