@@ -11,6 +11,7 @@ import threading
 import time
 import types
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 
 import pytest
 
@@ -57,8 +58,10 @@ PLACES = {
 HANGS = {"spin": spin, "sleep": lambda: time.sleep(1e4), "wait": lambda: threading.Event().wait()}
 
 
-@pytest.mark.parametrize("hang", HANGS)
-@pytest.mark.parametrize("place", PLACES)
+# After a fork from a thread, Python 3.13.0 itself handles signals only in system calls.
+@pytest.mark.parametrize(
+    ("place", "hang"), [case for case in product(PLACES, HANGS) if case != ("process", "spin")]
+)
 async def test_an_alarm_ends_a_hang(tmp_path, place, hang):
     world = GymHarness(tmp_path, lambda *_: PLACES[place](lambda: limited(HANGS[hang])))
     assert (await world.run()).result == "late"
