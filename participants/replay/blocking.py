@@ -44,7 +44,7 @@ def call_blocking(call: Coroutine[Any, Any, T], run: Any) -> T:
     if run.over:
         call.close()
         raise asyncio.CancelledError
-    block = Block(SCOPE.get() or Scope(run, None, during_pause=""))
+    block = BlockingWait(SCOPE.get() or Scope(run, None, during_pause=""))
     future = submit_to_loop(call, run.loop)
     future.add_done_callback(lambda _: block.end())
     try:
@@ -59,7 +59,7 @@ def is_held(run: Any) -> bool:
     return run.loop in BLOCKED and any(run in block.held for block in BLOCKED[run.loop])
 
 
-class Block:
+class BlockingWait:
     """One wait of a run on the event loop's thread.
 
     That run keeps receiving and recording its events, so a replay waits in the same way.

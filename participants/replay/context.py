@@ -38,7 +38,7 @@ STARTING_JOB: ContextVar[Any] = ContextVar("quiesce_starting_job", default=None)
 SCOPE: ContextVar[Any] = ContextVar("quiesce_scope", default=None)
 # Whether this is quiesce's own work on a call that blocking code waits for.
 FOR_BLOCKING_CODE: ContextVar[bool] = ContextVar("quiesce_for_blocking_code", default=False)
-# The event loops on whose thread a run is blocking, each with its Blocks, outermost first.
+# The event loops on whose thread a run is blocking, each with its BlockingWaits, outermost first.
 BLOCKED: dict[Any, list[Any]] = {}
 
 

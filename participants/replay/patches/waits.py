@@ -14,7 +14,7 @@ from time import monotonic  # the real one: patches leave this package alone
 from typing import Any
 
 from quiesce.participants.replay.alarms import TICK_S, has_thread_alarm
-from quiesce.participants.replay.blocking import ADVICE, Block
+from quiesce.participants.replay.blocking import ADVICE, BlockingWait
 from quiesce.participants.replay.context import SCOPE
 from quiesce.participants.replay.patches.replacing import replace
 from quiesce.participants.replay.scope import Scope
@@ -95,7 +95,7 @@ def _serve_threads(scope: Scope, attempt: Callable[..., bool], end_s: float) -> 
     """Continue a wait on the event loop's thread, which the awaited thread may itself need."""
     run = scope.run
     run.mark_unreplayable("blocks inside `async def` while its threads make calls", ADVICE)
-    block = Block(scope)
+    block = BlockingWait(scope)
     has_succeeded = False
     timer: Any
 
