@@ -25,6 +25,8 @@ SESSION: ContextVar[Any] = ContextVar("quiesce_current_session", default=None)
 TOOL_WORK: ContextVar[Any] = ContextVar("quiesce_tool_work", default=None)
 # In a recorded step, the SeededGenerators of its run, and the name under which it uses them.
 STEP_GENERATORS: ContextVar[Any] = ContextVar("quiesce_step_generators", default=None)
+# In a recorded step, the Scheduler of its run.
+STEP_OF: ContextVar[Any] = ContextVar("quiesce_step_of", default=None)
 # Whether work that is submitted to a thread pool stays in that session. WebSocket handlers set it.
 SESSION_IN_POOLS: ContextVar[bool] = ContextVar("quiesce_session_in_pools", default=False)
 # In a resource server, the thread pool futures that the current call has submitted.

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple
 
-UnrecordedKind = Literal["event", "connection", "process", "new_path", "write"]
+UnrecordedKind = Literal["event", "connection", "process", "new_path", "write", "step_files"]
 EVENT: Final = "event"  # It reacts to something whose order the journal lacks.
 CONNECTION: Final = "connection"
 PROCESS: Final = "process"
 NEW_PATH: Final = "new_path"  # It creates a file or folder outside its own temporary ones.
 WRITE: Final = "write"  # It changes or removes one that exists.
+STEP_FILES: Final = "step_files"  # A step works on its temporary files, which a new run lacks.
 
 
 class Unrecorded(NamedTuple):

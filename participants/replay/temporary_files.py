@@ -1,0 +1,178 @@
+"""Gives a run temporary names that repeat in the next run of its history (H30).
+
+A run keeps its temporary files in one folder, which is named after the history's seed, and locks
+that folder. The folder has the sticky bit for as long as nothing else may need its contents. So an
+unlocked folder with that bit was left by a process that has died, and is moved aside. Any other
+folder stays where it is, and the run takes random names. No file is ever deleted.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import fcntl
+import functools
+import hashlib
+import os
+import re
+import stat
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextvars import Context
+from pathlib import Path
+
+from quiesce.storage.disk import durable
+
+_PERMANENT = 0o711  # A command that runs as another user has to reach what it is given.
+_REPLACEABLE = _PERMANENT | stat.S_ISVTX
+_FOLDER_NAME = re.compile(r"/(q[a-z2-7]{10})\b")
+MAX_RETAINED = 64
+_LOCKED: dict[str, _Folder] = {}  # by name
+# The folders of cancelled runs stay locked, because a cache of this process may be in one of them.
+_RETAINED = deque["_Folder"]()
+
+
+class _Folder:
+    """An exclusive lock on one of this user's folders. The constructor raises OSError."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.name = os.path.basename(path)
+        self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        with durable.close_on_error(self._fd):
+            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            status = os.fstat(self._fd)
+            if status.st_uid != os.geteuid() or not os.path.samestat(status, os.lstat(path)):
+                raise FileExistsError(path)
+        self.is_replaceable = bool(status.st_mode & stat.S_ISVTX)
+
+    def make_permanent(self) -> None:
+        with contextlib.suppress(OSError):
+            os.chmod(self.path, _PERMANENT)
+
+    def unlock(self) -> None:
+        _LOCKED.pop(self.name, None)
+        os.close(self._fd)
+
+
+class TemporaryFiles:
+    """The temporary names and paths of one run. Any of its threads may use this.
+
+    Args:
+        seed: What the names derive from, or "" if the run gets those of plain Python.
+    """
+
+    def __init__(self, seed: str) -> None:
+        self._seed = seed
+        self._folder: _Folder | None = None
+        # The garbage collector does not track dicts of strings (H20).
+        self._paths: dict[str, None] = {}
+        self._counts: dict[str, int] = {}
+        self._lock = threading.RLock()
+
+    def folder(self, parent: str) -> str | None:
+        """Return the run's folder, which the first call creates in `parent`, if it can have one."""
+        with self._lock:
+            if self._folder is None and self._seed:
+                path = os.path.join(parent, f"q{_letters(self._seed)[:10]}")
+                try:
+                    self._folder = Context().run(_claim, path)
+                except OSError:
+                    self._seed = ""
+                else:
+                    self.add(path)
+            if self._folder is None or not os.path.isdir(self._folder.path):
+                return None
+            return self._folder.path
+
+    def names(self, series: str) -> Iterator[str]:
+        """Yield the next names of a series, which no other series affects."""
+        while True:
+            with self._lock:
+                count = self._counts.get(series, 0) + 1
+                self._counts[series] = count
+            yield _letters(f"{self._seed}:{series}:{count}")[:8]
+
+    def add(self, path: str) -> None:
+        """Count this path, and everything below it, as the run's own."""
+        path = os.path.realpath(path)
+        if not self.owns(path):
+            self._paths[path] = None
+
+    def owns(self, real_path: str) -> bool:
+        while real_path and real_path not in self._paths:
+            real_path = real_path.rpartition("/")[0]
+        return bool(real_path)
+
+    def exist(self) -> bool:
+        """Return whether the run has a temporary file or folder now."""
+        root = self._folder and os.path.realpath(self._folder.path)
+        paths = filter(os.path.lexists, self._paths.copy())
+        return any(path != root or os.listdir(path) for path in paths)
+
+    def are_named_in(self, text: str) -> bool:
+        return any(os.path.basename(path) in text for path in self._paths.copy())
+
+    def close(self, *, has_result: bool) -> None:
+        """Give up the folder once the run's code has ended. A result may name what is left."""
+        with self._lock:
+            folder = self._folder
+            self._folder = None
+            self._seed = ""
+        if folder is None:
+            return
+        try:
+            os.rmdir(folder.path)
+        except OSError:
+            if not has_result:
+                _RETAINED.append(folder)
+                if len(_RETAINED) <= MAX_RETAINED:
+                    return
+                folder = _RETAINED.popleft()
+            folder.make_permanent()
+        folder.unlock()
+
+
+def note_shared(path: str) -> None:
+    """Protect the run's folder that contains this path, if any, as another run writes there."""
+    for name in _FOLDER_NAME.findall(path):
+        if folder := _LOCKED.get(name):
+            folder.make_permanent()
+
+
+def _letters(text: str) -> str:
+    return base64.b32encode(hashlib.sha256(f"tempfile:{text}".encode()).digest()).decode().lower()
+
+
+def _claim(path: str) -> _Folder:
+    """Create and lock an empty folder. Raises OSError if something may still use that path."""
+    if os.path.lexists(path):
+        left = _Folder(path)
+        try:
+            if not left.is_replaceable or left.name in _folders_in_use(int(time.monotonic())):
+                raise FileExistsError(path)
+            os.rename(path, f"{path}-{os.urandom(4).hex()}")
+        finally:
+            left.unlock()
+    os.mkdir(path, _PERMANENT)
+    folder = _Folder(path)
+    _LOCKED[folder.name] = folder
+    os.chmod(path, _REPLACEABLE)
+    return folder
+
+
+@functools.lru_cache(maxsize=1)
+def _folders_in_use(_second: int) -> frozenset[str]:
+    """Return the names of the folders that a process works in, or was given when it started.
+
+    A killed run's children may still write there by path. The runs of a restore share one search.
+    """
+    names = set[str]()
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            for part in ("cmdline", "environ"):
+                names.update(_FOLDER_NAME.findall(os.fsdecode((process / part).read_bytes())))
+            names.update(_FOLDER_NAME.findall(os.readlink(process / "cwd")))
+    return frozenset(names)
